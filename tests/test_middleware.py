@@ -324,7 +324,7 @@ def test_unused_integrations_are_not_imported() -> None:
 import sys
 import django
 django.setup()
-import groupqueue.worker.process_entry_point, groupqueue.testing
+import groupqueue.worker.child, groupqueue.testing
 print([name for name in sys.modules if name.startswith("groupqueue.integrations")])
 """
     environment = os.environ | {"DJANGO_SETTINGS_MODULE": "tests.settings"}

@@ -47,7 +47,7 @@ from groupqueue.core.halts import HaltFilter
 from groupqueue.core.jobs import BulkJob
 from groupqueue.exceptions import DedupConflict, PartlyPublished, StaleLease
 from groupqueue.testing import capture_published, run_until_empty
-from groupqueue.worker import process_entry_point
+from groupqueue.worker import child
 from tests.markdown import DOCS, ROOT, coded, rows
 from tests.promises.stored import SCHEMA_1, handled, record_delivery, restore
 from tests.servers import Server
@@ -218,7 +218,7 @@ def test_every_setting_is_accepted(settings: Settings) -> None:
 def test_promised_permissions_check_ids_extras_urls_and_fixtures_still_exist(
     request: pytest.FixtureRequest,
 ) -> None:
-    assert SURFACE["environment"] == [process_entry_point.WORKER_ENV_VAR]
+    assert SURFACE["environment"] == [child.WORKER_ENV_VAR]
     models = [model._meta for model in apps.get_app_config("groupqueue").get_models()]
     permissions = {
         f"groupqueue.{name}"

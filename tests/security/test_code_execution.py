@@ -86,7 +86,7 @@ def test_no_unsafe_imports() -> None:
     }
 
     # Child processes use runpy to run the supervisor's entry point.
-    assert violations == {"worker/process_entry_point.py": {"runpy"}}
+    assert violations == {"worker/child.py": {"runpy"}}
 
 
 def test_no_eval_or_exec() -> None:

@@ -6,7 +6,7 @@ import os
 
 from django.core.exceptions import ImproperlyConfigured
 
-from groupqueue.worker.process_entry_point import is_worker_process
+from groupqueue.worker.child import is_worker_process
 from tests import settings as suite
 from tests.worker.process_config import load_config
 

@@ -16,7 +16,7 @@ from groupqueue.core.validators import MAX_SECONDS
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management import arguments
 from groupqueue.management.output import redirect_to_devnull
-from groupqueue.worker import process_entry_point
+from groupqueue.worker import child
 from groupqueue.worker.logs import configure_logging
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import handle_signals, handle_signals_until_exit
@@ -147,8 +147,8 @@ class Command(BaseCommand):
         A stop signal makes it exit with status 0, even during teardown. Worker processes run the
         same program, so this is their entry point too.
         """
-        if process_entry_point.is_worker_process():
-            sys.exit(process_entry_point.work())
+        if child.is_worker_process():
+            sys.exit(child.work())
         handle_signals_until_exit(_exit_on_signal)
         self._entry_point = find_entry_point(argv[1])
         super().run_from_argv(argv)

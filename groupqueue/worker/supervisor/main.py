@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from groupqueue.worker import process_entry_point
+from groupqueue.worker import child
 from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_TIMEOUT, FINAL_STOP_REASONS
 from groupqueue.worker.logs import describe_stop_reason
 from groupqueue.worker.options import WorkerOptions
@@ -398,7 +398,7 @@ def _start_child(
         try:
             process = cleanup.enter_context(
                 subprocess.Popen(
-                    [sys.executable, *flags, process_entry_point.__file__],
+                    [sys.executable, *flags, child.__file__],
                     stdin=subprocess.PIPE,
                     pass_fds=(write_fd,),
                     cwd=directory,

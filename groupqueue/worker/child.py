@@ -1,5 +1,8 @@
 """The entry point of a worker process. The supervisor runs this file as a script.
 
+Do not move this file: a running supervisor starts replacement processes by its path, even after the
+package has been upgraded.
+
 Standard input is a pipe from the supervisor. It carries the startup parameters, then the options,
 then commands such as "drain". EOF means that the supervisor has exited. No project code is
 imported, and no connection is opened, until the supervisor's import path is known.
