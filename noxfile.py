@@ -77,7 +77,7 @@ SMOKE = (
 
 
 def add_interpreters_to_path() -> None:
-    """Add pyenv's interpreters and the upcoming Python release to PATH, before pyenv's shims."""
+    """Prepend the pyenv and pre-release Python interpreters to PATH, ahead of pyenv's shims."""
     root = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
     directories = [*sorted(root.glob("versions/3.*/bin")), HERE / ".venv.nox" / "next" / "bin"]
     os.environ["PATH"] = os.pathsep.join([*map(str, directories), os.environ.get("PATH", "")])
@@ -129,7 +129,7 @@ def suite(session: nox.Session, django: str) -> None:
     ],
 )
 def servers(session: nox.Session, django: str, server: str) -> None:
-    """Test each server with the oldest or newest Python and Django."""
+    """Test each Redis or Valkey server with either the oldest or the newest Python and Django."""
     run(session, django=django, server=server)
 
 

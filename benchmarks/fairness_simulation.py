@@ -1,9 +1,9 @@
 """Simulate a fixed number of workers and record how long each group waits.
 
-Fetches use the real script, a real server and the worker's `ClaimShares`. Only the workers are
-simulated: they fetch in round-robin order, each acknowledging its previous message and claiming the
-next. Each handler call therefore lasts one round. Waits are measured as a number of claims, which
-doesn't depend on the machine's speed.
+The simulation uses a real server, the real Lua script and the worker's `ClaimShares` class. Only
+the workers are simulated. They take turns to fetch: each acknowledges its previous message and
+claims the next one. A handler call therefore lasts until every other worker has fetched once. A
+wait is measured by counting the claims made during it, so it doesn't depend on the machine's speed.
 """
 
 from __future__ import annotations
@@ -59,12 +59,15 @@ class Wait(NamedTuple):
 
     @property
     def kind(self) -> str:
-        """The class under which the group's wait times are reported."""
+        """The part of the group's name before the hyphen. Waits are reported by this prefix."""
         return self.group.partition("-")[0]
 
     @property
     def rounds(self) -> float:
-        """The wait in rounds. It is at most 1 if all waiting groups are treated equally."""
+        """The length of the wait in rounds, where a round is one claim for each waiting group.
+
+        The value is at most 1 if all waiting groups are treated equally.
+        """
         return self.claims / self.round
 
 

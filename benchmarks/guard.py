@@ -83,7 +83,7 @@ def compare(baseline: Mapping[str, Any], current: Mapping[str, Any]) -> tuple[li
 
 
 def count_all() -> Costs:
-    """Start temporary servers and count the resources that each operation and workload uses."""
+    """Start temporary servers and count the resources used by each operation and workload."""
     with (
         tempfile.TemporaryDirectory(prefix="groupqueue-guard-") as folder,
         Server("valkey", "tcp", Path(folder)) as server,

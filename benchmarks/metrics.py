@@ -70,7 +70,7 @@ class Bench:
         return max(int(full * self.scale), 4)
 
     def scaled_seconds(self, full: float) -> float:
-        """Multiply a duration by the load factor. Factors above 1 are treated as 1."""
+        """Shorten a duration if the load factor is below 1. Durations are never lengthened."""
         return max(full * min(self.scale, 1), MIN_SECONDS)
 
     @property

@@ -98,8 +98,8 @@ def drain(load: Load, bench: Bench) -> Sequence[Reading]:
 def idle_worker(bench: Bench) -> Sequence[Reading]:
     """Measure an idle worker's publish-to-handler latency and its command rate.
 
-    The publisher, server and worker are all asleep before each message. For a fair comparison, the
-    baseline is a plain round trip after a similar pause.
+    The publisher, server and worker are left idle before each message. For a fair comparison, the
+    baseline is a plain Redis round trip after a similar idle period.
     """
     count = bench.scaled(WAKE_SAMPLES)
     warm_up = 10

@@ -141,7 +141,7 @@ def check_periodic_payloads(**_kwargs: Any) -> Messages:
 
 @checks.register(TAG)
 def check_outage_errors(**_kwargs: Any) -> Messages:
-    """Check for OUTAGE_ERRORS that have no effect because MAX_ATTEMPTS is set (W008)."""
+    """Warn if OUTAGE_ERRORS has no effect because MAX_ATTEMPTS is set (W008)."""
     return [
         checks.Warning(
             f"GROUPQUEUE[{config.name!r}]['OUTAGE_ERRORS'] has no effect because 'MAX_ATTEMPTS'"
@@ -156,7 +156,7 @@ def check_outage_errors(**_kwargs: Any) -> Messages:
 
 @checks.register(TAG)
 def check_retry_limits(**_kwargs: Any) -> Messages:
-    """Check for a time limit that is never reached because the attempts run out first (W013)."""
+    """Warn if a message would run out of attempts before reaching its retry time limit (W013)."""
     messages: Messages = []
     for config in _get_configs():
         if not config.has_explicit_max_attempts:
@@ -259,7 +259,7 @@ _SERVER_CHECK_IDS = {
 
 
 def _get_configs() -> Iterator[conf.QueueConfig]:
-    """Yield each queue's configuration, or nothing if the setting is invalid (see E001)."""
+    """Yield each queue's configuration. Yield nothing if GROUPQUEUE is invalid (see E001)."""
     try:
         names = conf.configured_queues()
     except ConfigurationError:

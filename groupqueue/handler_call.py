@@ -34,7 +34,7 @@ class Call:
 
     @property
     def delivery(self) -> Delivery:
-        """The delivery that the outcome applies to.
+        """The delivery that the call's outcome applies to.
 
         In a batch, this is the first delivery that hasn't finished.
         """

@@ -160,7 +160,9 @@ class Handler(Generic[R_co]):
         self.resolve = resolve
 
     def variant(self, name: str, function: Callable[..., Any], **options: Any) -> Handler[Any]:
-        """Create an unregistered copy of this handler for one message name. For internal use.
+        """Copy this handler for the messages that have a given display name. For internal use.
+
+        The copy has its own function and options, and is not registered.
 
         Args:
             name: The display name of the messages.
@@ -534,7 +536,7 @@ def parse_variant_options(name: str, options: Mapping[str, Any]) -> dict[str, An
 def get_time_limited_policies(
     attributes: Mapping[str, Any], policy: RetryPolicy
 ) -> list[RetryPolicy]:
-    """Return the retry policies for which a handler or its `on_error` sets a time limit.
+    """Return those of a handler's retry policies that set a time limit, including in `on_error`.
 
     `attributes` is either a handler's attributes or the result of `parse_variant_options`.
     """
@@ -555,8 +557,8 @@ def get_once_databases() -> list[str]:
 def exhausts_on_first_crash(config: conf.QueueConfig) -> bool:
     """Return whether the queue or any handler applies ON_EXHAUSTED after a single crash.
 
-    That is risky, because another message that was in flight in the same process may have caused
-    the crash.
+    Such a configuration is risky, because the crash may have been caused by a different message
+    that the same process was handling.
     """
     policies = (config.policy, *(h.policy_for(config.policy) for h in _handlers.values()))
     return any(policy.is_poison(1) for policy in policies)

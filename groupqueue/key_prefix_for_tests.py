@@ -80,10 +80,11 @@ def is_django_test_run() -> bool:
 
 
 def is_finished_run(name: str) -> bool:
-    """Return whether the named test run has finished. The current run counts as finished.
+    """Return whether a test run has finished, so that its keys can be deleted.
 
-    A killed run is recognised because its run file is no longer locked. A run on another machine is
-    judged by its age instead.
+    The current run always counts as finished. Another run has finished if its run file is no longer
+    locked, for example because it was killed. A run on another machine has no local run file, so it
+    only counts as finished after `MAX_RUN_SECONDS`.
     """
     match = _RUN_NAME.match(name)
     if not match:
@@ -124,10 +125,11 @@ def clear_recorded_servers() -> None:
 
 
 def _get_run_name() -> str | None:
-    """Return the run's name from the environment, or the cached name if a test has unset it.
+    """Return the test run's name from the environment variable.
 
-    Malformed values such as "1" are ignored. Only an explicitly empty value turns off key
-    isolation, which exposes the live site's messages to the tests.
+    If a test has unset the variable, the last known name is returned. Malformed values such as "1"
+    are ignored. Setting the variable to an empty string is the only way to turn off key isolation.
+    The tests can then see the live site's messages.
     """
     global _run_name  # noqa: PLW0603 - per-process state
     value = os.environ.get(VARIABLE, _run_name)

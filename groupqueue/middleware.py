@@ -65,8 +65,9 @@ def partition_key(middleware: Sequence[Any], headers: Mapping[str, Any]) -> tupl
 class MiddlewareStack:
     """A sync and async context manager that runs the `handling` hook of each middleware.
 
-    If a required middleware fails, its error is returned on entry and the handler must not run.
-    The error is returned rather than raised so that outer middleware can see the failed attempt.
+    If a middleware with `required = True` fails on entry, `__enter__()` returns the error, and the
+    caller must not run the handler. The error is returned rather than raised so that outer
+    middleware can see the failed attempt.
     """
 
     def __init__(self, middleware: Sequence[Any], call: Call) -> None:
@@ -113,7 +114,10 @@ class MiddlewareStack:
 async def aprepare(
     prepare: Callable[[QueueConfig, Any], T], config: QueueConfig, messages: Any
 ) -> T:
-    """Call `prepare`. If a `publishing` hook runs queries, use the caller's database thread."""
+    """Call `prepare` from async code.
+
+    If a middleware's `publishing` hook uses the database, the call goes through `sync_to_async()`.
+    """
     for instance in config.middleware:
         if getattr(instance, "uses_database", False) and getattr(instance, "publishing", None):
             return await sync_to_async(prepare)(config, messages)
@@ -174,7 +178,7 @@ def _set_variables(source: Context) -> None:
 
 @contextlib.contextmanager
 def _error_policy(middleware: object) -> Iterator[None]:
-    """Log a middleware's error, or propagate it if it should fail the attempt or publish."""
+    """Log and suppress a middleware's errors, unless the middleware sets `required = True`."""
     try:
         yield
     except KeyboardInterrupt:

@@ -247,7 +247,8 @@ def publish_with_callback(
 ) -> str:
     """Like `publish`, but run a callback once the message is sent.
 
-    The callback receives the message's own id and the stored id, which differ for a duplicate.
+    The callback receives two ids: the one generated for this message, and that of the stored
+    message. They only differ if this message was skipped as a duplicate.
     """
     envelope = _prepare(get_config(queue), message)
     using, own_id = using or handlers.once_database.get() or None, envelope.id
@@ -505,7 +506,7 @@ class _SendOperation:
     def flow(self, *, is_captured: bool) -> Flow[Duplicates]:
         """Store all messages.
 
-        Captured messages aren't split by shard, so that they stay in the order they were published.
+        Inside `capture_published`, the messages aren't split by shard, so they stay in order.
         """
         shards = Shards(self._queue) if is_captured else get_config(self._queue).shards
         try:
@@ -623,8 +624,8 @@ class _CommitHook:
 class _Confirmations:
     """The replication state for CONFIRM, shared by all commit hooks of a transaction.
 
-    NotConfirmed is only raised after all messages have been sent. It promises that the messages are
-    stored, and raising it earlier would make Django skip the remaining hooks.
+    NotConfirmed tells the caller that all messages were stored, so it is only raised after the last
+    one has been sent. Raising it earlier would make Django skip the remaining hooks.
     """
 
     def __init__(self) -> None:
@@ -633,9 +634,10 @@ class _Confirmations:
         self.pending_checks = 0
 
     def add_check(self, transaction: BaseDatabaseWrapper) -> None:
-        """Add a commit hook that survives savepoint rollbacks.
+        """Add a commit hook that checks whether replication was confirmed.
 
-        The last of these hooks to run raises NotConfirmed, if necessary.
+        The hook runs even if the current savepoint is rolled back. If there are several such hooks,
+        only the last one raises NotConfirmed.
         """
         self.pending_checks += 1
         hooks = cast(list[Any], transaction.run_on_commit)

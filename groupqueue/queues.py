@@ -648,11 +648,12 @@ class Queue:
             message_id: Id of the message.
 
         Returns:
-            The message's status. "handled" is only reported if the outcome was recorded. Without
-            HISTORY, outcomes are recorded temporarily for messages that this method has found in
-            the queue, for redriven messages, and for the first 200 messages of a group that an
-            operator has unblocked. Any other message that has left its group is reported as "dead"
-            if it is among the 500 newest dead letters, and "gone" otherwise.
+            The message's status. A message is only reported as "handled" if its outcome was
+            recorded. Without HISTORY, outcomes are only recorded temporarily, and in three cases:
+            an earlier call to this method found the message in the queue, the message was redriven,
+            or it was among the first 200 in a group that an operator unblocked. Any other message
+            that has left its group is reported as "dead" if it is among the 500 newest dead
+            letters, and as "gone" otherwise.
         """
         return self.follow_many([(group, message_id)])[0]
 
@@ -969,11 +970,11 @@ class PartialQueue(Queue):
         self._failed_nodes = FailedNodes()
 
     def partial(self) -> PartialQueue:
-        """Return this view."""
+        """Return `self`, because this view already skips unavailable shards."""
         return self
 
     def run(self, flow: Flow[T]) -> T:
-        """Like `Queue.run`, but wait at most once for each unavailable node."""
+        """Like `Queue.run`, but don't contact a node again after it was found to be unavailable."""
         if self.shards.layout.in_use == 1:
             return super().run(flow)
         with self._open_transport() as queue_transport:

@@ -148,7 +148,7 @@ def send_expired(queue: str, expired: Iterable[RemovedMessage]) -> None:
 
 
 def send_dead_lettered(queue: str, dead_lettered: Iterable[RemovedMessage]) -> None:
-    """Send message_dead for messages that were dead-lettered with the head of their group."""
+    """Send `message_dead` for messages that were dead-lettered because an earlier one failed."""
     for message in dead_lettered:
         send(
             message_dead,

@@ -263,7 +263,7 @@ class _RunChecker:
                 self.findings.report("I4", f"{text}, which matches none of its leases")
 
     def _check_done(self) -> None:
-        """Check that each acknowledged message was handled, and report it as lost if it wasn't."""
+        """Check that each acknowledged message was handled. Report any that wasn't as lost."""
         called: dict[str, set[str]] = {"invoke": set(), "ok": set()}
         for record in self.records:
             if record.event == "handle" and record.phase in called:

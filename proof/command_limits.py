@@ -32,7 +32,7 @@ MAX_HOLDERS = 1200
 
 
 class Bound(Protocol):
-    """Computes a script's command limit, excluding the fixed cost and the cost per write."""
+    """Computes how many Redis commands a script may call, excluding fixed and per-write costs."""
 
     def __call__(self, operation: Operation, /, *, has_costly_features: bool) -> int: ...
 
@@ -93,7 +93,7 @@ def _with_receipts(bound: Bound) -> Bound:
 
 
 def _per_argument(cost: int, argument: int) -> Bound:
-    """Return a bound proportional to the script argument at the given index."""
+    """Return a bound of `cost` times the value of the script argument at index `argument`."""
     return lambda operation, *, has_costly_features: cost * int(operation.args[argument])  # noqa: ARG005
 
 

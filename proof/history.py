@@ -273,7 +273,7 @@ _ENVELOPES_WITH_OPTIONS = [Envelope("0" * ID_LENGTH, "group", 0, b"", EnvelopeOp
 
 
 def duplicates(operation: Operation) -> dict[int, str]:
-    """Map the position of each deduplicated message to the id of the original."""
+    """Map each duplicate's position in the publish call to the id of the original message."""
     if operation.script != "publish_with" or operation.status not in (b"ok", b"repeated"):
         return {}
     return calls.publish("", _ENVELOPES_WITH_OPTIONS, publisher="", sequence=1).decode(

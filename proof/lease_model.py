@@ -232,7 +232,7 @@ class Leases:
             self.counts[group].failures += 1
 
     def start(self, parent: bytes, group: bytes) -> None:
-        """Transfer a message's counters to the slot assigned to it in a concurrent group."""
+        """Move a message's counters from its concurrent group to the slot in which it starts."""
         if parent in self.counts:
             self.counts[group] = self.counts.pop(parent)
 

@@ -111,7 +111,10 @@ class TransitionChecker:
         self._update_order()
 
     def _check_moves(self, published: set[str]) -> dict[str, Move]:
-        """Check added and moved messages, and return those that are no longer in any list."""
+        """Check the messages that were added to lists or moved between them.
+
+        Return the messages that were removed from a list and not added to another.
+        """
         removed: dict[str, Move] = {}
         redriven = {
             get_message_id(element): element
@@ -180,7 +183,7 @@ class TransitionChecker:
         self.states.keys[message.dedup_key] = (message.id, ends_us)
 
     def _check_added(self, move: Move, redriven: dict[str, bytes]) -> None:
-        """Check a message that was published, promoted or redriven into a list."""
+        """Check a message that was added to a list because it was published, due or redriven."""
         message_id, (group, _) = move.id, split_slot(move.group)
         tracked = self.states.messages.get(message_id)
         if message_id in self.sent:
@@ -209,12 +212,12 @@ class TransitionChecker:
             self._report("I1", text)
 
     def _check_unchanged(self, group: bytes, element: bytes, move: Move) -> None:
-        """Check that a promoted or redriven message is added to its original group unchanged."""
+        """Check that a scheduled or redriven message joins its original group unmodified."""
         if (move.group, move.element) != (group, element):
             self._report("I1", f"message {move.id} changed when joining {format_group(group)}")
 
     def _check_moved(self, source: Move, joined: Move) -> None:
-        """Check that a message changes lists only in a concurrent group or during a redrive."""
+        """Check that a message was moved only by a redrive or into a concurrent group's slot."""
         parent, slot = split_slot(joined.group)
         is_start = parent == source.group and slot.decode(errors="replace") == source.id
         if is_start and self.script in ("turn", "claim"):
@@ -332,9 +335,9 @@ class TransitionChecker:
                 order.put_last(message.group, message.id)
 
     def _find_leased(self) -> dict[bytes, list[list[str]]]:
-        """Return each group's leased messages, which are allowed to stay ahead of redriven ones.
+        """Return the ids of each group's leased messages, which may stay ahead of redriven ones.
 
-        If a lease is about to expire, it may be treated as either active or expired.
+        A lease that is about to expire may be treated as either active or expired.
         """
         allowed: dict[bytes, list[list[str]]] = {}
         for effect in self.operation.effects:

@@ -115,7 +115,7 @@ class _Step:
         self.leases.count_settlement(settlement)
 
     def _check_settlement(self, settlement: Settlement, ids: list[str], done: int) -> None:
-        """Check that an accepted settlement has the lease's token and refers to its messages."""
+        """Check that an accepted settlement matches the lease's token and messages."""
         group = settlement.group
         subject = f"{settlement.outcome} of {format_group(group)} under token {settlement.token}"
         held = self.leases.current.get(group)
@@ -225,7 +225,7 @@ class _Step:
     # Claiming -------------------------------------------------------------------------------
 
     def _check_abandoned(self) -> None:
-        """Check that a fetch claims nothing after its worker has abandoned it."""
+        """Check that a fetch claims nothing if it arrives after its worker has given up on it."""
         upto, at_us = self.checker.abandoned_fetches.get(self.args[0], (0, 0))
         number = int(self.args[1]) if self.script == "turn" else 0
         if 0 < number <= upto and self.at_us - at_us < CALL_RETENTION_US:

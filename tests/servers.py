@@ -86,7 +86,7 @@ _reserved_ports: dict[int, list[int]] = {}
 
 
 def _reserve_ports() -> range:
-    """Reserve a range of TCP ports. Binding the first port over UDP acts as the lock."""
+    """Reserve a range of TCP ports, using a UDP socket bound to the first port as a lock."""
     starts = PORTS[::PORTS_PER_BLOCK]
     for start in random.SystemRandom().sample(starts, len(starts)):
         with socket.socket(type=socket.SOCK_DGRAM) as lock, contextlib.suppress(OSError):

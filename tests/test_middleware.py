@@ -266,7 +266,7 @@ def test_each_attempt_continues_the_publisher_trace(spans: InMemorySpanExporter)
 
 
 def ids(spans: Iterable[Any]) -> list[int]:
-    """Return the span ids of spans or links."""
+    """Return the span id of each span or span link."""
     return [span.context.span_id for span in spans]
 
 

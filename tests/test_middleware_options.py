@@ -59,7 +59,10 @@ def install(settings: Settings, *middleware: object) -> None:
 
 
 class Probe:
-    """Middleware that records its calls. `errors` maps each step to an exception to raise once."""
+    """Middleware that records its calls.
+
+    `errors` maps the name of a step to an exception that the step raises once.
+    """
 
     def __init__(self, errors: dict[object, BaseException] | None = None, **options: Any) -> None:
         vars(self).update(options)

@@ -53,7 +53,7 @@ def recorder(monkeypatch: pytest.MonkeyPatch) -> Recorder:
 
 @pytest.fixture
 def published() -> Iterator[list[str]]:
-    """The ids sent with `message_published`, in order."""
+    """The message ids from the `message_published` signals, in the order they were sent."""
     message_ids: list[str] = []
 
     def receive(message_id: str, **_: object) -> None:

@@ -66,7 +66,7 @@ def svg(report: Report) -> str:
 
 
 def bars(report: Report, figure: str) -> list[Bars]:
-    """Return a panel's bars, fastest first, according to the results for the first payload."""
+    """Return the bars of one panel, sorted by throughput with the first payload, highest first."""
     values: dict[str, dict[str, float]] = {}
     for payload in PAYLOADS:
         for name, entry in report["figures"][payload][figure].items():

@@ -83,7 +83,10 @@ def _prepare_peers(patterns: Sequence[str]) -> Iterator[tuple[Peer, Environment]
 
 @contextlib.contextmanager
 def _servers(accounts: int, depth: int) -> Iterator[tuple[Job, Mapping[str, int]]]:
-    """Run PostgreSQL and Redis without fsync delays, and yield a job and the server pids."""
+    """Start PostgreSQL and Redis without fsync delays.
+
+    Yield a `Job` that uses both servers, and a mapping of the servers' names to their pids.
+    """
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="groupqueue-work-")))
         folder.chmod(0o711)  # The database may run as another user.
@@ -96,7 +99,10 @@ def _servers(accounts: int, depth: int) -> Iterator[tuple[Job, Mapping[str, int]
 
 
 def _summarize(rounds: Sequence[Figures], ours: Sequence[Figures]) -> Figures:
-    """Aggregate the rounds. The "ours" field is groupqueue's rate divided by this queue's."""
+    """Combine one queue's results from all rounds.
+
+    In the result, "ours" is groupqueue's throughput divided by this queue's throughput.
+    """
     compared = [
         measured | {"ours": reference["per_second"] / measured["per_second"]}
         for measured, reference in zip(rounds, ours, strict=True)

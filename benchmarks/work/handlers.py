@@ -1,4 +1,4 @@
-"""Register the groupqueue handler variant selected by the job's options."""
+"""Register the handler that the benchmark's options select."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if "across_groups" in OPTIONS:
 
     @handler("deposit", batch=OPTIONS["batch"], across_groups=True)
     def deposit_across_groups(deliveries: list[Delivery]) -> None:
-        """Apply the messages of many accounts with one read and one write."""
+        """Update several accounts with one database read and one write."""
         deposit_many(delivery.payload for delivery in deliveries)
 
 elif "batch" in OPTIONS:

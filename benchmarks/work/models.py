@@ -22,7 +22,7 @@ class Account(models.Model):
         return str(self.pk)
 
     def apply(self, *numbers: int) -> bool:
-        """Apply messages without saving the account. Return whether they were out of order."""
+        """Add deposits to the balance without saving. Return True if they arrived out of order."""
         is_late = numbers[0] <= self.highest
         self.balance += sum(numbers)
         self.highest = max(self.highest, *numbers)

@@ -15,7 +15,7 @@ SQL = ("statements_per_call", "commits_per_call")
 
 
 class CountedWorkload(NamedTuple):
-    """A small version of a workload, and the counts to compare with the baseline."""
+    """A scaled-down workload, and the names of the counters to compare with the baseline."""
 
     workload: Workload
     counts: tuple[str, ...]

@@ -52,7 +52,7 @@ if get_workload().has_batch_handlers:
 
     @handler("batch.busy", batch=BUSY_BATCH_SIZE)
     def handle_busy_batch(deliveries: list[Delivery]) -> None:
-        """Do nothing. Only the messages of the other handler are counted."""
+        """Do nothing. Messages on this topic don't count towards the measured throughput."""
 
 
 if get_workload().uses_database:

@@ -1,4 +1,4 @@
-"""Pass a workload to the Django project that publishes and handles it."""
+"""Pass a workload's parameters to the benchmark's subprocesses through environment variables."""
 
 from __future__ import annotations
 

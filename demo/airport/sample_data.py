@@ -24,7 +24,7 @@ STARTUP_TIMEOUT_SECONDS = 60
 
 
 def populate(user: str) -> None:
-    """Give every admin page something to show. Workers must be running to process the messages."""
+    """Create sample data for every admin page. Workers must be running to process the messages."""
     for group in PAUSED_AIRCRAFT:
         _pause(group, user, "in the hangar for inspection")
     _pause(PAUSED_BOOKING, user, "waiting for the tour operator")
@@ -66,7 +66,8 @@ def _publish_bookings() -> None:
 def _fill_outbox() -> None:
     """Create waiting and rejected outbox rows.
 
-    Rows wait because their paused group is full. One row is rejected because it reuses a dedup key.
+    Some rows have to wait because their group is paused and has reached its size limit. One row is
+    rejected because it reuses a dedup key with a different payload.
     """
     publish_many(
         Outgoing("seats.assigned", {"seat": f"{row}A"}, group=PAUSED_BOOKING)
@@ -87,7 +88,7 @@ def _redrive_one_bag(user: str) -> None:
 
 
 def _simulate_past_traffic(queue: str, *, messages_per_flight: int) -> None:
-    """Write a day of per-minute counters that follow the pattern of the first day's departures."""
+    """Store simulated statistics for the last 24 hours, based on the dataset's first day."""
     flights = Counter(
         int(row["scheduled_departure"][11:13]) for row in read_rows(FIRST_DAY_FLIGHTS)
     )

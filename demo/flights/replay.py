@@ -36,7 +36,7 @@ class Result:
 
     @property
     def is_correct(self) -> bool:
-        """Whether nothing is lost and every aircraft's flights are in order."""
+        """Whether all flights were processed, and each aircraft's flights are in order."""
         return self.processed == self.published and not self.out_of_order
 
     def __str__(self) -> str:

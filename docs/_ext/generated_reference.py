@@ -39,7 +39,7 @@ class ManagementCommand(SphinxDirective):
 
 
 class RemainingExports(SphinxDirective):
-    """Document the classes and functions in `groupqueue.__all__` that the page hasn't covered."""
+    """Document each class and function in `groupqueue.__all__` that isn't documented yet."""
 
     def run(self) -> list[nodes.Node]:
         documented = self.env.domains["py"].objects

@@ -34,8 +34,8 @@ def resume_halted(
 ) -> ActionResult:
     """Resume the halted groups that match a filter.
 
-    If the operator has already confirmed a list of matching groups, pass it as `confirmed` to
-    exclude groups that have halted since.
+    If the operator has already confirmed a list of groups, pass that list as `confirmed`. Groups
+    that halted after the confirmation are then left alone.
     """
     groups = context.queue.halted(selection) if confirmed is None else confirmed
     count = _run_counted(
@@ -152,7 +152,10 @@ def get_shard_cutoff(queue: Queue) -> str | None:
 
 
 def get_halt_cutoff(queue: Queue) -> datetime.datetime:
-    """Return a cutoff for `HaltFilter(until=…)`: the earliest current time among the shards."""
+    """Return the current server time, for use as `HaltFilter.until`.
+
+    If the shards' clocks differ, the earliest time is returned.
+    """
     replies = queue.run(queue.shards.each(lambda prefix: calls.trend(prefix, 1, 0, list)))
     return from_epoch_ms(min(reply[0] for reply in replies))
 
@@ -213,9 +216,9 @@ def _record_dead_letters(
 
 
 class _CountingQueue(Queue):
-    """A queue that adds up the counts returned by calls to one script.
+    """A `Queue` that counts the items changed by one Lua script, across all calls to it.
 
-    An interrupted action uses the total to report its progress.
+    If an action is interrupted, the count shows how much of it was completed.
     """
 
     def __init__(self, queue: Queue, script: str) -> None:

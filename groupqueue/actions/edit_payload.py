@@ -130,7 +130,7 @@ def edit(
 
 
 def _has_successor(queue: Queue, message: EditableMessage) -> bool:
-    """Return whether the next message in the group can supersede this one."""
+    """Return whether coalescing could discard this message in favour of the group's next one."""
     handler, delivery = message.handler, Delivery(message.lease, message.content, queue.name)
     if not (handler.resolve(delivery) if handler.resolve else handler).coalesce:
         return False

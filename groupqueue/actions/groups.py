@@ -73,7 +73,7 @@ def set_tier(context: ActionContext, group: str, tier: int) -> ActionResult:
 def release(
     context: ActionContext, group: str, token: int | None, *, max_token: int | None = None
 ) -> ActionResult:
-    """Release the lease identified by `token`.
+    """Release a group's lease, provided that its fencing token is `token`.
 
     If `token` is None, release all of the group's leases, except those whose token is greater than
     `max_token`.

@@ -84,7 +84,7 @@ def retry(context: ActionContext, ids: Collection[str]) -> ActionResult:
 
 
 def delete(context: ActionContext, ids: Collection[str], state: str | None = None) -> ActionResult:
-    """Delete messages that haven't been sent, if they are still in the given state."""
+    """Delete unsent outbox messages. If `state` is given, only delete messages in that state."""
     deleted: list[OutboxRow] = []
     failure = ""
     try:

@@ -57,7 +57,7 @@ class ActionForm:
         return self.data.get(name, "").strip()
 
     def get_required(self, name: str) -> str:
-        """Return a required hidden field that identifies the items the user confirmed."""
+        """Return the value of a required field. If it is empty, reject the form as outdated."""
         if not (text := self.get_text(name)):
             raise _outdated_form()
         return text
@@ -71,7 +71,10 @@ class ActionForm:
         return int(text)
 
     def get_selection(self, kind: JobKind) -> HaltFilter | LetterFilter:
-        """Decode a bulk job's filter. The form URL-encodes it to preserve control characters."""
+        """Return the filter for a bulk job.
+
+        The filter is posted as a URL-encoded string, so that control characters are preserved.
+        """
         params = dict(parse_qsl(self.get_required("wanted"), keep_blank_values=True))
         if kind == "resume":
             return parse_halt_filter(params)

@@ -90,7 +90,10 @@ class Table:
 
     @property
     def labelled_rows(self) -> list[tuple[Row, list[tuple[str, Cell]]]]:
-        """Each row with its (heading, cell) pairs. Narrow screens show a heading in every cell."""
+        """The rows, each with a list of (column heading, cell) pairs.
+
+        On narrow screens, each cell is displayed together with its column heading.
+        """
         return [(row, self._label_cells(row)) for row in self.rows]
 
     @property

@@ -27,9 +27,10 @@ from groupqueue.time_formats import format_exact_time
 
 
 def trend_graph(trend: Trend, context: PageContext, page: str, *, index: int = 0) -> Graph:
-    """Return a graph of the last hour, drawn from `trend`.
+    """Return a graph of the queue's throughput and backlog.
 
-    If the request selects the 24-hour range, that data is read from the queue instead.
+    By default, the graph shows the last hour, using the data in `trend`. If the user has selected
+    the last 24 hours, the data is read from Redis instead.
     """
     name, queue = f"trend-{index}", context.queue
     hours = "24" if context.params.get("hours") == "24" else "1"

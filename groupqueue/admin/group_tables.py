@@ -90,7 +90,8 @@ def groups_table(
 def _name_cell(group: GroupView, context: PageContext) -> Cell:
     """Return the cell for a group's name.
 
-    For a concurrent group, it also shows the id of an in-progress message or the slots in use.
+    For a concurrent group, the cell also shows how many messages are being handled. If the row
+    describes one of those messages, the cell shows the message's id instead.
     """
     name = formatting.identifier(group.group, link=context.url("group", group=group.group))
     if group.is_started:

@@ -52,7 +52,7 @@ else:
 
 @admin.register(GroupQueue)
 class GroupQueueAdmin(_ModelAdmin):
-    """The admin for queues, which have no database rows to add, change or delete."""
+    """The admin for queues. Queues aren't database rows, so there are no add or change forms."""
 
     def has_add_permission(self, request: HttpRequest) -> bool:  # noqa: ARG002
         """Return False: queues are defined in the settings."""
@@ -100,9 +100,10 @@ class GroupQueueAdmin(_ModelAdmin):
         )
 
     def get_urls(self) -> list[URLPattern]:
-        """Replace the default views.
+        """Return the URL patterns for the queue pages, in place of ModelAdmin's default patterns.
 
-        The URL names that the admin's sidebar and index page link to are kept.
+        The "changelist" and "change" URL names are kept, because the admin's sidebar and index page
+        link to them.
         """
         return [
             path("", self._wrap_view(self.changelist_view), name=_url_name("changelist")),

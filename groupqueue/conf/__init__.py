@@ -80,7 +80,10 @@ class TaskOptions(NamedTuple):
     task_options: Mapping[str, Mapping[str, Any]]
 
     def get_retention_ms(self, delay_seconds: float = 0.0, *, is_finished: bool) -> int:
-        """Return a result's TTL. For an unfinished task, the TTL includes the task's delay."""
+        """Return how long to keep a task's result, in milliseconds.
+
+        If the task hasn't finished, a minimum retention applies and `delay_seconds` is added to it.
+        """
         seconds = self.result_retention
         if not is_finished:
             seconds = max(seconds, PENDING_RESULT_RETENTION_SECONDS) + max(delay_seconds, 0.0)

@@ -78,7 +78,9 @@ class HistoryLimits(NamedTuple):
     def create(cls, seconds: float | None, count: int | None, *, is_json: bool) -> HistoryLimits:
         """Build the history's limits from a maximum age and a maximum number of entries.
 
-        If `is_json` is true, the scripts can read the topics of messages that were never delivered.
+        `is_json` says whether the queue uses the default JSON codec. If it does, the Lua scripts
+        can read a message's topic from its body, and record it even if no worker received the
+        message.
         """
         max_age_ms = _UNLIMITED if seconds is None else max(1, round(seconds * 1000))
         return cls(max_age_ms, f"{min(count or _UNLIMITED, _UNLIMITED)} {max_age_ms} {is_json:d}")

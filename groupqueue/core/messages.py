@@ -204,9 +204,10 @@ class Lease(NamedTuple):
         expires_ms: Expiry time in epoch milliseconds, or 0 if the message doesn't expire.
         rest: The remaining messages of a batch, in order.
         failing_since_ms: Server time of the first failure, or 0.
-        is_alone: Whether batching is suspended to isolate the message that crashed a worker.
-        lane: In a concurrent group, the message's slot, which is identified by the stored message
-            id. Otherwise an empty string.
+        is_alone: Whether the message is delivered on its own instead of in a batch, in order to
+            find out which message crashed a worker.
+        lane: In a concurrent group, the name of the slot that the message occupies. This is the id
+            under which the message is stored. Empty for other groups.
         outages: Number of failures caused by transient errors.
         outage_since_ms: Server time of the first transient error, or 0.
     """
@@ -245,7 +246,7 @@ class Lease(NamedTuple):
         return self.deliveries - 1 - self.failures
 
     def of(self, leased: Leased) -> Lease:
-        """Return a lease for a single message from `rest`, treating it as a first delivery."""
+        """Return a lease for one of the messages in `rest`, with a delivery count of 1."""
         message_id, published_ms, expires_ms, body = split_element(leased)
         return new_lease(
             self.group, self.token, message_id, body, self.priority, 1, 0, published_ms, expires_ms

@@ -53,8 +53,9 @@ class Interval:
 class Cron:
     """A schedule defined by a cron expression in a time zone.
 
-    Daylight saving time is handled as in Debian's cron. If a clock change skips a fixed time, the
-    tick occurs right after the change. If a time occurs twice, only the first occurrence ticks.
+    Daylight saving time is handled as in Debian's cron. If the clocks go forward past a fixed time
+    such as 02:30, the tick occurs right after the change. If the clocks go back and repeat that
+    time, the tick only occurs the first time.
     """
 
     expression: str
@@ -132,9 +133,10 @@ class Upcoming:
         overlap: The handler's `overlap` option.
         next_at: Time of the next tick, or None if the cron expression has no future matches.
         last_at: Time of the last tick, or None if there hasn't been one.
-        became: The last tick's outcome: "published", or the reason why it was skipped. The reasons
-            are "new" (the tick predates the schedule), "late", "running" and "full". Empty before
-            the first tick.
+        became: The outcome of the last tick, or an empty string before the first tick. It is
+            "published" unless the tick was skipped for one of these reasons: "new" (the tick
+            predates the schedule), "late" (the tick was missed), "running" (the previous message
+            hadn't finished) or "full" (the group was full).
         state: "active", "halted", "paused" or "unavailable". Nothing runs while the group is halted
             or paused, even though ticks may be published.
         backlog: Number of messages in the group, or None if its shard is unavailable.

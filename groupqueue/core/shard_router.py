@@ -71,7 +71,7 @@ class Shards:
         return self.command_for(self.layout.shards, allow_former=self.layout.is_changing)
 
     def command_for(self, shards: int, *, allow_former: bool = True) -> str:
-        """Return the reshard command to suggest in a message.
+        """Return the command line that reshards the queue, for use in errors and hints.
 
         By default it includes --allow-former, so processes with the old shard count keep working.
         """
@@ -92,8 +92,8 @@ class Shards:
     def of_group(self, group: str, make: ShardOperation[T], *, adds: bool = False) -> Flow[T]:
         """Run an operation on a group's shard, waiting if the group is being migrated.
 
-        Set `adds` if the operation only appends to the group. During a migration, such an operation
-        waits no longer than a publish does.
+        Pass `adds=True` if the operation only appends to the group. During a migration, it is then
+        treated like a publish, which has to wait less than other operations.
         """
         subject = f"+{group}" if adds else f"#{group}"
 
@@ -143,7 +143,10 @@ class Shards:
     def of_message(
         self, message_id: str, make: ShardOperation[T], is_found: Callable[[T], bool]
     ) -> Flow[T]:
-        """Try each shard, most likely first, until the message is found. Return the last result."""
+        """Run an operation on each shard in turn until it finds the message.
+
+        The shard that the id maps to is tried first. Return the result from the last shard tried.
+        """
 
         def attempt(layout: Layout) -> Flow[T]:
             # Make two passes while resharding: the message may move to a shard already visited.
@@ -199,9 +202,10 @@ class Shards:
     def learn(self, refusal: WrongShards | None = None) -> Flow[Layout]:
         """Refresh the shard layout. An unused queue is initialized from the SHARDS setting.
 
-        If a shard has rejected a call, both it and shard 0 adopt the newer of their two layouts. If
-        shard 0 is unavailable and the rejection contains a newer layout, that layout is used. This
-        is safe because every shard validates the layout of each call.
+        If a shard has rejected a call, its layout is compared with that of shard 0, and the newer
+        one is stored on both. If shard 0 is unavailable, the rejecting shard's layout is used,
+        provided that it is newer than this process's. That is safe because shards reject any call
+        that was routed with the wrong layout.
         """
         reported = refusal.stored if refusal else ""
         initial = Layout(self.setting, version=1).stored if self.setting > 1 else ""
@@ -272,8 +276,8 @@ class Shards:
     ) -> list[Batch]:
         """Split messages into one batch per shard.
 
-        Messages that were redirected to a new shard are sent last, because the old shards may still
-        redirect more messages there.
+        During resharding, the batches for the groups' old shards come first. An old shard may
+        redirect messages, which then have to be added to the batches for the new shards.
         """
         if layout.is_single:
             return [Batch(self.prefix(0), (), envelopes)]

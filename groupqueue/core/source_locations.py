@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class CallSite(NamedTuple):
-    """A source location, tied to a specific import or reload of its module."""
+    """A line of source code. Reloading its module produces a different `CallSite`."""
 
     code: CodeType
     line: int
@@ -18,7 +18,10 @@ class CallSite(NamedTuple):
         return f"{self.code.co_filename}:{self.line}"
 
     def differs_from(self, other: CallSite) -> bool:
-        """Return whether two sites differ, allowing for lines to move when a module is reloaded."""
+        """Return whether two call sites are different places in the source code.
+
+        Line numbers are ignored if the module was reloaded, because the lines may have moved.
+        """
         if self.code is other.code:
             return self.line != other.line
         ours, theirs = ((code.co_filename, code.co_qualname) for code in (self.code, other.code))
@@ -26,10 +29,10 @@ class CallSite(NamedTuple):
 
 
 def call_sites(frame: FrameType) -> tuple[CallSite, CallSite]:
-    """Return the line that a frame is running, and the module-level statement that led to it.
+    """Return two call sites: the frame's current line, and the module-level line that led to it.
 
-    If a project declares its handlers through its own decorator, the first line is the same for all
-    of them, and only the module-level statement tells them apart.
+    If a project wraps `@handler` in its own decorator, the first call site is the same for every
+    handler. Only the second one tells the handlers apart.
     """
     outer = frame
     while outer.f_code.co_name != "<module>" and outer.f_back:

@@ -50,9 +50,9 @@ def decode_record(
 ) -> TaskRecord:
     """Decode a task record from a script reply.
 
-    The current state is derived from the message's `location`, the fencing `token` of its group's
-    lease, and the message's last `error`. An empty location means that the latest event has just
-    been written.
+    The task's current state is derived from three values: `location` (where the message is in the
+    queue), `token` (the fencing token of the group's lease) and `error` (the message's last error).
+    `location` is empty if the record has just been written.
     """
     group, body, *lines = parts
     events = tuple(map(_decode_event, lines))

@@ -53,7 +53,8 @@ def _holder(view: GroupView) -> str:
 def _group_name(view: GroupView) -> str:
     """Return the group's name.
 
-    For a concurrent group, add the id of an in-progress message or the number of slots in use.
+    For a concurrent group, append how many messages are being handled. If `view` describes one of
+    those messages, append the message's id instead.
     """
     name = identifier(view.group)
     if view.is_started:

@@ -49,7 +49,7 @@ def format_related(related: RelatedMessages) -> str:
 
 
 def format_history(history: History) -> str:
-    """Return a table of finished messages, followed by the start time of the history."""
+    """Return a table of finished messages, and a line that says how far back the history goes."""
     rows: list[tuple[str | int, ...]] = [
         (
             format_time(entry.finished_at),

@@ -18,14 +18,14 @@ class ClockReading(NamedTuple):
     received_at: float
 
     def before_ms(self, local_time: float) -> int:
-        """Convert a local monotonic time to server time, erring on the early side."""
+        """Convert a local monotonic time to server time. The result may be early, but not late."""
         return self.server_ms - max(0, math.ceil((self.received_at - local_time) * 1000))
 
     def offset_ms(self) -> int:
         """Return the offset of the server's clock from the local wall clock.
 
-        A reading of the server's clock only gives a range of possible offsets. The offset closest
-        to zero is used.
+        Because of network latency, the offset is only known to lie within a range. The value in
+        that range that is closest to zero is returned.
         """
         before, wall_ms, after = time.monotonic(), time.time() * 1000, time.monotonic()
         lowest = self.server_ms + (before - self.received_at) * 1000 - wall_ms

@@ -42,7 +42,7 @@ class Commit:
         self.time_ms: int | None = None
 
     def on_commit(self) -> None:
-        """Capture the commit time, and store it immediately if the transaction was long."""
+        """Note the commit time. If the transaction was long, also write it to the outbox rows."""
         self.time_ms = queries.commit_time_ms()
         if self.time_ms - get_timestamp_ms(self.message_ids[0]) > TOLERANCE_MS:
             record(self._using, self.message_ids, self.time_ms)
@@ -76,7 +76,7 @@ def is_timed(envelope: Envelope) -> bool:
 
 
 def local_time_ms(message_id: str) -> int | None:
-    """Return a message's commit time if this process is running the transaction's commit hooks."""
+    """Return the commit time of a message that this process is committing, otherwise None."""
     commit = _by_message_id.get(message_id)
     return None if commit is None else commit.time_ms or queries.now_ms()
 
@@ -95,7 +95,7 @@ def record(using: str, message_ids: Collection[str], time_ms: int) -> None:
 
 
 def resolve(using: str, rows: Sequence[Row], own_times: dict[str, int]) -> list[Row]:
-    """Return the rows with their commit times.
+    """Return the rows, with their commit times filled in.
 
     `own_times` maps the ids of the caller's messages to their commit times. For other rows, wait
     briefly for their publishers to record the commit time.

@@ -1,7 +1,7 @@
 """Sort a large outbox backlog so that overdue messages are enqueued in order of due time.
 
-This only decides which call sends a row. Within a call, rows are sorted by `order_rows` in
-lua/publish/_outbox.lua.
+A large backlog is sent to Redis in several calls, and this module only determines which rows go in
+which call. Within each call, the rows are sorted by `order_rows` in lua/publish/_outbox.lua.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ Reader = Callable[[str, list[Delivery]], inbox_queries.State]
 
 
 class _Conflict(Exception):
-    """Another worker changed the inbox during the call, which was rolled back."""
+    """The handler's transaction was rolled back because another worker changed the inbox."""
 
 
 def call_once(
@@ -95,7 +95,10 @@ def _get_readers(first_read: Reader | None) -> list[Reader]:
 def _attempt(
     argument: Delivery | list[Delivery], using: str, is_held: Callable[[], bool], read: Reader
 ) -> Iterator[Delivery | list[Delivery] | None]:
-    """Yield the unhandled messages, if any, inside a transaction that records them."""
+    """Open a transaction and yield the messages that haven't been handled yet, if any.
+
+    The same transaction records them in the inbox as handled.
+    """
     deliveries = _as_list(argument)
     first = deliveries[0]
 
@@ -144,7 +147,7 @@ def _attempt(
 
 
 def _check_fences(deliveries: list[Delivery], state: inbox_queries.State) -> None:
-    """Raise StaleLease if a transaction was committed under a newer lease of any group."""
+    """Raise StaleLease if the inbox shows that a delivery's group has since been leased again."""
     leases = {(delivery.place, delivery.fencing_token): delivery for delivery in deliveries}
     for (place, token), delivery in leases.items():
         fence = state.fences.get(place)

@@ -122,9 +122,9 @@ class InboxPruner:
                 yield 0.0
 
     def _check(self, batch: Sequence[_Row]) -> Flow[dict[int, bool | None]]:
-        """Map each row's primary key to whether any of its messages still exists.
+        """Return whether each inbox row refers to a message that still exists.
 
-        None means that this could not be determined.
+        The result maps each row's primary key to True, False, or None if the answer is unknown.
         """
         shards = self._config.shards
         # A row that is still in an outbox is sent again if Redis loses its data.

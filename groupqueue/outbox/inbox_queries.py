@@ -1,4 +1,7 @@
-"""SQL queries for the inbox, which has one record per handled message and one fence row per group.
+"""SQL queries for the inbox, which records the messages that `once` handlers have handled.
+
+The inbox has one record per message. It also has one "fence row" per group, which stores the lease
+under which the group's last transaction was committed.
 
 Raw SQL is faster than the ORM here, and sends no model signals. A project's catch-all `post_save`
 receiver might otherwise publish a new message for every message that is handled.
@@ -67,7 +70,7 @@ class _FenceWrite(NamedTuple):
 
 
 def read(using: str, deliveries: Sequence[Delivery]) -> State:
-    """Read the state for messages of one queue, in a single query."""
+    """Read the inbox state for several messages from the same queue, in a single query."""
     queue = deliveries[0].queue
     message_ids = [delivery.id for delivery in deliveries]
     places = {
@@ -117,7 +120,7 @@ def record(using: str, deliveries: Sequence[Delivery], fences: Mapping[bytes, Fe
 
 
 def refresh(using: str, queue: str, message_ids: Collection[str]) -> None:
-    """Restart the retention period of redelivered messages, in case they are delivered again."""
+    """Postpone the expiry of these messages' inbox records, as they may be delivered again."""
     records = InboxRecord.objects.using(using).filter(queue_key=queue_key(queue))
     records.filter(message_id__in=message_ids).update(seen_ms=now_ms())
 
@@ -158,7 +161,7 @@ def _read_postgresql(queue: str, keys: list[str], message_ids: list[str]) -> tup
 def _write_portable(
     using: str, queue: str, writes: Sequence[_FenceWrite], records: Sequence[tuple[str, bytes]]
 ) -> bool:
-    """Write fences and `(message id, group)` records. Return False if a fence has changed."""
+    """Write fence rows and inbox records. Return False if a fence row changed after it was read."""
     for write in writes:
         if not queries.execute(using, *_fence_statement(queue, write)):
             return False

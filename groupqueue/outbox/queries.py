@@ -186,7 +186,10 @@ def now_ms() -> int:
 
 
 def commit_time_ms() -> int:
-    """Return the current time plus 1 ms, so that it differs from any row's publish time."""
+    """Return the commit time to store for a transaction that has just been committed.
+
+    One millisecond is added to the current time, so that the result never equals a publish time.
+    """
     return now_ms() + 1
 
 

@@ -72,8 +72,8 @@ class Relay(threading.Thread):
     def catch_up(self) -> bool:
         """Send pending rows now, and return whether any were sent since the last call.
 
-        A burst worker calls this before it exits. The rows are sent even if this worker isn't the
-        leader, because the leader may be a previous burst worker that has already exited.
+        A worker in burst mode calls this before it exits. The rows are sent even if this worker
+        isn't the leader, because the leader may be an earlier worker that has already exited.
         """
         with self._lock:
             self._poll(leader_only=False)
@@ -199,9 +199,10 @@ class TableRelay:
         return is_vacant
 
     def _request_role(self, transport: RedisTransport, prefix: str, deleted: list[str]) -> set[str]:
-        """Request the relay role for a shard, and return the message ids recorded as sent.
+        """Ask to become a shard's relay. Return the ids of the outbox messages sent to the shard.
 
-        Each id can be removed from the shard once its outbox row has been deleted.
+        The shard keeps these ids to detect duplicates. An id is no longer needed once its outbox
+        row has been deleted.
         """
         if not self._database_name:
             with autocommit(self._using):

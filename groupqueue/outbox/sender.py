@@ -180,10 +180,10 @@ class Sender:
         return entries
 
     def _list(self, limit: int, groups: set[str] | None) -> tuple[list[queries.RowInfo], set[str]]:
-        """Return the pending rows in the order in which to send them, and a set of group keys.
+        """Return the pending rows in sending order, and the keys of groups with overdue messages.
 
-        If the rows don't fit in one call, the set has the groups with overdue scheduled messages.
-        Otherwise it is empty.
+        Scheduled messages are only checked for being overdue if the rows don't fit in one call. If
+        they do fit, the set of keys is empty.
         """
         blocked = self._blocked_groups if groups is None else ()
         entries = queries.list_pending(

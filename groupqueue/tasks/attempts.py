@@ -56,8 +56,9 @@ class Attempt:
     def must_record_start(self, *, needs_history: bool) -> bool:
         """Return whether the start of the attempt must be recorded in Redis.
 
-        This is usually unnecessary: the `result` script infers a first attempt from the group's
-        lease, and `record` stores the attempt with its outcome.
+        A first attempt usually needs no separate record. While it runs, the `result` script can
+        tell from the group's lease that it has started. When it ends, its start is stored together
+        with its outcome.
         """
         delivery = self._delivery
         is_inferred = delivery.deliveries == 1 and delivery.is_head
@@ -168,7 +169,7 @@ class Attempt:
     def _get_record_deadline(self) -> float:
         """Return the time at which to stop waiting for Redis.
 
-        This is before the task's timeout, because exceeding the timeout would run the task again.
+        The deadline falls before the task's timeout, because a task that times out is run again.
         """
         now, seconds = time.monotonic(), self._config.visibility_timeout
         base = registered()[self._delivery.topic]

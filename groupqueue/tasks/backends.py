@@ -95,7 +95,10 @@ class _BaseGroupBackend(BaseTaskBackend):
             record_declaration(task)
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
-        """Check the settings of a backend subclass, which groupqueue's other checks don't cover.
+        """Run the system checks for this backend.
+
+        The options are only validated here for subclasses. The built-in backends are covered by
+        groupqueue's own system checks.
 
         Args:
             **kwargs: The arguments of a system check.
@@ -307,8 +310,8 @@ class DummyBackend(_BaseGroupBackend, compat.DummyBackend):
 def _choose_database(database: str | None) -> str | None:
     """Choose the database whose transaction the task is enqueued in.
 
-    If a transaction is open on the backend's DATABASE, that database is used. Otherwise, the
-    database of a running `once` handler takes precedence.
+    If a transaction is open on the backend's DATABASE, choose that database. Otherwise, choose the
+    database of the running `once` handler, if there is one, and fall back to DATABASE.
     """
     if database and connections[database].in_atomic_block:
         return database

@@ -44,7 +44,7 @@ def has_custom_receivers(signal: Signal) -> bool:
 
 
 def is_logged() -> bool:
-    """Return whether the framework's own receivers log a task's start and success."""
+    """Return whether the Tasks framework's INFO records about tasks would reach a log handler."""
     logger = _framework_log if _framework_log.isEnabledFor(logging.INFO) else None
     # Django enables INFO by default, but its console handler drops the records unless DEBUG is on.
     while logger:

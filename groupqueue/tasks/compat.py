@@ -43,7 +43,7 @@ else:
         )
 
     class GenericTask:
-        """Makes `Task[P, R]` usable as a base class. Django's Task isn't generic at runtime."""
+        """A stand-in that allows subclassing `Task[P, R]`, since Task isn't generic at runtime."""
 
         def __class_getitem__(cls, _: Any) -> type[Task]:
             return Task

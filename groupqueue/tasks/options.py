@@ -77,8 +77,9 @@ def get_options(task: Task[..., Any], alias: str) -> dict[str, Any]:
 def apply_settings(path: str, alias: str, declared: Mapping[str, Any]) -> dict[str, Any]:
     """Merge a task's declared options with TASK_OPTIONS.
 
-    Patterns are applied first (shortest to longest), then the declared options, and finally the
-    entry for the task's exact path.
+    Options are applied in this order, with later ones taking precedence: TASK_OPTIONS entries whose
+    wildcard pattern matches the task (shortest pattern first), the declared options, and the entry
+    for the task's exact path.
     """
     entries = conf.task_options(alias).task_options
     options: dict[str, Any] = {}

@@ -195,7 +195,7 @@ def _check_arguments(payload: Any) -> str:
 
 
 def _check_signature(task: Task[..., Any], args: list[Any], kwargs: dict[str, Any]) -> None:
-    """Raise UnknownTask if the arguments were meant for another version of the task."""
+    """Raise UnknownTask if the arguments don't match the task function's current signature."""
     try:
         inspect.signature(task.func, follow_wrapped=False).bind(*args, **kwargs)
         # A decorator may supply further arguments to the function that it wraps.

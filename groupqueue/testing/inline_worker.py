@@ -279,7 +279,7 @@ class _InlineWorker:
         return self.deliver_next()
 
     def _advance_clock(self) -> int:
-        """Advance to the earliest timer, and return the number of timers that were pending."""
+        """Advance time until the shortest delay ends. Return how many delays were pending."""
         shards = [
             ShardTimers(self._transport.client_of(prefix), prefix, exclude=self._unhandled)
             for prefix in self._prefixes

@@ -117,7 +117,10 @@ class Transport(ABC, Generic[N]):
         """Return a node with its own connection pool for the client's server."""
 
     def _node(self, cluster: Cluster, address: Address, *, quick: bool = False) -> N:
-        """Return the client for a node. If `quick` is true, it has the short discovery timeout."""
+        """Return the client for a cluster node.
+
+        If `quick` is true, the client uses the short timeout that is meant for cluster discovery.
+        """
         if node := self._nodes.get((address, quick)):
             return node
         node = self._new_node(cluster.client_at(address))
@@ -239,7 +242,7 @@ class Transport(ABC, Generic[N]):
     def _limit_delays(
         self, prefix: str, delays: Iterable[float], limit_seconds: float
     ) -> Iterator[float]:
-        """Yield the delays until the total wait for the shard's node reaches `limit_seconds`.
+        """Yield retry delays until calls have waited `limit_seconds` in total for a shard's node.
 
         The total includes the time that other calls have waited for the same node.
         """

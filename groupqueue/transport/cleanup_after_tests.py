@@ -40,7 +40,7 @@ def clear() -> None:
 
 
 def _clear_overridden_servers() -> None:
-    """Clean up the servers that this process only used through overridden settings."""
+    """Delete test keys from the servers that were only configured through overridden settings."""
     for queue in conf.configured_queues():
         prefix = conf.get_config(queue).prefix.partition(":")[0]
         connections.used_in_tests.pop((connections.location(queue), prefix), None)

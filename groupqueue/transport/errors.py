@@ -121,7 +121,7 @@ def combine_errors(earlier: ServerUnavailable, later: ServerUnavailable) -> Serv
 
 
 def rejected_retry_error(earlier: ServerUnavailable, rejection: GroupQueueError) -> GroupQueueError:
-    """Return the error to raise when the server rejects a retry.
+    """Return the error to raise when a failed call is sent again and the server rejects it.
 
     The retry had no effect, but an earlier attempt that got no reply may have been executed.
     """

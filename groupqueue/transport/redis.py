@@ -206,8 +206,8 @@ class RedisTransport(Transport[Node]):
     ) -> Turned:
         """Settle finished deliveries and claim new groups in one round trip.
 
-        More round trips are needed if over 1,000 scheduled messages are due, because they are moved
-        to their groups first.
+        If more than 1,000 scheduled messages are due, it takes extra round trips to move them to
+        their groups first.
 
         Args:
             worker_id: Unique name of the worker.
@@ -302,8 +302,8 @@ class RedisTransport(Transport[Node]):
             timeout_seconds: Maximum time to wait, capped at 2.5 seconds.
             min_priority: If set, poll for a due group in this tier or above instead of waiting for
                 a signal, because wake-up signals don't specify a tier.
-            goes_on: Called periodically. The wait ends early if it returns False, provided that
-                `breaks_off` is true.
+            goes_on: A function that is called periodically and returns False to end the wait early.
+                This only works if the transport's `breaks_off` property is true.
             prefix: Key prefix of the shard. Defaults to the transport's.
 
         Returns:

@@ -110,10 +110,11 @@ class ReplicaWaiter:
         return _primary_knows_replica(client, "connected_slaves")
 
     def _check_epoch(self) -> bool:
-        """Return True only if no Sentinel failover can have occurred since the last check.
+        """Return whether it is certain that there was no Sentinel failover since the last check.
 
-        During a failover, the former primary accepts writes, and the replicas that have not been
-        reconfigured yet acknowledge them. All of those writes are lost.
+        During a failover, the old primary can still accept writes, and replicas that haven't been
+        reconfigured yet can still acknowledge them. Those writes are lost when the failover
+        completes.
         """
         if self._sentinels is None:
             return True

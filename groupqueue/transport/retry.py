@@ -93,10 +93,10 @@ def _has_sequence_number(call: ScriptCall[Any]) -> bool:
 def _confirm_rejection(
     call: ScriptCall[Any], error: ServerUnavailable, rejection: GroupQueueError
 ) -> Flow[bool]:
-    """Prevent an earlier attempt that is still in transit from taking effect.
+    """After a retried publish is rejected, prevent the original call from taking effect later.
 
-    Return False if that attempt has already stored the messages. The caller can then ignore the
-    rejection of the retry.
+    Return False if the original call has already stored the messages. The caller can then ignore
+    the rejection.
     """
     try:
         return bool((yield calls.consume_sequence_number(call)))

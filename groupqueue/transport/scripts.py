@@ -90,7 +90,7 @@ class _Index(NamedTuple):
 
 
 def _read_files() -> dict[str, str]:
-    """Return the text of every Lua file by its path below `lua/`."""
+    """Return the text of every Lua file, keyed by its path relative to `lua/`."""
     return {
         f"{area.name}/{file.name}": file.read_text("utf-8")
         for area in (resources.files("groupqueue") / "lua").iterdir()
@@ -102,7 +102,7 @@ def _read_files() -> dict[str, str]:
 
 @cache
 def _index() -> _Index:
-    """Index the scripts, and the `--@define` sections of `_<library>.lua` files, by name."""
+    """Index all scripts by name, along with the `--@define` sections in the Lua library files."""
     index = _Index(scripts={}, sections={})
     for file, text in sorted(_read_files().items()):
         stem = file.rpartition("/")[2].removesuffix(".lua")
@@ -126,11 +126,13 @@ def _register(sources: dict[str, _Source], kind: str, name: str, source: _Source
 
 
 def _expand_includes(source: _Source, *, seen: set[str], path: tuple[str, ...]) -> str:
-    """Expand each include at its first occurrence. Circular includes are an error.
+    """Replace each include directive with the section that it names.
 
-    Redis evaluates every function definition on every call. A lazy include defers that cost until
-    its function is called. Anything that a lazy section includes is only visible inside that
-    section.
+    Each section is only included once. Circular includes are an error.
+
+    Redis evaluates all of a script's function definitions every time the script runs. With
+    `--@lazy`, a section is only evaluated when its function is called. Anything that such a section
+    includes is only visible inside that section.
     """
     if invalid := _INVALID_DIRECTIVE.search(source.text):
         raise ValueError(f"{source.file} has an invalid directive: {invalid[0]!r}")

@@ -40,7 +40,7 @@ class ThreadGroup:
             return self._threads[key]
 
     def join(self, seconds: float | None = None) -> None:
-        """Wait for the running threads, for at most `seconds` in total if given."""
+        """Wait for the running threads to finish. `seconds` optionally limits the total wait."""
         deadline = None if seconds is None else time.monotonic() + seconds
         with self._lock:
             threads = list(self._threads.values())

@@ -100,10 +100,10 @@ def work() -> int:
 
 
 def reset_signal_handlers() -> None:
-    """Restore the default signal handlers in a process forked by a handler.
+    """Restore the default signal handlers in a process forked by a message handler.
 
-    If this isn't called at the time of the fork, `os_signals.install_signal_handler` restores them
-    when the first signal arrives.
+    If this function isn't called at the time of the fork, the signal handler installed by
+    `os_signals.install_signal_handler` restores the defaults when the first signal arrives.
     """
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -124,7 +124,7 @@ def _read_line(command_fd: int) -> str:
 
 
 def _get_exit_code(error: Exception) -> int:
-    """Return the exit code for an error. It tells the supervisor whether a restart could help."""
+    """Return the exit code for an error. The code tells the supervisor if a restart could help."""
     from django.core.exceptions import ImproperlyConfigured  # noqa: PLC0415
 
     from groupqueue.exceptions import ConfigurationError  # noqa: PLC0415

@@ -35,7 +35,7 @@ class CrossGroupBatch(InFlight):
 
     @property
     def started_at(self) -> float | None:
-        """The call's start time. It is stored on the member leases for timeout checks."""
+        """The handler call's start time. It is stored on each member lease for timeout checks."""
         return self.members[0].started_at
 
     @started_at.setter
@@ -55,7 +55,7 @@ class CrossGroupBatch(InFlight):
 
     @property
     def is_lost(self) -> bool:
-        """Whether any lease is lost, in which case the handler may have returned early."""
+        """Whether any member lease has been lost. If so, the handler may have returned early."""
         return any(member.is_lost for member in self.members)
 
     @is_lost.setter
@@ -64,7 +64,10 @@ class CrossGroupBatch(InFlight):
             member.is_lost = value
 
     def sort_acknowledged(self) -> None:
-        """Move each group's leading acknowledged deliveries to the front of the batch."""
+        """Move acknowledged deliveries to the front of the batch.
+
+        A delivery is moved only if all earlier deliveries in its group were also acknowledged.
+        """
         leading = {
             delivery
             for member in self.members

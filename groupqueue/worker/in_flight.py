@@ -119,16 +119,20 @@ class InFlight:
 
     @property
     def delivery(self) -> Delivery | None:
-        """The first unfinished delivery, or else the last one. None if decoding failed."""
+        """The first unfinished delivery, or the last delivery if all are finished.
+
+        This is None if the message could not be decoded.
+        """
         return (
             self.deliveries[min(self.done, len(self.deliveries) - 1)] if self.deliveries else None
         )
 
     @property
     def acknowledged(self) -> int:
-        """The number of messages that are done even if the current call fails.
+        """The number of messages that count as done even if the current handler call fails.
 
-        This includes the leading messages that a running batch handler has acknowledged.
+        This includes the messages that a running batch handler has acknowledged, up to the first
+        one that it hasn't.
         """
         count = self.done
         if self.handler is not None and self.handler.batch is not None:

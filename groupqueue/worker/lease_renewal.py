@@ -47,7 +47,10 @@ class LeaseRenewer(threading.Thread):
         send_signal: Callable[..., None],
         send_heartbeat_if_due: Callable[[], None],
     ) -> None:
-        """`send_heartbeat_if_due` is called between renewals, at least once a second."""
+        """Initialise the renewer.
+
+        `send_heartbeat_if_due` is called between renewals, at least once a second.
+        """
         super().__init__(name="groupqueue-lease-renewer", daemon=True)
         self._worker_id = worker_id
         self._transports = transports

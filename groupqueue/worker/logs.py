@@ -265,10 +265,10 @@ class OutageLoggers(dict[tuple[str, int], OutageLogger]):
 
 @contextlib.contextmanager
 def log_interrupted(running: Sequence[tuple[Delivery, float]]) -> Iterator[None]:
-    """Log interrupted messages, given as `(delivery, seconds)`, in a background thread.
+    """Log interrupted messages in a background thread while the `with` block runs.
 
-    The caller releases the messages' leases inside the block, so that slow logging and an
-    unresponsive server don't delay each other.
+    `running` lists the messages as `(delivery, seconds)` pairs. The caller releases their leases
+    inside the block, so that slow logging and an unresponsive server don't delay each other.
     """
     thread = threading.Thread(target=_log_interruptions, args=(running,), daemon=True)
     with contextlib.suppress(RuntimeError):  # The thread limit has been reached.

@@ -82,7 +82,7 @@ class ClaimShares:
         self._credit = 1.0 - self._share if self._share > 0 else 0.0
 
     def preference(self, want: int) -> Preference:
-        """Return the tier preference for a fetch of `want` groups."""
+        """Return the priority settings for a fetch that claims up to `want` groups."""
         # The epsilon stops floating-point error from rounding a whole claim down.
         earned = int(self._credit + want * self._share + 1e-9)
         return Preference(self.min_priority, min(max(earned, 0), want), self._threshold)

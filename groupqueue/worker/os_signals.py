@@ -43,7 +43,7 @@ def handle_signals(callback: SignalHandler, *, wakeup_fd: int = -1) -> Iterator[
 
 
 def handle_signals_until_exit(callback: SignalHandler) -> None:
-    """Call `callback` on SIGTERM or SIGINT, and ignore both during interpreter shutdown.
+    """Call `callback` on SIGTERM or SIGINT. Ignore both signals during interpreter shutdown.
 
     Shutdown can be slow, and there is nothing left to stop by then.
     """
@@ -66,7 +66,7 @@ def _ignore_signals() -> None:
 
 
 def install_signal_handler(signum: signal.Signals, callback: SignalHandler) -> None:
-    """Install a signal handler that is restored if a message handler replaces it."""
+    """Install an OS signal handler that will be restored if a message handler replaces it."""
     pid = os.getpid()
 
     def handle_unless_forked(*arguments: object) -> None:

@@ -235,7 +235,10 @@ class WorkerProcess:
 
     @contextlib.contextmanager
     def _abort_on_error(self) -> Iterator[None]:
-        """Exit on any exception, such as an internal error or SystemExit from a receiver."""
+        """Exit the process if the block raises any exception.
+
+        The exception could be an internal error, or SystemExit raised by a signal receiver.
+        """
         try:
             yield
         except BaseException:
@@ -243,7 +246,7 @@ class WorkerProcess:
             self._abort("pump failed")
 
     def drain(self, reason: str, *, seconds: float | None = None) -> None:
-        """Stop claiming, and exit once the running handlers are settled.
+        """Stop claiming, and exit once the leases of the running handlers are settled.
 
         Unfinished messages are released after `seconds`, which defaults to --shutdown-timeout. If
         the process is only being recycled, that time limit doesn't apply until the process is also
@@ -333,7 +336,7 @@ class WorkerProcess:
         )
 
     def _read_commands(self, commands: FileIO) -> None:
-        """Queue the supervisor's commands. EOF counts as a command to drain."""
+        """Read the supervisor's commands and queue them. EOF is treated as a "drain" command."""
         for command in commands:
             self._commands.put(command.decode().strip())
         self._commands.put("supervisor gone")
@@ -392,7 +395,7 @@ class WorkerProcess:
             threading.Thread(target=self._exit_when_settled, daemon=True).start()
 
     def _exit_when_settled(self) -> None:
-        """Exit once only timed-out handlers are still running."""
+        """Exit as soon as the only handlers still running are those that have timed out."""
         time.sleep(SETTLED_CHECK_SECONDS)
         while not self._renewer.is_idle:
             time.sleep(SETTLED_CHECK_SECONDS)

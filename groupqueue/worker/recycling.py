@@ -21,7 +21,7 @@ class RecyclingLimits:
     """
 
     def __init__(self, options: WorkerOptions, report: Callable[[dict[str, object]], None]) -> None:
-        """Measure the initial memory use. The process must have finished starting up."""
+        """Record the initial memory use. Call this only after the process has started up."""
         self.messages = 0
         """The number of messages that the process has attempted, whatever their outcome."""
         self.is_deferred = False
@@ -49,7 +49,7 @@ class RecyclingLimits:
                 )
 
     def limit_capacity(self, capacity: int) -> int:
-        """Limit the lease capacity, so that prefetching doesn't exceed the message limit."""
+        """Return `capacity`, reduced so that prefetching doesn't exceed the message limit."""
         if self.is_deferred:
             return capacity
         if self._has_asked or self.messages >= self._max_messages:

@@ -22,10 +22,10 @@ def exclude_losses(
     *,
     is_confirmed: bool,
 ) -> tuple[list[LogEvent], Counter[tuple[str, str]]]:
-    """Return the records to check, and the loss counts by failover and kind.
+    """Return the records to check, and the number of lost writes by failover and kind.
 
     `failovers` holds the `at_ns` range of each failover that may lose writes. If `is_confirmed` is
-    true, publishers waited for a replica, so no publish may be lost.
+    true, publishers waited for a replica, so no published message may be lost.
     """
     stored = {
         sent.id

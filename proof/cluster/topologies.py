@@ -84,7 +84,10 @@ def sentinel_topology(kind: Kind, folder: Path) -> Iterator[Topology]:
 
 
 def get_sentinel_client(port: int = 0) -> redis.Redis:
-    """Return a client for the run's Sentinel. Outside a run, use the Sentinel on `port`."""
+    """Return a client for the primary, as located by the current run's Sentinel.
+
+    If this process isn't part of a run, use the Sentinel that listens on `port`.
+    """
     config = get_run_config()
     return Sentinel([(HOST, config.sentinel_port if config else port)]).master_for(NAME)
 

@@ -134,7 +134,7 @@ class ClusterFaults:
         return lost["published"] > 0
 
     def failover_losing_only_acks(self) -> bool:
-        """Trigger a failover that loses claims and acknowledgements but keeps the backlog."""
+        """Trigger a failover that loses claims and acknowledgements but no published messages."""
         pair = self._choose_pair()
         with process_fault_lock, contextlib.ExitStack() as stack:
             stack.callback(connection.close)
@@ -187,7 +187,10 @@ class ClusterFaults:
 
     @contextlib.contextmanager
     def _failover(self, primary: Server, replica: Server) -> Iterator[None]:
-        """Block replication, then fail over on exit so that the primary's new writes are lost."""
+        """Stop replication, and trigger a failover when the `with` block ends.
+
+        Any writes that the primary accepted during the block are lost.
+        """
         started = time.time()
         send_command(primary, "ACL", "SETUSER", "default", "-psync", "-sync", "-replconf")
         send_command(primary, "CLIENT", "KILL", "TYPE", "replica")
@@ -199,7 +202,10 @@ class ClusterFaults:
     def _wait_for_unreplicated(
         self, primary: Server, replica: Server, wanted: Counter[str]
     ) -> Counter[str]:
-        """Wait until the replica's counters lag behind by `wanted`, and return the actual lag."""
+        """Wait for the replica to fall behind, and return the difference in each counter.
+
+        `wanted` is the minimum difference between the primary's and the replica's counters.
+        """
 
         def difference() -> Counter[str]:
             return self._read_counters(primary) - self._read_counters(replica)

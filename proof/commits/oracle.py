@@ -150,7 +150,7 @@ def _find_reordered(history: History) -> Iterator[str]:
 
 
 def _may_be_restored(history: History, earlier: Publication, later: Publication) -> bool:
-    """Return whether a failover may have undone the removal of a superseded message."""
+    """Return whether a failover may have restored a message that coalescing had removed."""
     return earlier.coalesces and any(
         earlier.due_at <= end and start <= history.handled[later][0].at
         for start, end in history.rolled_back

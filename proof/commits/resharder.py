@@ -1,4 +1,4 @@
-"""Run `group_queues reshard` in the background, repeating it until it succeeds."""
+"""Run `group_queues reshard` in the background, and retry it until it succeeds."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Resharder:
             self._thread.start()
 
     def kill(self) -> bool:
-        """Kill the reshard command to force a restart. Return whether it was running."""
+        """Kill the reshard command, so that it is restarted. Return whether it was running."""
         process = self._process
         if process is None or process.poll() is not None:
             return False

@@ -156,9 +156,9 @@ def _drain(processes: Processes, resharder: Resharder) -> None:
 def _describe_remaining() -> str:
     """Describe the unfinished work, or return an empty string if there is none.
 
-    Stages are read in the order in which messages pass through them, so none is missed. Only a
-    handler can add an outbox row in the meantime. That is detected too, because the handler commits
-    an Effect row along with it.
+    The outbox, the schedule, the queue and the dead letters are read in the order in which messages
+    pass through them, so no message is missed. Only a handler can add an outbox row in the
+    meantime. That is detected too, because the handler commits an Effect row along with it.
     """
     queue, effects = get_queue(), Effect.objects.count()
     try:

@@ -11,7 +11,11 @@ MAX_EXAMPLES = 3
 def summarize(
     exercised: Mapping[str, int], violations: Mapping[str, Sequence[str]]
 ) -> dict[str, Any]:
-    """Return the verdict. `exercised` has a count for each required "section.name"."""
+    """Return the verdict.
+
+    `exercised` maps each required feature or fault, named as "section.name", to how often it
+    occurred.
+    """
     sections: dict[str, dict[str, int]] = {}
     for key, count in exercised.items():
         section, name = key.split(".")

@@ -90,7 +90,10 @@ class Publisher:
 
 
 def _lock_groups(groups: Iterable[str]) -> None:
-    """Serialize each group's transactions, because the outbox doesn't order concurrent ones."""
+    """Lock the groups until the current transaction ends.
+
+    The outbox doesn't guarantee the order of messages from concurrent transactions.
+    """
     with connection.cursor() as cursor:
         for group in sorted(groups):
             cursor.execute("SELECT pg_advisory_xact_lock(%s)", [zlib.crc32(group.encode())])

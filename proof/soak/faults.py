@@ -34,7 +34,7 @@ MAX_OVERTIME_SECONDS = 120.0
 
 
 class NoTarget(Exception):
-    """The fault has no target at the moment and should be retried later."""
+    """Raised when a fault has no target at the moment. The fault should be retried later."""
 
 
 FaultContext = Callable[[System, random.Random, float], AbstractContextManager[dict[str, Any]]]

@@ -128,7 +128,7 @@ class Child:
     """A supervisor's worker process, referenced by a pidfd to guard against pid reuse."""
 
     def __init__(self, pid: int, parent: int) -> None:
-        """Raise ProcessLookupError unless `pid` is a child of `parent`."""
+        """Open a handle to `pid`. Raise ProcessLookupError if it isn't a child of `parent`."""
         self.pid = pid
         self._descriptor = os.pidfd_open(pid)
         if pid not in get_child_pids(parent):

@@ -83,7 +83,10 @@ class Publisher:
                     self._record(phase, [message], [message_id], stored_as=stored_id)
 
     def _new_id(self, message: Message) -> str:
-        """Return an id that already maps to the message's shard, so publishing won't change it."""
+        """Return a new message id that maps to the message's shard.
+
+        Publishing would change an id that maps to a different shard.
+        """
         name = message.group or message.options.get("dedup_key")
         return colocate_id(new_id(), name) if name else new_id()
 

@@ -100,7 +100,7 @@ class System:
 
     @property
     def has_confirmed_publishes(self) -> bool:
-        """Whether any publish was confirmed since the last failover (or since startup)."""
+        """Whether a publish call has been confirmed since the last failover, or since startup."""
         return has_succeeded(self.config.records, "publisher", self._failed_over_ns)
 
     def close(self) -> None:

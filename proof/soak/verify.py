@@ -46,7 +46,7 @@ def drain(system: System, seconds: float) -> list[str]:
 
 
 def drain_shard(transport: RedisTransport, seconds: float) -> list[str]:
-    """Drain one shard like `drain`, then close the transport."""
+    """Drain one shard as `drain` does, then close the transport."""
     deadline = time.monotonic() + seconds
     try:
         while not _is_empty(transport):

@@ -92,7 +92,10 @@ def generate_calls(seed: int, publisher: str) -> Iterator[PublishCall]:
 
 
 def remove_disruptive_faults(call: PublishCall, *, is_async: bool) -> PublishCall:
-    """Force a call to be sync or async, and remove faults that stop a group or a process."""
+    """Return a copy of the call without the faults that would stop a group or a process.
+
+    `is_async` selects whether the copy publishes with the sync or the async API.
+    """
     method = call.method.removeprefix("async ")
     if is_async:
         method = "async one" if method == "one" else "async many"

@@ -99,7 +99,7 @@ def two_queues(configure: Configure, default_server: Server, shard: RedisTranspo
 
 @pytest.fixture
 def calls_made(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The names of the scripts called by sync transports."""
+    """A list that records the name of each script called by a sync transport."""
     scripts: list[str] = []
     evaluate = RedisTransport._evaluate
 

@@ -1,4 +1,4 @@
-"""Tests that a page that shows part of a list says so and links to the rest."""
+"""Tests that admin pages indicate when a list is truncated, and link to the remaining items."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.admin.html_parser import Page
 
 @pytest.fixture
 def one_of_each(db: None, shard: RedisTransport, settings: Any) -> None:
-    """Give the group "order" a row in every paginated table."""
+    """Create data so that the group "order" has a row in every paginated table."""
     for settle in (Settlement.dead, Settlement.halt):
         shard.settle(settle(publish_and_claim(shard, "order", 0, messages=1), "poison", "Error"))
     publish("note", 1, group="order", delay=600, on_commit=False)

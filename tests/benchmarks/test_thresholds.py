@@ -1,4 +1,4 @@
-"""Tests for the cost baseline, the scale goals and the peer ratios."""
+"""Tests for the benchmark thresholds: cost baseline, scale goals and ratios to other queues."""
 
 from __future__ import annotations
 

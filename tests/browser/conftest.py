@@ -48,7 +48,7 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture
 def sign_in(browser: Browser, site: Site, tmp_path: Path) -> Iterator[SignIn]:
-    """Return a function that logs in. Any JavaScript error or CSP violation fails the test."""
+    """Return a function that logs a user in. A JavaScript error or CSP violation fails the test."""
     contexts, errors = [], list[str]()
 
     def sign_in(user: str) -> Page:

@@ -59,7 +59,10 @@ def populate(scale: float) -> None:
 
 
 def _fill_remaining_pages() -> None:
-    """Create outbox rows, a job, an audit log entry, history and a lost worker."""
+    """Create data for the remaining admin pages.
+
+    This includes outbox rows, a bulk job, an audit log entry, message history and a lost worker.
+    """
     mail = get_queue("mail")
     mail.pause("newsletter")
     for address in ("ann", "ann", "bob", "eve"):  # The group has room for two of them.

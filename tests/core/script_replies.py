@@ -14,7 +14,7 @@ def make_reply(**values: Any) -> list[Any]:
 
 
 def group_row(**overrides: Any) -> list[Any]:
-    """Return the row of a due group with three messages, with the given overrides."""
+    """Return a reply row for a due group of three messages. Arguments override its fields."""
     row = {
         "group": b"g",
         "tier": b"2",

@@ -41,7 +41,7 @@ class Project:
         self.environment["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
 
     def write(self, *blocks: Block) -> None:
-        """Write each block to the file named in its first line."""
+        """Write each code block to the file named in the block's first line."""
         for block in blocks:
             assert block.path, f"This example must start with a path comment:\n{block.text}"
             path = self.directory / block.path
@@ -69,7 +69,7 @@ class Project:
         return self.run("django-admin shell --settings mysite.settings --verbosity 0 -c", code)
 
     def run_tests(self) -> int:
-        """Run pytest, with `settings_for_tests.py` if it exists, and return the number of tests."""
+        """Run pytest and return the number of tests. Use `settings_for_tests.py` if it exists."""
         if (self.directory / "mysite/settings_for_tests.py").exists():
             self.environment["DJANGO_SETTINGS_MODULE"] = "mysite.settings_for_tests"
         self.environment.pop(key_prefix_for_tests.VARIABLE, None)

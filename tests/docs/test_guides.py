@@ -33,7 +33,7 @@ def test_guide_examples_pass(project: Project, page: Path):
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_recipe_examples_pass(project: Project):
-    """All recipes can run in one process, because each recipe uses separate apps."""
+    """The recipes use separate apps, so they can all be tested in one process."""
     examples = [example for page in RECIPES for example in blocks(page.read_text(), "python")]
     apps = sorted({Path(example.path or "").parts[0] for example in examples})
     settings = f"# mysite/settings.py, at the end\nINSTALLED_APPS += {['groupqueue.outbox', *apps]}"

@@ -22,7 +22,7 @@ fuzz_timeout = pytest.mark.timeout(0 if FUZZ_TIMES else 120)
 
 
 def fuzzed(examples: int) -> Callable[[Any], Any]:
-    """Return Hypothesis settings that run `examples` * FUZZ_TIMES examples.
+    """Return Hypothesis settings that multiply the number of `examples` by FUZZ_TIMES.
 
     If FUZZ_TIMES isn't set, only a few examples are run.
     """

@@ -113,7 +113,7 @@ def capture_output() -> Iterator[tuple[io.StringIO, io.StringIO]]:
 
 
 def get_options(command: Any, name: str, subcommand: str = "") -> dict[str, bool]:
-    """Map each option of a command or subcommand to whether it takes a value."""
+    """Return a dict that says whether each option of a command or subcommand takes a value."""
     parser = command().create_parser("manage.py", name)
     if subcommand:
         [subparsers] = [action for action in parser._actions if action.dest == "verb"]

@@ -176,7 +176,10 @@ def test_worker_survives_message_of_random_bytes(
 
 
 def publish_later(count: int, width: int | None) -> list[str]:
-    """Schedule messages in groups with equal-length names, so that byte offsets line up."""
+    """Schedule `count` messages, one per group, and return their ids.
+
+    All group names have the same length, so that byte offsets are the same in every record.
+    """
     messages = [
         Outgoing("note", PAYLOAD, group=f"group-{n:04}", delay=60, width=width)
         for n in range(count)

@@ -123,7 +123,7 @@ def test_double_dash_is_rejected_for_typed_options(helper: QueueHelper) -> None:
 
 
 def test_double_dash_as_text_value_does_not_affect_unrelated_data(helper: QueueHelper) -> None:
-    """Depending on the Python version, `--` is either taken literally or rejected."""
+    """Check that `--` is safe as a value. Some Python versions accept it and others reject it."""
     helper.dead_letter("other")
     helper.publish("group")
     for argv in [

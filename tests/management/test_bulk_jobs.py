@@ -100,7 +100,7 @@ def test_drop_job_keeps_messages_that_failed_again(helper: QueueHelper) -> None:
     helper.dead_letter("later")
 
     def pause(_: float) -> None:
-        """While the drop job waits, run the redrive job and dead-letter its messages again."""
+        """While the drop job is waiting, run the redrive job and dead-letter the messages again."""
         if get_job(helper, redrive).state == "waiting":
             assert helper.queue.dead_letters().total == 3
             execute_job(helper, redrive, "bert", pause=fail)

@@ -251,7 +251,7 @@ def test_redrive_and_drop_fail_if_selection_is_invalid_or_matches_nothing(
 
 
 def test_empty_option_is_rejected(helper: QueueHelper) -> None:
-    """An empty value usually comes from an unset shell variable."""
+    """Reject empty option values, which usually come from an unset shell variable."""
     helper.dead_letter("a")
     helper.publish("b")
     helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "boom"))

@@ -34,7 +34,7 @@ def registry(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def interval_with_last_tick(seconds_ago: float) -> timedelta:
-    """Return a multi-year interval whose latest tick was `seconds_ago` seconds ago."""
+    """Return an interval of several years whose latest tick was `seconds_ago` seconds ago."""
     return timedelta(seconds=round((time.time() - seconds_ago) / TICKS_SINCE_1970, 3))
 
 

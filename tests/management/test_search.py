@@ -68,7 +68,7 @@ def test_errors_are_grouped_ignoring_numbers_and_ids(helper: QueueHelper) -> Non
 
 
 def test_errors_without_topic_are_grouped_separately(helper: QueueHelper) -> None:
-    """Workers from earlier versions of groupqueue didn't record the topic."""
+    """Check errors recorded by earlier versions of groupqueue, which didn't store the topic."""
     publish("pay", 1, group="wide", width=2, on_commit=False)
     helper.transport.settle(Settlement.halt(helper.claim(), "poison", "killed by signal 9"))
     fail(helper, "with-topic", "killed by signal 9")

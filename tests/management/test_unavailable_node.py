@@ -144,7 +144,10 @@ def test_doctor_audits_the_healthy_shards_and_shows_placement(outage: Outage) ->
 
 
 def name_on(default_shard: int) -> str:
-    """Return a queue name whose shards 0 and 1 are on the same node as `default_shard`."""
+    """Return a queue name whose shards 0 and 1 are both on one node.
+
+    That node is the one that holds shard number `default_shard` of the default queue.
+    """
 
     def half(name: str, shard: int) -> int:
         return key_slot(f"{name}:{shard}".encode()) * 2 // SLOTS

@@ -180,7 +180,7 @@ class BaseRules(RuleBasedStateMachine):
         self.redis.script_flush()
 
     def _set_clock_back(self, _: None) -> None:
-        """Simulate the clock being set back by a day after the last fencing token was issued."""
+        """Simulate setting the clock back by a day after the last fencing token was issued."""
         ahead = int(self._now_ms() + DAY_MS) * 1000
         self.model.last_token = max(ahead, self.model.last_token)
         self.redis.set(self._key("fence"), self.model.last_token)
@@ -191,7 +191,7 @@ class BaseRules(RuleBasedStateMachine):
         self.model.workers[worker] = {}
 
     def _age_dead_letters(self, youngest: DeadLetter) -> None:
-        """Make `youngest` and all earlier dead letters one day older."""
+        """Age the dead letter `youngest`, and all older dead letters, by one day."""
         entries = self.redis.xrange(self._key("dead"))
         self.redis.delete(self._key("dead"))
         is_aged = True
@@ -203,7 +203,7 @@ class BaseRules(RuleBasedStateMachine):
             is_aged = is_aged and dead_letter is not youngest
 
     def _make_due(self, message: Message) -> None:
-        """Mark a scheduled message and any group that it blocks as due."""
+        """Make a scheduled message due. If the message blocks its group, make the group due too."""
         due = int(self._now_ms()) - DAY_MS + self.model.step
         self.redis.zadd(self._key("scheduled"), {message.id: due})
         message.is_due, self.model.due_times[message.id] = True, due
@@ -291,7 +291,7 @@ class BaseRules(RuleBasedStateMachine):
     def _assert_applied_once(
         self, call: ScriptCall[Any], expected: Any, *, lose_reply: bool
     ) -> None:
-        """Check that an idempotent operation takes effect only once when it is resent."""
+        """Check that an idempotent operation takes effect only once, even if it is sent twice."""
         assert self._perform(call, lose_reply=lose_reply) == expected
         if expected in (True, "ok"):
             self._record_call(call)
@@ -338,5 +338,5 @@ class BaseRules(RuleBasedStateMachine):
 
 
 def pick(items: Any, target_index: int) -> Any:
-    """Pick an item, counting from the end because recent items are more likely to be active."""
+    """Pick an item by counting from the end. Recent items are more likely to be active."""
     return items[-1 - target_index % len(items)]

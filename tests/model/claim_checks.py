@@ -73,7 +73,7 @@ def apply_fetch(model: QueueModel, request: FetchRequest, result: Turned) -> Non
 
 
 def _get_fair_share(model: QueueModel, request: FetchRequest) -> int:
-    """Return how many groups a worker may claim while leaving work for idle workers."""
+    """Return how many groups a worker may claim while still leaving work for idle workers."""
     due = [group for group in model.groups.values() if is_due(model, request, group)]
     if request.has_wakeup or len(due) > request.max_groups:
         return request.max_groups
@@ -95,7 +95,7 @@ def _drop_expired(model: QueueModel, request: FetchRequest, expired: list[Remove
 
 
 def is_due(model: QueueModel, request: FetchRequest, group: Group) -> bool:
-    """Return whether a group is due to be leased or dead-lettered."""
+    """Return whether a fetch may now lease a group or dead-letter its messages."""
     return (
         group.tier >= request.preference.min_tier
         and not group.lease
@@ -245,7 +245,7 @@ def _check_order(
 
 
 def _check_remaining_work(model: QueueModel, request: FetchRequest, result: Turned) -> None:
-    """Assert that a fetch that claimed fewer groups than requested sets `wait_ms` correctly."""
+    """Assert that `wait_ms` is correct when a fetch claims fewer groups than it requested."""
     if result.wait_ms == 0 or len(result.leases) == request.max_groups:
         return
     waiting = [group for group in model.groups.values() if not group.is_parked]

@@ -17,7 +17,7 @@ class CoalescingRules(WorkerRules):
 
     @step(when=lambda self: self.leases, target_index=choices, position=st.integers(0, 3))
     def supersede(self, *, target_index: int, position: int) -> None:
-        """Read a leased group's coalescing candidates and remove the superseded messages."""
+        """Read the messages that a leased group could coalesce, and remove the superseded ones."""
         model, lease = self.model, self._pick_lease(target_index)
         group = model.get_leased_group(lease)
         reply = self._supersede(calls.Survivor(lease, 0, position))

@@ -37,9 +37,10 @@ class DeliveryModel(State):
     def publish(
         self, messages: Sequence[Message], *, max_depth: int = 0, arrival: str = "fair"
     ) -> dict[int, str]:
-        """Store messages atomically. Return each duplicate's index mapped to the original id.
+        """Store messages atomically.
 
-        Raises DedupConflict and GroupFull.
+        Return a dict that maps the index of each duplicate to the id of the original message. May
+        raise DedupConflict or GroupFull.
         """
         dedup, duplicates, new_messages = dict(self.dedup), {}, []
         for index, message in enumerate(messages):
@@ -89,7 +90,7 @@ class DeliveryModel(State):
                 group.messages.append(message)
 
     def promote(self) -> None:
-        """Move up to `max_promoted` due messages to their groups, earliest first."""
+        """Make up to `max_promoted` due messages deliverable, in order of their due times."""
         due = self.get_due_messages()
         due.sort(key=lambda message: (self.due_times[message.id], message.id))
         due = due[: self.max_promoted]
@@ -98,11 +99,11 @@ class DeliveryModel(State):
             self.unschedule(message)
 
     def get_due_messages(self) -> list[Message]:
-        """Return the scheduled and held messages that are due."""
+        """Return the delayed messages that are now due, including those published with `hold`."""
         return [m for m in (*self.scheduled.values(), *self.held_messages.values()) if m.is_due]
 
     def cancel(self, message_id: str) -> str:
-        """Cancel a scheduled or held message."""
+        """Cancel a delayed message, whether or not it was published with `hold`."""
         message = self.scheduled.get(message_id) or self.held_messages.get(message_id)
         if message is None or (message.hold and message.is_due):
             return "not scheduled"
@@ -260,12 +261,12 @@ class DeliveryModel(State):
         self.end_lease(group)
 
     def expire_lease(self, group: Group) -> None:
-        """Expire a lease. A subgroup keeps its slot."""
+        """Expire a lease. A message in a concurrent group keeps its slot."""
         group.lease = None
         self.requeue(group)
 
     def requeue(self, group: Group, *, is_parked: bool = False) -> None:
-        """Mark a group as due or parked at the current step, or remove it if it is empty."""
+        """Make a group due or parked as of the current step. Remove the group if it is empty."""
         if not group.messages:
             self.remove_group(group)
             return

@@ -71,7 +71,7 @@ class Snapshot:
         return fields
 
     def get_family(self, family: str) -> dict[str, Any]:
-        """Return the values of the keys that start with `family`, by key suffix."""
+        """Return the values of all keys with the prefix `family`, keyed by the rest of the name."""
         return {
             name.removeprefix(family): value
             for name, value in self.values.items()

@@ -42,7 +42,7 @@ class OperatorRules(BaseRules):
     def run_operator_action(
         self, *, action_index: int, target_index: int, variant: int, lose_reply: bool
     ) -> None:
-        """Run an operator action on the queue or on a group, which may be empty."""
+        """Run an operator action on the queue or on a group. The group may be empty."""
         candidates = self._get_operator_actions()
         if candidates:
             self._pick_uniformly(candidates, action_index)(
@@ -172,14 +172,17 @@ class OperatorRules(BaseRules):
         )
 
     def _stop_or_start(self, _: int, __: int, *, lose_reply: bool) -> None:
-        """Stop or start the queue, after checking that the opposite call has no effect."""
+        """Toggle whether the queue is stopped.
+
+        First check that stopping a stopped queue, or starting a running one, has no effect.
+        """
         was_stopped, self.model.is_stopped = self.model.is_stopped, not self.model.is_stopped
         stop, start = calls.stop(self.prefix, "maintenance"), calls.start(self.prefix)
         assert self.transport.perform(stop if was_stopped else start) is False
         self._assert_applied_once(start if was_stopped else stop, True, lose_reply=lose_reply)
 
     def _skip(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
-        """Try to skip a message, which may not be the head of its group."""
+        """Try to skip a message. The message isn't always the head of its group."""
         model = self.model
         name = self._pick_group(
             target_index,
@@ -199,9 +202,9 @@ class OperatorRules(BaseRules):
         lose_reply=st.booleans(),
     )
     def pause_leased_group(self, *, target_index: int, is_renewed: bool, lose_reply: bool) -> None:
-        """Pause a leased group, then either renew its lease, or halt it and skip its first message.
+        """Pause a leased group, and check that it stays paused.
 
-        The group must stay paused in both cases.
+        After pausing, either renew the lease, or halt the group and skip its first message.
         """
         lease = pick(self._get_sequential_leases(), target_index)
         self._assert_applied_once(

@@ -44,7 +44,7 @@ class PublisherRules(BaseRules):
 
     @step(names=st.lists(st.sampled_from(GROUPS), min_size=1, max_size=4), lose_reply=st.booleans())
     def publish_from_outbox(self, *, names: list[str], lose_reply: bool) -> None:
-        """Publish outbox rows, optionally resending them with one additional row."""
+        """Publish outbox rows, and optionally send them again together with one new row."""
         messages = [self._make_message(name) for name in names]
         stored = 0
         rounds = [messages[:-1], messages] if lose_reply else [messages]
@@ -148,7 +148,7 @@ class PublisherRules(BaseRules):
         lose_reply=st.booleans(),
     )
     def cancel_held_message(self, *, target_index: int, lose_reply: bool) -> None:
-        """Append a held message to a non-empty group, then cancel it."""
+        """Publish a message with `hold` to a non-empty group, then cancel the message."""
         name = self._pick_uniformly(sorted(self.model.groups), target_index).split("\udcff")[0]
         self._publish_and_cancel(name, lose_reply=lose_reply)
 
@@ -159,7 +159,7 @@ class PublisherRules(BaseRules):
         lose_reply=st.booleans(),
     )
     def cancel_in_failed_group(self, *, target_index: int, lose_reply: bool) -> None:
-        """Append a held message to a group that is being dead-lettered, then cancel it."""
+        """Publish a message with `hold` to a group that is being dead-lettered, then cancel it."""
         name = pick(sorted(self.model.failed_groups), target_index)
         self._publish_and_cancel(name, lose_reply=lose_reply)
 
@@ -221,7 +221,7 @@ class PublisherRules(BaseRules):
     def change_schedule(
         self, *, target_index: int, due: str, is_due: bool, lose_reply: bool
     ) -> None:
-        """Cancel or reschedule a message, which may already be due."""
+        """Cancel or reschedule a message, even if it is already due."""
         groups, delayed = self.model.groups, self._get_delayed_messages()
         heads = [
             message for message in delayed if message.hold and groups[message.group].head is message

@@ -99,7 +99,7 @@ class QueueModel(DeliveryModel):
         return bool(leased)
 
     def recover(self, worker: str, after_token: int, *, is_dead: bool = False) -> int:
-        """Release leases that a worker never received, or expire a crashed worker's leases."""
+        """Release the leases that a worker never received, or expire those of a crashed worker."""
         leased = [group for group in self.groups.values() if group.lease]
         lost = [
             g
@@ -172,9 +172,9 @@ class QueueModel(DeliveryModel):
         return len(dead_letters)
 
     def trim(self, days: int | None, count: int | None) -> int:
-        """Trim the dead letters to `count` entries.
+        """Delete the oldest dead letters in excess of `count`, and return how many were deleted.
 
-        If there are no more than `count`, delete those older than `days` instead.
+        If there is no excess, delete the dead letters that are older than `days` instead.
         """
         excess = len(self.dead) - count if count is not None else 0
         if excess > 0:
@@ -189,7 +189,7 @@ class QueueModel(DeliveryModel):
     def rate(self, name: str, burst: int | str | None) -> int | str | None:
         """Override a rate limit and return the previous override.
 
-        An empty string stands for the configured rate.
+        An empty string means that there is no override, so the configured rate applies.
         """
         previous = self.rates.get(name, "")
         if previous == burst:

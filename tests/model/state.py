@@ -227,7 +227,7 @@ class State:
         return group if group and group.lease and group.lease.token == lease.token else None
 
     def is_held(self, message: Message) -> bool:
-        """Return whether a message is held and not yet due."""
+        """Return whether a message was published with `hold` and isn't due yet."""
         return message.id in self.held_messages and not message.is_due
 
     def is_blocked_by_head(self, group: Group) -> bool:

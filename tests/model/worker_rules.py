@@ -65,7 +65,7 @@ class WorkerRules(BaseRules):
         free_threads: int = 50,
         has_wakeup: bool = False,
     ) -> None:
-        """Run a fetch, optionally simulating a lost reply or an abandoned call arriving late."""
+        """Run a fetch, optionally simulating a lost reply or a request that arrives too late."""
         to_settle = [self._make_settlement(*spec) for spec in selection] if self.leases else []
         self.sequences[worker] += 1
         number, last_token = self.sequences[worker], self.model.last_token
@@ -312,7 +312,7 @@ class WorkerRules(BaseRules):
         self.leases = [extended if other == lease else other for other in self.leases]
 
     def _recount(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
-        """Toggle whether a leased message counts as delivered."""
+        """Toggle whether the current lease is included in a message's delivery count."""
         lease = self._pick_lease(target_index)
         group = self.model.get_leased_group(lease)
         change: Any = 1 if group and group.lease and not group.lease.is_counted else -1

@@ -56,7 +56,7 @@ def claim_all() -> list[InFlight]:
 
 
 def handle_together(members: list[InFlight]) -> list[str]:
-    """Handle the leases as one batch, split it as a worker would, and return the outcomes."""
+    """Handle the leases as one batch, splitting it as a worker would. Return the outcomes."""
     batcher = CrossGroupBatcher()
     for member in members:
         batcher.add(member)

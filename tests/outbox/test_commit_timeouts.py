@@ -1,4 +1,4 @@
-"""Tests that an unresponsive server or missing replicas cause only one timeout per commit."""
+"""Tests that a commit waits for at most one timeout if the server or replicas don't respond."""
 
 from __future__ import annotations
 

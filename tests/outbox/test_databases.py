@@ -91,7 +91,11 @@ def test_messages_follow_commit_order_without_blocking(
     groups, lock, last = "abc", threading.Lock(), {"a": 0, "b": 0, "c": 0}
 
     def work(number: int) -> None:
-        """Alternate between overlapping transactions and numbered messages sent under a lock."""
+        """Alternate between two ways of publishing.
+
+        The first uses a transaction that may overlap with those of other threads. The second
+        publishes a numbered message while holding a lock.
+        """
         rng = random.Random(number)
         with _short_lock_timeout():
             for _ in range(12):

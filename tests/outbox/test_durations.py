@@ -42,7 +42,7 @@ HOUR_MS = HOUR * 1000
 
 @contextlib.contextmanager
 def unsent() -> Iterator[None]:
-    """Leave committed rows in the table, as during an outage."""
+    """Leave committed outbox rows unsent, as if Redis were unavailable."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sender, "MAX_PAGES_AFTER_COMMIT", 0)
         yield
@@ -53,7 +53,7 @@ def age_rows(hours: float) -> None:
 
 
 def publish_earlier(payload: object, **options: Any) -> str:
-    """Publish a message as if its transaction committed two hours after the `publish()` call."""
+    """Publish a message with a timestamp two hours in the past, to simulate a late commit."""
     message_id = f"{time.time_ns() // 1_000_000 - 2 * HOUR_MS:012x}{new_id()[12:]}"
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(publishing, "new_id", lambda: message_id)
@@ -65,7 +65,7 @@ def publish_earlier(payload: object, **options: Any) -> str:
 
 
 def relay_elsewhere() -> None:
-    """Send outbox rows as another process would, without the locally recorded commit times."""
+    """Send outbox rows as another process would, without this process's recorded commit times."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(commit_times, "_by_message_id", weakref.WeakValueDictionary())
         relay()

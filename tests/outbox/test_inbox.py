@@ -62,7 +62,10 @@ def database(
 
 
 def declare(*hooks: Callable[[], object], is_async: bool = False, batch: int | None = None) -> None:
-    """Declare a handler that inserts its payloads. Each call then runs the next hook, if any."""
+    """Declare a handler that inserts each payload into the database.
+
+    After inserting, each handler call runs the next unused function in `hooks`, if there is one.
+    """
     pending = list(hooks)
 
     def insert(argument: Any) -> None:

@@ -165,7 +165,7 @@ def _signature(value: Any) -> str:
 
 
 def _literal(value: object) -> object:
-    """Replace a default that has no stable representation with Ellipsis."""
+    """Return a default value as is, or Ellipsis if it has no stable representation."""
     if type(value) is tuple:
         return tuple(map(_literal, value))
     is_plain = type(value) in (type(None), bool, int, float, str, bytes)

@@ -172,8 +172,9 @@ def check_history(
 ) -> Verdict:
     """Check a history against a final state and return the verdict.
 
-    In the final state, group "g" has the messages `left`, the slots `started` and a lease with the
-    token `locked`. `dead` is keyed by entry id and `scheduled` by message id.
+    The keyword arguments describe the final state. For group "g", `left` lists the remaining
+    messages, `started` lists the messages in slots, and `locked` is the lease's token. `dead` holds
+    the dead letters by entry id, and `scheduled` holds the scheduled messages by message id.
     """
     elements = tuple(value if isinstance(value, bytes) else element(value) for value in left)
     lists = {

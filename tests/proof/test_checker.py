@@ -38,8 +38,8 @@ def assert_valid(history: History, *records: LogEvent, **final: Any) -> None:
 def assert_violation(expected: str, history: History, *records: LogEvent, **final: Any) -> None:
     """Assert that a history violates exactly the expected invariants.
 
-    `expected` names the invariants, followed by text that a finding must contain, as in "I1+I5 some
-    text".
+    `expected` consists of the invariant names, followed by text that one of the findings must
+    contain. For example: "I1+I5 some text".
     """
     invariants, _, text = expected.partition(" ")
     verdict = check_history(history, *records, **final)
@@ -112,7 +112,7 @@ def concurrent_group(*names: str) -> History:
 
 
 def deduplicated(window_ms: int, key: str) -> History:
-    """Return a history in which a duplicate is skipped ten seconds after the original."""
+    """Return a history in which a message is published again ten seconds later and deduplicated."""
     dedup = {"dedup_ms": window_ms, "digest": "same"}
     history = History().publish_with(A, ("RPUSH", "q:g", 1, element(A)), dedup_key="key", **dedup)
     duplicate = {"reply": ["ok", 0, [0, A]], "dedup_key": key, **dedup}
@@ -120,9 +120,9 @@ def deduplicated(window_ms: int, key: str) -> History:
 
 
 def expiring(requested_ms: int | str, stored_ms: int) -> tuple[History, bytes]:
-    """Return a history that publishes an expiring message, and the message's list element.
+    """Return `(history, list element)` for the publication of an expiring message.
 
-    The message is published with a TTL of `requested_ms`, but stored with `stored_ms`.
+    The publisher requests a TTL of `requested_ms`, but the stored TTL is `stored_ms`.
     """
     at_ms = (START_US + SECOND_US // 2) // 1000
     stored = element(A, expires_ms=at_ms + stored_ms)

@@ -41,10 +41,10 @@ def payloads(group: str) -> list[Any]:
 
 
 def reshard(to: int, *, until: str = "") -> None:
-    """Reshard with `allow_former`.
+    """Reshard the queue to `to` shards, with `allow_former` enabled.
 
-    If `until` names a script, stop after the first call to it. If it is "pause", stop the first
-    time that resharding would sleep.
+    If `until` is a script name, stop after the first call to that script. If `until` is "pause",
+    stop the first time that resharding would sleep.
     """
 
     def perform(call: calls.ScriptCall[Any]) -> Any:

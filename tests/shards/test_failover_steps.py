@@ -81,7 +81,10 @@ class Scenario:
             primary.replicate()
 
     def publish(self, payload: bytes, groups: tuple[str, ...] = GROUPS) -> None:
-        """Publish to each group as a new process would. Retries reuse the deduplication key."""
+        """Publish to each group as a newly started process would.
+
+        Publishing the same payload again reuses its deduplication key.
+        """
         for group in groups:
             options = EnvelopeOptions(dedup_key=f"{group}{payload[0]}", dedup_ms=10**7, digest="d")
             envelope = Envelope(new_id(), group, 0, payload, options)
@@ -89,7 +92,7 @@ class Scenario:
             calls.run_flow(flow, self._perform, self._reopen_groups)
 
     def reshard(self, victim: Primary, failing_step: int, *, restart: bool) -> bool:
-        """Reshard, with a failover before step `failing_step` has been replicated.
+        """Reshard, and fail over `victim` before step number `failing_step` is replicated.
 
         Return whether resharding reached that step.
         """
@@ -128,7 +131,7 @@ class Scenario:
         return transport.perform(dataclasses.replace(step, replicas=0))
 
     def _reopen_groups(self, _seconds: float) -> None:
-        """End the period in which publishers must wait, so that the test doesn't have to sleep."""
+        """Let publishers use the groups that are being moved, so that the test needn't sleep."""
         for prefix, primary in self.primaries.items():
             for group in primary.client.hkeys(f"{prefix}:moving"):
                 primary.client.hset(f"{prefix}:moving", group, 1)

@@ -20,7 +20,7 @@ Define = Callable[..., Any]
 
 @pytest.fixture
 def finished() -> Iterator[list[Any]]:
-    """The task results received from `task_finished` signals sent outside a transaction."""
+    """The task results sent with `task_finished`. Signals sent in a transaction are ignored."""
     from groupqueue.tasks import compat
 
     results = []

@@ -20,7 +20,7 @@ Interrupt = Callable[[str, Iterable[bool]], None]
 
 @pytest.fixture
 def interrupt(monkeypatch: pytest.MonkeyPatch) -> Interrupt:
-    """Return a function that makes selected attempts to record a task's state fail."""
+    """Return a function that injects failures into the calls that record a task's state."""
     record = calls.record
 
     def interrupt(failing_state: str, failures: Iterable[bool]) -> None:

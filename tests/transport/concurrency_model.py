@@ -104,7 +104,7 @@ class Model:
         self.claim(result)
 
     def promote(self, ids: Iterable[str]) -> None:
-        """Move scheduled messages to their groups, and make held messages deliverable."""
+        """Move scheduled messages into their groups, and make messages with `hold` deliverable."""
         ids = [message_id for message_id in ids if not self.held.pop(message_id, None)]
         self._enqueue([self.scheduled.pop(message_id) for message_id in ids])
 
@@ -168,7 +168,7 @@ class Model:
             self._reset_if_empty(group)
 
     def _find_queued(self, group: Group, message_id: str, result: Turned) -> Message:
-        """Return a queued message, asserting that this fetch took every message ahead of it."""
+        """Return a queued message, and assert that the fetch took all the messages ahead of it."""
         taken = {taken.id for taken in (*result.leases, *result.expired, *result.dead_lettered)}
         for message in group.queued:
             if message.id == message_id:
@@ -254,7 +254,7 @@ class Model:
         return len(removed)
 
     def cancel(self, message_id: str, status: str, now_ms: float) -> None:
-        """Cancel a scheduled message, or a held message that is not yet due."""
+        """Cancel a scheduled message, or a message with `hold` that isn't due yet."""
         if not self.scheduled.pop(message_id, None):
             message = self.held[message_id]
             if message.due_ms <= now_ms:

@@ -79,14 +79,14 @@ def proxy(server: Server) -> Iterator[Proxy]:
 
 @pytest.fixture
 def instant_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Use a fixed number of immediate retries, regardless of machine speed."""
+    """Make the transport retry four times without delay, however slow the machine is."""
     monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", (0.0,) * 4)
     monkeypatch.setattr("groupqueue.transport.base.RETRY_WINDOW_SECONDS", ONE_HOUR)
 
 
 @pytest.fixture
 def long_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Remove the cap on how long `wait_for_hint()` blocks."""
+    """Allow `wait_for_hint()` to block for up to an hour."""
     monkeypatch.setattr("groupqueue.transport.base.MAX_WAIT_SECONDS", ONE_HOUR)
     monkeypatch.setattr(
         "groupqueue.transport.driver.client_cloning.SOCKET_TIMEOUT_SECONDS", 2 * ONE_HOUR

@@ -1,4 +1,4 @@
-"""Ways to corrupt a shard, each with the expected faults and the messages that survive repair."""
+"""Ways to corrupt a shard, with the faults to expect and the messages that survive a repair."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def failed(shard: Shard) -> None:
 
 
 async def dead_lettering(shard: Shard) -> None:
-    """Like `waiting`, but message 1 is a dead letter and message 2 is marked to become one."""
+    """Like `waiting`, but message 1 is a dead letter and message 2 is about to be dead-lettered."""
     await waiting(shard)
     lease = await shard.transport.claim("worker", 60)
     await shard.transport.settle(Settlement.dead_group(lease, "why"))

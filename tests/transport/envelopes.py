@@ -24,7 +24,7 @@ def scheduled(
 
 
 def held(group: str, body: bytes = b"1", *, tier: int = 0, due: str = f"+{SOON_MS}") -> Envelope:
-    """Return a message that is enqueued now and blocks its group until it is due."""
+    """Return a message that joins its group immediately and blocks the group until it is due."""
     return Envelope(new_id(), group, tier, body, EnvelopeOptions(due=due, hold=True))
 
 
@@ -130,7 +130,7 @@ async def agenda(shard: Shard, start: int = 0, limit: int = 100) -> Agenda:
 
 
 async def promote(shard: Shard) -> calls.Turned:
-    """Promote due messages by fetching without claiming."""
+    """Move due scheduled messages into their groups, using a fetch that claims nothing."""
     return await shard.transport.turn("promoter", [], 0, visibility=30)
 
 
@@ -219,7 +219,7 @@ class KeyDump:
         return self._content.get(name, {})
 
     def named(self, kind: str) -> dict[bytes, Any]:
-        """Return the values of all keys that start with `kind`, by group."""
+        """Return the values of all keys with the prefix `kind`, keyed by group name."""
         return {
             name.removeprefix(kind).encode(errors="surrogateescape"): content
             for name, content in self._content.items()

@@ -69,7 +69,7 @@ class Shard:
 
     @property
     def clock_tolerance_ms(self) -> float:
-        """The tolerance for comparing two clock readings, which allows for process preemption."""
+        """The tolerance when comparing two clock readings. It allows for process preemption."""
         return 5 + (time.monotonic() - self._created) * 1000
 
     async def publish(self, group: str, *payloads: bytes, priority: int = 0) -> list[str]:
@@ -114,7 +114,7 @@ class Shard:
         return {name: row["calls"] for name, row in stats.items() if name not in excluded}
 
     async def follow(self, flow: Generator[ScriptCall[Any], Any, T], reply: Any = None) -> T:
-        """Run a flow to completion. Pass `reply` to resume one that has already started."""
+        """Run a flow to completion. To resume a started flow, pass the `reply` that it expects."""
         try:
             while True:
                 reply = await self.transport.perform(flow.send(reply))
@@ -183,7 +183,7 @@ class Shard:
         }
 
     def dump(self, *, without: str = "") -> dict[str, tuple[str, Any, int]]:
-        """Return the type, value and expiry of every key, except those starting with `without`."""
+        """Return the type, value and expiry of each key that doesn't have the prefix `without`."""
         excluded = self.named(without).encode() if without else b"-"
         return {
             key.decode(errors="surrogateescape"): (kind.decode(), _DECODERS[kind](value), expiry)

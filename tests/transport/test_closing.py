@@ -22,7 +22,7 @@ CLIENT_NAME = "closing"
 
 @pytest.fixture
 def named_url(default_server: Server, settings: Any) -> str:
-    """Set a client name on the default queue's connections and return its URL."""
+    """Give the default queue's connections a client name, and return the connection URL."""
     url = f"{default_server.url}?client_name={CLIENT_NAME}"
     settings.GROUPQUEUE = {"default": {"CONNECTION": url}}
     return url

@@ -666,7 +666,10 @@ def test_only_expected_sections_modify_locks():
 
 
 def test_lazy_sections_define_the_function_that_their_wrapper_calls():
-    """If the function were missing, the wrapper would recurse forever and block the server."""
+    """Check that each lazy section defines the function that its wrapper calls.
+
+    Otherwise, the wrapper would recurse forever and block the server.
+    """
     text = "\n".join(map(lua_files.read, PARTS))
     lazy = set(re.findall(r"^--@lazy (\w+)$", text, re.MULTILINE))
 

@@ -27,7 +27,7 @@ def harness(default_server: Server, tmp_path: Path, settings: Settings) -> Itera
 def shared_harness(
     servers: Servers, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[WorkerHarness]:
-    """A harness shared by a module's tests, each of which publishes to its own `group`."""
+    """A harness shared by all tests in a module. Each test publishes to its own `group`."""
     server = servers.get(servers.default_kind)
     with contextlib.ExitStack() as settings:
         yield from _create_harness(

@@ -133,7 +133,11 @@ class WarmProcess:
 
 
 def _standard_file(number: int, target: int | None) -> tuple[int, IO[bytes] | None]:
-    """Return the child's descriptor for a standard stream, and the parent's end if it is a pipe."""
+    """Open a standard stream for the child process.
+
+    Return the child's file descriptor, and the parent's end of the pipe or None if there is no
+    pipe.
+    """
     if target is None:
         return number, None
     if target == subprocess.DEVNULL:
@@ -176,7 +180,10 @@ def main() -> None:
 
 
 def _serve() -> dict[str, Any] | None:
-    """Fork for each request. Return the request in the child, or None in the server on EOF."""
+    """Fork a child for each request.
+
+    In a child, return the request. In the server, return None when it reaches EOF.
+    """
     children: dict[int, socket.socket] = {}
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(os.environ[ADDRESS_ENV_VAR])

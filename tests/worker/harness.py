@@ -256,7 +256,7 @@ class WorkerHarness:
         self.wait_until(has_no_leases, f"the leases of process {pid} to expire")
 
     def publish_suspect(self, topic: str, group: str, **payload: Any) -> str:
-        """Publish a message and lease it to a dead worker.
+        """Publish a message and lease it to a nonexistent worker.
 
         Call `expire_lease` to end the lease, which counts as a crash.
         """

@@ -329,7 +329,10 @@ def test_message_near_crash_limit_is_released_while_other_server_is_unresponsive
 
 
 def start_on_two_servers(harness: WorkerHarness, valkey: Server) -> Worker:
-    """Start a worker for two queues on separate servers, and block a handler of the second one."""
+    """Start a worker for two queues on separate servers.
+
+    Return once a handler for the second queue has started. That handler blocks on a gate file.
+    """
     harness.add_queue("elsewhere", CONNECTION=valkey.url, VISIBILITY_TIMEOUT=60)
     harness.publish("gate", "elsewhere", queue="elsewhere")
     for n in range(2):

@@ -29,7 +29,7 @@ def assert_drains_then_exits(
 ) -> None:
     """Assert that the first signal drains the worker and the second releases its leases.
 
-    The worker must be newly started, with a total concurrency of 2 across `processes`.
+    The worker must be newly started, with a concurrency of 2 in total across all its processes.
     """
     harness.publish("gate", "finished", gate="first")
     harness.publish("note", "finished", n=1)

@@ -19,7 +19,7 @@ OPTIONS = dict(job().options)
 
 @DBOS.workflow(name="deposit")
 def deposit(account: int, number: int) -> None:
-    """Apply the update directly, because a DBOS step would add a checkpoint to each workflow."""
+    """Update the account without using a DBOS step, which would write an extra checkpoint."""
     models.deposit(account, number)
 
 

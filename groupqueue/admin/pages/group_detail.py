@@ -116,7 +116,10 @@ def get_blocks(context: PageContext) -> list[Block]:
 
 
 def _explain_halted_message(explanation: Explanation, context: PageContext) -> Explanation | None:
-    """Explain a concurrent group's first halted message, whose error is stored separately."""
+    """Return the details of a concurrent group's first halted message, or None if it has none.
+
+    This takes a separate call, because the error is stored with the message, not with the group.
+    """
     if not (explanation.group.halted and explanation.halted_id):
         return None
     group, queue = context.params["group"], context.queue

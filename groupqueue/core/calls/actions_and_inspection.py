@@ -87,7 +87,11 @@ def rate(
 
 
 def skip(prefix: str, group: str, message_id: str, *, operation: str = "") -> ScriptCall[str]:
-    """Dead-letter a group's head. The result is "ok", "leased" or "moved"."""
+    """Move a group's first message to the dead letters.
+
+    The result is "ok" on success, "leased" if a worker holds the message, or "moved" if
+    `message_id` is not the group's first message.
+    """
     validate_string("message_id", message_id)
     arguments = (encode_name(group), encode_name(message_id), operation or new_id())
     return ScriptCall("skip", prefix, arguments, decode_status, repeatable=True)
@@ -103,7 +107,10 @@ class TierChange(NamedTuple):
 
 
 def set_tier(prefix: str, group: str, tier: int, cursor: str = "0") -> ScriptCall[TierChange]:
-    """Move a group, its backlog and one page of its in-progress messages to another tier."""
+    """Move a group and its waiting messages to another priority tier.
+
+    A concurrent group's in-progress messages are moved too, one page per call.
+    """
     arguments = (encode_name(group), tier, cursor)
     return ScriptCall(
         "set_tier",
@@ -210,7 +217,8 @@ def follow(
 def watch(prefix: str, messages: Sequence[tuple[str, str]]) -> ScriptCall[int]:
     """Ask the server to record the outcomes of up to 200 messages when they finish.
 
-    The result is the number of messages that were checked.
+    One call may not process all of the messages. The result is the number that it processed, and
+    the caller must send the rest again.
     """
     return ScriptCall("watch", prefix, _encode_followed(messages), decode_count, repeatable=True)
 
@@ -276,7 +284,10 @@ def locate(
 
 
 def rank(prefix: str, order: str, cursor: str, names: int, limit: int) -> ScriptCall[Any]:
-    """Scan about `names` groups and return the top `limit` of them, sorted by `order`."""
+    """Scan one page of groups and return the top `limit` of them, sorted by `order`.
+
+    `names` is the approximate number of groups to scan.
+    """
     return ScriptCall("rank", prefix, (order, cursor, names, limit), list, repeatable=True)
 
 

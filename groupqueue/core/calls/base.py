@@ -167,7 +167,7 @@ def decode_count(reply: Reply) -> int:
 
 
 def decode_success(reply: Reply) -> bool:
-    """Return whether the reply indicates that the call succeeded, now or on an earlier attempt."""
+    """Return whether a call succeeded. A retry of a call that already succeeded also counts."""
     return decode_status(reply) == "ok"
 
 

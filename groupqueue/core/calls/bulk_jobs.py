@@ -29,7 +29,10 @@ def submit(prefix: str, job_id: str, definition: str, upto: str = "") -> ScriptC
 
 
 def jobs(prefix: str, job_id: str, cursor: str, decode: Callable[[Reply], T]) -> ScriptCall[T]:
-    """Read all jobs, or one job and a page of its tracked messages."""
+    """Read a bulk job, or all bulk jobs if `job_id` is empty.
+
+    For a single job, also read a page of the messages whose outcomes it tracks.
+    """
     return ScriptCall("jobs", prefix, (encode_name(job_id), cursor), decode, repeatable=True)
 
 
@@ -45,8 +48,10 @@ def advance(
 ) -> ScriptCall[str]:
     """Claim a job or record its progress.
 
-    `messages` lists more (group, id) pairs for the job to track. The result is "ok", "taken" or
-    "ended". The worker may only continue the job if the result is "ok".
+    `messages` holds the (group, id) pairs of additional messages whose outcomes the job tracks.
+
+    The result is "ok" if the worker may continue, "taken" if another worker has claimed the job, or
+    "ended" if the job is over.
     """
     arguments: list[Argument] = [
         encode_name(job_id),

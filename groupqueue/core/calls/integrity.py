@@ -74,7 +74,7 @@ def survey(prefix: str, source: str, cursor: str = "0", limit: int = 500) -> Scr
 
 
 def audit(prefix: str, kind: str, names: Sequence[str]) -> ScriptCall[CheckResult]:
-    """Check up to 100 objects of one kind, such as groups or messages, by name."""
+    """Check the integrity of up to 100 named objects of one kind, such as groups or messages."""
     return _build_check("audit", prefix, kind, names)
 
 

@@ -54,7 +54,7 @@ class RemovedMessage(NamedTuple):
 
 
 class Turned(NamedTuple):
-    """The result of `turn()`, which settles and claims in one round trip.
+    """The result of `turn()`, which settles deliveries and claims groups in one round trip.
 
     Attributes:
         settled: The response to each settlement, in order.
@@ -63,8 +63,8 @@ class Turned(NamedTuple):
         expired: Messages that expired before delivery.
         dead_lettered: Messages that were dead-lettered along with the head of their group.
         rows: The raw leases. Set instead of `leases` if `decode_leases` is false.
-        is_joining: Whether nothing was claimed because due scheduled messages are still being added
-            to their groups. The next call continues that work.
+        is_joining: True if nothing was claimed because scheduled messages that are now due must
+            first be added to their groups. The next call continues adding them.
     """
 
     settled: list[Settled]
@@ -177,7 +177,7 @@ def _add_settlements(arguments: list[Argument], settlements: Sequence[Settlement
 def settle(prefix: str, settlement: Settlement) -> ScriptCall[int]:
     """Settle one delivery. The result is the group's remaining backlog.
 
-    Decoding raises StaleLease if the lease has ended.
+    If the lease has ended, performing the call raises StaleLease.
     """
 
     def decode(reply: Reply) -> int:
@@ -202,7 +202,7 @@ def claim(
 def ack(prefix: str, lease: Lease) -> ScriptCall[int]:
     """Acknowledge all messages in a lease. The result is the group's remaining backlog.
 
-    Decoding raises StaleLease if the lease has ended.
+    If the lease has ended, performing the call raises StaleLease.
     """
     if lease.rest or lease.is_alone:
         return settle(prefix, Settlement.ack(lease, 1 + len(lease.rest)))
@@ -213,7 +213,7 @@ def ack(prefix: str, lease: Lease) -> ScriptCall[int]:
 def nack(prefix: str, lease: Lease, *, delay_ms: int = 0, error: str = "") -> ScriptCall[int]:
     """Record a failure of the leased message and schedule a retry.
 
-    Decoding raises StaleLease if the lease has ended.
+    If the lease has ended, performing the call raises StaleLease.
     """
     if lease.rest or lease.is_alone:
         return settle(prefix, Settlement.retry(lease, delay_ms / 1000, error))
@@ -230,7 +230,7 @@ def nack(prefix: str, lease: Lease, *, delay_ms: int = 0, error: str = "") -> Sc
 def recount(prefix: str, lease: Lease, change: Literal[-1, 1]) -> ScriptCall[None]:
     """Increment or decrement a leased message's delivery count.
 
-    Decoding raises StaleLease if the lease has ended.
+    If the lease has ended, performing the call raises StaleLease.
     """
 
     def decode(reply: Reply) -> None:
@@ -263,10 +263,11 @@ def extend(
     max_messages: int = MAX_LEASED_MESSAGES,
     max_bytes: int = MAX_LEASED_BYTES,
 ) -> ScriptCall[list[Lease]]:
-    """Extend each lease with more messages from its group, up to the requested size.
+    """Add more of each group's messages to its lease, up to the requested batch size.
 
-    The leases must be distinct. The result has one lease per request; unchanged or ended leases
-    are returned as is. `max_messages` and `max_bytes` limit the total added across all leases.
+    Each lease may appear only once in `requests`. The result has one lease per request. A lease
+    that has ended, or to which nothing was added, is returned as is. `max_messages` and `max_bytes`
+    limit the total added across all leases.
     """
     validate_batch_size(requests, MAX_LEASES_PER_CALL, "leases")
 
@@ -329,8 +330,9 @@ def recover(
 ) -> ScriptCall[RecoveryPage]:
     """Release leases that a worker never received because a reply was lost.
 
-    If a fetch numbered `upto_turn` or lower reaches Redis after this call, it claims nothing. If
-    `is_dead` is true, the leases are treated as expired, so their deliveries count as crashes.
+    A delayed fetch whose sequence number is `upto_turn` or lower claims nothing if it reaches Redis
+    after this call. If `is_dead` is true, the leases are treated as expired, so their deliveries
+    count as crashes.
     """
     return ScriptCall(
         "recover",
@@ -399,7 +401,7 @@ def report(prefix: str, topic_stats: Sequence[tuple[str, TopicStats]]) -> Script
 
 
 def depart(prefix: str, worker_id: str, *, is_lost: bool = False) -> ScriptCall[None]:
-    """Unregister a worker. If it died without unregistering itself, record it as lost."""
+    """Unregister a worker. Pass `is_lost=True` if it died instead of shutting down."""
     return ScriptCall("depart", prefix, (worker_id, int(is_lost)), lambda _: None, repeatable=True)
 
 
@@ -418,7 +420,7 @@ def decode_token(row: LeaseRow) -> int:
 
 
 def is_last_message(row: LeaseRow) -> bool:
-    """Return whether a raw lease is known to cover its group's only message."""
+    """Return whether a raw lease is marked as covering the only message in its group."""
     return isinstance(row[-1], int)
 
 

@@ -19,7 +19,7 @@ from groupqueue.core.rate_limits import NO_RATES, Rates
 
 
 class Survivor(NamedTuple):
-    """A message in a leased group that supersedes all of the messages before it."""
+    """A message that is kept during coalescing, and replaces the earlier messages in its group."""
 
     lease: Lease
     """The lease as it will be once this message is the head."""
@@ -51,9 +51,10 @@ class Window(NamedTuple):
 def supersede(
     prefix: str, survivors: Sequence[Survivor], *, rates: Rates = NO_RATES
 ) -> ScriptCall[list[Candidates]]:
-    """Remove the messages before each survivor, and read the messages that follow it.
+    """Coalesce messages by removing those that a newer message (a `Survivor`) replaces.
 
-    Each survivor becomes the first message of its group and takes over the lease.
+    Each survivor becomes the first message of its group and takes over the group's lease. The
+    result lists the messages that follow each survivor.
     """
     validate_batch_size(survivors, MAX_LEASES_PER_CALL, "leases")
 
@@ -69,7 +70,10 @@ def supersede(
 def open_windows(
     prefix: str, window: Window, leases: Sequence[Lease], *, rates: Rates = NO_RATES
 ) -> ScriptCall[list[bool]]:
-    """Park groups until their windows close. The result indicates which leases were released."""
+    """Release leases and park their groups until their batching windows close.
+
+    The result has one boolean per lease, which is True if that lease was released.
+    """
     validate_batch_size(leases, MAX_LEASES_PER_CALL, "leases")
     arguments = [*_encode_window(window), *_encode_rates(rates), len(leases)]
     for lease in leases:

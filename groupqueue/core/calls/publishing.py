@@ -70,13 +70,14 @@ def publish(
 
 
 def consume_sequence_number(rejected: ScriptCall[Any]) -> ScriptCall[bool]:
-    """Prevent a delayed first attempt to publish from taking effect after its retry was rejected.
+    """Prevent a publish call that may still be in transit from taking effect later.
 
-    The call uses up the attempt's sequence number by publishing no messages. The result is False if
-    the first attempt has already arrived, in which case its messages are stored.
+    This is needed when a publish call gets no reply and the server then rejects its retry. An empty
+    publish is sent with the same sequence number, so that the server ignores the original call if
+    it arrives. The result is False if the original has already stored its messages.
 
-    This call isn't idempotent. If it were retried, it would find that the number is used and
-    wrongly conclude that the first attempt had arrived.
+    The empty publish must not be retried. A retry would find the sequence number already used, and
+    wrongly conclude that the original call had arrived.
     """
     publisher_and_sequence = rejected.arguments[:2]
     return ScriptCall(
@@ -166,9 +167,10 @@ def publish_rows(
 ) -> ScriptCall[RelayResult]:
     """Publish outbox rows, skipping those that were already published.
 
-    `read_ms` is the server time at which the rows were read. `deleted` lists earlier messages whose
-    rows have been permanently deleted. `committed_ms` maps each id to its commit time on the
-    server's clock. If it is omitted, delays and other durations start at the current time.
+    `read_ms` is the server time at which the rows were read. `deleted` lists the ids of previously
+    sent messages whose rows have since been deleted. `committed_ms` maps each message id to its
+    commit time on the server's clock. Without `committed_ms`, delays and other durations are
+    measured from the current time.
     """
     header = (
         " ".join((f"@{database}", *deleted)),
@@ -213,10 +215,11 @@ def relay(
     *,
     resign: bool = False,
 ) -> ScriptCall[RelayElection]:
-    """Request the relay role for a database, and report messages whose rows have been deleted.
+    """Ask to become the worker that relays a database's outbox.
 
-    If `database` is empty, the call only reads the server time. If `resign` is true, the worker
-    gives up the role instead.
+    `deleted` lists the ids of sent messages whose rows have been deleted. If `resign` is true, the
+    worker stops being the relay instead. If `database` is empty, the call only reads the server
+    time.
     """
 
     def decode(reply: Reply) -> RelayElection:

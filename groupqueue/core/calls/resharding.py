@@ -10,9 +10,10 @@ from groupqueue.core.shard_layout import Layout
 
 
 def layout(prefix: str, newer: str = "", *, if_unused: str = "") -> ScriptCall[Layout]:
-    """Read the shard's layout, first replacing it with `newer` if that has a higher version.
+    """Read the layout that is stored on a shard, optionally updating it first.
 
-    `if_unused` is the layout to store if the shard has never been used.
+    `newer` replaces the stored layout if it has a higher version. `if_unused` is the layout to
+    store if the shard has never been used.
     """
 
     def decode(reply: Reply) -> Layout:
@@ -49,7 +50,10 @@ def move_status(prefix: str, cursor: str = "0") -> ScriptCall[MigrationStatus]:
 def replicated(
     prefix: str, shards: Sequence[int] = (), *, clear: bool = False
 ) -> ScriptCall[set[int]]:
-    """Update or clear the stored list of shards that have replicas, and return the list."""
+    """Add `shards` to the stored set of shards that have replicas. The result is the whole set.
+
+    If `clear` is true, empty the set instead.
+    """
 
     def decode(reply: Reply) -> set[int]:
         return set(map(int, reply))
@@ -88,9 +92,10 @@ def leavers(prefix: str, cursor: str = "") -> ScriptCall[MigrationPage]:
 
 
 def seal(prefix: str, *, commit: bool) -> ScriptCall[bool]:
-    """Finalize the list of groups to migrate. This takes two calls: one prepares, one commits.
+    """Finalize the list of groups to migrate.
 
-    The result is False if the list is incomplete.
+    Call this twice: first with `commit=False`, then with `commit=True`. The result is False if the
+    list is incomplete.
     """
     return ScriptCall("seal", prefix, (int(commit),), decode_success, repeatable=True)
 
@@ -116,7 +121,10 @@ def pack(
     pause_busy: bool = False,
     replicated: bool = False,
 ) -> ScriptCall[MigrationBatch]:
-    """Acknowledge the migration batch whose number is `delivered`, and export the next batch."""
+    """Export the next batch of groups to migrate to another shard.
+
+    `delivered` is the number of the last batch that was imported successfully, or 0.
+    """
 
     def decode(reply: Reply) -> MigrationBatch:
         groups_left, leased, number, target, data = reply

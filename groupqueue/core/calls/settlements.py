@@ -106,7 +106,7 @@ class Settlement(NamedTuple):
 
     @classmethod
     def snooze(cls, lease: Lease, delay_seconds: float, *, done: int = 0) -> Settlement:
-        """Release the message and record when it was first snoozed. See `release()`."""
+        """Like `release()`, but also record when the message was first snoozed."""
         return cls.release(lease, delay_seconds, done=done)._replace(note="snooze")
 
     @classmethod
@@ -150,7 +150,7 @@ class Settlement(NamedTuple):
 
     @property
     def span(self) -> str:
-        """The numbers of acknowledged and leased messages, encoded for the script.
+        """`done` and the number of leased messages, encoded as a script argument.
 
         Raises:
             InvalidArgument: If `done` is out of range for the outcome.

@@ -30,7 +30,7 @@ def record(
 ) -> ScriptCall[TaskRecord]:
     """Record a task's state.
 
-    Decoding raises StaleLease if the record has been updated under a newer lease.
+    If the record has been updated under a newer lease, performing the call raises StaleLease.
     """
 
     def decode(reply: Reply) -> TaskRecord:

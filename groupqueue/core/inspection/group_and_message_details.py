@@ -79,9 +79,9 @@ class DeadLetter:
     """A message that was removed from its group without being handled successfully.
 
     Attributes:
-        entry: The entry id, used to redrive or drop it. Starts with the time, in epoch
-            milliseconds, at which it was added to its shard. Ends with `@<shard>` on sharded
-            queues.
+        entry: The id to use when redriving or dropping this dead letter. The id starts with the
+            time at which the entry was added to its shard, in epoch milliseconds. On a sharded
+            queue, it ends with `@<shard>`.
         group: The group that the message belonged to.
         tier: The group's priority tier at the time.
         reason: Why it was dead-lettered, such as "max_attempts".
@@ -163,7 +163,7 @@ class Letters(NamedTuple):
 
     @property
     def until(self) -> datetime.datetime | None:
-        """A value for `LetterFilter.until` that excludes dead letters newer than this page."""
+        """A cutoff for `LetterFilter.until` that excludes dead letters newer than these."""
         newest = max((letter.entered_at for letter in self.letters), default=None)
         return newest and newest + MILLISECOND
 
@@ -443,7 +443,10 @@ def _decode_remote_workers(fields: Mapping[str, Any], now_ms: int) -> Iterator[W
 def _find_abandoned(
     workers: Iterable[WorkerView], view: GroupView, failed_ms: int
 ) -> Iterator[WorkerView]:
-    """Yield workers still running a delivery that predates the group's latest state change."""
+    """Yield the workers that are still handling one of the group's messages without a lease.
+
+    Such a delivery is recognised by having started before the group's latest state change.
+    """
     ended_at = [from_epoch_ms(view.token // 1000)] if view.token else [from_epoch_ms(failed_ms)]
     if view.state == "due" and view.due_at:
         ended_at.append(view.due_at)

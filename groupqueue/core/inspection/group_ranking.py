@@ -44,8 +44,8 @@ def rank_groups(
 ) -> Flow[RankedGroups]:
     """Read a page of ranked groups, using at most five calls per shard.
 
-    No more than about 40,000 groups are compared. Groups with hundreds of messages are always
-    included when ranking by backlog.
+    At most about 40,000 groups are compared, so the ranking may be incomplete on a larger queue.
+    When ranking by backlog, groups with hundreds of messages are always among those compared.
     """
     start = _parse_offset(order, cursor)
     end = min(start + limit, MAX_RANKED)

@@ -77,8 +77,8 @@ def look_up(
 ) -> Flow[Matches]:
     """Find the messages that match a query.
 
-    An exact lookup reads only the group's shard. A search reads every shard, and so does a lookup
-    during resharding.
+    If `query.is_search` is false, the query names a group, and only that group's shard is read. For
+    a search, or during resharding, all shards are read.
     """
     query = query._replace(sources=[name for name in query.sources if limits or name != "history"])
 
@@ -182,9 +182,10 @@ def _scan_shard(
 
 
 def _filter_history(pages: list[bytes], query: Query, cutoff_ms: int) -> Iterator[RawEntry]:
-    """Yield the exact matches, followed by the partial matches if the query is a search.
+    """Yield the history entries that match exactly, then any partial matches for a search.
 
-    One more entry than the limit is yielded, so that the caller can tell if there are more.
+    Up to `query.limit + 1` entries of each kind are yielded, so that the caller can tell whether
+    the limit was exceeded.
     """
     for variant in (query._replace(is_search=False), query)[: 1 + query.is_search]:
         text = query.text.encode().lower() + (b"" if variant.is_search else b"\xfe")

@@ -61,11 +61,11 @@ def parse_status(state: str, error: str = "") -> MessageStatus:
 def read_statuses(
     prefix: str, messages: Sequence[tuple[str, str]]
 ) -> Flow[tuple[MessageStatus, ...]]:
-    """Read the status of messages given as (group, id) pairs, however large their groups are.
+    """Read the status of each (group, id) pair, even if the message is far back in its group.
 
-    A message that has left its group is looked up in its receipt (a temporary record of its
-    outcome), in the newest 500 dead letters and in the history. A message that is still queued gets
-    a receipt, so that a later call finds its outcome.
+    If a message has left its group, its outcome is looked up in three places: its receipt (a
+    temporary record of the outcome), the 500 newest dead letters and the history. If a message is
+    still queued, a receipt is created for it, so that a later call can report its outcome.
     """
     messages = [(group, message_id) for group, message_id in messages]  # Lists aren't hashable.
     watched = 0
@@ -97,7 +97,7 @@ def read_queued_statuses(
 ) -> Flow[list[MessageStatus]]:
     """Read the status of each message, searching only the first 1,000 messages of its group.
 
-    If an outcome was recorded in the message's `receipt` key, that outcome is used.
+    If a message has a receipt (a temporary record of its outcome), that outcome is returned.
     """
     statuses: list[MessageStatus] = []
     while len(statuses) < len(messages):
@@ -107,7 +107,7 @@ def read_queued_statuses(
 
 
 class DeadLetterScan(NamedTuple):
-    """The requested messages that were found among the dead letters."""
+    """The result of searching the dead letters for message ids."""
 
     statuses: dict[str, MessageStatus]
     newest: str

@@ -190,8 +190,8 @@ class Snapshot:
         is_rate_limited: Whether the queue-wide rate limit is delaying due groups.
         unhandled: Up to 100 topics with no handler, sorted by the number of groups affected,
             largest first.
-        clock_back_seconds: How far the server's clock is behind the start of the latest lease. 0
-            unless the clock was set back.
+        clock_back_seconds: If the server's clock was set back, how far it is still behind the start
+            of the latest lease. Otherwise 0.
         shards: The snapshot of each shard, if the queue is sharded.
         shard: The shard number, for a snapshot in `shards`.
         unavailable_shards: The shards that could not be read, which are omitted from the totals and
@@ -329,9 +329,9 @@ MIN_CLOCK_ROLLBACK_SECONDS, MAX_CLOCK_ROLLBACK_SECONDS = 5, 3660 * 86_400
 
 
 def clock_rollback_seconds(last_token: bytes, now_ms: int) -> float:
-    """Return how far the server's clock is behind the time of the latest fencing token.
+    """Return how many seconds the server's clock is behind the start of the latest lease.
 
-    The result is 0 unless the clock was set back by more than 5 seconds and hasn't caught up.
+    This detects a clock that was set back. Differences of up to 5 seconds are reported as 0.
     """
     seconds = (decode_int(last_token) // 1000 - now_ms) / 1000
     return seconds if MIN_CLOCK_ROLLBACK_SECONDS < seconds < MAX_CLOCK_ROLLBACK_SECONDS else 0.0

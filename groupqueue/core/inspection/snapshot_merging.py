@@ -74,7 +74,7 @@ def sum_tiers(tiers: Sequence[TierView]) -> dict[str, Any]:
 
 
 def _with_holder_heartbeat(view: GroupView, registry: Snapshot) -> GroupView:
-    """Return the view with its lease holder's heartbeat age taken from shard 0.
+    """Return a copy of `view` with `holder_silent_seconds` taken from shard 0's worker data.
 
     Other shards may not receive a heartbeat until several seconds after the lease begins.
     """

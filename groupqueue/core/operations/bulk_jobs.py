@@ -135,7 +135,7 @@ def submit_job(prefix: str, job: BulkJob, upto: str = "") -> calls.Flow[str]:
 
 
 class JobPage(NamedTuple):
-    """A list of all jobs, or a single job with a page of the messages that it tracks."""
+    """The result of `read_jobs()`: either all jobs, or one job and a page of its messages."""
 
     cursor: str
     """Cursor for the next page; "0" on the last page."""
@@ -205,9 +205,9 @@ def _decode_page(reply: Any) -> JobPage:
 
 
 def _decode_unlogged(fields: dict[str, bytes]) -> int:
-    """Return the number of changes that are not in the audit log yet.
+    """Return how many of a job's changes have not been written to the audit log yet.
 
-    It is stored after the `Progress` counters. Older versions neither write nor read it.
+    This number is stored after the `Progress` counters. Older versions of groupqueue ignore it.
     """
     extra = fields.get("progress", b"").split()[len(Progress._fields) :]
     return decode_int(extra[0]) if extra else 0

@@ -46,7 +46,7 @@ MAX_TRACKING_SECONDS = 3600.0
 
 
 class _JobLost(Exception):
-    """The job has ended, was claimed by another worker, or is being handed over to another one."""
+    """This worker must stop running the job, because it has ended or passed to another worker."""
 
 
 class _LayoutChanged(GroupQueueError):
@@ -212,9 +212,10 @@ class _JobRunner:
         return self._shards.at(0, advance)
 
     def _wait_for_earlier_jobs(self) -> Flow[JobView]:
-        """If this job affects dead letters, wait for the earlier jobs that do.
+        """If this job redrives or drops dead letters, wait for all earlier jobs that do either.
 
-        Running them in order makes it safe to redrive some dead letters and then drop the rest.
+        Because these jobs run in order, an operator can safely submit one job that redrives some
+        dead letters and a second job that drops the rest.
         """
         while True:
             page = yield from self._shards.at(0, read_jobs)
@@ -238,8 +239,8 @@ class _JobRunner:
     ) -> Flow[list[tuple[Step, Flow[int]]]]:
         """Return the steps for one shard, each with the flow that runs it.
 
-        Groups that halted, and messages that were dead-lettered, after the job was submitted are
-        excluded.
+        The steps only cover groups that were already halted, or dead letters that already existed,
+        when the job was submitted.
         """
         shard = self._shards.number(prefix)
         if isinstance(definition.wanted, HaltFilter):
@@ -319,7 +320,10 @@ class _JobRunner:
                 yield from self._poll_outcomes()
 
     def _wait_for_outcomes(self, waited: float) -> Flow[None]:
-        """Poll until every message has been attempted. `waited` seconds have already passed."""
+        """Poll until every message has been attempted, or until `MAX_TRACKING_SECONDS` is reached.
+
+        `waited` is the number of seconds already spent waiting.
+        """
         delay = 0.5
         yield from self._poll_outcomes()
         while self._progress.waiting and waited < MAX_TRACKING_SECONDS:
@@ -368,7 +372,10 @@ class _JobRunner:
 
 
 def _estimate_tracked_seconds(job: JobView, now: datetime.datetime | None) -> float:
-    """Return roughly how long ago a previous worker ran the job's last step, or 0."""
+    """Estimate how long other workers have already spent tracking the job's messages.
+
+    Tracking starts after the job's last step, so the result is 0 if any steps remain.
+    """
     if now is None or job.asked is None or not job.is_through:
         return 0.0
     throttled_seconds = job.total / job.asked.per_second if job.asked.per_second else 0.0

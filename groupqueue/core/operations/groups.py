@@ -12,7 +12,7 @@ MAX_IN_PROGRESS_PER_CALL = 1000
 
 
 def count_purgeable(group: GroupView) -> int:
-    """Return the number of messages that purging a group up to its cutoff would delete."""
+    """Return how many messages would be deleted by purging a group up to its current cutoff."""
     return group.depth + min(group.started, MAX_IN_PROGRESS_PER_CALL)
 
 
@@ -40,8 +40,8 @@ def set_group_tier(prefix: str, group: str, tier: int) -> Flow[bool]:
 def set_group_rate(prefix: str, group: str, argument: str) -> Flow[str]:
     """Set the rate limit of a group, or of the queue if `group` is empty. Return the old limit.
 
-    In a concurrent group, the in-progress messages that the old limit delayed become due. Each call
-    to Redis processes one page of them.
+    If the old limit was delaying any in-progress messages of a concurrent group, they become due
+    immediately. Those messages are updated one page at a time, which may take several calls.
     """
     operation = new_id()
     change: calls.RateChange = yield calls.rate(prefix, group, argument, operation=operation)

@@ -96,7 +96,10 @@ def find_halted(prefix: str, codec: Codec, selection: HaltFilter) -> Flow[list[G
 
 
 def read_halted_head(prefix: str, group: str, message_id: str) -> Flow[Lease | None]:
-    """Return a halted message as a lease with no token, or None if the message isn't halted."""
+    """Read a halted message, or return None if the message isn't halted.
+
+    The message is returned as a `Lease` with a token of 0, but it isn't actually leased.
+    """
     subgroup = group + SLOT_SEPARATOR.decode(errors="surrogateescape") + message_id
     now_ms, rows = yield calls.describe(prefix, [group, subgroup])
     for view in (decode_group(row, now_ms) for row in rows):

@@ -230,7 +230,10 @@ class _TierCount(NamedTuple):
 
     @property
     def is_inconsistent(self) -> bool:
-        """Whether the counted and stored totals differ by more than ongoing traffic can explain."""
+        """Whether the number of messages found disagrees with the tier's stored counter.
+
+        Small differences are tolerated if the counter changed during the scan.
+        """
         if not self.recorded:
             return False
         drift = max(self.recorded) - min(self.recorded)
@@ -290,7 +293,7 @@ class _Auditor:
         return not self._is_repair and self._errors >= self._limit
 
     def _check_keys(self, *, check_groups: bool) -> Flow[None]:
-        """Check every key of the shard, and with `check_groups`, every non-empty group."""
+        """Check the shard's keys. If `check_groups` is true, check its non-empty groups too."""
         cursor = ""
         while cursor != "0" and not self._limit_reached:
             page: SurveyPage = yield calls.survey(self._prefix, "keys", cursor or "0")

@@ -84,7 +84,7 @@ class Operations:
     def snapshot(self, limit: int) -> Flow[Snapshot]:
         """Merge the snapshots of all shards.
 
-        Once the maximum number of workers has been listed, none are read from the remaining shards.
+        The limit on the number of listed workers applies to all shards combined.
         """
         workers: set[str] = set()
 
@@ -283,8 +283,8 @@ class Operations:
     def _broadcast(self, operation: ShardOperation[T]) -> Flow[list[T]]:
         """Apply a change to all shards.
 
-        If the queue was created with `patient=True`, an unavailable shard doesn't stop the change
-        from being applied to the others. The error is raised at the end.
+        If a shard is unavailable, ServerUnavailable is raised. With `patient=True`, the change is
+        first applied to all the other shards.
         """
         results, errors = list[T](), list[ServerUnavailable]()
         while (shard := len(results) + len(errors)) < self._shards.layout.in_use:

@@ -57,7 +57,11 @@ class Resharding:
         *,
         has_replicas: Callable[[str], bool] = lambda _: False,
     ) -> None:
-        """`report` receives progress messages; `has_replicas` is called with each shard prefix."""
+        """Prepare to reshard a queue.
+
+        `report` is called with progress messages. `has_replicas` takes a shard's key prefix and
+        returns whether that shard has replicas.
+        """
         validate_integer("the number of shards", to, 1, MAX_SHARDS)
         # Resharding must work regardless of this process's SHARDS setting.
         self._shards = copy.copy(shards)
@@ -70,10 +74,14 @@ class Resharding:
     def flow(self, *, allow_former: bool = False, leftovers: Leftovers | None = None) -> Flow[int]:
         """Start or resume resharding, and return the previous number of shards.
 
-        Afterwards, processes whose SHARDS setting is still the previous number are rejected, unless
-        `allow_former` is true. Resharding to the current number of shards moves any groups that
-        older publishers wrote to shard 0. A retired shard that still holds data is only reused if
-        `leftovers` says what to do with that data.
+        After resharding, calls from processes that still have the old SHARDS setting are rejected,
+        unless `allow_former` is true.
+
+        If the queue already has the requested number of shards, resharding still moves any groups
+        that older publishers wrote to shard 0.
+
+        If an earlier resharding left data on a shard that it retired, that shard is only reused if
+        `leftovers` says what to do with the data.
         """
         statuses = yield from self._read_shards()
         layout = self._layout
@@ -170,7 +178,9 @@ class Resharding:
     def _finish_previous_change(
         self, statuses: Sequence[calls.MigrationStatus], *, discard: bool
     ) -> Flow[None]:
-        """Update shards that have an outdated layout, before workers can claim from them again.
+        """Store the current layout on any shards that missed the previous layout change.
+
+        This must happen before workers can claim from those shards again.
 
         If `discard` is true, also delete any data that is left on retired shards.
         """

@@ -112,7 +112,7 @@ def peek(queue: Queue, options: Options) -> Output:
 
 
 def _group_not_found(queue: Queue, options: Options, result: Output) -> Output:
-    """Mark the output as failed, and suggest similar group names in case of a typo."""
+    """Add an error and a non-zero exit code to the output, and suggest similar group names."""
     similar = queue.partial().find_alike(options["group"])
     suggestion = f" Similar groups: {', '.join(map(identifier, similar))}" if similar else ""
     return replace(

@@ -106,7 +106,7 @@ def acl_rule(transport: RedisTransport, commands: Sequence[str]) -> str:
 
 
 def _extra_commands(transport: RedisTransport) -> Iterator[tuple[str, str]]:
-    """Yield the name and an example of each command that depends on the configuration."""
+    """Yield (name, example call) for each command that only some configurations need."""
     if transport.cluster:
         yield _SLOTS, "CLUSTER SLOTS"
     if transport.confirm:

@@ -57,7 +57,7 @@ def _check_server(
     client = transport.client_of(prefixes[0])
 
     def first_finding(check: Callable[[redis.Redis, str], Finding | None]) -> Finding | None:
-        """Return the first finding only, since the server's other shards would repeat it."""
+        """Run a check on each shard, stopping at the first finding to avoid repeating it."""
         for prefix in prefixes:
             if finding := check(client, prefix):
                 label = f"shard {prefix}: " if show_shard else ""

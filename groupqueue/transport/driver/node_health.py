@@ -21,7 +21,7 @@ PROBE_INTERVAL_SECONDS = 0.05
 
 @dataclass
 class Outage:
-    """The state of a node that has been failing since its last successful call."""
+    """The details of a node's current outage, which lasts until a call to the node succeeds."""
 
     failed_at: float
     waited_seconds: float = 0.0
@@ -33,7 +33,7 @@ class Outage:
 
     @property
     def is_frozen(self) -> bool:
-        """Whether a call has timed out, and the node hasn't responded to the probe since."""
+        """Whether the node timed out and hasn't answered a background health check since then."""
         return self.probe_pid == os.getpid()
 
 

@@ -63,7 +63,11 @@ class Confirmation:
     def __init__(
         self, call: ScriptCall[Any], replicas: int, node: Callable[[], Hashable], *, patient: bool
     ) -> None:
-        """`node` identifies the shard's current primary, which a redirection may change."""
+        """Prepare to confirm a call.
+
+        `node` returns the shard's current primary. It is a function because a cluster redirect can
+        change the primary during the call.
+        """
         self._call = call
         self._replicas = replicas
         self._wait_ms = WAIT_MS if patient else FAIL_FAST_WAIT_MS

@@ -242,7 +242,7 @@ def supervise(
 
 
 def _acquire_daemon_lock(directory: Path, socket_path: Path) -> int | None:
-    """Return the daemon lock, or None if another daemon's server is responding."""
+    """Acquire and return the daemon lock. Return None if another daemon's server is running."""
     descriptor = open_lock(directory / "keeper.lock")
     deadline = time.monotonic() + READY_TIMEOUT_SECONDS
     while not try_lock(descriptor):

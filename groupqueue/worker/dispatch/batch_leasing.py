@@ -52,7 +52,8 @@ class LeaseExtender:
     def record_fetch(self, claimed: int, batches: Sequence[InFlight]) -> None:
         """Update `claim_size` after a fetch.
 
-        `claimed` is the number of leases claimed, and `batches` are the ones for batch handlers.
+        `claimed` is the total number of leases claimed. `batches` lists the leases that belong to
+        batch handlers.
         """
         now = time.monotonic()
         if batches:
@@ -72,9 +73,10 @@ class LeaseExtender:
         max_messages: int | None = None,
         max_bytes: int | None = None,
     ) -> int:
-        """Fill the batches of prepared leases. Return the number of messages added to the leases.
+        """Add more messages to leases for batch handlers, and return how many were added.
 
-        The limits apply to the total across all leases. Earlier leases are filled first.
+        The leases must already be prepared. `max_messages` and `max_bytes` apply to the total
+        across all leases. Earlier leases are filled first.
         """
         pending = [item for item in batches if self._is_extendable(item)]
         messages = size_bytes = 0

@@ -34,7 +34,7 @@ def open_windows(
     prefix: str,
     max_batch: int | None,
 ) -> None:
-    """Release leases that must wait for a batching window, and mark them as released."""
+    """Release the leases whose groups must wait for a batching window, and set `is_released`."""
     by_handler: dict[Handler[Any], list[InFlight]] = {}
     for item in items:
         lease = item.lease
@@ -59,7 +59,7 @@ def skip_windows(transport: RedisTransport, prefix: str) -> None:
 
 
 class WindowSweeper:
-    """Closes batching windows early when a batch is full or a new message would expire."""
+    """Closes a batching window early if the batch is full or a new message would expire first."""
 
     def __init__(self, options: WorkerOptions) -> None:
         self._options = options

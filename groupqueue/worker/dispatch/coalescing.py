@@ -31,7 +31,7 @@ def coalesce(
     *,
     settle: Callable[[InFlight], None],
 ) -> None:
-    """Coalesce the messages of each lease, and set a settlement on leases that must not run.
+    """Coalesce the messages of each lease, and set a settlement on any that mustn't be handled.
 
     Args:
         items: The prepared leases of one shard. Leases are ignored if the handler doesn't coalesce
@@ -79,7 +79,7 @@ def release_after_error(item: InFlight) -> None:
 
 
 def _apply_reply(item: InFlight, survivor: Survivor, reply: Candidates) -> Survivor | None:
-    """Update a lease from a script reply, and return the follow-up request, if any."""
+    """Update a lease from a script's reply, and return the next request to send, if any."""
     if reply.status == "moved" and survivor.position:
         return survivor._replace(lease=item.lease, position=0, read_limit=FIRST_READ_SIZE)
     if reply.status in ("moved", "stale"):
@@ -101,9 +101,9 @@ def _apply_reply(item: InFlight, survivor: Survivor, reply: Candidates) -> Survi
 
 
 def _count_matching(item: InFlight, messages: Sequence[Leased]) -> int:
-    """Count the leading messages that are valid and can be coalesced with the head.
+    """Count how many messages at the start of `messages` can be coalesced with the head.
 
-    They must have the same topic and the same values for any `partition_headers`.
+    Each must be valid, and must have the same topic and `partition_headers` values as the head.
     """
     config, handler, head = item.queue, item.handler, item.deliveries[0]
     partition = partition_key(config.middleware, head.headers)

@@ -31,7 +31,11 @@ class Quarantine:
     def __init__(
         self, start: Callable[[InFlight], None], on_released: Callable[[InFlight], None]
     ) -> None:
-        """`start` runs a message's handler. `on_released` receives messages that won't be run."""
+        """Initialise an empty quarantine.
+
+        `start` is called to run a message's handler. `on_released` is called with each message that
+        is released without being handled.
+        """
         self._start = start
         self._on_released = on_released
         self._suspect: InFlight | None = None

@@ -93,7 +93,7 @@ class CrossGroupBatcher:
         return self.room > 0 and self.room_bytes > 0 and len(self.waiting) < MAX_WAITING_CALLS
 
     def next_claim(self) -> int:
-        """Return how many groups to claim next, or 0 if gathering should stop."""
+        """Return how many groups to claim next, or 0 to stop filling the waiting batches."""
         gained, self._gained = self._gained, 0
         return min(self.room, CLAIM_GROWTH * gained, MAX_WAITING_CALLS) if self.has_room else 0
 
@@ -113,7 +113,10 @@ class CrossGroupBatcher:
         return self.waiting[0].leases[0].is_mixable
 
     def take(self) -> InFlight:
-        """Remove and return the next call. Pass a CrossGroupBatch to `finish` afterwards."""
+        """Remove and return the next handler call.
+
+        If the call is a CrossGroupBatch, pass it to `finish` after it has run.
+        """
         leases = self.waiting.popleft().leases
         self.slotless -= 1
         if len(leases) == 1:
@@ -126,7 +129,10 @@ class CrossGroupBatcher:
         return self._take_leases(lambda call: call.release_at <= now)
 
     def take_all(self, *, keep_splits: bool) -> list[InFlight]:
-        """Remove and return the waiting leases, optionally keeping the parts of failed batches."""
+        """Remove and return the waiting leases.
+
+        If `keep_splits` is true, batches that were split off a failed batch stay in the queue.
+        """
         return self._take_leases(lambda call: not (keep_splits and call.leases[0].is_split))
 
     def _take_leases(self, is_taken: Callable[[_Call], bool]) -> list[InFlight]:
@@ -137,7 +143,10 @@ class CrossGroupBatcher:
         return leases
 
     def finish(self, batch: CrossGroupBatch) -> list[InFlight]:
-        """Return the leases that can be settled, and requeue the rest as two smaller batches."""
+        """Finish a batch and return the leases that can be settled.
+
+        If the batch failed and must be split, its other leases are requeued as two smaller batches.
+        """
         batch.distribute()
         batch.error = None  # Its traceback refers to the batch.
         self.running -= 1

@@ -59,7 +59,8 @@ class Dispatcher:
     ) -> None:
         """Initialise the dispatcher with a client for the first shard of each queue.
 
-        With --max-messages, `on_claimed` receives the number of messages that may still be claimed.
+        If --max-messages is set, `on_claimed` is called with the number of messages that may still
+        be claimed.
         """
         self.rotations = {client.config.name: ShardRotation(client) for client in clients}
         self._renewer = renewer
@@ -110,7 +111,7 @@ class Dispatcher:
         """A callback that runs before a burst worker exits and returns True if it added work."""
 
     def stop(self, reason: str) -> None:
-        """Stop claiming. `run` returns once the running handlers are settled.
+        """Stop claiming. `run` returns once the running handlers' leases are settled.
 
         Safe to call from any thread or from a signal handler.
         """
@@ -130,7 +131,7 @@ class Dispatcher:
 
     @property
     def deadline(self) -> float | None:
-        """The monotonic time at which --max-seconds ends, if it is set."""
+        """The monotonic time at which the --max-seconds limit is reached, or None if unlimited."""
         return self._limits.deadline
 
     @property
@@ -148,11 +149,14 @@ class Dispatcher:
         self._fetcher.close(seconds)
 
     def handle(self) -> None:
-        """Run handlers in the calling thread until `run` returns."""
+        """Run message handlers in the calling thread until the dispatcher's `run` returns."""
         self._pool.serve()
 
     def run(self) -> None:
-        """Dispatch until stopped and drained. Another thread must call `handle`."""
+        """Dispatch messages until the dispatcher has been stopped and its leases are settled.
+
+        Another thread must call `handle` in the meantime.
+        """
         try:
             self._run()
         finally:
@@ -192,9 +196,9 @@ class Dispatcher:
             self.recycling.check()
 
     def _is_drained(self) -> bool:
-        """Return whether a burst worker can exit.
+        """Return whether a --burst worker has run out of work and can exit.
 
-        If not, poll the shards that may have more messages.
+        If it can't exit yet, schedule an immediate poll of the shards that may have more messages.
         """
         pending = [client for client in self.clients if not client.is_drained]
         if not pending and self.refill():
@@ -242,7 +246,7 @@ class Dispatcher:
         self._in_flight += leases
 
     def _dispatch(self, in_flight: InFlight) -> None:
-        """Decode a lease and start it, unless it needs another call to Redis first."""
+        """Decode a lease and start its handler, unless another call to Redis is needed first."""
         self._limits.count(1 + len(in_flight.lease.rest))
         self._renewer.track(in_flight)
         if time.monotonic() >= in_flight.expires_at:
@@ -342,7 +346,10 @@ class Dispatcher:
     # Called by other threads ----------------------------------------------------------------
 
     def _release(self, waiting: Sequence[InFlight], *, to_front: bool = False) -> None:
-        """Release leases that are stuck behind slow handlers. Also runs in the prefetch thread."""
+        """Release leases that are stuck behind slow handlers.
+
+        This is called from both the dispatcher thread and the prefetch thread.
+        """
         by_client: dict[ShardClient, list[InFlight]] = {}
         for in_flight in waiting:
             for item in (
@@ -369,10 +376,10 @@ class Dispatcher:
     def _collect_handled(self) -> None:
         """Collect finished leases while a fetch is in progress, until a thread becomes idle.
 
-        Other events are deferred until the fetch's reply has been processed. The reply doesn't
-        reflect messages published in the meantime, so it would otherwise cancel the effect of a
-        wake-up signal. In burst mode finished leases are deferred too, because their handlers may
-        have published messages.
+        Other events are deferred until the fetch's reply has been processed. That reply doesn't
+        reflect messages published in the meantime, so processing it after a wake-up signal would
+        cancel the signal's effect. In burst mode, finished leases are deferred too, because their
+        handlers may have published messages.
         """
         deadline = time.monotonic() + PREFETCH_WINDOW_SECONDS
         deferred: list[Event] = []
@@ -494,7 +501,7 @@ class ProcessLimits:
     """Enforces --max-messages, --max-seconds and --burst for one process."""
 
     def __init__(self, options: WorkerOptions, on_counted: Callable[[int], None]) -> None:
-        """`on_counted` is called with `messages_left` whenever it changes."""
+        """Initialise the limits. `on_counted` is called with each new value of `messages_left`."""
         self.messages_left = options.max_messages
         """The number of messages that may still be claimed, or None if unlimited."""
         self.deadline = None

@@ -88,7 +88,7 @@ class Fetcher:
         return has_fetched
 
     def claim_more(self, rotation: ShardRotation, demand: FetchLimits) -> None:
-        """Claim and dispatch leases from one shard of a queue, if any is known to have work."""
+        """Claim and dispatch more leases from one of a queue's shards, if any shard has work."""
         for client in sorted(rotation.active, key=lambda client: client.requested_at):
             now = time.monotonic()
             if client.next_due <= now and client.is_ready(now):

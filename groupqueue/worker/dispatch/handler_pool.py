@@ -155,7 +155,7 @@ class HandlerPool:
             in_flight = self._next_sync_lease()
 
     def _mark_busy(self) -> None:
-        """Count this thread as busy, and start another if it was the last idle one."""
+        """Mark this thread as busy. If no idle thread remains, start one, up to the limit."""
         with self._lock:
             self._idle_threads -= 1
             if self._idle_threads or self._threads == self._waiting.slots:

@@ -26,7 +26,10 @@ class PrefetchQueue:
     """A FIFO queue of leases that are waiting for one of the --concurrency slots."""
 
     def __init__(self, release: Callable[[Sequence[InFlight]], None], *, slots: int) -> None:
-        """`slots` handlers may run at once. `release` runs in a background thread."""
+        """Initialise a queue that allows `slots` handlers to run at once.
+
+        `release` is called from a background thread with the leases to release.
+        """
         self._release = release
         self.slots = slots
         self._waiting: deque[InFlight] = deque()
@@ -80,7 +83,7 @@ class PrefetchQueue:
                 self._watcher.start()
 
     def take(self) -> InFlight | None:
-        """Remove and return the oldest lease, if any, without giving it a slot."""
+        """Remove and return the oldest waiting lease, if any, without assigning it a slot."""
         try:
             return self._waiting.popleft()
         except IndexError:
@@ -103,7 +106,10 @@ class PrefetchQueue:
         self.record_duration(time.monotonic() - self._started_at.pop(in_flight))
 
     def record_duration(self, seconds: float) -> None:
-        """Update the average time per lease. No lock is needed, as a lost sample is harmless."""
+        """Update the average time per lease.
+
+        No lock is needed, because losing a sample to a race condition is harmless.
+        """
         previous = min(self._average_seconds, PREFETCH_WINDOW_SECONDS)
         self._average_seconds = max(seconds / 2, previous + (seconds - previous) / 5)
 

@@ -26,13 +26,13 @@ class ShardAssignment:
         self._cursor = 0
 
     def rebalance(self, peers: int) -> None:
-        """Resize the set of watched shards, given the number of peers including this worker."""
+        """Adjust how many shards this worker watches. The peer count includes this worker."""
         self.watched = frozenset(
             self.order[: math.ceil(WATCHERS_PER_SHARD * self.shards / max(peers, 1))]
         )
 
     def poll_seconds(self, shard: int, base_seconds: float) -> float:
-        """Return the polling interval for an empty shard.
+        """Return how many seconds to wait before polling an empty shard again.
 
         All unwatched shards together are polled as often as a single watched shard.
         """

@@ -141,7 +141,7 @@ class ShardClient:
         return not self.is_unavailable and self.paused_until <= now
 
     def should_listen(self, now: float) -> bool:
-        """Return whether a worker with a free thread should listen for a wake-up signal."""
+        """Return whether to listen for a wake-up signal, assuming that a handler thread is free."""
         if self.is_listening or self.min_priority:
             return False
         return self.next_due > now and self.shard in self.assignment.watched
@@ -201,7 +201,7 @@ class ShardClient:
         )
 
     def _poll_delay_seconds(self, wait_ms: int) -> float:
-        """Return the seconds until the next poll, given the server's suggested wait."""
+        """Return how many seconds to wait before the next poll. `wait_ms` is the server's hint."""
         base_seconds = MAX_IDLE_SECONDS
         if self.min_priority:
             base_seconds = POLL_SECONDS * max(1, len(self.assignment.watched) / MAX_POLLED_SHARDS)
@@ -248,8 +248,8 @@ class ShardClient:
     def release(self, waiting: Sequence[InFlight], *, to_front: bool = False) -> None:
         """Release leases whose handlers haven't started. Thread-safe, even during a fetch.
 
-        If the call fails, the next fetch releases them instead. If `to_front` is true, the groups
-        don't go to the back of the queue.
+        If the call to Redis fails, the next fetch releases the leases instead. If `to_front` is
+        true, the groups are not sent to the back of the queue.
         """
         build = Settlement.release_to_front if to_front else Settlement.release
         releases = [build(in_flight.lease) for in_flight in waiting]
@@ -265,7 +265,10 @@ class ShardClient:
             self._renewer.untrack(in_flight)
 
     def coalesce_or_park(self, items: Sequence[InFlight], *, use_windows: bool) -> None:
-        """Apply `window` and `coalesce`, and set a settlement on leases that must not run."""
+        """Apply the handlers' `window` and `coalesce` options to the leases.
+
+        Set a settlement on any lease that must not be handled.
+        """
         try:
             if use_windows:
                 open_windows(items, self._perform_once, self._prefix, self._batch)
@@ -301,7 +304,7 @@ class ShardClient:
         return True
 
     def recover(self) -> None:
-        """Release the leases claimed by fetches that got no reply.
+        """Release any leases that were claimed by a fetch whose reply never arrived.
 
         If such a fetch is still in transit, it claims nothing when it reaches Redis.
         """
@@ -416,7 +419,7 @@ class ShardRecovery(threading.Thread):
         self._on_recovered = on_recovered
 
     def run(self) -> None:
-        """Retry until Redis responds, then return the shard to the dispatcher."""
+        """Retry until Redis responds, then tell the dispatcher that the shard is available."""
         client = self._client
         time.sleep(max(0.0, client.paused_until - time.monotonic()))
         while True:

@@ -1,4 +1,4 @@
-"""Order the fetches from a queue's shards so that no shard is starved."""
+"""Choose the order in which to fetch from a queue's shards, so that no shard is starved."""
 
 from __future__ import annotations
 
@@ -56,8 +56,8 @@ class ShardRotation:
     def candidates(self, now: float, *, has_capacity: bool) -> Iterator[tuple[ShardClient, bool]]:
         """Yield `(client, may_claim)` for each shard that may need a fetch.
 
-        Shards with leases to settle come first. Otherwise, if a new message crashed the process,
-        finished messages would be delivered again.
+        Shards with leases to settle come first. If a newly claimed message crashed the process
+        before those leases were settled, their finished messages would be delivered again.
         """
         settling = [client for client in self.clients if client.finished]
         should_switch = False

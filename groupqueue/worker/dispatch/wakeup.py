@@ -29,13 +29,16 @@ class WakeupListener(threading.Thread):
         self._seconds = 0.0
 
     def listen(self, seconds: float) -> None:
-        """Start one wait of up to `seconds`. It ends by calling `on_wakeup` or `on_timeout`."""
+        """Start waiting up to `seconds` for a wake-up signal in the background.
+
+        The wait ends with a call to either `on_wakeup` or `on_timeout`.
+        """
         self._seconds = seconds
         self._client.is_listening = True
         self._requests.release()
 
     def run(self) -> None:
-        """Perform each wait requested by `listen`."""
+        """Wait for a wake-up signal each time `listen` is called."""
         while True:
             self._requests.acquire()
             has_wakeup = False

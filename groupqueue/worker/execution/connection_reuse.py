@@ -31,13 +31,16 @@ def set_conn_max_age(seconds: float) -> None:
 
 
 class ReconnectDetector:
-    """Reports why handlers reconnect, once per cause and database.
+    """Reports why handlers reconnect to a database, once per database and cause.
 
     The caller must keep a reference to the detector.
     """
 
     def __init__(self, report: Callable[[str, str], None]) -> None:
-        """`report` is called in a handler's thread with the database alias and a suggested fix."""
+        """Initialise the detector.
+
+        `report` is called from a handler's thread with the database alias and a suggested fix.
+        """
         self._report = report
         self._counts: Counter[tuple[str, str]] = Counter()
 

@@ -18,7 +18,7 @@ from django.utils import timezone, translation
 
 
 def fresh_context(origin: Context | None = None) -> Context:
-    """Return a copy of `origin`, or of the current context, for one delivery."""
+    """Return a new context for one delivery, copied from `origin` or from the current context."""
     context = copy_context() if origin is None else origin.copy()
     context.run(_copy_mutable_values, context)
     return context
@@ -46,7 +46,10 @@ class _StartupContext:
         self._zone = timezone.get_current_timezone()
 
     def run(self, function: Callable[..., Any], *arguments: Any) -> None:
-        """Activate the snapshot and call a function. Must run in a copy of `context`."""
+        """Activate the saved language and time zone, then call `function`.
+
+        This method must be called in a copy of `self.context`.
+        """
         # Django stores these in asgiref locals, which only the thread that set them can see.
         if translation.get_language() != self._language:
             if self._language is None:

@@ -94,7 +94,10 @@ def check_transactions() -> None:
 
 
 def with_commit_check(middleware: Sequence[Any]) -> Sequence[Any]:
-    """Allow middleware to commit the handler's transaction when AUTOCOMMIT is False."""
+    """Return `middleware` with a commit check added if a database has AUTOCOMMIT = False.
+
+    The check gives the middleware a chance to commit the handler's transaction.
+    """
     if _Usage.has_manual_commits:
         for index, instance in enumerate(middleware):
             # Integrations never commit, and should see the failure.
@@ -108,7 +111,10 @@ acheck_transactions = sync_to_async(check_transactions)
 
 
 class _CommitCheck:
-    """Fails the attempt unless an inner middleware commits the handler's transaction."""
+    """Middleware that fails the attempt if the handler's transaction is left uncommitted.
+
+    The middleware nested inside this one is expected to commit the transaction.
+    """
 
     required = True
     uses_database = True
@@ -130,7 +136,7 @@ def _uncommitted_error(connection: BaseDatabaseWrapper) -> TransactionManagement
 
 
 class _Usage:
-    """Process-wide flags that let workers skip the checks if no database is used."""
+    """Process-wide flags that let a worker skip connection checks if it never uses a database."""
 
     has_connected = False
     has_manual_commits = False

@@ -38,7 +38,10 @@ def record_error(error: BaseException) -> None:
 
 
 def watch_query(execute: Callable[..., Any], *arguments: Any) -> Any:
-    """An execute wrapper that records query errors, even those that a handler catches."""
+    """Run a query and record any error, even if the handler goes on to catch it.
+
+    This function is installed as a database execute wrapper.
+    """
     try:
         return execute(*arguments)
     except Exception as error:

@@ -28,7 +28,10 @@ class EventLoop:
     """The initial context for handlers."""
 
     def __init__(self, on_done: Callable[[InFlight], None], on_ended: Callable[[], None]) -> None:
-        """`on_done` receives each handled lease. `on_ended` is called if the loop stops."""
+        """Initialise the event loop without starting it.
+
+        `on_done` is called with each handled lease, and `on_ended` is called if the loop stops.
+        """
         self._on_done = on_done
         self._on_ended = on_ended
         self._thread_id: int | None = None
@@ -82,7 +85,10 @@ class EventLoop:
         task.add_done_callback(self._release_thread, context=self._context)
 
     def _release_thread(self, task: asyncio.Task[None]) -> None:
-        """Clean up outside the task, so that the cleanup also runs if the task is cancelled."""
+        """Release a finished task's thread for sync calls, then finish the handler call.
+
+        This runs outside the task, so that it also runs if the task is cancelled.
+        """
         in_flight, executor = self._running.pop(task)
         if cleanup := executor.release():
             cleanup.add_done_callback(

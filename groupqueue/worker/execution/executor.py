@@ -96,7 +96,10 @@ def prepare(in_flight: InFlight) -> bool:
 
 
 def prepare_again(in_flight: InFlight) -> bool:
-    """Decode a lease's messages again, like `prepare`. Only valid if none of them has finished."""
+    """Discard a lease's decoded messages and call `prepare` again.
+
+    Call this only if none of the lease's messages has finished.
+    """
     in_flight.deliveries, in_flight.inbox_state = [], None
     return prepare(in_flight)
 
@@ -150,7 +153,7 @@ def advance(in_flight: InFlight) -> bool:
 
 
 def is_within_window(handler: Handler[Any], lease: Lease) -> bool:
-    """Return whether a message was claimed before its batching window had elapsed."""
+    """Return whether a message was claimed before its batching window ended."""
     # A token is the server time of the claim in microseconds.
     return handler.window_ms > max(0, lease.token // 1000 - lease.published_ms)
 
@@ -309,7 +312,7 @@ async def call_async(
 
 
 def _get_callable(in_flight: InFlight, handler: Handler[Any]) -> Callable[[Any], Any]:
-    """Return the handler, wrapped in the inbox check if it has `once` set."""
+    """Return the handler. If it uses `once`, wrap it to skip messages recorded in the inbox."""
     if not handler.once:
         return handler
     from groupqueue.outbox.exactly_once import acall_once, call_once  # noqa: PLC0415 - optional app with models
@@ -362,7 +365,7 @@ def _start_call(in_flight: InFlight) -> tuple[Handler[Any], Any]:
 
 
 def _record_return(in_flight: InFlight) -> Sequence[dict[str, Any]]:
-    """Record that the handler returned; return the arguments for message_succeeded."""
+    """Record that the handler returned, and return the arguments for `message_succeeded`."""
     if not in_flight.is_lost:
         return _mark_done(in_flight, len(in_flight.deliveries) - in_flight.done)
     # The handler may have stopped early on `lease_lost`. Redis can still hold the lease, for
@@ -374,9 +377,10 @@ def _record_return(in_flight: InFlight) -> Sequence[dict[str, Any]]:
 
 
 def _mark_done(in_flight: InFlight, count: int) -> Sequence[dict[str, Any]]:
-    """Mark `count` messages as done.
+    """Mark the next `count` messages as done.
 
-    Return the arguments of `message_succeeded` for each, or nothing if it has no receivers.
+    Return one dict of `message_succeeded` arguments per message. The result is empty if that signal
+    has no receivers.
     """
     finished = in_flight.current_batch[:count] if signals.message_succeeded.receivers else ()
     in_flight.done += count
@@ -421,7 +425,7 @@ async def _areport_failure(
 
 
 def _mark_acknowledged(in_flight: InFlight) -> Sequence[dict[str, Any]]:
-    """Mark the messages that an unfinished batch handler acknowledged as done."""
+    """Mark messages as done if a batch handler acknowledged them before it failed or stopped."""
     if isinstance(in_flight, CrossGroupBatch):
         in_flight.sort_acknowledged()
     count = in_flight.acknowledged - in_flight.done
@@ -437,9 +441,10 @@ def _mark_acknowledged(in_flight: InFlight) -> Sequence[dict[str, Any]]:
 
 
 def validate_payload(handler: Handler[Any], delivery: Delivery) -> str:
-    """Convert a payload to the handler's declared type. Return an error message, or "".
+    """Convert a payload to the handler's declared type.
 
-    Callers check `read_payload` first, because most handlers don't declare a type.
+    Return an error message, or an empty string on success. Callers first check that the handler has
+    `read_payload` set, because most handlers don't declare a type.
     """
     read = handler.read_payload
     try:

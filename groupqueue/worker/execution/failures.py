@@ -143,7 +143,7 @@ def _decide_retry(
 
 
 def _seconds_since(failed_ms: int, in_flight: InFlight, now: float) -> float:
-    """Return the seconds since a failure, by the server's clock, or 0 if there was no failure."""
+    """Return the seconds elapsed since `failed_ms` on the server's clock, or 0 if it is unset."""
     if not failed_ms:
         return 0.0
     # A token is the server time of the claim in microseconds, or slightly later.
@@ -152,7 +152,7 @@ def _seconds_since(failed_ms: int, in_flight: InFlight, now: float) -> float:
 
 
 def _format_traceback(error: BaseException) -> str:
-    """Format the innermost frames of a traceback, which include the handler's."""
+    """Format only the innermost frames of a traceback. These include the handler's frames."""
     try:
         return "".join(traceback.format_exception(error, limit=-MAX_TRACEBACK_FRAMES))
     except Exception:  # Formatting a custom exception can itself fail.

@@ -17,7 +17,10 @@ from groupqueue.worker.in_flight import InFlight
 def read_inbox(
     in_flight: InFlight, using: str, deliveries: Sequence[Delivery]
 ) -> inbox_queries.State:
-    """Return the inbox state of the deliveries, and cache the state of prefetched messages."""
+    """Return the inbox state of the deliveries.
+
+    If possible, the same query also reads and caches the state of prefetched messages.
+    """
     # A middleware or receiver may point the alias at a different database for each message.
     if (
         len(in_flight.deliveries) > 1

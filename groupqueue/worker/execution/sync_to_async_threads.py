@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class SyncThreads:
-    """The threads that the `CallExecutor` instances of an event loop share."""
+    """A pool of threads shared by all `CallExecutor` instances on one event loop."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()

@@ -25,7 +25,7 @@ STOP_TIMEOUT_SECONDS = 1.0
 class BulkJobService:
     """Runs each bulk job in its own thread, alongside the handlers.
 
-    Other workers resume the jobs once this worker is no longer registered in Redis.
+    If this worker stops being registered in Redis, other workers resume its jobs.
     """
 
     def __init__(self, worker_id: str) -> None:
@@ -40,21 +40,25 @@ class BulkJobService:
         return self._threads.is_idle
 
     def hand_over(self) -> None:
-        """Ask each job to pause once it has run for as long as it took to plan.
+        """Ask the running jobs to stop, so that another worker can continue them.
 
-        The next worker has to plan the job again. Without this minimum running time, a job would
-        never progress if processes were replaced in less time than planning takes.
+        Each job first runs for at least as long as its planning took, because the next worker has
+        to plan it again. Without this minimum, a job would never progress if processes were
+        replaced in less time than planning takes.
         """
         self._is_handing_over = True
 
     def stop(self) -> None:
-        """Pause each job after its current step, and wait briefly for its audit log entry."""
+        """Stop each job after its current step, so that another worker can continue it.
+
+        Wait briefly for the jobs to write their audit log entries.
+        """
         self._is_handing_over = True
         self._stopped.set()
         self._threads.join(STOP_TIMEOUT_SECONDS)
 
     def start(self, queue: str, job_id: str) -> None:
-        """Start a job that no worker is running, unless another worker claims it first."""
+        """Start running an unclaimed job, unless another worker claims it first."""
         name = f"groupqueue-bulk-job-{job_id}"
         with contextlib.suppress(RuntimeError):  # Out of threads. The next heartbeat tries again.
             self._threads.start(job_id, partial(self._run, queue, job_id), name=name)

@@ -69,7 +69,7 @@ class HeartbeatSender:
         send_signal: Callable[..., None],
         report: Callable[[dict[str, object]], None],
     ) -> None:
-        """`report` sends status fields to the supervisor."""
+        """Initialise the sender. `report` is called to send status fields to the supervisor."""
         self._worker_id = worker_id
         self._transports = transports
         self._outages = outages
@@ -216,7 +216,7 @@ class HeartbeatSender:
             self._trim(name, shard)
 
     def _report_added_shards(self, name: str) -> None:
-        """Report new shards to the supervisor, which must expire leases on them after a crash."""
+        """Report new shards, so that the supervisor can expire leases on them after a crash."""
         shards = self._dispatcher.rotations[name].config.shards
         if shards.layout.in_use > self._peak_shard_counts.get(name, shards.setting):
             self._peak_shard_counts[name] = shards.layout.in_use
@@ -243,14 +243,14 @@ class HeartbeatSender:
             transport.perform(calls.report(transport.prefix, chunk))
 
     def _adopt(self, transport: RedisTransport, prefix: str) -> None:
-        """Unpark groups that were waiting for a handler that this worker has."""
+        """Make groups due again if they were parked for lack of a handler that this worker has."""
         topics, cursor = list(registered()), ""
         while topics and cursor != "0":
             step = transport.perform(calls.adopt(prefix, topics, cursor or "0"))
             cursor = step.cursor
 
     def _check_clock(self, name: str, shard: int, back_ms: int) -> None:
-        """Log a warning once each time a server's clock moves backwards."""
+        """Log one warning each time a server's clock moves backwards."""
         if back_ms and back_ms != self._clocks_back_ms.get((name, shard)):
             log.warning(
                 "The server clock for %s moved backwards by %.0f seconds",

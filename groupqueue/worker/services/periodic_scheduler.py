@@ -64,7 +64,7 @@ class Scheduler:
     def __init__(
         self, queue: str, transport: RedisTransport, *, send_signal: Callable[..., None]
     ) -> None:
-        """`send_signal` must send a signal without waiting for its receivers."""
+        """Initialise the scheduler. `send_signal` must not wait for the signal's receivers."""
         self._queue = queue
         self._transport = transport
         self._send_signal = send_signal
@@ -206,7 +206,7 @@ class _Cursor:
     halt_check_at: float = -math.inf
 
     def is_due(self, now_ms: float) -> bool:
-        """Return whether the next tick is due, or the server's clock was set back."""
+        """Return whether the next tick is due or the server's clock has been set back."""
         last_ms = self.last_tick.timestamp() * 1000 if self.last_tick else 0
         return now_ms >= self.due_ms or now_ms < last_ms - ON_TIME_SECONDS * 1000
 
@@ -266,5 +266,5 @@ def _build_message(handler: Handler[Any], schedule: Schedule, tick: datetime.dat
 
 
 def _do_not_wait(_seconds: float) -> None:
-    """Raise an error instead of sleeping, because this thread may have leases to renew."""
+    """Raise an error instead of sleeping, because sleeping could delay lease renewals."""
     raise GroupQueueError("the group is being moved to another shard")

@@ -61,7 +61,10 @@ class Supervisor:
     """Keeps a worker's processes running until they finish or are stopped."""
 
     def __init__(self, options: WorkerOptions, entry_point: EntryPoint | None = None) -> None:
-        """Each process runs `entry_point`, or just `django.setup()` if it is None."""
+        """Initialise the supervisor.
+
+        Each worker process runs `entry_point`, or only `django.setup()` if `entry_point` is None.
+        """
         self._options = options
         self._entry_point = entry_point
         self._slots = [
@@ -121,7 +124,11 @@ class Supervisor:
         self._wake()
 
     def broadcast(self, command: str) -> None:
-        """Send "drain" or "stop" (release leases and exit immediately) to all processes."""
+        """Send a command to all processes.
+
+        The command is either "drain" or "stop". The latter makes a process release its leases and
+        exit immediately.
+        """
         self._commands_sent.append(command)
         timeout = self._options.shutdown_timeout if command == "drain" else 0.0
         self._kill_at = time.monotonic() + timeout + EXIT_GRACE_SECONDS
@@ -136,7 +143,7 @@ class Supervisor:
         self._wake()
 
     def _process_signals(self) -> None:
-        """Drain on a code change or the first signal. Stop immediately on the second signal."""
+        """Drain on a code change or on the first OS signal. Stop immediately on a second signal."""
         commands = ("drain", "stop")[: max(self._signals_seen, self._has_code_changed)]
         for command in commands:
             if command not in self._commands_sent:
@@ -259,7 +266,7 @@ class Supervisor:
             self._selector.unregister(report_fd)
 
     def _kill_after_deadline(self) -> None:
-        """Kill the processes that missed their deadline.
+        """Kill the processes that haven't exited by their deadline.
 
         This can happen if a process is suspended, or if a handler is holding the GIL.
         """

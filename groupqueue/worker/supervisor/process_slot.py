@@ -12,7 +12,7 @@ from groupqueue.worker.supervisor.launch_command import EntryPoint
 
 @dataclass(slots=True, eq=False)
 class ProcessSlot:
-    """The state of one worker process, kept across restarts."""
+    """The state of one worker process. It is kept when the process is restarted."""
 
     number: int
     options: WorkerOptions

@@ -38,4 +38,4 @@ def sync(delivery: Delivery) -> None:
 
 @handler("reports.quarterly_revenue_by_region", every="90d")
 def report(_delivery: Delivery) -> None:
-    """Do nothing. This schedule exists so that the periodic page has a row to show."""
+    """Do nothing. This handler exists so that the admin has a periodic schedule to show."""

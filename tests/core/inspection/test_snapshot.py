@@ -12,7 +12,7 @@ from tests.core.script_replies import NOW, group_row, make_reply
 
 
 def group(name: str = "g", **overrides: Any) -> list[Any]:
-    """Return the row of a due group, with the given overrides."""
+    """Return a reply row that describes a due group, with the given overrides."""
     return group_row(group=name.encode(), **overrides)
 
 
@@ -115,7 +115,7 @@ def test_groups_are_sorted_by_due_time_and_limited():
 
 
 def tier_row(*, due: int, leased: int, held: int) -> list[Any]:
-    """Return the row of tier 3, which has ten groups."""
+    """Return a script reply row that describes tier 3 with ten groups."""
     states = {"due": due, "leased": leased, "held": held}
     return make_reply(tier=3, groups=10, messages=25, wait_ms=1500, **states)
 

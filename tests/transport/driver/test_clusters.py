@@ -88,7 +88,7 @@ def group_depth(cluster: Cluster, prefix: str) -> int:
 
 
 def claim(prefix: str) -> calls.ScriptCall[Any]:
-    """Return a call that cannot be retried safely."""
+    """Return a `claim` call, as an example of a call that cannot be retried safely."""
     return calls.claim(prefix, "worker", visibility_ms=3_600_000)
 
 

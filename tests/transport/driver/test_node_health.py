@@ -1,4 +1,4 @@
-"""Tests that an unavailable node or replica causes one timeout and doesn't affect other nodes."""
+"""Tests that an unavailable node or replica causes only one timeout and affects no other node."""
 
 from __future__ import annotations
 

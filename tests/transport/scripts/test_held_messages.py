@@ -1,4 +1,4 @@
-"""Tests for held messages, which block their group until they are due."""
+"""Tests for messages published with `hold`, which block their group until they are due."""
 
 from __future__ import annotations
 

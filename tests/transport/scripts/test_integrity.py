@@ -91,7 +91,7 @@ def format_fault(fault: Fault) -> str:
 
 
 async def drain(shard: Shard) -> str:
-    """Make every message deliverable and return the concatenated bodies."""
+    """Make every message deliverable, drain the queue and return the concatenated bodies."""
     is_concurrent = shard.redis.exists(shard.named("wide"))
     await shard.transport.perform(calls.resume(shard.prefix, "group"))
     await shard.transport.perform(calls.start(shard.prefix))
@@ -301,7 +301,10 @@ async def test_malformed_and_future_dead_letters_are_reported(sync_shard: Shard)
 
 
 async def test_orphaned_corrupt_scheduled_message_is_dead_lettered_by_repair(sync_shard: Shard):
-    """If it were left, the orphaned data would hide the held message from the size check."""
+    """Check that repair removes orphaned data from `scheduled:data`.
+
+    If the data remained, the size check would miss the message that was published with `hold`.
+    """
     shard = sync_shard
     await holding(shard)
     shard.redis.hset(shard.named("scheduled:data"), "a" * 32, "junk")

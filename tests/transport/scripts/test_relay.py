@@ -18,7 +18,7 @@ def envelope(group: str, body: bytes = b"1", **options: object) -> Envelope:
 async def send(
     shard: Shard, *envelopes: Envelope, age_ms: int = 0, depth: int = 0
 ) -> calls.RelayResult:
-    """Relay messages whose rows were read `age_ms` ago."""
+    """Send outbox messages as if their rows had been read `age_ms` milliseconds ago."""
     call = calls.publish_rows(
         shard.prefix,
         envelopes,

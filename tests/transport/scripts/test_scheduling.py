@@ -1,4 +1,4 @@
-"""Tests for scheduling, promoting, cancelling and rescheduling messages."""
+"""Tests for scheduled messages: publishing, becoming due, cancelling and rescheduling."""
 
 from __future__ import annotations
 

@@ -26,7 +26,10 @@ STRING_KEYS = ("fence", "lock:", "publisher:", "dedup:", "relay:", "layout")
 
 
 class Case(NamedTuple):
-    """An operation, and the keys it uses besides those that its script passes to `open_shard`."""
+    """An operation to test.
+
+    `extra_keys` lists the keys that it uses in addition to those its script passes to `open_shard`.
+    """
 
     script: str
     prepare: Callable[[Shard], Awaitable[Operation]]
@@ -54,7 +57,7 @@ async def _publish_with(shard: Shard) -> Operation:
 
 
 async def _tick(shard: Shard) -> Operation:
-    """Prepare a tick that has to search for the previous tick's unfinished message."""
+    """Prepare a `tick` call that must check whether the previous tick's message is still queued."""
     first, second = (envelope("second")._replace(topic="reports") for _ in range(2))
     await shard.transport.perform(calls.tick(shard.prefix, "every 1s", first, tick_ms=1))
     call = calls.tick(

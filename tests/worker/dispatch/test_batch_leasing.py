@@ -1,4 +1,4 @@
-"""Tests that only batch handlers get leases of several messages."""
+"""Tests that a lease covers several messages only if the handler accepts batches."""
 
 from __future__ import annotations
 

@@ -103,7 +103,10 @@ def get_wait_ms(harness: WorkerHarness, position: int = 0, group: str = "g") -> 
 
 
 def intercept_removal(client: ShardClient, replacement: Any) -> None:
-    """Replace the second `supersede` call with `replacement(perform)`."""
+    """Intercept the second `supersede` call, which removes the superseded messages.
+
+    `replacement` is called instead. It receives a function that performs the original call.
+    """
     perform, sent = client._perform_once, []
 
     def intercept(call: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Tests for overlapping fetches with dispatching."""
+"""Tests for dispatching leases while the next fetch is in progress."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ class FakeClient(ShardClient):
     extender = SimpleNamespace(record_fetch=lambda *_: None)
 
     def __init__(self, name: str, events: list[str], *, fills_demand: bool = False) -> None:
-        """With `fills_demand`, a fetch claims all of the requested groups instead of only one."""
+        """Initialise the client.
+
+        Each fetch claims one group, or as many as were requested if `fills_demand` is true.
+        """
         self.config = dataclasses.replace(conf.get_config(), name=name)
         self.assignment = ShardAssignment(1)
         self.finished = []
@@ -97,7 +100,7 @@ def make_dispatcher(*clients: ShardClient, **options: Any) -> tuple[Dispatcher, 
 
 
 def record_fetches(count: int, **options: Any) -> list[str]:
-    """Return the events from two rounds of fetches on `count` queues."""
+    """Run two rounds of fetches on `count` queues, and return the recorded events."""
     events: list[str] = []
     dispatcher, _ = make_dispatcher(*(FakeClient(name, events) for name in "ab"[:count]), **options)
     for _ in range(2):

@@ -57,7 +57,7 @@ def batch_queue(harness: WorkerHarness) -> str:
 
 @contextlib.contextmanager
 def paused(queue: str, group: str) -> Iterator[None]:
-    """Pause a group so that the messages published in the block can all be claimed together."""
+    """Pause a group during the `with` block, so that new messages are later claimed together."""
     get_queue(queue).pause(group)
     yield
     get_queue(queue).resume(group)

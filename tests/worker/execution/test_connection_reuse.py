@@ -83,7 +83,7 @@ def test_conn_max_age_applies_to_open_connections_but_not_pools(
 
 
 def get_fixes(database: Database, role: str = "handler", **settings: Any) -> list[str]:
-    """Run one query per message in a thread, and return the resulting reconnection reports."""
+    """Simulate one query per message, and return the fixes that ReconnectDetector suggests."""
     fixes: list[str] = []
     detector = ReconnectDetector(lambda _, fix: fixes.append(fix))
     detector.start()

@@ -36,7 +36,10 @@ def configure(settings: Settings, **keys: object) -> None:
 
 
 def fail_until_exhausted(errors: Iterator[BaseException], **options: Any) -> tuple[str, int, float]:
-    """Raise each error in turn, and return the final `(reason, attempts, seconds parked)`."""
+    """Fail a message with each error in turn until it is dead-lettered.
+
+    Return the dead letter's reason, the number of attempts and the total retry delay in seconds.
+    """
 
     @handler("charge", **options)
     def charge(delivery: Delivery) -> None:

@@ -65,7 +65,7 @@ def note(delivery: Delivery) -> None:
 
 @handler("note.async")
 async def note_async(delivery: Delivery) -> None:
-    """Record traces, yielding to the event loop in between."""
+    """Record the start and end of the call, yielding to the event loop in between."""
     traces.record("started", delivery)
     await asyncio.sleep(0)
     traces.record("ended", delivery)
@@ -239,7 +239,10 @@ def start_program(delivery: Delivery) -> Callable[[], int]:
 
 
 def should_fail(delivery: Delivery) -> bool:
-    """Return True for the first `times` attempts, or for every attempt if `times` is unset."""
+    """Return whether this attempt should fail.
+
+    The first `times` attempts fail. If `times` isn't set, every attempt fails.
+    """
     return bool(delivery.attempt <= delivery.payload.get("times", sys.maxsize))
 
 
@@ -273,7 +276,7 @@ def recover(delivery: Delivery) -> None:
 
 @handler("fail.briefly", max_attempts=1000, max_block=0.5)
 def fail_briefly(delivery: Delivery) -> None:
-    """Fail until `max_block` is exceeded."""
+    """Fail on every attempt, so that the handler's `max_block` limit is exceeded."""
     fail.function(delivery)
 
 
@@ -373,7 +376,8 @@ async def snooze_async(delivery: Delivery) -> None:
 def crash(delivery: Delivery) -> None:
     """Kill the process.
 
-    On the first delivery, wait until the number of handlers given by `neighbours` have started.
+    On the first delivery, wait for other handlers to start before killing it. The payload's
+    `neighbours` field gives the number of handlers to wait for.
     """
     traces.record("started", delivery)
     if delivery.crashes == 0:
@@ -420,7 +424,10 @@ async def exit_in_background() -> None:
 
 
 def fork_and_wait(delivery: Delivery) -> int | None:
-    """Fork a child that returns, raises an error or exits. In the parent, return its exit code."""
+    """Fork a child that returns, raises an error or exits.
+
+    In the parent process, wait for the child and return its exit code.
+    """
     child = os.fork()
     if child:
         return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
@@ -465,7 +472,7 @@ async def overrun_async(delivery: Delivery) -> None:
 
 @handler("freeze")
 def freeze(delivery: Delivery) -> None:
-    """Sleep `times` times while holding the GIL, releasing it briefly in between."""
+    """Sleep `times` times while holding the GIL. Release the GIL briefly between sleeps."""
     traces.record("started", delivery)
     for _ in range(delivery.payload.get("times", 1)):
         ctypes.PyDLL(None).sleep(delivery.payload["seconds"])

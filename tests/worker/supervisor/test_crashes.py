@@ -229,7 +229,10 @@ def test_handler_timeout_restarts_process_and_counts_as_a_crash(
 
 
 def suspend_and_take_over(harness: WorkerHarness, running: Iterable[Trace]) -> int:
-    """Suspend the handlers' process, let a new worker take over, and return the suspended pid."""
+    """Suspend the process that runs the given handlers, and start a worker to take over.
+
+    Return the pid of the suspended process.
+    """
     [pid] = {trace.pid for trace in running}
     os.kill(pid, signal.SIGSTOP)
     for trace in running:

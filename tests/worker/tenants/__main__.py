@@ -1,4 +1,4 @@
-"""Create two tenants, handle a set of messages in-process, and publish another set for a worker."""
+"""Create two tenants, handle some messages in this process, and publish more for a worker."""
 
 import django
 from asgiref.sync import async_to_sync

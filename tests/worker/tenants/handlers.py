@@ -1,4 +1,4 @@
-"""Handlers of each supported type that write their payload to the current tenant's schema."""
+"""One handler of each supported type. Each writes its payload to the current tenant's schema."""
 
 from __future__ import annotations
 

@@ -148,9 +148,9 @@ def _publish_file(queue: Queue, options: Options, file: BinaryIO) -> Output:
 def _match_payload_type(
     queue: Queue, options: Options, file: BinaryIO, input_format: InputFormat, required: set[str]
 ) -> InputFormat:
-    """Change the case of the column names to match the handler's payload fields.
+    """Match column names to the handler's payload fields, ignoring upper and lower case.
 
-    The names are only changed if that makes more rows valid.
+    The columns are only renamed if doing so increases the number of valid rows.
     """
     handler = get_handler(options["topic"])
     names = get_field_names(handler.function) if handler else set()
@@ -181,9 +181,10 @@ def _send_or_preview(
 
 
 def _start_run(run: Run, options: Options, summary: FileSummary) -> Run:
-    """Return the run to continue if this file is a corrected version of an earlier one.
+    """Return the `Run` to use for publishing the file.
 
-    Otherwise, start `run` and return it.
+    If the file is a corrected version of one that was published earlier, the earlier run is
+    continued. Otherwise, `run` is started.
     """
     # Redis is required even with an outbox, to avoid duplicates when a corrected file is published.
     if earlier := run.find_original(lines=summary.lines):

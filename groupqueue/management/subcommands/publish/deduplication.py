@@ -1,9 +1,12 @@
 """Avoid duplicates when a file is published again, with or without corrections.
 
-Dedup keys start with a digest of the file. When invalid lines are skipped, the keys are based on
-message content, because corrections can change line numbers. In that case, a checkpoint is also
-saved, keyed by the file's first payload. A later file is treated as part of the same run if it
-contains all of that run's messages and has no more lines than the original file.
+Each message's dedup key normally consists of a digest of the file and a line number. If invalid
+lines are skipped, a digest of the message replaces the line number, because correcting the file can
+move its lines.
+
+In that case, a checkpoint is also saved under the file's first payload, so that the corrected file
+can be recognised later. A file counts as a corrected version if it contains every message that was
+published from the original, and has no more lines than the original.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ KEYS_PER_CALL = 1000
 
 
 class Run(NamedTuple):
-    """The process of publishing one file."""
+    """The messages to publish from one file, and the values that determine their dedup keys."""
 
     queue: str
     scope: str

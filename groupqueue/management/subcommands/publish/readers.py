@@ -230,7 +230,8 @@ def _undecodable_line(file: BinaryIO, encoding: str) -> int:
 def _is_array(text: io.TextIOWrapper, max_length: int, *, is_document: bool) -> bool:
     """Return whether a file is a JSON array.
 
-    A file whose only line is an array is treated as a JSON array only if `is_document` is true.
+    A file that consists of one line with an array is ambiguous: it could also be JSON Lines with a
+    single payload. It only counts as a JSON array if `is_document` is true.
     """
     lines = filter(str.strip, read_lines(text, max_length))
     first = next(lines, "")

@@ -20,7 +20,8 @@ def find_suspicious_rows(
 ) -> tuple[list[tuple[int, str]], int]:
     """Return (line number, warning) pairs, and the number of warnings that were omitted.
 
-    `limit` applies only to warnings about group fields, so other warnings are never omitted.
+    At most `limit` warnings about the fields that form the group name are returned. Other warnings
+    are always returned.
     """
     sample = list(itertools.islice(records, SAMPLE_ROWS))
     units = sample[0] if is_table and sample and _is_units_row(sample[0], sample[1:]) else None
