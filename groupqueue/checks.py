@@ -103,8 +103,9 @@ def check_outbox_schema(**_kwargs: Any) -> Messages:
             "'groupqueue.outbox' must not be in TENANT_APPS: workers read only the public schema,"
             " so rows left in a tenant's schema would never be sent",
             hint="List it in SHARED_APPS only, and create its tables in the public schema. For each"
-            " existing tenant, send the remaining rows by calling `group_queues relay` in its"
-            " schema, then drop its groupqueue_outbox tables, which would hide the shared ones.",
+            " existing tenant, run `group_queues relay` in the tenant's schema to send any unsent"
+            " messages. Then drop the tenant's groupqueue_outbox tables, which would otherwise"
+            " shadow the shared tables.",
             id=f"{TAG}.E009",
         )
     ]
@@ -175,9 +176,9 @@ def get_retry_warnings(owner: str, policies: list[RetryPolicy]) -> Messages:
             f"{owner} gives up after {policy.max_attempts} attempts, before its max_block of"
             f" {format_duration(policy.max_block_seconds or 0)} is reached, unless the error is"
             " transient",
-            hint="To retry for that long, use retry_for (RETRY_FOR for a queue) instead of"
-            " max_block. To keep both limits, set max_attempts (MAX_ATTEMPTS for a queue)"
-            " explicitly.",
+            hint="To retry until the time limit, use retry_for instead of max_block. To limit both"
+            " time and attempts, set max_attempts explicitly. For a queue, the settings are"
+            " RETRY_FOR, MAX_BLOCK and MAX_ATTEMPTS.",
             id=f"{TAG}.W013",
         )
         for policy in policies
@@ -306,7 +307,8 @@ def _check_alias(path: str, alias: str) -> Iterator[checks.CheckMessage]:
         )
     elif not _is_django_redis(backends[alias]):
         yield checks.Error(
-            f"{path} is the cache {alias!r}, whose backend {backends[alias]!r} is not django-redis",
+            f"{path} refers to the cache {alias!r}, which uses {backends[alias]!r} instead of"
+            " a django-redis backend",
             hint="Use a cache with the backend 'django_redis.cache.RedisCache', or a redis:// URL.",
             id=f"{TAG}.E004",
         )

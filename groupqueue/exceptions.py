@@ -167,12 +167,12 @@ class StaleLease(GroupQueueError):
     def __init__(self, lease: Lease, word: str = "stale") -> None:
         reason = {
             "stale": "another worker has leased the group, or the lease expired",
-            "moved": "the message is no longer the head of its group",
+            "moved": "the message is no longer first in its group",
         }[word]
         super().__init__(
             f"the lease on group {lease.group!r} (token {lease.token}) is no longer valid: "
-            f"{reason}; this result was discarded and the message will be delivered again"
-            " unless another worker has finished it"
+            f"{reason}. The handler's result was discarded. The message will be delivered again"
+            " unless another worker has already handled it"
         )
         self.lease = lease
         self.word = word
@@ -190,9 +190,9 @@ class OutcomeUnknown(StaleLease):
     def __init__(self, lease: Lease) -> None:
         GroupQueueError.__init__(
             self,
-            f"the server's reply was lost while settling the lease on group {lease.group!r} (token"
-            f" {lease.token}), and the retry found that the lease had ended: either the first call"
-            " succeeded or the lease expired",
+            f"the result for group {lease.group!r} (lease token {lease.token}) was sent to Redis,"
+            " but the reply was lost. The lease has since ended, so either the result was recorded"
+            " or the lease expired first",
         )
         self.lease = lease
         self.word = "unknown"

@@ -670,8 +670,8 @@ def _validate_across_groups(topic: str, across_groups: object, batch: int | None
         )
     if across_groups and batch is None:
         raise HandlerError(
-            f"@handler({topic!r}, across_groups=True) requires batch to be an integer from 1 to"
-            f" {MAX_BATCH}, got None"
+            f"@handler({topic!r}, across_groups=True) requires the batch option (an integer from 1"
+            f" to {MAX_BATCH})"
         )
 
 

@@ -189,8 +189,8 @@ def _error_policy(middleware: object) -> Iterator[None]:
         # The traceback may not mention the middleware, e.g. if `handling` returns None.
         name = type(middleware).__qualname__
         log.error(
-            "Ignoring an error in middleware %s; set required = True on it to make such errors"
-            " fail the attempt or the publish call",
+            "Ignoring an error in middleware %s. To make its errors fail the handler attempt or"
+            " the publish call, set required = True on the middleware",
             name,
             exc_info=error,
             extra={"action": "middleware_failed", "middleware": name},

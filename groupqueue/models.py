@@ -28,7 +28,7 @@ class GroupQueue(models.Model):
         base_manager_name = "objects"
         default_permissions = ("view",)
         permissions = (
-            ("manage_groupqueue", _("Can manage queues, except for viewing payloads")),
+            ("manage_groupqueue", _("Can manage queues (does not include access to payloads)")),
             ("see_payloads", _("Can view message payloads and headers")),
             ("edit_payloads", _("Can edit the payloads of halted messages")),
             ("act_on_groups", _("Can manage individual groups")),

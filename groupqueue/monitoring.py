@@ -46,7 +46,7 @@ def monitoring_view(view: View) -> View:
         if _has_token(request) or _has_permission(request):
             return view(request)
         return HttpResponse(
-            "A bearer token or the permission to view group queues is required.\n",
+            "Provide a bearer token, or log in as a user with permission to view group queues.\n",
             status=HTTPStatus.UNAUTHORIZED,
             headers={"WWW-Authenticate": "Bearer"},
             content_type="text/plain",

@@ -689,8 +689,8 @@ def _get_atomic_connection(using: str | None) -> BaseDatabaseWrapper | None:
         is_autocommit = connection.autocommit
     if not is_autocommit:
         raise TransactionManagementError(
-            "cannot publish on commit when autocommit is off: publish inside atomic(), or pass"
-            " on_commit=False"
+            "cannot defer publishing until the commit when autocommit is off: publish inside"
+            " atomic(), or pass on_commit=False"
         )
     return None
 

@@ -130,7 +130,7 @@ def submit_job(
     job_id = context.queue.submit(job)
     text = _("Submitted job %(id)s: %(job)s.") % {"id": job_id, "job": describe_job(job)}
     if count is not None:
-        text += " " + _("Number of items at confirmation: %d.") % count
+        text += " " + _("Matching items when the job was confirmed: %d.") % count
     # The worker logs the number of changes, so a count in this entry would duplicate it.
     return context.record(ActionResult("ok", text, {"job": job_id}), _get_target(selection))
 
@@ -246,7 +246,7 @@ def _run_counted(
     """Run a bulk operation. If it is interrupted or fails, log the changes that it has made."""
     queue, target = _CountingQueue(context.queue, script), _get_target(selection)
     text = _(
-        "Interrupted (selection: %s). Run the same command again to finish."
+        "Interrupted before finishing (filter: %s). Run the same command again to continue."
     ) % describe_filter(selection)
     try:
         return operation(queue)

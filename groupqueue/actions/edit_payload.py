@@ -114,8 +114,8 @@ def edit(
     result = make_result(
         "ok",
         _(
-            "Changed the payload (digest %(former)s to %(digest)s) and queued message %(id)s for a"
-            " retry."
+            "Changed the payload and queued message %(id)s for a retry (old digest: %(former)s,"
+            " new digest: %(digest)s)."
         ),
         group=group,
         id=lease.id,
@@ -124,7 +124,10 @@ def edit(
     )
     if has_successor:
         result = result.with_warning(
-            _("The handler coalesces messages, so the next message may supersede the edited one.")
+            _(
+                "The handler uses coalesce=True, so the next message in the group may supersede"
+                " the edited one."
+            )
         )
     return context.record(result, group, count=1)
 
@@ -223,7 +226,9 @@ def _reject(outcome: str, group: str) -> ActionResult:
             "the inbox records the message as already handled, so a retry would not call the"
             " handler."
         ),
-        "unavailable": _("the inbox could not be queried."),
+        "unavailable": _(
+            "the inbox could not be queried to check if the message was already handled."
+        ),
     }
     text = _("Cannot edit the payload in group %(group)s: %(reason)s")
     params = {"group": printable(group), "reason": reasons[outcome]}

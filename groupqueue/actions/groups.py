@@ -84,8 +84,7 @@ def release(
     )
     if not context.queue.run(flow):
         text = _(
-            "Nothing was released: group %(group)s is not leased, or its lease is not the one you"
-            " selected."
+            "Nothing was released: group %(group)s is not leased, or now has a different lease."
         )
         return make_result("not leased", text, group=group, holder=holder)
     result = make_result(
@@ -120,7 +119,8 @@ def purge(context: ActionContext, group: str, upto: str | None = None) -> Action
     result = make_result("ok" if count else "empty", text, group=group, messages=count)
     if kept:
         result = result.with_warning(
-            _("Messages kept because your confirmation didn't include them: %d.") % kept
+            _("Messages kept because they weren't among those you confirmed for deletion: %d.")
+            % kept
         )
     if backlog and (backlog.waiting or backlog.trouble):
         warning = ngettext(
@@ -131,7 +131,7 @@ def purge(context: ActionContext, group: str, upto: str | None = None) -> Action
         result = replace(result, data={**result.data, "outbox": backlog._asdict()})
         result = result.with_warning(backlog.trouble or warning % backlog.waiting)
     if backlog and backlog.refused:
-        warning = _("Rejected messages in the outbox that were not deleted: %d.")
+        warning = _("Rejected messages that remain in the outbox: %d.")
         result = result.with_warning(warning % backlog.refused)
     if has_scheduled:
         warning = _("The group's scheduled messages were not deleted. Cancel them separately.")

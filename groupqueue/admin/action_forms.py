@@ -66,7 +66,7 @@ class ActionForm:
         """Return a required, non-negative integer field."""
         text = self.get_text(name)
         if not text.isdecimal() or len(text) > MAX_INTEGER_DIGITS:
-            message = _("The %(name)s must be a non-negative integer, got %(value)r.")
+            message = _("The “%(name)s” field must be a non-negative integer, got %(value)r.")
             raise InvalidArgument(message % {"name": name, "value": text})
         return int(text)
 

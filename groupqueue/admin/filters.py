@@ -62,7 +62,7 @@ def _parse_cutoff(text: str) -> datetime.datetime:
         return datetime.datetime.fromisoformat(text)
     except ValueError:
         raise InvalidArgument(
-            _("The form's cutoff time is missing or invalid. Reload the page and try again.")
+            _("The form's timestamp is missing or invalid. Reload the page and try again.")
         ) from None
 
 

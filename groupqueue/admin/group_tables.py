@@ -184,7 +184,7 @@ HELD = Listing(
 )
 PARKED = Listing(
     id="parked",
-    caption=lambda: _("Parked, earliest due time first"),
+    caption=lambda: _("Parked groups, sorted by due time"),
     empty=lambda: _("No groups are parked."),
     columns=lambda: (numeric(_("Due in")),),
     cells=_parked_cells,
@@ -194,7 +194,10 @@ PARKED = Listing(
 def reason_field(value: str = "") -> Field:
     """Return the form field in which the user gives a reason for an action."""
     return Field(
-        name="why", value=value, label=_("Reason"), help_text=_("Recorded in the audit log.")
+        name="why",
+        value=value,
+        label=_("Reason"),
+        help_text=_("The reason is recorded in the audit log."),
     )
 
 

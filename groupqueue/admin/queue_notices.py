@@ -37,7 +37,7 @@ def queue_notices(snapshot: Snapshot, context: PageContext) -> Iterator[Notice]:
             yield Notice(text=text % values, link=context.url(page), style=style)
     wait_seconds = max(tier.longest_wait_seconds for tier in snapshot.tiers)
     if wait_seconds > WAIT_WARNING_SECONDS:
-        text = _("A group has been waiting for %(time)s.")
+        text = _("A group has been waiting %(time)s for a worker.")
         duration = formatting.format_duration(wait_seconds)
         yield Notice(text=text % {"time": duration}, link=context.url("groups"))
     if snapshot.rate:

@@ -355,7 +355,7 @@ def _find_conflicts(
     for key in ("MAX_ATTEMPTS", "MAX_BLOCK"):
         if options["RETRY_FOR"] and key in explicit_keys and options[key]:
             yield SettingProblem(
-                f"{path}['RETRY_FOR'] cannot be combined with {key!r}: {options[key]!r}",
+                f"{path}['RETRY_FOR'] cannot be combined with {key!r} (set to {options[key]!r})",
                 "Remove one of them. To limit both the time and the number of attempts, use"
                 " MAX_BLOCK and MAX_ATTEMPTS.",
             )

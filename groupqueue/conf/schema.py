@@ -188,15 +188,17 @@ def _clean_middleware(path: str, value: object) -> object:
     methods = [getattr(instance, name, None) for name in ("handling", "publishing")]
     functions = [unwrap(method) for method in methods if callable(method)]
     if not functions:
-        expected = "an instance, class or dotted path with a handling() or publishing() method"
+        expected = (
+            "an instance or class with a handling() or publishing() method, or its dotted path"
+        )
         raise validators.invalid_value(path, expected, value)
     is_async = any(
         iscoroutinefunction(function) or isasyncgenfunction(function) for function in functions
     )
     if is_async or any(map(isgeneratorfunction, methods)):
         raise ConfigurationError(
-            f"{path}: middleware methods must be synchronous, even for async handlers, and"
-            " a handling() generator must be decorated with @contextlib.contextmanager"
+            f"{path}: middleware methods must be synchronous, even for async handlers. If"
+            " handling() is a generator, decorate it with @contextlib.contextmanager"
         )
     for name in ("required", "uses_database"):
         validators.boolean(f"{path}.{name}", getattr(instance, name, False))
@@ -298,13 +300,14 @@ KEYS: Mapping[str, Key] = {
     "PRIORITY_SHARE": Key(
         0.8,
         _share,
-        "fraction of claims that go to the most urgent tier with a due group; the rest go to"
-        " the group that has waited longest",
+        "fraction of the time that a worker takes its next group from the most urgent tier with"
+        " work due; otherwise it takes the group that has waited longest",
     ),
     "HIGH_RATIO": Key(
         None,
         validators.optional(_share),
-        "fraction of claims restricted to tiers at or above PRIORITY_THRESHOLD; None disables this",
+        "fraction of the time that a worker gives precedence to the tiers at or above"
+        " PRIORITY_THRESHOLD; None to use PRIORITY_SHARE instead",
     ),
     "PRIORITY_THRESHOLD": Key(
         None, validators.optional(_tier), "lowest tier that counts as high priority for HIGH_RATIO"
@@ -332,14 +335,15 @@ KEYS: Mapping[str, Key] = {
     "RETRY_FOR": Key(
         None,
         validators.optional(validators.long_seconds),
-        "how long to retry a failing message, such as '3d', with no limit on attempts;"
-        " replaces MAX_ATTEMPTS and MAX_BLOCK",
+        "how long to keep retrying a failing message, regardless of the number of attempts (for"
+        " example, '3d'); use it instead of MAX_ATTEMPTS and MAX_BLOCK",
     ),
     "OUTAGE_PATIENCE": Key(
         None,
         validators.optional(validators.seconds),
         "number of seconds to keep retrying after transient errors, such as an unreachable"
-        " database or API; None means one hour, unless MAX_ATTEMPTS, MAX_BLOCK or RETRY_FOR is set",
+        " database or API; if None, the limit is MAX_ATTEMPTS, MAX_BLOCK or RETRY_FOR if you set"
+        " one, and one hour otherwise",
     ),
     "OUTAGE_ERRORS": Key(
         (),
@@ -367,7 +371,8 @@ KEYS: Mapping[str, Key] = {
     "ARRIVAL": Key(
         "fair",
         validators.one_of(("fair", "front")),
-        "whether a new group is queued behind the waiting groups (fair) or ahead of them (front)",
+        "whether a new group is queued behind the waiting groups ('fair') or ahead of them"
+        " ('front')",
     ),
     "MAX_GROUP_DEPTH": Key(
         None,
@@ -419,7 +424,7 @@ KEYS: Mapping[str, Key] = {
         True,
         _clean_visibility,
         "whether the admin shows exception text to users who can't see full payloads; True, False,"
-        " or a function that takes the text and returns the text to display",
+        " or a function that takes the text and returns the version to display",
     ),
     "OUTBOX": Key(
         False,

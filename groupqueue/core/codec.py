@@ -308,7 +308,7 @@ def _reject_colliding_keys(value: dict[Any, Any], path: tuple[object, ...]) -> N
         if text in keys:
             raise InvalidMessage(
                 f"{_format_path(path)} has the keys {reprlib.repr(keys[text])} and"
-                f" {reprlib.repr(key)}, which are identical in JSON"
+                f" {reprlib.repr(key)}, which would become the same key in JSON"
             )
         keys[text] = key
 

@@ -110,7 +110,7 @@ def _validate_width(width: object, group: str | None) -> int | None:
     width = validate_integer("width", width, 1, MAX_WIDTH, error=InvalidMessage)
     if group is None:
         raise InvalidMessage(
-            "width requires a group, because group=None puts each message in its own group"
+            "width requires a group name; with group=None, messages already run concurrently"
         )
     return width
 

@@ -52,7 +52,7 @@ def get_payload_type(function: object) -> PayloadType:
         return PayloadType(None, *error.args)
     except Exception as error:  # Inspecting a type can run arbitrary code.
         reason, *_ = str(error).splitlines() or [type(error).__name__]
-        return PayloadType(None, f"its payload type cannot be used: {reason}")
+        return PayloadType(None, f"its payload type cannot be used for validation: {reason}")
 
 
 def get_field_names(function: object) -> set[str]:

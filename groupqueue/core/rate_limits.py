@@ -77,7 +77,10 @@ def parse_rate(text: str) -> Rate:
         raise InvalidArgument(f"invalid rate {text!r}: every number must be at least 1")
     rate = Rate(_interval_us(count, periods * UNIT_SECONDS[match["unit"][0]]), burst)
     if rate.interval_us * burst > MAX_REFILL_DAYS * 86_400_000_000:
-        raise InvalidArgument(f"invalid rate {text!r}: the refill period must not exceed ten years")
+        raise InvalidArgument(
+            f"invalid rate {text!r}: too slow; the time between messages, multiplied by the burst"
+            " size, must not exceed ten years"
+        )
     return rate
 
 

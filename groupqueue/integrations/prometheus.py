@@ -44,16 +44,16 @@ COUNTERS = {
     ),
 }
 TIERS = {
-    "messages": "Messages in the tier's groups",
+    "messages": "Messages queued in this priority tier",
     "groups": "Groups with messages",
     "due": "Groups waiting for a worker",
     "leased": "Groups leased by a worker",
-    "longest_wait_seconds": "Longest time a due group has been waiting",
+    "longest_wait_seconds": "Longest time that a group has been waiting for a worker",
 }
 SHARDS = {
-    "messages": "Messages in the shard's groups",
+    "messages": "Messages queued in this shard",
     "groups": "Non-empty groups in the shard",
-    "longest_wait_seconds": "Longest time a due group in the shard has been waiting",
+    "longest_wait_seconds": "Longest time that a group in this shard has been waiting for a worker",
 }
 
 
@@ -83,7 +83,7 @@ def queue_metrics(
         is_up = isinstance(reading, Reading) and not reading.snapshot.unavailable_shards
         metrics.gauge("up", "1 if all shards of the queue can be read", is_up, queue=queue)
         if isinstance(reading, Reading):
-            text = "1 if the queue's gauges cover only some of its shards"
+            text = "1 if some shards are unavailable, so the queue's gauges are incomplete"
             metrics.gauge("partial", text, not is_up, queue=queue)
             _add_queue(metrics, queue, reading)
             _add_shards(metrics, queue, reading.snapshot)

@@ -111,7 +111,7 @@ def reject_double_dash_values(options: Options) -> None:
     for name, value in options.items():
         if value == [] and name not in _LIST_OPTIONS:
             raise CommandError(
-                f"argument {name.replace('_', '-')}: expected one argument other than --",
+                f"argument {name.replace('_', '-')}: expected one argument ('--' is not allowed)",
                 returncode=EXIT_USAGE,
             )
 
@@ -206,8 +206,8 @@ def add_dead_letter_selection(parser: CommandParser) -> None:
     parser.add_argument(
         "--upto",
         metavar="ENTRIES",
-        help="Select dead letters up to and including these entry ids (one per shard, as printed"
-        " by redrive).",
+        help="Select dead letters up to and including these entry ids, one per shard. The redrive"
+        " subcommand prints the value to use.",
     )
     add_dead_letter_filters(parser)
 
@@ -223,8 +223,8 @@ def add_halted_selection(parser: CommandParser) -> None:
     )
     parser.add_argument(
         "--origin",
-        help="Select halted groups by exception class and the source location that raised it (see"
-        " the errors subcommand).",
+        help="Select halted groups by their error's origin (exception class and source location),"
+        " as shown by the errors subcommand.",
     )
     parser.add_argument("--reason", help="Select halted groups by reason, such as max_attempts.")
     parser.add_argument(
@@ -288,7 +288,7 @@ def get_dead_letter_selection(options: Options) -> LetterFilter:
     is_unfiltered = selection == LetterFilter()
     if is_unfiltered and not options["all"]:
         raise CommandError(
-            "Select dead letters with entry ids, --group, --topic, --reason, --error, --since,"
+            "Specify the dead letters with entry ids, --group, --topic, --reason, --error, --since,"
             " --until or --all.",
             returncode=EXIT_USAGE,
         )

@@ -43,7 +43,7 @@ def format_related(related: RelatedMessages) -> str:
     parts = (
         output.table((*_COLUMNS, "state", "detail"), rows),
         format_history(related.history) if related.history else "",
-        sources and f"the scan was incomplete; these sources may contain more messages: {sources}",
+        sources and f"the search was incomplete; there may be more messages in: {sources}",
     )
     return "\n\n".join(filter(None, parts))
 

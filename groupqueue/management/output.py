@@ -79,7 +79,7 @@ def describe_snoozed(snoozed: SnoozeSummary) -> str:
     """Describe how many groups are snoozed, and for how long."""
     return (
         f"snoozing groups: {'' if snoozed.is_complete else 'at least '}{snoozed.groups:,}; group"
-        f" {identifier(snoozed.longest_group)} has snoozed the longest"
+        f" {identifier(snoozed.longest_group)} has been snoozing the longest"
         f" ({format_duration(snoozed.longest_seconds)})"
     )
 

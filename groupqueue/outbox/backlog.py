@@ -28,7 +28,7 @@ class Backlog(NamedTuple):
     def text(self) -> str:
         """A human-readable summary, or an empty string if there is nothing to report."""
         waiting = f"messages waiting in the outbox: {self.waiting:,}" if self.waiting else ""
-        refused = f"messages rejected in the outbox: {self.refused:,}" if self.refused else ""
+        refused = f"outbox messages rejected by the queue: {self.refused:,}" if self.refused else ""
         return ", ".join(filter(None, (waiting, refused, self.trouble)))
 
 

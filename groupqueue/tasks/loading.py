@@ -28,7 +28,7 @@ def load_task(path: str) -> Task[..., Any]:
     except (Exception, SystemExit) as error:
         raise UnknownTask(f"the task {path!r} cannot be imported: {error}") from error
     if not isinstance(task, Task):
-        raise UnknownTask(f"{path!r} is not a task, got {type(task).__name__}")
+        raise UnknownTask(f"{path!r} is not a task; its type is {type(task).__name__}")
     return task
 
 
@@ -40,7 +40,9 @@ def validate_importable(task: Task[..., Any]) -> None:
         " a different name"
     )
     if module in ("__main__", "__mp_main__"):
-        raise InvalidTask(f"workers cannot import {path!r} from a script: {hint}")
+        raise InvalidTask(
+            f"workers cannot import {path!r} because it is defined in a script: {hint}"
+        )
     try:
         found = load_task(path)
     except UnknownTask as error:
@@ -63,8 +65,8 @@ def _get_definition(task: Task[..., Any]) -> tuple[object, ...]:
 def _warn_if_outside_project(module: str) -> None:
     if not _is_in_project(module):
         log.warning(
-            "Module %r is not in an installed app, so workers can only run its tasks if they have"
-            " already imported it; import it in an app's handlers.py",
+            "Module %r is not in an installed app, so workers will not import it on demand. To"
+            " let them run its tasks, import the module in an app's handlers.py",
             module,
             extra={"action": "task_outside_apps"},
         )

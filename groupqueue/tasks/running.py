@@ -75,7 +75,9 @@ def _resolve(base: Handler[Any], delivery: Delivery) -> Handler[Any]:
 
 def _get_backend_class(alias: str) -> type:
     if alias not in task_backends:
-        raise UnknownTask(f"the task's backend {alias!r} is not defined in this worker's TASKS")
+        raise UnknownTask(
+            f"the task's backend {alias!r} is not defined in this worker's TASKS setting"
+        )
     return type(task_backends[alias])
 
 

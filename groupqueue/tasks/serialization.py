@@ -136,7 +136,9 @@ def encode_return_value(delivery: Delivery, config: conf.QueueConfig, value: Any
             delivery.name,
             type(value).__name__,
             # Other errors may quote the value.
-            error if isinstance(error, PayloadTooLarge) else "it cannot be converted to JSON",
+            error
+            if isinstance(error, PayloadTooLarge)
+            else "the value cannot be converted to JSON",
             extra={"action": "return_value_dropped", "message_id": delivery.id},
         )
         return config.codec.encode(delivery.topic, None, None)
@@ -160,7 +162,7 @@ def _encode_value(topic: str, config: conf.QueueConfig, value: Any) -> bytes:
     detail = config.codec.encode(topic, value, None)
     if len(detail) > config.max_payload_bytes:
         raise PayloadTooLarge(
-            f"it is {len(detail)} bytes; the limit is {config.max_payload_bytes}"
+            f"the encoded value is {len(detail)} bytes; the limit is {config.max_payload_bytes}"
             f" (GROUPQUEUE[{config.name!r}]['MAX_PAYLOAD_BYTES'])"
         )
     return detail

@@ -106,7 +106,7 @@ class NotEmpty(AssertionError):
         self.ran = ran
 
 
-@async_unsafe("run_until_empty() would block the event loop: await arun_until_empty()")
+@async_unsafe("run_until_empty() would block the event loop: use await arun_until_empty() instead")
 def run_until_empty(
     queue: str = "default",
     *,
@@ -261,8 +261,7 @@ class _InlineWorker:
             if self._raise_errors and not isinstance(failure.error, Retry | Reject | Snooze):
                 failure.error.add_note(
                     f"run_until_empty() was handling topic {failure.topic!r} in group"
-                    f" {failure.group!r}, attempt {failure.attempt}; the outcome is"
-                    f" {failure.outcome}"
+                    f" {failure.group!r} (attempt {failure.attempt}, outcome: {failure.outcome})"
                 )
                 raise failure.error
 

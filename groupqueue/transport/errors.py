@@ -25,7 +25,7 @@ READ_ONLY = (driver.ReadOnlyError, driver.MovedError)
 # Cluster redirects for a slot that belongs to another node, and for one that is being migrated.
 MOVED, ASK = driver.MovedError, driver.AskError
 # An exception note that marks connection errors raised before any command was sent.
-NOTHING_SENT = "The connection was being opened."
+NOTHING_SENT = "This error occurred while connecting, before the command was sent."
 
 # Errors that guarantee that the command was not executed.
 _NOT_EXECUTED = (
@@ -127,7 +127,9 @@ def rejected_retry_error(earlier: ServerUnavailable, rejection: GroupQueueError)
     """
     if isinstance(earlier, CommandNotExecuted):
         return rejection
-    combined = ServerUnavailable(f"the call got no reply, and its retry was rejected ({rejection})")
+    combined = ServerUnavailable(
+        f"Redis did not reply to a request, and rejected it when it was sent again ({rejection})"
+    )
     combined.__cause__ = rejection
     return combined
 

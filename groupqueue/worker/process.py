@@ -405,8 +405,8 @@ class WorkerProcess:
         """Stop the worker because the queue's schema version is not supported."""
         log.error(
             "The queue's data has schema version %r, but this worker supports schema version %s;"
-            " upgrade groupqueue, or correct the 'schema' field of the queue's 'meta' key if it"
-            " was edited manually",
+            " upgrade groupqueue. If the 'schema' field of the queue's 'meta' key in Redis was"
+            " edited manually, correct that field instead",
             schema,
             calls.SCHEMA_VERSION,
             extra={"action": "newer_schema"},

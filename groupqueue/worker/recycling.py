@@ -45,7 +45,8 @@ class RecyclingLimits:
             self._next_check_at = now + MEMORY_CHECK_SECONDS
             if (used_bytes := get_resident_bytes()) > self._max_bytes:
                 self._ask(
-                    f"uses {used_bytes / 2**20:.0f}M of memory, more than --max-memory-per-child"
+                    f"uses {used_bytes / 2**20:.0f}M of memory, which exceeds"
+                    " --max-memory-per-child"
                 )
 
     def limit_capacity(self, capacity: int) -> int:

@@ -186,7 +186,7 @@ def test_settlement_span_encodes_done_count_and_batch_size():
         Settlement.release(LEASE, done=-1),
         Settlement.dead(LEASE._replace(rest=(Leased(b"1" * 58),)), "why", done=2),
     ]:
-        with row(settlement), pytest.raises(InvalidArgument, match="done must be"):
+        with row(settlement), pytest.raises(InvalidArgument, match="'done' must be"):
             calls.turn("p", "w", [settlement], 0, visibility_ms=1)
 
 

@@ -394,7 +394,7 @@ def test_explain_shows_number_of_groups_ahead(helper: QueueHelper) -> None:
     document = run_cli("explain", "second", "--json").document
 
     assert (document["groups_ahead"], document["groups_above"]) == (1, 1)
-    assert "1 waiting longer, 1 in higher" in run_cli("explain", "second").stdout
+    assert "1 with a longer wait, 1 with a higher" in run_cli("explain", "second").stdout
 
 
 def test_similar_names_are_suggested_for_unknown_group(helper: QueueHelper) -> None:

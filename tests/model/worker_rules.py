@@ -226,7 +226,7 @@ class WorkerRules(BaseRules):
         except OutcomeUnknown:
             return "unknown", 0
         except StaleLease as error:
-            return "moved" if "no longer the head" in str(error) else "stale", 0
+            return "moved" if "no longer first" in str(error) else "stale", 0
 
     def _pick_lease(self, target_index: int) -> Lease:
         """Pick a lease, choosing a stale one about a third of the time."""

@@ -30,7 +30,7 @@ def test_pending_and_rejected_rows_are_reported_and_relayed(
     publish("t", 2, group="other", dedup_key="key")
     OutgoingMessage.objects.update(published_ms=0)
 
-    assert "outbox: 1, messages rejected in the outbox: 1" in run_cli("stats").stdout
+    assert "outbox: 1, outbox messages rejected by the queue: 1" in run_cli("stats").stdout
     assert "longest wait" in run_cli("stats").stdout
     findings = run_cli("doctor", "--json").document["queues"][0]["server"]
     assert {"outbox-waits", "outbox-refused"} <= {finding["id"] for finding in findings}

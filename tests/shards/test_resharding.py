@@ -27,7 +27,7 @@ def test_old_shard_count_is_accepted_with_allow_former(configure: Configure) -> 
     publish("t", 1, group=MIGRATING)
 
     assert "set SHARDS to 2" in run_cli("reshard", "--to", 2, "--allow-former").stdout
-    assert "still have SHARDS 1" in run_cli("reshard", "--to", 3, "--allow-former").error
+    assert "still have SHARDS=1" in run_cli("reshard", "--to", 3, "--allow-former").error
     publish("t", 2, group=MIGRATING)
     result = run_cli("reshard", "--to", 2, "--yes")
 

@@ -876,7 +876,7 @@ def test_batch_error_preserves_earlier_acknowledgements() -> None:
         run_until_empty()
 
     assert backlog() == 2
-    assert "attempt 1; the outcome is retry" in excinfo.value.__notes__[0]
+    assert "attempt 1, outcome: retry" in excinfo.value.__notes__[0]
 
 
 def test_retry_reject_and_snooze_in_a_batch_apply_to_the_failing_message() -> None:

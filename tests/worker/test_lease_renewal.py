@@ -245,7 +245,7 @@ def test_lost_settlement_reply_is_logged_as_unknown(
         proxy.lose_reply()
         harness.open_gate()
 
-        worker.wait_for_logged("result is unknown")
+        worker.wait_for_logged("Could not confirm")
         harness.wait_for_ended(n=1)
         harness.wait_until_drained()
 
@@ -270,7 +270,7 @@ def test_message_is_redelivered_if_lease_expires_before_settlement(
     [lost] = own_harness.traces.wait_for("lease_lost")
     own_server.start()
 
-    worker.wait_for_logged("result is unknown")
+    worker.wait_for_logged("Could not confirm")
     assert lost.token == started.token
     redelivered = own_harness.wait_for_ended(2, n=0)[1]
     assert (redelivered.id, redelivered.crashes) == (started.id, 1)

@@ -57,7 +57,10 @@ def get_blocks(context: PageContext) -> list[Block]:
         "count": formatting.format_number(len(dead_letters))
     }
     if total > MAX_SCANNED:
-        note = _("%(count)s of the newest %(scanned)s dead letters match (%(total)s in total).") % {
+        note = _(
+            "Matching dead letters: %(count)s. Only the newest %(scanned)s of %(total)s were"
+            " scanned."
+        ) % {
             "count": formatting.format_number(len(dead_letters)),
             "scanned": formatting.format_number(MAX_SCANNED),
             "total": formatting.format_number(total),
@@ -84,8 +87,9 @@ def _buttons(selection: Mapping[str, str], total: int | None) -> list[Button]:
             label=_("Redrive %(count)s") % {"count": count},
             description=_("Redrive all matching dead letters"),
             confirmation=_(
-                "Workers will move the messages to the front of their groups, in their original"
-                " order and with their attempts reset. You can close this page while the job runs."
+                "Workers will move the messages to the front of their groups in their original"
+                " order, and reset their attempt counts. You can close this page while the job"
+                " runs."
             ),
             fields=[rate_field(), reason_field()],
             hidden=hidden,

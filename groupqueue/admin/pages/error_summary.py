@@ -145,9 +145,9 @@ def _resume_buttons(
         label=_("Resume all %(count)s") % count,
         description=_("Resume all %(count)s matching halted groups") % count,
         confirmation=_(
-            "Workers will resume %(count)s groups and reset the attempts of their failed messages."
-            " Groups that halted after this page was loaded are not included. You can close this"
-            " page while the job runs."
+            "Workers will resume %(count)s groups and reset the attempt counts of their failed"
+            " messages. Groups that halted after this page was loaded are not included. You can"
+            " close this page while the job runs."
         )
         % count,
         fields=[rate_field(), reason_field()],

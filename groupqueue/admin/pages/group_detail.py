@@ -313,7 +313,8 @@ def _buttons(
         for row_button in group_buttons(view) if explanation.state != "empty" else ():
             if row_button.action == "pause":
                 confirmation = _(
-                    "The group stays paused until you resume it. Running handlers can finish."
+                    "The group stays paused until you resume it. Running handlers are not"
+                    " interrupted."
                 )
                 yield button(
                     "pause",
@@ -369,8 +370,8 @@ def _buttons(
             _("Delete messages"),
             _("Delete all messages in group %(group)s") % params,
             _(
-                "Messages to delete permanently: %(count)s. Messages published after this page was"
-                " loaded will be kept."
+                "Messages that will be permanently deleted: %(count)s. Messages published after"
+                " this page was loaded will be kept."
             )
             % {"count": formatting.format_number(count)},
         )

@@ -50,7 +50,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     ]
     if not page.is_complete:
         text = _(
-            "There are too many groups (%(count)s) to rank them all. Some may be missing from this"
+            "There are too many groups (%(count)s) to sort them all. Some may be missing from this"
             " list."
         )
         blocks.append(

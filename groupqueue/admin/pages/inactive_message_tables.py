@@ -39,7 +39,7 @@ def incomplete_notice(related: RelatedMessages, context: PageContext) -> Iterato
     }
     if sources := ", ".join(labels[source] for source in related.incomplete):
         text = _(
-            "The scan of queue %(queue)s was incomplete. These sources may contain more messages:"
+            "The scan of queue %(queue)s was incomplete. There may be more messages in:"
             " %(sources)s."
         )
         yield Notice(text=text % {"queue": context.queue_name, "sources": sources}, style="quiet")

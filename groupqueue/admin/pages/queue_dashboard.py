@@ -283,7 +283,7 @@ def topics_table(snapshot: Snapshot, trend: Trend, context: PageContext) -> Tabl
         ),
         rows=rows,
         note=_("The current backlog is estimated from a sample, which may miss rare topics."),
-        empty=_("No messages are waiting or were handled recently."),
+        empty=_("No messages are waiting, and none were handled recently."),
     )
 
 

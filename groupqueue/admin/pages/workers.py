@@ -41,7 +41,9 @@ def get_blocks(context: PageContext) -> list[Block]:
             "An unresponsive worker may have been killed, may be frozen, or may be unable to reach"
             " Redis."
         )
-        details = [_("Its messages are delivered again when its leases expire.")]
+        details = [
+            _("The messages it was handling will be delivered again when its leases expire.")
+        ]
         blocks.insert(0, Notice(text=text, details=details))
     if snapshot.lost_workers:
         blocks.append(
@@ -50,7 +52,9 @@ def get_blocks(context: PageContext) -> list[Block]:
                 caption=_("Workers lost in the last hour"),
                 columns=_columns(),
                 rows=[_worker_row(worker, snapshot, context) for worker in snapshot.lost_workers],
-                note=_("These workers died or stopped sending heartbeats without shutting down."),
+                note=_(
+                    "These workers died or stopped sending heartbeats, and never shut down cleanly."
+                ),
             )
         )
     return blocks

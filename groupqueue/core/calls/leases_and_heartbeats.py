@@ -126,8 +126,8 @@ def turn(
         raise InvalidArgument(f"batch must be from 1 to {MAX_BATCH}, got {batch}")
     if len(settlements) > MAX_LEASES_PER_CALL or not 0 <= want <= MAX_LEASES_PER_CALL:
         raise InvalidArgument(
-            f"want and the number of settlements must each be from 0 to {MAX_LEASES_PER_CALL}, got"
-            f" want={want} and {len(settlements)} settlements"
+            f"'want' and len(settlements) must each be from 0 to {MAX_LEASES_PER_CALL}, got"
+            f" {want} and {len(settlements)}"
         )
     free_threads = want if free_threads is None else free_threads
     if free_threads < 0:
@@ -135,8 +135,8 @@ def turn(
     min_tier, preferred, threshold = preference
     if not (0 <= min_tier <= HIGHEST_TIER and preferred >= 0 and -1 <= threshold <= HIGHEST_TIER):
         raise InvalidArgument(
-            f"min_tier must be from 0 to {HIGHEST_TIER}, threshold from -1 to {HIGHEST_TIER} and"
-            f" preferred at least 0, got {preference}"
+            f"'min_tier' must be from 0 to {HIGHEST_TIER}, 'threshold' must be from -1 to"
+            f" {HIGHEST_TIER}, and 'preferred' must not be negative, got {preference}"
         )
     arguments: list[Argument] = [
         worker_id,
@@ -165,8 +165,8 @@ def _add_settlements(arguments: list[Argument], settlements: Sequence[Settlement
         span = settlement.span if lease.rest or lease.is_alone else ""
         if not span and done != (outcome == "ack"):
             raise InvalidArgument(
-                f"done must be {int(outcome == 'ack')} to settle a single-message lease"
-                f" with outcome {outcome!r}, got {done}"
+                f"'done' must be {int(outcome == 'ack')} when the lease has one message and"
+                f" the outcome is {outcome!r}, got {done}"
             )
         action = f"{outcome} {span}" if span else outcome
         arguments += (action, _lease_key(lease), lease.token, encode_name(lease.id))

@@ -40,7 +40,7 @@ def edit(
 def purge_upto(prefix: str, group: str, cutoff: str, *, operation: str = "") -> ScriptCall[int]:
     """Delete a group's messages up to `cutoff`. The result is the number deleted."""
     if not isinstance(cutoff, str) or not _PURGE_CUTOFF.fullmatch(cutoff):
-        raise InvalidArgument(f"the cutoff must come from explain(), got {cutoff!r}")
+        raise InvalidArgument(f"the cutoff must be one returned by explain(), got {cutoff!r}")
     arguments = (encode_name(group), cutoff, operation or new_id())
     return ScriptCall("purge_upto", prefix, arguments, decode_count, repeatable=True)
 

@@ -159,8 +159,8 @@ class Settlement(NamedTuple):
         is_ack = self.outcome == "ack"
         if not is_ack <= self.done < leased + is_ack:
             raise InvalidArgument(
-                f"done must be from {is_ack:d} to {leased + is_ack - 1} to settle this lease"
-                f" with outcome {self.outcome!r}, got {self.done}"
+                f"'done' must be from {is_ack:d} to {leased + is_ack - 1} for this lease when"
+                f" the outcome is {self.outcome!r}, got {self.done}"
             )
         return f"{self.done} {-1 if self.lease.is_alone else leased}"
 

@@ -9,7 +9,7 @@ STALE_HEARTBEAT_SECONDS = 11.0
 
 # Reasons, other than having no free slot, why a concurrent group cannot start its next message.
 _BLOCKED_REASONS = {
-    "scheduled": "the next message blocks the group until it is due",
+    "scheduled": "the group is blocked until its next message is due",
     "rate-limited": "the next message is delayed by the rate limit",
 }
 
@@ -34,12 +34,12 @@ def describe_state(view: GroupView) -> str:
         "paused": "paused by an operator" + (f": {view.held_reason}" if view.held_reason else ""),
         "parked": f"waiting for the next attempt after {failures}"
         if view.failures
-        else "postponed, for example by a batching window or a snooze",
+        else "postponed, for example to collect a batch or because the handler raised Snooze",
         "unhandled": (
             "none of the workers that claimed the group has a handler for topic"
             f" {view.unhandled_topic!r}"
         ),
-        "scheduled": "its first message blocks the group until it is due",
+        "scheduled": "the group is blocked until its first message is due",
         "rate-limited": "delayed by its rate limit" + (f": {view.rate}" if view.rate else ""),
         "due": "waiting for a worker",
     }[view.state]
@@ -60,7 +60,7 @@ def _describe_lease(view: GroupView) -> str:
     if heartbeat_age is not None and heartbeat_age < STALE_HEARTBEAT_SECONDS:
         return f"{holder} is handling the group's first message"
     status = (
-        "is not registered"
+        "is not registered as a running worker"
         if heartbeat_age is None
         else f"has sent no heartbeat for {heartbeat_age:.0f} seconds"
     )
@@ -73,7 +73,7 @@ def _describe_lease(view: GroupView) -> str:
 def _describe_concurrent_group(view: GroupView) -> str:
     parts = [f"{view.in_flight} of {view.width} messages in flight, {view.depth} waiting"]
     if parked := view.started - view.in_flight - view.halted:
-        parts.append(f"{parked} waiting for a retry, a handler or a slot")
+        parts.append(f"{parked} waiting for a retry, a handler or a free concurrency slot")
     if view.halted:
         parts.append(f"{view.halted} halted: resume the group or skip the halted messages")
     if view.depth and view.state in _BLOCKED_REASONS:

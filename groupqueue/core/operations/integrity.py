@@ -30,11 +30,11 @@ class FaultKind(NamedTuple):
 # Keyed by the code that the scripts report. Documented in docs/reference/integrity-faults.md.
 FAULT_KINDS = {
     "not-ready": FaultKind(
-        "error", "has messages but is not in any ready set, so they will never be delivered"
+        "error", "has messages that will never be delivered, because it is not in any ready set"
     ),
     "several-tiers": FaultKind("error", "is in several tiers: {detail}"),
     "no-tier": FaultKind("error", "has no valid recorded tier: {detail}"),
-    "wrong-tier": FaultKind("error", "recorded tier does not match its ready set: {detail}"),
+    "wrong-tier": FaultKind("error", "is not in the tier that is recorded for it: {detail}"),
     "bad-token": FaultKind("error", "lease has an invalid fencing token: {detail}"),
     "lock-without-expiry": FaultKind("error", "lease never expires"),
     "lock-too-long": FaultKind("error", "lease expires in {detail} ms, which exceeds the maximum"),
@@ -45,21 +45,26 @@ FAULT_KINDS = {
         "error", "is blocked indefinitely, but is neither paused nor halted"
     ),
     "paused-but-due": FaultKind("error", "is paused or halted, but can be claimed"),
-    "too-early": FaultKind("error", "can be claimed before its held message is due: {detail}"),
+    "too-early": FaultKind(
+        "error",
+        "can be claimed before its first message (published with hold=True) is due: {detail}",
+    ),
     "bad-counters": FaultKind("error", "has non-numeric delivery counters: {detail}"),
     "bad-pause": FaultKind("error", "has a malformed pause, halt or stop record: {detail}"),
     "bad-rate": FaultKind("error", "has an invalid rate limit: {detail}"),
     "bad-doom": FaultKind(
         "error",
-        "has more messages marked for dead-lettering than it contains (marked count, failed"
-        " message id; group size): {detail}",
+        "is set to dead-letter more messages than it has (count and failed message; group"
+        " size): {detail}",
     ),
     "no-place": FaultKind(
         "error",
         "is an in-progress message of a concurrent group, but its slot is missing or wrong:"
         " {detail}",
     ),
-    "stray-place": FaultKind("error", "has a slot with no matching in-progress message: {detail}"),
+    "stray-place": FaultKind(
+        "error", "has a concurrency slot assigned to a message that is not in progress: {detail}"
+    ),
     "bad-width": FaultKind("error", "is a concurrent group with a non-numeric width: {detail}"),
     "lock-without-messages": FaultKind("error", "is leased but has no messages"),
     "left-over": FaultKind("error", "is empty but has leftover data: {detail}"),
@@ -69,26 +74,27 @@ FAULT_KINDS = {
     "twice-in-group": FaultKind("error", "has message {detail} more than once", is_mendable=False),
     "dead-and-alive": FaultKind(
         "error",
-        "is dead-lettered but still queued (message and group): {detail}",
+        "is dead-lettered but is also still in its group (message id and group name): {detail}",
         is_mendable=False,
     ),
     "bad-letter": FaultKind("warning", "is malformed or has an invalid tier", is_mendable=False),
     "late-letter": FaultKind(
         "error",
-        "has an entry id in the future, as do all later dead letters",
+        "has a future timestamp in its entry id, which also affects all later dead letters",
         is_mendable=False,
     ),
     "never-due": FaultKind("error", "is scheduled without a due time"),
     "bad-schedule": FaultKind("error", "is scheduled but malformed", is_mendable=False),
     "data-alone": FaultKind("error", "is malformed and has no due time"),
     "scheduled-twice": FaultKind(
-        "error", "is recorded as scheduled both with and without `hold` (group {detail})"
+        "error", "is scheduled twice, with and without hold=True (group {detail})"
     ),
     "held-without-moment": FaultKind(
-        "error", "blocks group {detail} with `hold`, but has no due time"
+        "error", "was published to group {detail} with hold=True, but has no due time"
     ),
     "held-but-gone": FaultKind(
-        "warning", "is recorded as blocking group {detail} with `hold`, but is not in that group"
+        "warning",
+        "is no longer in group {detail}, but is still recorded as blocking it (hold=True)",
     ),
     "moment-alone": FaultKind("warning", "has a due time but no message data"),
     "dedup-alone": FaultKind("warning", "has a dedup key, {detail}, but is not scheduled"),

@@ -299,7 +299,7 @@ class Operations:
                 f"the change was applied to only {len(results)} of {self._shards.layout.in_use}"
                 " shards"
             )
-            raise ServerUnavailable(f"{progress}; retry it. Cause: {errors[0]}") from errors[0]
+            raise ServerUnavailable(f"{progress}; try again. Cause: {errors[0]}") from errors[0]
         if errors:
             raise errors[0]
         return results

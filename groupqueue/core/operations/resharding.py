@@ -170,9 +170,10 @@ class Resharding:
         ]
         if descriptions:
             raise InvalidArgument(
-                f"retired shards still hold data: {', '.join(descriptions)}. These are usually"
-                " stale copies left by a failover during an earlier resharding. Add `--leftovers"
-                " discard` to delete them, or `--leftovers keep` to deliver them"
+                f"shards that are no longer in use still hold data: {', '.join(descriptions)}."
+                " This data is usually a stale copy left by a failover during an earlier"
+                " resharding. Add `--leftovers discard` to delete the messages, or `--leftovers"
+                " keep` to deliver them"
             )
 
     def _finish_previous_change(
@@ -206,9 +207,10 @@ class Resharding:
     def _check_can_start(self, layout: Layout, *, allow_former: bool) -> Flow[None]:
         if allow_former and layout.former not in (0, layout.shards, self._target):
             raise InvalidArgument(
-                f"processes that still have SHARDS {layout.former} would be rejected. Revert the"
-                f" previous resharding with `{self._shards.command_for(layout.former)}` or, once"
-                f" all processes have SHARDS {layout.shards}, run"
+                f"resharding again would lock out processes that still have SHARDS={layout.former}."
+                " Either revert the previous resharding with"
+                f" `{self._shards.command_for(layout.former)}`, or set SHARDS={layout.shards} in"
+                " all processes and then run"
                 f" `{self._shards.command_for(layout.shards, allow_former=False)}`"
             )
         for job in (yield read_jobs(self._shards.prefix(0))).jobs:
@@ -237,8 +239,8 @@ class Resharding:
         lagging = partial(calls.lagging, shards=self._target)
         while workers := (yield from self._call_shard(0, lagging, confirm=False)):
             self._report(
-                f"waiting for workers to load the new shard layout: {len(workers):,} left,"
-                f" including {workers[0]}"
+                f"waiting for workers to load the new shard layout (workers remaining:"
+                f" {len(workers):,}, including {workers[0]})"
             )
             yield 5 * POLL_INTERVAL_SECONDS
 

@@ -89,7 +89,9 @@ class Command(BaseCommand):
                 "Check the Redis servers and the queues' data, and optionally repair faults.",
             )
         )
-        _add_watch_arguments(add_subparser(WATCH, "Show stats repeatedly until interrupted."))
+        _add_watch_arguments(
+            add_subparser(WATCH, "Show queue statistics and refresh them until interrupted.")
+        )
         for subparser in subparsers.choices.values():
             _add_common_arguments(subparser)
         parser.formatter_class = HelpFormatter

@@ -30,7 +30,7 @@ from groupqueue.worker.supervisor.startup_checks import (
     format_summary,
 )
 
-UNSAFE_SERVER_HINT = "use --unsafe-server to start anyway and risk losing messages"
+UNSAFE_SERVER_HINT = "use --unsafe-server to start anyway, at the risk of losing messages"
 
 
 class Command(BaseCommand):
@@ -71,18 +71,18 @@ class Command(BaseCommand):
             "--min-priority",
             type=arguments.tier,
             default=0,
-            help="Minimum priority of the groups to claim (0 to 4; default: 0).",
+            help="Only process groups with at least this priority, from 0 to 4 (default: 0).",
         )
         parser.add_argument(
             "--priority-share",
             type=_share,
-            help="Fraction of claims that go to the most urgent priority tier"
+            help="Fraction of claims to reserve for the highest priority tier that has due groups"
             " (default: the PRIORITY_SHARE setting).",
         )
         parser.add_argument(
             "--high-ratio",
             type=_share,
-            help="Fraction of claims that go to tiers at or above --priority-threshold."
+            help="Fraction of claims to reserve for tiers at or above --priority-threshold."
             " This is an alternative to --priority-share.",
         )
         parser.add_argument(
@@ -90,7 +90,9 @@ class Command(BaseCommand):
             type=arguments.tier,
             help="The lowest priority tier that --high-ratio applies to.",
         )
-        parser.add_argument("--burst", action="store_true", help="Exit when no groups are due.")
+        parser.add_argument(
+            "--burst", action="store_true", help="Exit when no messages are ready to be handled."
+        )
         parser.add_argument(
             "--max-messages",
             type=_count,
@@ -120,8 +122,8 @@ class Command(BaseCommand):
             "--conn-max-age",
             type=arguments.duration,
             metavar="SECONDS",
-            help="Number of seconds to reuse a database connection. Ignored for databases with a"
-            " connection pool (default: each database's CONN_MAX_AGE).",
+            help="Lifetime of a database connection in seconds (default: each database's"
+            " CONN_MAX_AGE). Ignored for databases with a connection pool.",
         )
         parser.add_argument(
             "--http",
@@ -133,12 +135,15 @@ class Command(BaseCommand):
             "--reload", action="store_true", help="Restart when code changes. For development only."
         )
         parser.add_argument(
-            "--name", type=_name, default="", help="Worker name to show in stats and the admin."
+            "--name",
+            type=_name,
+            default="",
+            help="Worker name to show in the stats output and in the admin.",
         )
         parser.add_argument(
             "--unsafe-server",
             action="store_true",
-            help="Start even if the Redis configuration could lose messages.",
+            help="Start even if Redis is configured in a way that could cause message loss.",
         )
 
     def run_from_argv(self, argv: list[str]) -> None:

@@ -125,15 +125,15 @@ def _check_shards(shards: Shards, faults: Sequence[Fault]) -> Iterator[Finding]:
         text = f"{change} is in progress, so the data was not checked"
         yield Finding("resharding", "warning", text, f"Run {command} to finish it.")
     elif layout.phase:
-        text = f"after {change}, processes with the old shard count are still accepted"
+        text = f"{change} has finished, but processes with the old shard count are still accepted"
         hint = f"Once all processes use the new count, run {command}."
         yield Finding("resharded", "warning", text, hint)
     if any(fault.word == "wrong-shard" for fault in faults):
         text = "some groups are in the wrong shard, so their messages may be delivered out of order"
         hint = (
             "The messages may have been published by an earlier version of groupqueue or by"
-            f" another program. Once every process has SHARDS {layout.shards}, run {command} to"
-            " move the groups."
+            f" another program. Set SHARDS to {layout.shards} in every process, then run {command}"
+            " to move the groups."
         )
         yield Finding("wrong-shard", "warning", text, hint)
 
@@ -145,7 +145,7 @@ def _check_placement(queue: Queue, placement: Placement | None) -> Iterator[Find
         hint = "Move the hash slots of some shards to these primaries."
         if needed := placement.shards_needed:
             hint = f"To use every primary, reshard to at least {needed} shards or move hash slots."
-        text = f"primaries without a shard of this queue: {', '.join(unused)}"
+        text = f"these primaries hold none of this queue's shards: {', '.join(unused)}"
         yield Finding("unused-primaries", "warning", text, hint)
 
 
@@ -172,8 +172,8 @@ def _check_progress(snapshot: Snapshot) -> Iterator[Finding]:
             "unhandled",
             "warning",
             output.describe_unhandled(topic),
-            "Start a worker that has the handler, and the groups will resume automatically. If the"
-            " topic is misspelled, skip the messages.",
+            "Start a worker that has a handler for this topic. The groups will then resume"
+            " automatically. If the topic is misspelled, skip the messages instead.",
         )
     if snapshot.snoozed and snapshot.snoozed.longest_seconds >= SLOW_MESSAGE_SECONDS:
         hint = "Later messages in these groups are blocked. Check what the handler is waiting for."
@@ -184,8 +184,8 @@ def _check_progress(snapshot: Snapshot) -> Iterator[Finding]:
             "halted",
             "warning",
             f"halted groups: {snapshot.halted:,}",
-            "Run `group_queues errors` to see why, then resume the groups or skip their failed"
-            " messages.",
+            "Run `group_queues errors` to see why they halted, then resume the groups or skip their"
+            " failed messages.",
         )
     if snapshot.stopped_since:
         text = f"the queue is {output.describe_stopped(snapshot)}"
@@ -241,8 +241,8 @@ def _check_outbox(queue: Queue) -> list[Finding]:
     if backlog.longest_wait_seconds > WAIT_WARNING_SECONDS:
         since = format_duration(backlog.longest_wait_seconds)
         hint = (
-            "Start a worker or run `group_queues relay`. Messages for a full group stay in the"
-            " outbox until the group has room."
+            "Start a worker or run `group_queues relay`. If a group is full, its messages stay in"
+            " the outbox until the group has room for them."
         )
         text = f"messages waiting in the outbox: {backlog.waiting:,} (longest wait: {since})"
         findings.append(Finding("outbox-waits", "warning", text, hint))
@@ -322,7 +322,7 @@ def add_arguments(parser: CommandParser) -> None:
         "--fail-level",
         choices=("error", "warning"),
         default="error",
-        help="Exit with status 4 for problems of this level or higher (default: error).",
+        help="Exit with status 4 if a problem of at least this severity is found (default: error).",
     )
 
 

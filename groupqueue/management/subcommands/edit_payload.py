@@ -84,7 +84,7 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument("--id", help="Edit the halted message only if it has this id.")
     parser.add_argument(
         "--digest",
-        help="Replace the payload only if its current digest (shown by --json) is DIGEST.",
+        help="Replace the payload only if it still has this digest. Use --json to see the digest.",
     )
 
 

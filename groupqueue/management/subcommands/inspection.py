@@ -266,7 +266,10 @@ def _explanation_rows(explanation: Explanation) -> list[tuple[str, str]]:
     view = explanation.group
     fields = sorted(explanation.holder.keys() - {"behind", "peer", "running"})  # Internal fields.
     holder = " ".join(f"{name}={explanation.holder[name]}" for name in fields)
-    ahead = f"{explanation.groups_ahead:,} waiting longer, {explanation.groups_above:,} in"
+    ahead = (
+        f"{explanation.groups_ahead:,} with a longer wait,"
+        f" {explanation.groups_above:,} with a higher priority"
+    )
     return [
         ("group", printable(view.group)),
         ("state", explanation.state),
@@ -280,7 +283,7 @@ def _explanation_rows(explanation: Explanation) -> list[tuple[str, str]]:
         ("published", format_time(view.head_published_at)),
         ("due", format_time(view.due_at) if view.depth else ""),
         ("waiting for", format_duration(view.wait_seconds) if explanation.state == "due" else ""),
-        ("groups ahead", f"{ahead} higher tiers" if explanation.state == "due" else ""),
+        ("groups ahead", ahead if explanation.state == "due" else ""),
         ("held since", format_time(view.held_since)),
         ("rate", printable(view.rate)),
         ("queue stopped", format_time(explanation.stopped_since)),

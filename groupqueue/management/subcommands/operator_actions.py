@@ -108,8 +108,8 @@ def _redrive(context: ActionContext, options: Options) -> ActionResult:
     for option in ("upto", "until"):
         if cutoff := result.data.get(option):
             hint = (
-                "To delete the remaining dead letters, except redriven messages that fail again,"
-                f" run `drop --{option} {cutoff}`"
+                f"To delete the remaining dead letters, run `drop --{option} {cutoff}`."
+                " That command keeps any redriven messages that fail again."
             )
             return replace(result, text=f"{result.text}\n{hint}")
     return result
@@ -193,8 +193,8 @@ def _add_rate_arguments(parser: CommandParser) -> None:
         "rate",
         type=arguments.rate,
         metavar="RATE",
-        help='A rate such as 10/m, 5/s, 1/5m or 10/m:4. Use "none" for no limit, or "default" for'
-        " the configured rate.",
+        help="A rate such as 5/s, 10/m, 1/5m (one every 5 minutes) or 10/m:4 (with bursts of 4)."
+        ' Use "none" for no limit, or "default" for the configured rate.',
     )
     parser.add_argument(
         "--group", help="Apply the rate limit to this group instead of the whole queue."
@@ -207,7 +207,7 @@ def _add_set_tier_arguments(parser: CommandParser) -> None:
         "tier",
         type=arguments.tier,
         metavar="TIER",
-        help="The new priority tier, from 0 to 4 (most urgent).",
+        help="The new priority tier, from 0 (lowest) to 4 (highest).",
     )
 
 
@@ -225,7 +225,8 @@ def _add_release_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--token",
         type=arguments.number(int, "a fencing token", 1, 1e18),
-        help="Release the lease only if it has this fencing token (see the explain subcommand).",
+        help="Release the lease only if it has this fencing token, as shown by the explain"
+        " subcommand.",
     )
 
 
@@ -288,7 +289,7 @@ WRITE_SUBCOMMANDS = (
     ),
     Subcommand(
         name="resume",
-        help="Resume a group, or resume halted groups in bulk.",
+        help="Resume one group, or many halted groups at once.",
         handle=_resume,
         add_arguments=_add_resume_arguments,
         get_prompt=_resume_prompt,

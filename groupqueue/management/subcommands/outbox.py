@@ -66,7 +66,7 @@ OUTBOX = Subcommand(
 )
 OUTBOX_RETRY = Subcommand(
     name="outbox-retry",
-    help="Try to send outbox messages now.",
+    help="Retry sending the given outbox messages now.",
     handle=action_handler(lambda context, options: outbox.retry(context, options["ids"])),
     add_arguments=_add_ids,
 )

@@ -60,7 +60,9 @@ def _row(status: Upcoming) -> tuple[str, ...]:
 
 
 def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument("--run", metavar="TOPIC", help="Publish this periodic message now.")
+    parser.add_argument(
+        "--run", metavar="TOPIC", help="Publish the periodic message for this topic now."
+    )
 
 
 SCHEDULE = Subcommand(

@@ -60,8 +60,8 @@ def reshard(queue: Queue, options: Options) -> Output:
         return _report_failure(queue, resharding, error, options)
     except KeyboardInterrupt:
         text = (
-            "Interrupted. Groups that were being migrated are paused until you run this command"
-            " again."
+            "Interrupted. Groups that were being moved to another shard will not be processed until"
+            " you run this command again."
         )
         return render_result(ActionResult("interrupted", text, {"shards": to}))
     text = f"queue {queue.name} has {to} shard{'s' * (to > 1)}"
@@ -70,7 +70,7 @@ def reshard(queue: Queue, options: Options) -> Output:
             f"; set SHARDS to {to} everywhere, then run this command again without --allow-former"
         )
     elif former != to:
-        text += f"; processes with SHARDS {former} are now rejected"
+        text += f"; processes that still have SHARDS set to {former} are now rejected"
     return render_result(ActionResult("ok", text, {"shards": to, "former": former}))
 
 
@@ -82,12 +82,12 @@ def _report_failure(
     if paused:
         names = ", ".join(map(identifier, paused[:MAX_GROUPS_SHOWN]))
         more = ", ... (use --json to list them all)" if len(paused) > MAX_GROUPS_SHOWN else ""
-        lines.append(f"Groups paused until resharding is resumed ({len(paused):,}): {names}{more}")
+        lines.append(f"Groups blocked until you resume resharding ({len(paused):,}): {names}{more}")
     elif not unavailable:
-        lines.append("No groups are paused.")
+        lines.append("No groups are blocked by resharding.")
     if unavailable:
         numbers = ", ".join(map(str, unavailable))
-        lines.append(f"Shards that could not be checked for paused groups: {numbers}")
+        lines.append(f"Shards that could not be checked for blocked groups: {numbers}")
     command = queue.shards.command_for(options["to"], allow_former=options["allow_former"])
     if options["leftovers"]:
         command += f" --leftovers {options['leftovers']}"
@@ -134,7 +134,8 @@ def _add_arguments(parser: CommandParser) -> None:
         type=arguments.seconds,
         default=REPLICA_TIMEOUT_SECONDS,
         metavar="SECONDS",
-        help="How long to retry a step that replicas have not acknowledged (default: %(default)g).",
+        help="Number of seconds to keep retrying a resharding step until the replicas acknowledge"
+        " it (default: %(default)g).",
     )
     parser.add_argument(
         "--ignore-replicas",
@@ -144,7 +145,8 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--leftovers",
         choices=get_args(Leftovers),
-        help="How to handle leftover data when a previously retired shard is reused.",
+        help="Whether to discard or keep any messages that are left in a previously removed shard"
+        " when that shard is used again.",
     )
 
 

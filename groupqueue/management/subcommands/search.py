@@ -77,7 +77,9 @@ def errors(queue: Queue, options: Options) -> Output:
                 for sample in kind.samples
             )
     if len(kinds) < page.total:
-        lines.append(f"{len(kinds):,} of {page.total:,} errors; use --start to see others")
+        lines.append(
+            f"showing {len(kinds):,} of {page.total:,} errors; use --start to see the others"
+        )
     return Output(
         document=overview._asdict()
         | {"kinds": list(map(json_output.to_dict, kinds)), "total": page.total, "start": start},

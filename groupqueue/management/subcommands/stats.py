@@ -62,7 +62,7 @@ def status_lines(snapshot: Snapshot, document: dict[str, Any]) -> list[str]:
         reason = f": {excerpt(snapshot.stopped_reason)}" if snapshot.stopped_reason else ""
         lines.append(output.describe_stopped(snapshot) + reason)
     if document["rate"]:
-        suffix = " (reached; due groups are waiting)" if snapshot.is_rate_limited else ""
+        suffix = " (reached; deliveries are being delayed)" if snapshot.is_rate_limited else ""
         lines.append(f"queue rate limit: {excerpt(document['rate'])}{suffix}")
     if document["group_rate"]:
         lines.append(f"rate limit per group: {document['group_rate']}")
@@ -176,14 +176,19 @@ def _workers_footer(snapshot: Snapshot) -> str:
     if not snapshot.has_worker_registry:
         return "\nworker data may be incomplete or outdated while shard 0 is unavailable"
     shown, count = len(snapshot.workers), snapshot.worker_count
-    return f"\n{shown:,} of {count:,} workers, oldest heartbeat first" if count > shown else ""
+    return (
+        f"\nshowing {shown:,} of {count:,} workers, oldest heartbeat first" if count > shown else ""
+    )
 
 
 def _clock_warning_lines(snapshot: Snapshot) -> list[str]:
     if not snapshot.clock_back_seconds:
         return []
     behind = format_duration(snapshot.clock_back_seconds)
-    return [f"the server's clock moved backwards and is {behind} behind the time of the last claim"]
+    return [
+        f"the server's clock moved backwards: it is now {behind} earlier than when a worker last"
+        " claimed a group"
+    ]
 
 
 def _format_wait(longest_seconds: float, due: int) -> str:

@@ -14,7 +14,7 @@ def topics(queue: Queue, _: Options) -> Output:
     """List topics and tasks by their estimated backlog."""
     backlog = queue.backlog_by_topic()
     rows = [(identifier(item.name) or EMPTY_VALUE, item.messages) for item in backlog]
-    note = "\nestimated from a sample; rare topics may be missing" if rows else ""
+    note = "\nthe counts are estimated from a sample; rare topics may be missing" if rows else ""
     return Output(
         document={"is_estimate": True, "topics": list(map(json_output.to_dict, backlog))},
         text=output.table(("topic", "messages"), rows, empty="no messages") + note,

@@ -87,7 +87,8 @@ def _check_clock_skew(client: redis.Redis, clock: Clock) -> Finding | None:
         "clock",
         "warning",
         f"the server's clock is {abs(skew):.0f} seconds {direction} this machine's",
-        "Synchronise both clocks with NTP. A message's eta is compared with the server's clock.",
+        "Synchronise both clocks with NTP. Otherwise, messages published with an eta may be"
+        " delivered early or late.",
     )
 
 
@@ -102,9 +103,9 @@ def _check_clock_rollback(client: redis.Redis, prefix: str) -> Finding | None:
     return Finding(
         "clock-back",
         "warning",
-        f"the server's clock moved backwards and is {seconds:.0f} seconds behind"
-        " the time of the last claim",
-        "Messages that were already due are delivered on the next claim. Scheduled messages become"
+        f"the server's clock moved backwards: it is now {seconds:.0f} seconds earlier than when a"
+        " worker last claimed a group",
+        "Messages that were already due will still be delivered. Scheduled messages will become"
         " due according to the server's new time.",
     )
 
@@ -125,8 +126,8 @@ def _check_memory(client: redis.Redis, prefixes: Sequence[str]) -> Finding | Non
         bound = "" if is_complete else "at least "
         text += f"; {bound}{count:,} task results use about {size_bytes / 1e6:,.1f} MB"
         hint += (
-            " A result includes the task's arguments. Pass less data, or lower the task"
-            " backend's RESULT_RETENTION (0 stores no results)."
+            " Each task result includes the task's arguments. Pass smaller arguments, or lower the"
+            " task backend's RESULT_RETENTION (set it to 0 to store no results)."
         )
     return Finding("memory", "warning", text, hint)
 

@@ -159,8 +159,8 @@ def _permissions_finding(transport: RedisTransport, text: str, required: Sequenc
         "permissions",
         "error",
         text,
-        f"Grant the permissions with: {acl_rule(transport, required)}. Otherwise a script can fail"
-        " partway through.",
+        f"Grant the permissions with: {acl_rule(transport, required)}. Without them, groupqueue's"
+        " Lua scripts can fail partway through.",
     )
 
 
@@ -210,8 +210,8 @@ def _check_eviction(info: Info) -> Finding | None:
     consequence = "Redis evicts messages"
     if policy.startswith("volatile-"):
         consequence = (
-            "Redis evicts keys that have a TTL. Messages have none, but leases and deduplication"
-            " records do, so messages may be redelivered or stored twice"
+            "Redis evicts keys that have a TTL. This does not delete messages, but it can delete"
+            " leases and deduplication records, so messages may be redelivered or stored twice"
         )
     return Finding(
         "eviction",
@@ -230,7 +230,8 @@ def _check_persistence(info: Info) -> Finding | None:
         "warning",
         "the append-only file is disabled: a server crash loses all changes since the last "
         "snapshot, or all data if snapshots are disabled too",
-        "Set appendonly to yes; appendfsync everysec loses at most one second of writes.",
+        "Set appendonly to yes. With appendfsync set to everysec, a crash then loses at most one"
+        " second of writes.",
     )
 
 
@@ -248,7 +249,7 @@ def _check_replicas(info: Info, confirm: int) -> Finding | None:
         "warning",
         f"CONFIRM is {confirm}, but {online} replicas are online ({syncing} still syncing): every"
         " publish will time out and raise NotConfirmed",
-        "Add replicas, ideally one more than CONFIRM, or lower CONFIRM.",
+        "Add replicas or lower CONFIRM. Ideally, run one more replica than CONFIRM requires.",
     )
 
 

@@ -107,7 +107,7 @@ def _convert_pool(client: Any, *, to_async: bool) -> Any:
             else ("sync", "create a RedisTransport from a redis.Redis client")
         )
         name = pool.connection_class.__name__
-        raise InvalidArgument(f"cannot convert {name} for {kind} use; {hint}")
+        raise InvalidArgument(f"cannot convert the connection class {name} for {kind} use; {hint}")
     kwargs = _convert_options(client, pool.connection_kwargs, target_class, to_async=to_async)
     module: Any = redis.asyncio if to_async else redis
     if not hasattr(pool, "sentinel_manager"):

@@ -83,7 +83,7 @@ def validate_url(url: str, path: str) -> None:
         try:
             _ = parts.port
         except ValueError:
-            reason = "the port must be a number up to 65535"
+            reason = "the port must be a number no greater than 65535"
         # redis-py would silently use database 0 for an invalid path, and ignore the other mistakes.
         if parts.scheme != "unix" and not re.fullmatch(r"/?\d*/?", parts.path):
             reason = "the path must be a database number"

@@ -71,8 +71,8 @@ def socket_path(directory: Path) -> Path:
     path = Path(tempfile.gettempdir()) / f"groupqueue-{os.geteuid()}-{digest}" / "valkey.sock"
     if len(os.fsencode(path)) > MAX_SOCKET_PATH_BYTES:
         raise ServerUnavailable(
-            f"the paths {directory} and {path} are both too long for a socket: set TMPDIR to a"
-            " shorter path"
+            f"the path {directory} is too long for a Unix socket, and so is the fallback {path}:"
+            " set TMPDIR to a shorter path"
         )
     return path
 
@@ -242,7 +242,7 @@ def _make_private(directory: Path, *, is_data_directory: bool) -> None:
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid():
         raise ServerUnavailable(
             f"{directory} is not a directory owned by the current user (uid {os.geteuid()}):"
-            " remove it, or use another directory in embedded://"
+            " remove it, or use another directory in the embedded:// URL"
         )
     if status.st_mode & 0o077 == 0:
         return
@@ -250,7 +250,7 @@ def _make_private(directory: Path, *, is_data_directory: bool) -> None:
     if not is_data_directory or (names and "users.lock" not in names):
         raise ServerUnavailable(
             f"{directory} is accessible to other users and contains unrelated files: use a"
-            " dedicated directory in embedded://"
+            " dedicated directory in the embedded:// URL"
         )
     directory.chmod(0o700)
 

@@ -117,7 +117,7 @@ class LeaseExtender:
             return self._perform(call)
         except GroupQueueError as error:
             log.warning(
-                "Could not extend leases; handling the messages that are already leased: %s",
+                "Could not add more messages to a batch; handling only those already claimed: %s",
                 error,
                 extra={"action": "extend_failed", "queue": items[0].queue.name},
             )

@@ -275,7 +275,7 @@ class ShardClient:
             coalesce(items, self._perform_once, self._prefix, settle=self.finished.append)
         except GroupQueueError as error:
             log.warning(
-                "Could not apply coalescing or batching windows; releasing the groups: %s",
+                "Could not apply a handler's coalesce or window option; releasing the groups: %s",
                 error,
                 extra={"action": "coalesce_failed", "queue": self.config.name},
             )
@@ -313,7 +313,8 @@ class ShardClient:
         )
         if released:
             log.info(
-                "Released the leases from a fetch because the server's reply was lost",
+                "Released groups that this worker had claimed but never received, because the"
+                " server's reply was lost",
                 extra={
                     "action": "recovered",
                     "queue": self.config.name,
@@ -379,12 +380,13 @@ def report_settlement(in_flight: InFlight, settled: Settled) -> None:
     }
     if in_flight.is_uncertain:
         log.info(
-            "Settlement result is unknown because the server's first reply was lost",
+            "Could not confirm that the message's outcome was recorded, because the server's"
+            " reply was lost. If it was not recorded, the message will be delivered again",
             extra={"action": "settlement_unknown", **fields},
         )
         return
     log.warning(
-        "Lease was lost before settlement; the result was discarded",
+        "Lease was lost before the message's outcome could be recorded; the outcome was discarded",
         extra={"action": "stale_settlement", **fields},
     )
     mark_lost([in_flight])
@@ -431,7 +433,8 @@ class ShardRecovery(threading.Thread):
             except Exception:
                 # Keep trying, because no other thread would recover the shard.
                 log.exception(
-                    "Unexpected error during shard recovery", extra={"action": "recovery_failed"}
+                    "Unexpected error while releasing leases after a lost reply from Redis",
+                    extra={"action": "recovery_failed"},
                 )
                 delay_seconds = MAX_BACKOFF_SECONDS
             time.sleep(delay_seconds)

@@ -191,7 +191,7 @@ def record_unknown_topic(topic: str, group: str, queue: str) -> float:
     if now >= state.next_log_at:
         log.error(
             "This worker has no handler for topic %r; group %r of queue %r is waiting for a worker"
-            " that has one (%d deliveries since this error was last logged)",
+            " that has one (occurrences since this error was last logged: %d)",
             topic,
             group,
             queue,

@@ -173,7 +173,7 @@ class Supervisor:
         slot.entry_point = None if slot.consecutive_failed_starts % 2 else self._entry_point
         if self._entry_point and not slot.entry_point:
             log.warning(
-                "Worker process failed to start via %s; retrying with django.setup() only",
+                "Worker process failed to start via %s; trying again with django.setup() instead",
                 self._entry_point,
                 extra={"action": "entry_point_left_out"},
             )
@@ -309,7 +309,8 @@ class Supervisor:
         elif messages_left == 0:
             slot.is_done = True
             log.error(
-                "Worker process died (%s) after using its share of --max-messages; not restarting",
+                "Worker process died (%s); not restarting it because it had already claimed its"
+                " share of the --max-messages limit",
                 _describe_exit(slot, code),
                 extra={"action": "process_not_replaced", "exit_code": code},
             )

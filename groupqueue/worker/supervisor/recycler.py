@@ -45,7 +45,8 @@ class Recycler:
                 self._send(slot, "defer")
                 log.log(
                     logging.WARNING if has_predecessor else logging.DEBUG,
-                    "Worker process %s %s; waiting for an earlier replacement to finish",
+                    "Worker process %s %s; it will be replaced once an earlier process replacement"
+                    " has finished",
                     slot.process.pid,
                     slot.status["recycle"],
                     extra={"action": "recycling_deferred", "pid": slot.process.pid},
@@ -63,8 +64,8 @@ class Recycler:
         if not self._has_warned:
             self._has_warned = True
             log.warning(
-                "A new worker process already uses %.0fM of memory, which is over the limit, so it"
-                " ignores --max-memory-per-child; raise the limit",
+                "Ignoring --max-memory-per-child because a newly started worker process already"
+                " uses %.0fM of memory, which exceeds it; raise the limit",
                 used_bytes / 2**20,
                 extra={"action": "memory_limit_too_low"},
             )

@@ -94,7 +94,7 @@ def format_summary(summary: Summary) -> str:
     )
     if summary.unreported:
         died = _pluralize(summary.unreported, "process", "processes")
-        line += f"; totals exclude {died} that died"
+        line += f"; these totals exclude {died} that died"
     return line
 
 

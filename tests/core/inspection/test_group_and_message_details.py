@@ -70,7 +70,7 @@ def test_explanation_includes_state_and_reason():
         (own_rate, "rate-limited", "10/m$"),
         # Parked for longer than its rate limit requires.
         (PARKED | {"free_us": b"1796008021296999"}, "parked", "^postponed"),
-        (PARKED | {"is_holding": 1}, "scheduled", "blocks the group"),
+        (PARKED | {"is_holding": 1}, "scheduled", "the group is blocked"),
         ({"doomed": b"17 an-id"}, "due", "17 .*dead-lettered.* an-id"),
         ({"queue_free_us": b"1796007992497000"}, "due", r"rate limit.* 1\.2 seconds"),
         ({"queue_free_us": b"1796007991296000"}, "due", "for a worker$"),

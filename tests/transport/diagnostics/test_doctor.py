@@ -58,7 +58,7 @@ def test_clock_rollback_is_reported(raw_client: redis.Redis):
     raw_client.set(FENCE, now_us + 3_600_000_000)
     [finding] = run_checks(raw_client)
     assert (finding.id, finding.level) == ("clock-back", "warning")
-    assert re.search(r" is (3600|359\d) seconds behind the time of the last claim$", finding.text)
+    assert re.search(r" is now (3600|359\d) seconds earlier than when a worker", finding.text)
 
     raw_client.delete(FENCE)
     raw_client.rpush(FENCE, "wrong type")

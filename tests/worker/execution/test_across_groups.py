@@ -78,7 +78,7 @@ def remaining(groups: str) -> dict[str, tuple[str, int]]:
 
 @pytest.mark.parametrize("options", [{"across_groups": True}, {"across_groups": "yes", "batch": 5}])
 def test_invalid_declaration_is_rejected(options):
-    with pytest.raises(HandlerError, match=r"across_groups.*got (None|'yes')"):
+    with pytest.raises(HandlerError, match=r"across_groups.*(requires the batch|got 'yes')"):
         handler("mixed", **options)
 
 

@@ -416,7 +416,7 @@ def test_lost_lease_stops_batch_and_sends_signal_for_each_started_message(
         get_queue(batching.queue).release(group, token)
     lost = batching.traces.wait_for("lease_lost", 6)
     batching.open_gate()
-    worker.wait_for_logged("result was discarded")
+    worker.wait_for_logged("outcome was discarded")
 
     late = batching.wait_for_ended(6)
     for group, token in tokens.items():

@@ -255,7 +255,7 @@ def test_result_from_stale_lease_does_not_affect_new_lease_holder(
     os.kill(pid, signal.SIGCONT)
     lost = harness.traces.wait_for("lease_lost", 2)
     harness.open_gate()
-    suspended.wait_for_logged("result was discarded")
+    suspended.wait_for_logged("outcome was discarded")
 
     assert {trace.token for trace in lost} == {trace.token for trace in first.values()}
     for group, holder in second.items():
@@ -281,7 +281,7 @@ def test_result_from_stale_lease_does_not_ack_next_message(
     [head] = harness.wait_for_started(n=1)
 
     os.kill(pid, signal.SIGCONT)
-    suspended.wait_for_logged("result was discarded")
+    suspended.wait_for_logged("outcome was discarded")
 
     view = harness.group()
     assert (view.head_id, view.token, view.failures) == (head.id, head.token, 0)

@@ -108,7 +108,7 @@ def test_worker_with_burst_or_max_messages_option_continues_after_recycling(
 
     assert worker.wait() == 0
     assert list(Counter(trace.pid for trace in harness.wait_for_ended(5)).values()) == [2, 2, 1]
-    assert worker.log.count("ignores --max-memory-per-child") == 1
+    assert worker.log.count("Ignoring --max-memory-per-child") == 1
     assert "ERROR" not in worker.log
 
 

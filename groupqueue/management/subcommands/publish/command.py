@@ -72,7 +72,9 @@ class FileSummary(NamedTuple):
 def publish(queue: Queue, options: Options) -> Output:
     """Publish a single payload or a file of payloads."""
     if (options["payload"] is None) == (options["file"] is None):
-        text = "Provide either a JSON PAYLOAD (in single quotes in a shell) or --file."
+        text = (
+            "Provide either PAYLOAD or --file. In a shell, put the JSON payload in single quotes."
+        )
         raise CommandError(text, returncode=EXIT_USAGE)
     if options["file"] is not None:
         with _open_input(options["file"]) as file:
@@ -110,7 +112,9 @@ def _publish_file(queue: Queue, options: Options, file: BinaryIO) -> Output:
         max_length=_get_max_length(queue),
     )
     if unknown := set(options["as_json"] or ()) - set(input_format.columns):
-        raise InvalidArgument(f"--as-json: unknown column {min(unknown)!r} in {input_format}")
+        raise InvalidArgument(
+            f"--as-json: unknown column {min(unknown)!r} (the file was read as {input_format})"
+        )
     if input_format.delimiter:
         input_format = _match_payload_type(queue, options, file, input_format, required_columns)
     summary = _validate_records(queue, options, _read(queue, file, input_format, options))
@@ -211,7 +215,10 @@ def _send(run: Run, options: Options, summary: FileSummary, input_format: InputF
         return _interrupted_output(done, duplicates, line, input_format, str(error))
     text = f"published {_format_counts(done - duplicates, summary)}"
     if duplicates:
-        text += f"; skipped {duplicates:,} already published (use --run NAME to publish them again)"
+        text += (
+            f"; skipped {duplicates:,} already published"
+            " (to publish them again, use --run with a new name)"
+        )
     if summary.rejected:
         text += f"; rejected {input_format.unit}s: {len(summary.rejected):,}"
     if (
@@ -404,7 +411,7 @@ def _delimiter(text: str) -> str:
     delimiter = {"tab": "\t", "\\t": "\t"}.get(text, text)
     if len(delimiter) != 1 or delimiter in '"\r\n':
         raise argparse.ArgumentTypeError(
-            f"must be a single character such as ';', or 'tab', got {text!r}"
+            f"must be a single character (such as ';') or the word 'tab', got {text!r}"
         )
     return delimiter
 
@@ -413,13 +420,16 @@ def _dedup_window(text: str) -> float:
     seconds = arguments.duration(text)
     if seconds < 1:
         raise argparse.ArgumentTypeError(
-            f"must be at least 1 second, got {text!r}; use --run NAME to publish a file again"
+            f"must be at least 1 second, got {text!r}. Duplicate detection cannot be turned off;"
+            " to publish the same file again, use --run with a new name"
         )
     return seconds
 
 
 def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument("topic", metavar="TOPIC", help="The topic, which selects the handler.")
+    parser.add_argument(
+        "topic", metavar="TOPIC", help="The topic to publish to. It determines which handler runs."
+    )
     parser.add_argument("payload", metavar="PAYLOAD", nargs="?", help="A single payload, as JSON.")
     group = parser.add_mutually_exclusive_group(required=True)
     group.add_argument(
@@ -467,7 +477,8 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--run",
         metavar="NAME",
-        help="Name of this run. Use a new name to publish the same file again.",
+        help="A name for this run of the command. Messages that were already published from the"
+        " same file are skipped unless you use a new name.",
     )
     parser.add_argument(
         "--remember",

@@ -368,7 +368,8 @@ def _detect_header_line(
     has_values = any(NUMERIC.fullmatch(cell) and not _YEAR.match(cell) for cell in rows[first])
     if is_below_values or (has_values and not matching):
         raise InvalidArgument(
-            f"line {first} may not be the header; use --header-line, or add a header row"
+            f"line {first} may not be the header; use --header-line to specify the header's line"
+            " number, or add a header row"
         )
     return first
 
@@ -414,7 +415,7 @@ def _read_row(
     for number, (name, cell) in enumerate(itertools.zip_longest(columns, row, fillvalue=""), 1):
         is_row_number = number == 1 and cell.isdecimal()  # pandas and R export an index column.
         if not name and cell and not is_row_number:
-            return InputRecord(line, None, f"cell {number} has no column name in the header")
+            return InputRecord(line, None, f"column {number} has a value but no name in the header")
         if name in as_json:
             try:
                 payload[name] = json.loads(cell) if cell else None

@@ -40,7 +40,7 @@ def find_suspicious_rows(
                     noun = "column" if is_table else "field"
                     warnings.append((record.line, f"{noun} {column} {text}"))
     if units:
-        text = "this row has text in numeric columns; it may list units rather than data"
+        text = "this row has text in numeric columns; it may be a row of units, not data"
         warnings.append((units.line, text))
     if len(short_rows) == 1:  # Some programs omit the trailing empty cells of every row.
         text = "this is the only row with fewer cells than the header; it may be truncated"
@@ -63,5 +63,5 @@ def _check_group_field(value: object) -> str:
     if _FLOAT_ID.fullmatch(value):
         return f"is {value!r}, which produces a different group name than the equivalent integer"
     if _MISSING_VALUE.fullmatch(value) or not any(map(str.isalnum, value)):
-        return f"is {value!r}, which looks like a placeholder but is used in the group name"
+        return f"is {value!r}, which looks like a missing value but is used in the group name"
     return ""
