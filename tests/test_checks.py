@@ -71,7 +71,7 @@ def test_short_visibility_timeout_causes_a_warning(settings: Settings) -> None:
     assert "4.5" in messages[0].msg
 
 
-def test_ineffective_outage_errors_setting_causes_a_warning(settings: Settings) -> None:
+def test_check_warns_if_outage_errors_setting_has_no_effect(settings: Settings) -> None:
     for options, expected in (
         ({}, []),
         ({"MAX_ATTEMPTS": 5}, ["groupqueue.W008"]),
@@ -270,7 +270,7 @@ def test_invalid_task_backend_options_are_errors(settings: Settings) -> None:
         assert value in message.msg
 
 
-def test_unresolvable_payload_type_warns(
+def test_unresolvable_payload_type_causes_a_warning(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handlers, "_handlers", {})
@@ -292,7 +292,7 @@ def test_unresolvable_payload_type_warns(
     assert "TYPE_CHECKING" in str(messages[0].hint)
 
 
-def test_payload_type_incompatible_with_schedule_causes_a_warning(
+def test_check_warns_if_periodic_handler_has_an_incompatible_payload_type(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("msgspec")

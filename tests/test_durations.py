@@ -45,7 +45,7 @@ def test_options_accept_duration_strings():
     assert parse_rate("10/min") == parse_rate("20/2 minutes") == parse_rate("10/m")
 
 
-def test_ambiguous_strings_are_rejected():
+def test_ambiguous_duration_strings_are_rejected():
     for text in ("30", "5ms", "1M", "1 month", "-1s", ""):
         for use in (Retry, Snooze, lambda delay: publish("t", 1, group="g", delay=delay)):
             with pytest.raises(GroupQueueError, match=f"90s.*{text!r}"):
@@ -82,7 +82,7 @@ def test_retry_for_cannot_be_combined_with_other_limits(configure):
         assert name.upper() in conf.get_errors()[0].text
 
 
-def test_max_block_that_retries_can_never_reach_causes_a_warning(configure):
+def test_check_warns_if_retries_run_out_before_max_block_is_reached(configure):
     configure(MAX_BLOCK="1h")
     handler("alone", max_block="3d")(lambda _: None)
     handler("explicit", max_block="3d", max_attempts=5)(lambda _: None)
@@ -103,7 +103,7 @@ def test_task_retry_limits_can_be_overridden_and_are_checked(settings):
     assert any("shop.*" in warning.msg for warning in check_task_retry_limits())
 
 
-def test_snooze_duration_is_preserved_after_coalescing(default_client):
+def test_time_spent_snoozed_carries_over_to_the_superseding_message(default_client):
     @handler("t", coalesce=True)
     def wait(_delivery):
         raise Snooze("1h")

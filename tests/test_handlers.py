@@ -279,7 +279,7 @@ def test_inner_decorator_can_inject_arguments_into_handler() -> None:
     assert order_paid(make_delivery()) == "ledger"
 
 
-def test_sync_decorator_on_async_function_fails() -> None:
+def test_async_handler_wrapped_in_sync_decorator_raises_an_error() -> None:
     def sync_decorator(function: Callable[[Delivery], Any]) -> Callable[[Delivery], Any]:
         def wrapper(delivery: Delivery) -> Any:
             return function(delivery)
@@ -297,7 +297,7 @@ def test_sync_decorator_on_async_function_fails() -> None:
 # Options -------------------------------------------------------------------------------
 
 
-def test_handler_defaults_to_queue_policy(settings: Settings) -> None:
+def test_handler_uses_retry_policy_and_timeout_of_its_queue_by_default(settings: Settings) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": "default", "HANDLER_TIMEOUT": 9}}
     policy = RetryPolicy(max_attempts=2)
 
@@ -413,7 +413,7 @@ def test_on_error_accepts_base_exceptions() -> None:
     assert instance.policy_after(SystemExit(), RetryPolicy()).max_attempts == 1
 
 
-def test_on_error_does_not_apply_to_retry_and_reject_exceptions() -> None:
+def test_on_error_option_is_ignored_when_handler_raises_retry_or_reject() -> None:
     for exception in [Retry(delay=1), Reject("no such order")]:
         instance = handler("orders.paid", on_error={Exception: "dead_letter"})(noop)
 
@@ -438,7 +438,7 @@ def test_invalid_on_error_is_rejected() -> None:
 # Publishing ----------------------------------------------------------------------------
 
 
-async def test_handler_publish_defaults_to_its_queue(settings: Settings) -> None:
+async def test_handler_publishes_to_its_own_queue_by_default(settings: Settings) -> None:
     settings.GROUPQUEUE = dict.fromkeys(["default", "billing"], settings.GROUPQUEUE["default"])
     instance = handler("orders.paid", queue="billing")(noop)
 

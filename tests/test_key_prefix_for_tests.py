@@ -140,7 +140,7 @@ def _isolated_run(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     conf.reset()
 
 
-def test_isolation_is_disabled_only_by_an_empty_environment_variable(
+def test_only_an_empty_environment_variable_disables_the_test_key_prefix(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for value, prefix in {"1": "test-", "test": "test-", "": ""}.items():

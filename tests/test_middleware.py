@@ -134,7 +134,7 @@ def test_first_middleware_is_outermost(settings: Settings, topic: str) -> None:
     ]
 
 
-def test_middleware_sees_call_outcomes(settings: Settings) -> None:
+def test_middleware_receives_the_outcome_of_each_handler_call(settings: Settings) -> None:
     install(settings, OutcomeRecorder)
     for topic in ("middleware.do", "middleware.ado"):
         for action in ("succeed", "snooze", "retry", "fail", "reject"):

@@ -108,7 +108,9 @@ def test_middleware_error_before_handler_skips_the_handler(
     assert (handled, outer.outcomes, inner.outcomes) == ([], [outcome], [])
 
 
-def test_middleware_error_after_handler_redelivers_all_messages(settings, handled) -> None:
+def test_whole_batch_is_redelivered_if_middleware_fails_after_the_handler(
+    settings, handled
+) -> None:
     outer, error = Probe(), KeyError()
     install(settings, outer, Probe({"exit": error}, required=True))
     publish_many([Outgoing("t", n, group="g") for n in (1, 2)])
@@ -185,7 +187,7 @@ def test_messages_with_different_partition_headers_are_not_batched_together(
         ("partition_headers", iter(["tenant"])),
     ],
 )
-def test_invalid_attributes_are_rejected(settings, name, value) -> None:
+def test_invalid_middleware_attributes_are_rejected(settings, name, value) -> None:
     install(settings, Probe(**{name: value}))
 
     with pytest.raises(ConfigurationError, match=name):

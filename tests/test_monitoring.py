@@ -59,7 +59,9 @@ def add_unreachable_queue(settings: Settings) -> None:
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"], "broken": unreachable}
 
 
-def test_token_grants_access_without_a_database(client: Client, settings: Settings) -> None:
+def test_monitoring_token_grants_access_without_database_queries(
+    client: Client, settings: Settings
+) -> None:
     for url in ("/queues/stats.json", "/queues/metrics"):
         assert client.get(url, **TOKEN).status_code == HTTPStatus.OK
         assert client.post(url, **TOKEN).status_code == HTTPStatus.METHOD_NOT_ALLOWED

@@ -184,7 +184,7 @@ def test_on_commit_false_sends_immediately(recorder: Recorder) -> None:
     assert recorder.payloads == [[2], [3]]
 
 
-def test_invalid_on_commit_or_using_is_rejected(recorder: Recorder) -> None:
+def test_invalid_on_commit_and_using_arguments_are_rejected(recorder: Recorder) -> None:
     for invalid, expected in [
         ({"on_commit": "no"}, "on_commit.*'no'"),
         ({"using": "archive"}, "using.*'default'.*'archive'"),
@@ -206,7 +206,7 @@ def test_payload_is_encoded_before_commit(recorder: Recorder) -> None:
     assert recorder.payloads == [[{"id": 17}]]
 
 
-def test_invalid_message_does_not_affect_the_others(
+def test_invalid_message_does_not_affect_other_messages_in_the_transaction(
     recorder: Recorder,
 ) -> None:
     with transaction.atomic():
@@ -301,7 +301,7 @@ def test_messages_in_atomic_block_without_savepoint_join_the_outer_batch(
     assert recorder.payloads == [[1, 2, 3]]
 
 
-def test_failed_atomic_block_without_savepoint_discards_outer_block_messages(
+def test_error_in_block_without_savepoint_discards_messages_of_the_enclosing_block(
     recorder: Recorder,
 ) -> None:
     with transaction.atomic():
@@ -315,14 +315,16 @@ def test_failed_atomic_block_without_savepoint_discards_outer_block_messages(
     assert recorder.payloads == [[1, 4]]
 
 
-def test_durable_block_sends_on_exit(recorder: Recorder) -> None:
+def test_durable_atomic_block_sends_its_messages_on_exit(recorder: Recorder) -> None:
     with transaction.atomic(durable=True):
         send(1)
 
     assert recorder.payloads == [[1]]
 
 
-def test_messages_match_committed_rows(recorder: Recorder, default_client: redis.Redis) -> None:
+def test_messages_are_sent_only_for_committed_rows(
+    recorder: Recorder, default_client: redis.Redis
+) -> None:
     def save(name: str) -> None:
         Group.objects.create(name=name)
         send(name)
@@ -361,7 +363,7 @@ def test_messages_and_commit_hooks_keep_their_registration_order(recorder: Recor
     ]
 
 
-def test_failing_robust_hook_does_not_affect_messages(
+def test_failing_robust_commit_hook_does_not_prevent_sending(
     recorder: Recorder, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail() -> None:
@@ -393,7 +395,7 @@ def test_messages_published_after_a_failing_commit_hook_are_not_sent(
     assert recorder.payloads == [[1]]
 
 
-def test_publish_from_a_hook_sends_immediately(recorder: Recorder) -> None:
+def test_publish_from_a_commit_hook_sends_immediately(recorder: Recorder) -> None:
     with transaction.atomic():
         transaction.on_commit(lambda: send("hook"))
         send(1)
@@ -401,7 +403,7 @@ def test_publish_from_a_hook_sends_immediately(recorder: Recorder) -> None:
     assert recorder.payloads == [["hook"], [1]]
 
 
-def test_transaction_in_a_hook_commits_separately(recorder: Recorder) -> None:
+def test_transaction_in_a_commit_hook_commits_separately(recorder: Recorder) -> None:
     def hook() -> None:
         with transaction.atomic():
             send("a")
@@ -414,7 +416,7 @@ def test_transaction_in_a_hook_commits_separately(recorder: Recorder) -> None:
     assert recorder.payloads == [["a", "b"], [1]]
 
 
-def test_publish_from_a_receiver_does_not_split_the_batch(recorder: Recorder) -> None:
+def test_publishing_from_a_signal_receiver_does_not_split_the_batch(recorder: Recorder) -> None:
     def receive(topic: str, **kwargs: object) -> None:
         if topic == "number":
             publish("echo", "echo", group="g")
@@ -430,7 +432,7 @@ def test_publish_from_a_receiver_does_not_split_the_batch(recorder: Recorder) ->
     assert recorder.payloads == [[1, 2], ["echo"], ["echo"]]
 
 
-def test_signal_is_sent_after_commit(recorder: Recorder) -> None:
+def test_message_published_signal_is_sent_after_commit(recorder: Recorder) -> None:
     received: list[str] = []
 
     def receive(message_id: str, **kwargs: object) -> None:
@@ -450,7 +452,7 @@ def test_signal_is_sent_after_commit(recorder: Recorder) -> None:
 # Errors at the commit --------------------------------------------------------------------
 
 
-def test_send_error_is_raised_after_rows_are_committed(recorder: Recorder) -> None:
+def test_redis_error_is_raised_after_the_transaction_has_committed(recorder: Recorder) -> None:
     recorder.errors["default"] = ServerUnavailable("gone")
     hooks_run: list[str] = []
 
@@ -468,7 +470,7 @@ def test_send_error_is_raised_after_rows_are_committed(recorder: Recorder) -> No
     assert Group.objects.filter(name="one").exists()
 
 
-def test_failed_messages_do_not_leak_into_the_next_transaction(recorder: Recorder) -> None:
+def test_unsent_messages_do_not_leak_into_the_next_transaction(recorder: Recorder) -> None:
     recorder.error_at_call[0] = ServerUnavailable("gone")
 
     @transaction.atomic
@@ -670,7 +672,7 @@ def test_failed_atomic_request_sends_nothing(recorder: Recorder, request_client:
 # Coroutines ------------------------------------------------------------------------------
 
 
-def test_async_to_sync_waits_for_the_outer_commit(recorder: Recorder) -> None:
+def test_apublish_inside_async_to_sync_waits_for_the_outer_commit(recorder: Recorder) -> None:
     async def work() -> None:
         await apublish("number", 2, group="g")
         await apublish_many([Outgoing("number", 3, group="g")])
@@ -684,14 +686,14 @@ def test_async_to_sync_waits_for_the_outer_commit(recorder: Recorder) -> None:
     assert recorder.payloads == [["immediate"], [1, 2, 3]]
 
 
-def test_async_to_sync_respects_the_outer_rollback(recorder: Recorder) -> None:
+def test_apublish_inside_async_to_sync_is_discarded_on_outer_rollback(recorder: Recorder) -> None:
     with rolled_back():
         async_to_sync(apublish)("number", 1, group="g")
 
     assert recorder.calls == []
 
 
-def test_async_to_sync_without_transaction_sends_immediately(
+def test_apublish_inside_async_to_sync_sends_immediately_outside_a_transaction(
     recorder: Recorder,
 ) -> None:
     async_to_sync(apublish)("number", 1, group="g")
@@ -747,7 +749,7 @@ class CaptureOnCommitTest(TestCase):
         self.recorder = recording(monkeypatch)
         send("set up")
 
-    def test_captured_callbacks_send_messages(self) -> None:
+    def test_captured_commit_callbacks_send_messages(self) -> None:
         with self.captureOnCommitCallbacks(execute=True) as callbacks:
             send(1)
             send(2)
@@ -756,7 +758,7 @@ class CaptureOnCommitTest(TestCase):
         assert self.recorder.payloads == [[1, 2]]
         assert len(callbacks) == 2
 
-    def test_each_capture_on_commit_callbacks_block_sends_its_own_messages_once(self) -> None:
+    def test_each_block_that_captures_commit_callbacks_sends_only_its_own_messages(self) -> None:
         with self.captureOnCommitCallbacks(execute=True):
             send(1)
         send("between")
@@ -777,7 +779,7 @@ class CaptureOnCommitTest(TestCase):
 
         assert self.recorder.payloads == [[1, 2]]
 
-    def test_message_from_a_captured_hook_is_sent(self) -> None:
+    def test_message_published_by_a_captured_commit_callback_is_sent(self) -> None:
         with self.captureOnCommitCallbacks(execute=True):
             transaction.on_commit(lambda: send("hook"))
             send(1)

@@ -277,7 +277,7 @@ def test_message_larger_than_a_chunk_is_sent_alone(settings: Settings, recorder:
     assert [len(call) for call in recorder.payloads] == [1, 1, 1]
 
 
-def test_empty_publish_many_makes_no_call(recorder: Recorder) -> None:
+def test_publish_many_sends_nothing_for_an_empty_list(recorder: Recorder) -> None:
     assert publish_many([]) == []
     assert recorder.calls == []
 
@@ -322,7 +322,9 @@ def test_publish_many_requires_outgoing_instances(recorder: Recorder) -> None:
             publish_many([invalid])
 
 
-def test_first_chunk_error_is_raised_unchanged(recorder: Recorder) -> None:
+def test_publish_many_raises_the_original_error_if_the_first_chunk_fails(
+    recorder: Recorder,
+) -> None:
     recorder.errors["default"] = ServerUnavailable("gone")
 
     with pytest.raises(ServerUnavailable, match="gone"):
@@ -361,7 +363,9 @@ async def test_apublish_many_sends_chunks_and_reports_partial_failure(recorder: 
 # Signals ---------------------------------------------------------------------------------
 
 
-def test_signal_is_sent_for_each_message(recorder: Recorder, events: list[Event]) -> None:
+def test_message_published_signal_is_sent_for_each_message(
+    recorder: Recorder, events: list[Event]
+) -> None:
     first = publish("a", 1, group="g")
     second, third = publish_many([Outgoing("b", 2, group="h"), Outgoing("c", 3, group=None)])
 
@@ -412,7 +416,7 @@ class BrokenReceiver:
         raise ZeroDivisionError
 
 
-async def test_receiver_error_is_logged_and_isolated(
+async def test_receiver_error_is_logged_and_does_not_affect_publishing(
     recorder: Recorder, events: list[Event], caplog: pytest.LogCaptureFixture
 ) -> None:
     broken = BrokenReceiver()

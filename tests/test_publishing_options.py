@@ -227,7 +227,9 @@ async def test_duplicate_returns_original_id_unless_content_differs(
     assert stored() == published
 
 
-def test_headers_and_options_do_not_cause_conflicts(default_client: redis.Redis) -> None:
+def test_duplicate_with_different_headers_or_options_is_not_a_conflict(
+    default_client: redis.Redis,
+) -> None:
     first = publish("a", 1, group="g", dedup_key="k", headers={"trace": "t1"}, priority=1)
 
     for options in (
@@ -290,7 +292,7 @@ def test_publish_many_accepts_messages_with_different_options(
     assert published == [first, plain, later, held, expiring, new]
 
 
-def test_partial_failure_reports_original_ids_for_duplicates(
+def test_partly_published_error_lists_the_original_id_for_a_duplicate(
     default_client: redis.Redis,
 ) -> None:
     first = publish("a", 0, group="g", dedup_key="k")
@@ -307,7 +309,7 @@ def test_partial_failure_reports_original_ids_for_duplicates(
     assert default_client.llen(KEYS.fifo("g")) == 500
 
 
-def test_original_id_of_duplicate_in_later_chunk_is_returned_at_its_index(
+def test_publish_many_returns_the_original_id_for_a_duplicate_in_a_later_chunk(
     default_client: redis.Redis,
 ) -> None:
     first = publish("a", 0, group="g", dedup_key="k")
@@ -385,7 +387,7 @@ def test_duplicates_are_dropped_at_commit(
 
 
 @transactional
-def test_conflict_at_commit_rejects_the_whole_batch(
+def test_dedup_conflict_at_commit_rejects_all_messages_of_the_transaction(
     default_client: redis.Redis, published: list[str]
 ) -> None:
     first = publish("a", 1, group="g", dedup_key="k")
@@ -482,7 +484,9 @@ def test_message_rescheduled_to_now_is_delivered(default_client: redis.Redis) ->
     assert get_queue().reschedule(message_id, delay=HOUR) is False
 
 
-def test_cancel_fails_for_held_message_beyond_search_limit(default_client: redis.Redis) -> None:
+def test_cancel_fails_if_held_message_is_behind_1000_other_messages(
+    default_client: redis.Redis,
+) -> None:
     publish_many(Outgoing("a", number, group="g") for number in range(1000))
     message_id = publish("a", 1, group="g", delay=60, hold=True)
 

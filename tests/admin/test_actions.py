@@ -63,7 +63,7 @@ def test_pause_records_user(manager: Client, shard: RedisTransport, page_url: st
     assert shard.claim("worker-1", visibility=30) is None
 
 
-def test_resume_resets_attempts(manager: Client, shard: RedisTransport, page_url: str) -> None:
+def test_resume_resets_attempt_count(manager: Client, shard: RedisTransport, page_url: str) -> None:
     head = halt(shard, "order-17", messages=2)
     form = get_page(manager, page_url).action("resume", "order-17")
 
@@ -108,7 +108,7 @@ def test_corrupt_message_can_be_skipped(
     assert dead_letter[b"element"] == b"\xff\n junk"
 
 
-def test_repeated_skip_skips_one_message(
+def test_submitting_skip_form_twice_skips_only_one_message(
     manager: Client, shard: RedisTransport, default_client: redis.Redis, page_url: str
 ) -> None:
     halt(shard, "order-17", messages=3)
@@ -124,7 +124,7 @@ def test_repeated_skip_skips_one_message(
     assert LogEntry.objects.count() == 1
 
 
-def test_leased_head_is_not_skipped(
+def test_leased_message_cannot_be_skipped(
     manager: Client, shard: RedisTransport, default_client: redis.Redis
 ) -> None:
     shard.publish("order-17", b"")
@@ -273,7 +273,7 @@ def test_special_characters_survive_form_submission(
     assert "\\x00\\r\\n\\u202e日本" in entry.object_repr
 
 
-def test_action_redirects_to_same_queue(
+def test_action_redirects_back_to_the_selected_queue(
     manager: Client, configure: Configure, default_server: Server, shard: RedisTransport,
     page_url: str,
 ) -> None:  # fmt: skip

@@ -86,7 +86,7 @@ def test_resume_ignores_groups_halted_after_page_load(
     assert [action.count for action in helper.queue.actions()] == [len(resumed), None]
 
 
-def test_errors_are_paginated(viewer: Client, helper: QueueHelper) -> None:
+def test_error_summary_is_paginated(viewer: Client, helper: QueueHelper) -> None:
     for line in range(205):
         halt(helper, f"g{line}", "OSError: full", line=line)
 

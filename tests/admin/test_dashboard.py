@@ -197,7 +197,7 @@ def test_configured_rates_are_shown(
     assert get_page(viewer, admin_url("group"), group=" ").counters["Rate"] == "10/m"
 
 
-def test_idle_queue_is_not_shown_as_growing(
+def test_idle_queue_with_a_backlog_is_shown_as_not_draining(
     viewer: Client, shard: RedisTransport, default_client: redis.Redis, page_url: str
 ) -> None:
     shard.publish("order-17", b"")
@@ -367,7 +367,7 @@ def test_number_of_redis_calls_is_independent_of_group_count(
 # Several queues -----------------------------------------------------------------------
 
 
-def test_only_selected_queue_is_read(
+def test_dashboard_reads_only_the_selected_queue(
     viewer: Client, two_queues: None, page_url: str, calls_made: list[str]
 ) -> None:
     connections.get_transport("invoices").publish("invoice-9", b"")
@@ -390,7 +390,7 @@ def test_only_selected_queue_is_read(
     assert {href.partition("queue=")[2].partition("&")[0] for href, _ in links} == {"invoices"}
 
 
-def test_concurrent_group_lists_in_progress_messages_separately(
+def test_dashboard_lists_each_started_message_of_a_concurrent_group(
     manager: Client, shard: RedisTransport, page_url: str
 ) -> None:
     options = EnvelopeOptions(width=3)
@@ -414,7 +414,7 @@ def test_concurrent_group_lists_in_progress_messages_separately(
     assert get_queue().dead_letters().letters[0].message.id == ids[0]
 
 
-def test_concurrent_group_page_shows_its_halted_message(
+def test_page_of_concurrent_group_shows_the_halted_message(
     admin_client: Client, shard: RedisTransport
 ) -> None:
     ids = [

@@ -39,7 +39,7 @@ def get_group_page(client, **params) -> str:
     return client.get(admin_url("group"), {"group": "order", **params}).content.decode()
 
 
-def test_no_page_reveals_hidden_text(show_errors, admin_client):
+def test_no_page_shows_error_text_when_errors_are_hidden(show_errors, admin_client):
     head_id = get_queue().explain("order").group.head_id
     values = {"entry": get_queue().dead_letters().letters[0].entry}
 
@@ -78,7 +78,7 @@ def test_error_text_depends_on_permission_and_redaction_function(show_errors, vi
         assert "KeyError: (hidden)" in get_group_page(viewer)
 
 
-def test_hidden_text_cannot_be_searched(show_errors, admin_client):
+def test_hidden_error_text_cannot_be_searched(show_errors, admin_client):
     show_errors(False, SHOW_PAYLOADS=False)
 
     for page in ("errors", "dead"):
@@ -87,7 +87,7 @@ def test_hidden_text_cannot_be_searched(show_errors, admin_client):
     assert admin_client.post(control_url("redrive"), form).status_code == 403
 
 
-def test_hidden_reject_reason_cannot_be_guessed_by_filtering(show_errors, admin_client):
+def test_filtering_by_a_hidden_rejection_reason_is_forbidden(show_errors, admin_client):
     show_errors(False, SHOW_PAYLOADS=False)
 
     assert admin_client.get(admin_url("dead"), {"reason": f"no {SECRET}"}).status_code == 403

@@ -169,7 +169,7 @@ def test_server_error_is_escaped(
     assert "wrong type" in html
 
 
-def test_unknown_queue_name_is_not_reflected(viewer: Client) -> None:
+def test_unknown_queue_name_is_not_echoed_in_the_response(viewer: Client) -> None:
     page = reverse("admin:groupqueue_groupqueue_changelist")
 
     for marker in (MARKUP, INVISIBLE):

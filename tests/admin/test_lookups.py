@@ -26,7 +26,7 @@ def helper(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> Queu
     return QueueHelper(default_client)
 
 
-def test_outbox_scheduled_dead_lettered_and_finished_messages_are_found(
+def test_lookups_cover_outbox_scheduled_messages_dead_letters_and_history(
     helper: QueueHelper, viewer: Client, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     options = {"HISTORY": {"count": 100}, "OUTBOX": True}
@@ -82,7 +82,7 @@ def test_search_finds_redriven_message_or_reports_incomplete_result(helper: Queu
         assert bool(result.messages) == result.is_complete == (group == "short")
 
 
-def test_success_is_only_shown_for_acknowledged_messages(
+def test_message_is_shown_as_handled_only_if_it_was_acknowledged(
     helper: QueueHelper, viewer: Client
 ) -> None:
     ids = {"missing": "nonsense"}

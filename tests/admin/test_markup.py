@@ -16,7 +16,7 @@ from tests.admin.html_parser import Page
 pytestmark = pytest.mark.django_db
 
 
-def test_live_fragment_matches_page(
+def test_auto_refresh_fragment_lists_the_same_groups_as_the_full_page(
     manager: Client, busy_shard: RedisTransport, page_url: str, live_url: str, calls_made: list[str]
 ) -> None:
     page = get_page(manager, page_url)
@@ -32,7 +32,9 @@ def test_live_fragment_matches_page(
     assert "<html" not in live.html
 
 
-def test_page_has_live_fragment_url(viewer: Client, two_queues: None, page_url: str) -> None:
+def test_page_includes_its_auto_refresh_url(
+    viewer: Client, two_queues: None, page_url: str
+) -> None:
     page = get_page(viewer, page_url, queue="invoices")
 
     (region,) = [

@@ -82,7 +82,7 @@ class BlackHole:
 
 @pytest.mark.parametrize("connects", [True, False])
 @pytest.mark.failure_mode(row=37)
-def test_total_timeout_is_under_two_seconds(
+def test_redis_timeouts_for_one_page_add_up_to_less_than_two_seconds(
     viewer: Client,
     configure: Configure,
     page_url: str,

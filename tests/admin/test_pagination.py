@@ -41,7 +41,7 @@ def get_links(page: Page, param: str) -> list[str]:
         ("outbox", "waiting", "waiting"),
     ],
 )
-def test_page_past_the_end_of_a_list_links_to_an_earlier_page(
+def test_out_of_range_page_links_to_an_earlier_page(
     viewer: Client, name: str, table: str, param: str
 ) -> None:
     page = get_page(viewer, admin_url(name), group="order", **{param: "200"})
@@ -82,7 +82,7 @@ def test_unknown_format_parameter_falls_back_to_html(viewer: Client) -> None:
 
 
 @pytest.mark.usefixtures("busy_shard")
-def test_acting_on_a_listed_group_returns_to_the_list(manager: Client) -> None:
+def test_action_started_from_group_list_redirects_back_to_the_list(manager: Client) -> None:
     form = get_page(manager, admin_url("groups"), order="held").action("resume", "halted-1")
 
     response = manager.post(form.action, form.fields)

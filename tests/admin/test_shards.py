@@ -52,7 +52,7 @@ def test_round_trips_and_connections_are_bounded(
         assert len(opened) <= 4, name
 
 
-def test_pages_show_message_count_per_shard_and_shard_of_group(
+def test_pages_show_shard_sizes_and_which_shard_holds_a_group(
     sharded: ShardedQueue, viewer: Client
 ) -> None:
     publish_many([Outgoing("note", 1, group=GROUPS[2])] * 7, on_commit=False)
@@ -74,7 +74,7 @@ def test_partly_stopped_queue_shows_start_and_stop_buttons(
     assert [form.name() for form in page.controls()] == ["start", "stop"]
 
 
-def test_drop_job_excludes_dead_letters_added_after_page_load(
+def test_bulk_delete_excludes_dead_letters_added_after_page_load(
     sharded: ShardedQueue, manager: Client
 ) -> None:
     sharded.dead_letter(0, "900-0")
@@ -95,7 +95,7 @@ def test_truncated_worker_list_shows_total(sharded: ShardedQueue, viewer: Client
     assert "200 of 1,000 workers" in get_page(viewer, admin_url("workers")).html
 
 
-def test_resharding_and_shard_mismatch_notices(
+def test_pages_warn_about_resharding_and_wrong_shards_setting(
     sharded: ShardedQueue, viewer: Client, settings: Any
 ) -> None:
     sharded.set_layout("3 4 3 moving")

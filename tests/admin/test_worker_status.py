@@ -76,7 +76,7 @@ def test_lost_worker_stays_listed_but_is_not_counted(
         assert 3_000_000 < shard.client.pttl(f"{shard.prefix}:{name}") <= 3_600_000
 
 
-def test_worker_that_recovers_is_not_lost(shard: RedisTransport) -> None:
+def test_worker_is_no_longer_listed_as_lost_after_a_new_heartbeat(shard: RedisTransport) -> None:
     beat(shard, "frozen")
     silence(shard, "frozen", 61)
     shard.client.delete(f"{shard.prefix}:worker:frozen")  # Its status has expired.

@@ -43,7 +43,7 @@ def run_scenario(redis_client: redis.Redis, queue_prefix: str) -> Simulate:
 
 
 @pytest.mark.long
-def test_light_group_waits_at_most_twice_its_fair_share(
+def test_wait_of_low_traffic_group_is_bounded_while_other_groups_flood_the_queue(
     run_scenario: Simulate,
 ):
     results = by_class(run_scenario(flood()))
@@ -53,7 +53,7 @@ def test_light_group_waits_at_most_twice_its_fair_share(
 
 
 @pytest.mark.long
-def test_equal_groups_wait_at_most_one_round(run_scenario: Simulate):
+def test_groups_of_equal_priority_wait_at_most_one_round(run_scenario: Simulate):
     for scenario in (flood(), fresh("fair"), tiers("equal", priority_share=0)):
         assert max(wait.rounds for wait in run_scenario(scenario)) == 1
 

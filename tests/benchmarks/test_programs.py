@@ -45,7 +45,7 @@ def test_fairness_benchmark_reports_every_scenario(
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_main_benchmark_reports_costs_and_comparisons(tmp_path: Path) -> None:
+def test_main_benchmark_reports_cost_per_message_and_comparisons(tmp_path: Path) -> None:
     report = run_benchmark(
         "run", tmp_path / "report.json", "--scale=0.01", "--groups=5,20", "--rounds=1"
     )
@@ -61,7 +61,7 @@ def test_main_benchmark_reports_costs_and_comparisons(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_scale_benchmark_checks_goals(tmp_path: Path) -> None:
+def test_scale_benchmark_reports_whether_its_targets_are_met(tmp_path: Path) -> None:
     report = run_benchmark("scale", tmp_path / "scale.json", "--scale=0.0005")
 
     assert len(report["goals"]) > 10
@@ -70,7 +70,7 @@ def test_scale_benchmark_checks_goals(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_workload_benchmark_reports_ratios_and_goals(tmp_path: Path) -> None:
+def test_workload_benchmark_reports_ratios_and_targets(tmp_path: Path) -> None:
     options = ("--scale=0.02", "--rounds=1", "--only", "async", "latency", "sentry", "opentel*")
     report = run_benchmark("workloads", tmp_path / "workloads.json", *options)
 
@@ -82,7 +82,7 @@ def test_workload_benchmark_reports_ratios_and_goals(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_peer_benchmark_measures_groupqueue(tmp_path: Path) -> None:
+def test_library_comparison_benchmark_reports_groupqueue_throughput(tmp_path: Path) -> None:
     # The other queues are skipped because installing them requires network access.
     output = tmp_path / "peers.json"
     options = (f"--only={OURS}", f"--only={OURS}, *", "--rounds=1", "--scale=0.01")

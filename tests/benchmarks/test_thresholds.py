@@ -61,7 +61,7 @@ def test_cost_change_above_one_percent_is_reported() -> None:
     assert guard.compare({"turn": {}}, {})[0], "a baseline without its operation"
 
 
-def test_missed_goal_fails_only_at_full_scale() -> None:
+def test_missed_target_fails_the_benchmark_only_at_full_scale() -> None:
     for scale, median, code in [(1.0, 90.0, 0), (1.0, 90.1, 1), (2.0, 90.1, 1), (0.9, 90.1, 0)]:
         report = {"scale": scale, "figures": {"memory": {"median": median}}, "comparisons": {}}
 
@@ -71,13 +71,13 @@ def test_missed_goal_fails_only_at_full_scale() -> None:
         assert goals.exit_code(result) == code, (scale, median)
 
 
-def test_minimum_goal_is_met_at_or_above_its_limit() -> None:
+def test_minimum_target_is_met_by_equal_or_higher_values() -> None:
     goal = Goal("ratio", 0.6, is_minimum=True)
 
     assert [goal.is_met(value) for value in (0.59, 0.6, 0.61)] == [False, True, True]
 
 
-def test_selected_workloads_include_their_baselines() -> None:
+def test_selecting_a_workload_also_selects_its_baseline() -> None:
     names = [workload.name for workload in select_workloads(["deep_unused*", "insert_once"])]
 
     assert names == ["sync", "deep", "deep_unused_batch", "insert", "insert_once"]
@@ -85,7 +85,7 @@ def test_selected_workloads_include_their_baselines() -> None:
         select_workloads(["sync", "misspelt"])
 
 
-def test_leaked_keys_exclude_permanent_and_expiring_keys(
+def test_leak_check_ignores_expected_keys_and_keys_with_a_ttl(
     default_client: redis.Redis, queue_prefix: str
 ) -> None:
     for name in ("backlog", "fence", "meta", "q:group", "prio"):
@@ -96,7 +96,7 @@ def test_leaked_keys_exclude_permanent_and_expiring_keys(
     assert find_leaked_keys(default_client, queue_prefix) == {"q:group", "prio"}
 
 
-def test_peer_ratio_is_median_of_round_ratios() -> None:
+def test_ratio_to_another_library_is_the_median_of_the_per_round_ratios() -> None:
     # Both queues ran at half speed in the second round.
     rounds = {OURS: [900, 400, 1000], "theirs": [300, 100, 200]}
     readings = [

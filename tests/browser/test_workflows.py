@@ -114,7 +114,7 @@ def test_rate_limit_and_pause_group(root: Page) -> None:
     expect(root.locator("#details")).to_contain_text("asked the customer (by root)")
 
 
-def test_auto_refresh_status_shows_outage_recovery_and_suspension(root: Page) -> None:
+def test_status_line_shows_whether_auto_refresh_is_working(root: Page) -> None:
     def expect_status_after_refresh(text: str) -> None:
         root.clock.run_for(5000)
         root.locator("#groupqueue-status", has_text=text).wait_for()

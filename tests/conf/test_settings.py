@@ -274,7 +274,7 @@ def test_invalid_rate_error_includes_an_example(settings: Settings) -> None:
         assert part in get_error(settings, RATE="often")
 
 
-def test_rate_and_retention_accept_partial_settings(settings: Settings) -> None:
+def test_rate_and_dead_retention_settings_accept_partial_values(settings: Settings) -> None:
     for value, rates in [
         (None, Rates()),
         ("10/m", Rates(queue=Rate(6_000_000))),

@@ -45,7 +45,7 @@ def envelopes(count: int) -> list[Envelope]:
 # Idempotency --------------------------------------------------------------------------------
 
 
-def test_only_idempotent_calls_are_repeatable():
+def test_only_idempotent_script_calls_are_marked_as_repeatable():
     for call, repeatable in [
         (calls.publish("p", envelopes(1), publisher="me", sequence=1), True),
         (calls.ack("p", LEASE), True),
@@ -63,7 +63,7 @@ def test_only_idempotent_calls_are_repeatable():
 # Validation ---------------------------------------------------------------------------------
 
 
-def test_calls_reject_counts_outside_their_limits():
+def test_script_calls_reject_out_of_range_counts():
     for count in [0, MAX_MESSAGES_PER_CALL + 1]:
         with row(count), pytest.raises(InvalidArgument, match=str(count)):
             calls.publish("p", envelopes(count), publisher="me", sequence=1)
@@ -98,7 +98,7 @@ def test_calls_reject_counts_outside_their_limits():
                     build(count)
 
 
-def test_calls_fit_managed_redis_argument_limit():
+def test_script_calls_stay_within_the_argument_limit_of_managed_redis():
     with_options = [envelope._replace(options=EnvelopeOptions()) for envelope in envelopes(500)]
     names = [str(number) for number in range(500)]
     retries = [Settlement.retry(LEASE, 1, "boom")] * MAX_LEASES_PER_CALL
@@ -116,7 +116,7 @@ def test_calls_fit_managed_redis_argument_limit():
         assert 4 + len(call.arguments) <= 3999, call.script
 
 
-def test_invalid_preference_is_rejected():
+def test_out_of_range_tier_preference_is_rejected():
     for preference in [
         Preference(min_tier=-1),
         Preference(min_tier=5),
@@ -171,7 +171,7 @@ def test_settlement_constructors_set_the_expected_fields():
     assert detailed.details == "topic\n" + "a" * 3999 + "?"
 
 
-def test_settlement_span_encodes_done_count_and_batch_size():
+def test_settlement_encodes_number_of_handled_messages_and_batch_size():
     batch_lease = LEASE._replace(rest=(Leased(b"1" * 58), Leased(b"2" * 58)))
 
     assert Settlement.ack(batch_lease, 2).span == "2 3"

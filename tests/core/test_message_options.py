@@ -33,7 +33,7 @@ def build_dedup_options(**kwargs: Any) -> EnvelopeOptions:
     return build_options(**{"dedup_key": "key"} | kwargs)
 
 
-def test_options_property_is_true_only_if_a_publishing_option_is_set():
+def test_message_reports_whether_any_publishing_option_is_set():
     for hold in (False, None):
         message = Outgoing("t", None, group="g", priority=3, headers={"a": 1}, hold=hold)
         assert not message.options
@@ -54,7 +54,7 @@ def test_options_property_is_true_only_if_a_publishing_option_is_set():
 # Scheduling ------------------------------------------------------------------------------------
 
 
-def test_delay_is_relative_and_eta_is_absolute():
+def test_delay_is_encoded_as_an_offset_and_eta_as_a_timestamp():
     for kwargs, due in [
         ({"delay": 0}, "+0"),
         ({"delay": 1.5}, "+1500"),
@@ -97,12 +97,12 @@ def test_width_must_be_from_1_to_1000_and_requires_a_group():
 # Expiry and dedup ------------------------------------------------------------------------------
 
 
-def test_expires_in_is_relative():
+def test_expires_in_is_converted_to_milliseconds():
     for expires_in, expires_ms in [(0.001, 1), (90, 90_000), (MINUTE, 60_000)]:
         assert build_options(expires_in=expires_in) == EnvelopeOptions(expires_ms=expires_ms)
 
 
-def test_dedup_key_is_kept_and_dedup_window_overrides_default():
+def test_dedup_key_and_dedup_window_are_copied_to_envelope_options():
     default = build_dedup_options()
     custom = build_dedup_options(dedup_window=MINUTE)
 
@@ -113,7 +113,7 @@ def test_dedup_key_is_kept_and_dedup_window_overrides_default():
         assert build_dedup_options(dedup_key=key).dedup_key == key
 
 
-def test_digest_ignores_options():
+def test_dedup_digest_does_not_depend_on_publishing_options():
     first = build_dedup_options()
     second = build_dedup_options(dedup_key="other", delay=5, expires_in=9, dedup_window=1)
 
@@ -121,7 +121,7 @@ def test_digest_ignores_options():
     assert len(first.digest) == 32
 
 
-def test_digest_depends_on_group_and_content():
+def test_dedup_digest_depends_on_group_and_content():
     contents = [("g", b"body"), ("g", b"Body"), ("h", b"body"), (None, b"body"), ("gb", b"ody")]
     contents += [("é" * 256, b"body"), ("é" * 255, b"body")]
 
@@ -130,7 +130,7 @@ def test_digest_depends_on_group_and_content():
     assert len(digests) == len(contents)
 
 
-def test_dedup_by_overrides_queue_default():
+def test_dedup_by_option_overrides_the_queue_default():
     by_content = build_dedup_options()
     by_key = build_dedup_options(dedup_by="key")
 

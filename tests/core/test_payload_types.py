@@ -131,7 +131,7 @@ def test_payload_type_is_detected_for_all_callable_types():
             assert type(payload) is Order
 
 
-def test_annotations_without_payload_type_disable_conversion():
+def test_payload_is_not_converted_unless_its_type_is_annotated():
     def bare(delivery: Delivery) -> None: ...
     def bare_list(deliveries: list[Delivery]) -> None: ...
     def any_payload(delivery: Delivery[Any]) -> None: ...
@@ -255,7 +255,7 @@ def test_encoded_payload_is_converted_back_to_its_annotated_type():
             assert get_converter(payload_type)(payload) == expected
 
 
-def test_mismatch_error_includes_field_name():
+def test_payload_mismatch_error_names_the_invalid_field():
     valid = {"id": 1, "at": "2027-03-01T12:00:00Z", "lines": []}
     for payload_type, payload, message in [
         (

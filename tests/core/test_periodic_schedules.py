@@ -53,7 +53,7 @@ def test_tick_in_repeated_hour_fires_once() -> None:
     assert ticks == ["30 02:30 +0200", "31 02:30 +0200", "01 02:30 +0100"]
 
 
-def test_hourly_cron_fires_in_both_repeated_hours() -> None:
+def test_hourly_cron_fires_twice_in_the_hour_repeated_when_dst_ends() -> None:
     schedule = make_schedule(cron="0 * * * *", timezone="Europe/Berlin")
 
     ticks = poll_ticks(schedule, "2027-10-31T00:30+02:00", "2027-10-31T03:10+01:00")

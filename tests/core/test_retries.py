@@ -29,7 +29,7 @@ def test_exponential_backoff_with_jitter():
     assert custom.backoff_seconds(10**9, 1.0) == 1e9
 
 
-def test_message_is_exhausted_at_max_attempts_and_poison_at_max_crashes():
+def test_retry_policy_detects_when_attempt_and_crash_limits_are_reached():
     assert [failures for failures in range(1, 8) if policy.is_exhausted(failures)] == [5, 6, 7]
     assert RetryPolicy(max_attempts=1).is_exhausted(1)
 
@@ -38,7 +38,7 @@ def test_message_is_exhausted_at_max_attempts_and_poison_at_max_crashes():
     assert not RetryPolicy(max_crashes=1).is_poison(0)
 
 
-def test_block_left_seconds_returns_time_remaining_until_max_block():
+def test_retry_policy_reports_how_much_longer_a_message_may_block_its_group():
     custom = RetryPolicy(max_block_seconds=60)
 
     assert [custom.block_left_seconds(blocked) for blocked in (0.0, 59.5, 60.0, 90.0)] == [

@@ -23,7 +23,7 @@ from groupqueue.exceptions import ConfigurationError, InvalidArgument, InvalidMe
     ],
     ids=["integer", "number", "choice", "string", "utf8"],
 )
-def test_validator_raises_the_exception_class_passed_as_error(
+def test_validator_raises_the_requested_exception_class(
     validate: Callable[..., object], valid: list[object], invalid: list[object]
 ) -> None:
     assert [validate("option", value) for value in valid] == valid

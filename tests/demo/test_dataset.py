@@ -5,7 +5,7 @@ from __future__ import annotations
 from demo.flights.dataset import Row, departures, out_of_order, read_rows
 
 
-def test_rows_with_tail_number_become_messages() -> None:
+def test_only_flights_with_a_tail_number_become_messages() -> None:
     rows = list(read_rows())
     messages = list(departures(rows))
     assert (len(rows), len(messages)) == (27_004, 26_849)

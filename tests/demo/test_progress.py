@@ -16,7 +16,7 @@ from demo.flights.progress import Progress
         (False, "[{0}] 0 of 8 flights\n[{1}] 8 of 8 flights\n"),
     ],
 )
-def test_updates_are_rate_limited_except_the_last(
+def test_progress_updates_are_throttled_except_for_the_final_one(
     monkeypatch: pytest.MonkeyPatch, *, is_terminal: bool, expected: str
 ) -> None:
     stderr = io.StringIO()

@@ -48,7 +48,7 @@ def kubernetes() -> tuple[list[str], float]:
 
 
 @pytest.mark.parametrize("read", [docker, systemd, kubernetes])
-def test_worker_command_is_valid_and_grace_period_exceeds_shutdown_timeout(
+def test_deployment_example_has_a_valid_worker_command_and_enough_time_to_shut_down(
     read: Callable[[], tuple[list[str], float]],
 ) -> None:
     (python, *program), grace_seconds = read()

@@ -22,7 +22,7 @@ def adapter(default_client: redis.Redis, queue_prefix: str) -> Any:
     return namespace["OriginalTransport"](default_client, queue_prefix)
 
 
-def test_celery_equivalent_runs_after_commit(
+def test_example_in_celery_migration_guide_publishes_after_commit(
     groupqueue_server: redis.Redis, transactional_db: None, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(handlers, "_handlers", {})

@@ -260,7 +260,7 @@ def test_documented_transitions_match_scripts(observed: tuple[Transitions, Trans
     assert head_transitions == get_transitions("Messages")
 
 
-def test_key_changes_table_covers_every_transition_trigger():
+def test_key_changes_are_documented_for_every_state_transition():
     triggers = {
         trigger
         for heading in ("Groups", "Messages", "Delayed and expiring messages")

@@ -122,7 +122,7 @@ def test_double_dash_is_rejected_for_typed_options(helper: QueueHelper) -> None:
     assert helper.queue.dead_letters().total == 1
 
 
-def test_double_dash_as_text_value_does_not_affect_unrelated_data(helper: QueueHelper) -> None:
+def test_double_dash_as_an_argument_value_does_not_delete_messages(helper: QueueHelper) -> None:
     """Check that `--` is safe as a value. Some Python versions accept it and others reject it."""
     helper.dead_letter("other")
     helper.publish("group")

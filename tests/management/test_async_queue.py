@@ -25,7 +25,9 @@ async def queue(helper: QueueHelper) -> AsyncIterator[Queue]:
     await get_async_transport().close()
 
 
-async def test_set_tier_release_and_purge(helper: QueueHelper, queue: Queue) -> None:
+async def test_async_api_can_set_tier_release_lease_and_purge_group(
+    helper: QueueHelper, queue: Queue
+) -> None:
     helper.publish("group", 1, 2)
     helper.claim()
 

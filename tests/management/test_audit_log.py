@@ -101,7 +101,7 @@ def test_publish_repair_and_reshard_commands_are_recorded_in_audit_log(helper: Q
     assert entries == [("reshard", ""), ("doctor", ""), ("publish", "a")]
 
 
-def test_publish_and_group_actions_are_logged_with_a_count(helper: QueueHelper) -> None:
+def test_publish_resume_and_retry_commands_are_logged_with_a_count(helper: QueueHelper) -> None:
     helper.halt("a")
     helper.halt("b")
 
@@ -140,7 +140,7 @@ def test_audit_log_counts_each_change_of_a_bulk_job_once(
 
 @pytest.mark.parametrize(("failure", "code"), [(KeyboardInterrupt, 1), (ServerUnavailable, 3)])
 @pytest.mark.parametrize("verb", ["redrive", "drop"])
-def test_unfinished_bulk_action_logs_its_changes(
+def test_interrupted_bulk_action_logs_the_changes_made_so_far(
     helper: QueueHelper,
     monkeypatch: pytest.MonkeyPatch,
     verb: str,

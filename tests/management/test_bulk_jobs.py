@@ -94,7 +94,7 @@ def test_resume_job_is_throttled_and_tracks_outcomes(
     assert helper.queue.explain("group-1").state == "halted"
 
 
-def test_drop_job_keeps_messages_that_failed_again(helper: QueueHelper) -> None:
+def test_drop_job_keeps_redriven_messages_that_failed_again(helper: QueueHelper) -> None:
     helper.dead_letter("a", 1, 2)
     redrive, drop = helper.queue.submit(REDRIVE), helper.queue.submit(DROP)
     helper.dead_letter("later")
@@ -125,7 +125,7 @@ def test_drop_job_keeps_messages_that_failed_again(helper: QueueHelper) -> None:
     )
 
 
-def test_job_finishes_despite_repeated_handovers(helper: QueueHelper) -> None:
+def test_job_finishes_even_if_it_is_handed_over_after_every_step(helper: QueueHelper) -> None:
     for group in "ab":
         helper.dead_letter(group)
     job_id = helper.queue.submit(REDRIVE)
@@ -175,7 +175,9 @@ def test_job_is_taken_over_after_worker_dies(helper: QueueHelper) -> None:
     assert [n for group, n in handled if group == "large"] == list(range(250))
 
 
-def test_item_errors_count_as_failures_but_outages_do_not(helper: QueueHelper) -> None:
+def test_job_counts_an_item_as_failed_after_an_error_but_not_after_an_outage(
+    helper: QueueHelper,
+) -> None:
     helper.dead_letter("a")
     helper.dead_letter("b")
     helper.client.set(f"{helper.queue.prefix}:q:a", "wrong type")

@@ -75,7 +75,9 @@ def test_groups_changed_since_listing_are_skipped(helper: QueueHelper) -> None:
     assert states(helper, "a", "b", "c") == ["halted", "due", "due"]
 
 
-def test_resume_affects_only_matching_messages_of_concurrent_group(helper: QueueHelper) -> None:
+def test_resume_by_error_leaves_other_messages_of_concurrent_group_halted(
+    helper: QueueHelper,
+) -> None:
     for number, error in enumerate(("this", "that")):
         publish("note", number, group="wide", width=2, on_commit=False)
         helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", error))
@@ -113,7 +115,7 @@ def test_bulk_resume_validates_filters_and_asks_for_confirmation(
         helper.queue.resume_halted([], per_second=0)
 
 
-def test_errors_with_long_messages_are_grouped_by_origin(helper: QueueHelper) -> None:
+def test_errors_with_long_text_are_grouped_by_source_line(helper: QueueHelper) -> None:
     for name in ("ann", "bob"):
         helper.publish(name)
         error = f"OSError: {name}@example.com {'response body ' * 1000}"

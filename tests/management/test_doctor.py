@@ -95,7 +95,7 @@ def test_unrepairable_fault_remains_after_repair(helper: QueueHelper) -> None:
     assert [fault["word"] for fault in report["faults"]] == ["wrong-type"]
 
 
-def test_fail_level_determines_exit_code(helper: QueueHelper) -> None:
+def test_fail_level_option_determines_the_exit_code(helper: QueueHelper) -> None:
     helper.client.set(KEYS.named("strange"), 1)
 
     assert run_cli("doctor").code == 0
@@ -141,7 +141,7 @@ def test_fault_list_is_truncated(helper: QueueHelper) -> None:
     assert len(run_cli("doctor", "--json").document["queues"][0]["faults"]) == 60
 
 
-def test_incomplete_check_fails(helper: QueueHelper) -> None:
+def test_doctor_fails_if_its_check_is_incomplete(helper: QueueHelper) -> None:
     helper.client.mset({KEYS.lock(f"group-{number}"): 1 for number in range(3000)})
 
     result = run_cli("doctor")
@@ -151,7 +151,7 @@ def test_incomplete_check_fails(helper: QueueHelper) -> None:
     assert run_cli("doctor", "--repair", "--yes").code == 0
 
 
-def test_many_warnings_do_not_hide_error(helper: QueueHelper) -> None:
+def test_doctor_still_reports_an_error_among_many_warnings(helper: QueueHelper) -> None:
     helper.client.mset({KEYS.named(f"strange:{number}"): 1 for number in range(1500)})
     assert run_cli("doctor").code == 0
     create_orphaned_groups(helper, "group")

@@ -22,7 +22,9 @@ def _halted_group(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("next_topic", ["note", "other"])
-def test_edit_warns_if_message_may_be_superseded(helper: QueueHelper, next_topic: str) -> None:
+def test_edit_warns_if_a_newer_message_may_supersede_the_edited_one(
+    helper: QueueHelper, next_topic: str
+) -> None:
     helper.publish("g", topic=next_topic)
 
     result = run_cli("edit", "g", "2", "--yes")

@@ -339,7 +339,9 @@ def test_halted_groups_are_listed_before_other_held_groups(
     assert [view["group"] for view in views] == ["halted", *paused]
 
 
-def test_groups_all_option_is_rejected_without_held_state_filter(helper: QueueHelper) -> None:
+def test_groups_subcommand_accepts_all_option_only_when_listing_held_groups(
+    helper: QueueHelper,
+) -> None:
     assert run_cli("groups", "--all").code == 2
     assert run_cli("groups", "--state", "due", "--all").code == 2
 
@@ -507,7 +509,7 @@ def test_peek_respects_start_and_limit_options(helper: QueueHelper) -> None:
     assert "no messages" in run_cli("peek", "group", "--start", 10).stdout
 
 
-def test_peek_shows_undecodable_message_without_topic_or_payload(helper: QueueHelper) -> None:
+def test_peek_shows_empty_topic_and_payload_for_an_undecodable_message(helper: QueueHelper) -> None:
     helper.transport.publish("group", b"\xff not JSON")
 
     [message] = run_cli("peek", "group", "--payloads", "--json").document["messages"]

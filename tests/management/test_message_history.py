@@ -55,7 +55,7 @@ async def ahandle(message: Any) -> None:
 
 
 @pytest.mark.parametrize("function", [handle, ahandle])
-def test_entry_describes_the_last_attempt(helper: QueueHelper, function: Any) -> None:
+def test_history_entry_describes_the_last_attempt(helper: QueueHelper, function: Any) -> None:
     handler("note")(function)
     group = "Ördér\n17 %"
     first, second = helper.publish(group, "secret", "bad")
@@ -176,7 +176,7 @@ def test_count_limit_keeps_the_newest_entries(helper: QueueHelper, configure: Co
     assert len(stored_pages(helper)) == 4  # Two merged pages and two single entries.
 
 
-def test_fetch_records_only_accepted_settlements(helper: QueueHelper) -> None:
+def test_history_records_each_accepted_acknowledgement_once(helper: QueueHelper) -> None:
     publish_many([Outgoing("note", 1, group=f"g{n}") for n in range(300)], on_commit=False)
     config, leases = conf.get_config(), helper.transport.turn("w", [], 300, visibility=60).leases
     acks = [calls.Settlement.ack(lease) for lease in leases]
@@ -229,7 +229,7 @@ def test_history_works_with_fake_redis(
     assert run_cli("find", "a").code == 0
 
 
-def test_age_limit_excludes_old_entries(helper: QueueHelper) -> None:
+def test_history_omits_entries_older_than_the_age_limit(helper: QueueHelper) -> None:
     now_us = helper.client.time()[0] * 10**6
     ancient, old, new = (
         RawEntry(now_us - age * 10**6, b"w", encode_entry("a", "0", b"handled", 1, ("t", 0))[1:])

@@ -49,7 +49,7 @@ def test_status_reflects_message_lifecycle(helper: QueueHelper) -> None:
     ]
 
 
-def test_follow_many_finds_messages_in_large_concurrent_and_scheduled_groups(
+def test_follow_many_reports_the_status_of_each_message(
     helper: QueueHelper,
 ) -> None:
     deep = helper.publish("deep", *range(1200))
@@ -92,7 +92,9 @@ def test_message_is_reported_as_handled_only_if_it_was_acknowledged(
 
 
 @pytest.mark.parametrize("action", ["retry", "late retry", "resume", "bulk resume", "release"])
-def test_status_is_reported_for_later_messages_in_a_group(helper: QueueHelper, action: str) -> None:
+def test_operator_action_enables_status_tracking_for_the_whole_group(
+    helper: QueueHelper, action: str
+) -> None:
     queue, ids = helper.queue, helper.publish("a", 1, 2, 3)
     lease = helper.claim()
     if action == "release":
@@ -115,7 +117,7 @@ def test_status_is_reported_for_later_messages_in_a_group(helper: QueueHelper, a
     assert [status.state for status in statuses] == ["handled", "handled", "gone"]
 
 
-def test_status_is_reported_for_in_progress_messages_after_resume(helper: QueueHelper) -> None:
+def test_message_that_was_running_during_resume_is_reported_as_handled(helper: QueueHelper) -> None:
     message_id = publish("note", 1, group="wide", width=2, on_commit=False)
     lease = helper.claim()
     helper.queue.pause("wide")
@@ -144,7 +146,7 @@ def test_status_of_redriven_batch_survives_resharding(helper: QueueHelper, setti
     ]
 
 
-def test_large_groups_are_searched_regardless_of_id_order(helper: QueueHelper) -> None:
+def test_follow_finds_message_redriven_to_the_end_of_a_large_group(helper: QueueHelper) -> None:
     helper.dead_letter("deep")
     [letter] = helper.queue.dead_letters().letters
     publish_many([Outgoing("note", 1, group="deep")] * 1100, on_commit=False)
@@ -154,7 +156,7 @@ def test_large_groups_are_searched_regardless_of_id_order(helper: QueueHelper) -
     assert helper.queue.follow("deep", "f" * 32).state == "gone"
 
 
-def test_polling_reports_outcome_without_an_operator_action(helper: QueueHelper) -> None:
+def test_follow_many_reports_outcomes_of_messages_it_found_earlier(helper: QueueHelper) -> None:
     queue = helper.queue
     messages = [
         ("plain", *helper.publish("plain")),
@@ -174,7 +176,7 @@ def test_polling_reports_outcome_without_an_operator_action(helper: QueueHelper)
     assert states == ["handled"] * 3 + ["gone"] * 5
 
 
-def test_polling_renews_receipts_and_ignores_unknown_messages(helper: QueueHelper) -> None:
+def test_follow_many_extends_tracking_only_for_existing_messages(helper: QueueHelper) -> None:
     [message_id] = helper.publish("a")
     receipt = f"{helper.queue.prefix}:receipt:{message_id}"
     helper.queue.follow("a", message_id)
@@ -186,7 +188,7 @@ def test_polling_renews_receipts_and_ignores_unknown_messages(helper: QueueHelpe
     assert helper.client.ttl(receipt) > 600
 
 
-def test_following_a_message_in_a_long_group_keeps_its_recorded_outcome(
+def test_follow_many_tracks_first_and_last_message_of_a_large_group(
     helper: QueueHelper,
 ) -> None:
     ids = publish_many([Outgoing("note", 1, group="deep")] * 1100, on_commit=False)

@@ -96,7 +96,7 @@ def test_skip_removes_only_the_first_message_of_an_unleased_group(helper: QueueH
     assert (leased.code, leased.document["outcome"]) == (1, "leased")
 
 
-def test_release_ends_the_lease_unless_the_given_token_differs(helper: QueueHelper) -> None:
+def test_release_command_ends_a_lease_and_checks_the_optional_token(helper: QueueHelper) -> None:
     helper.publish("group")
     token = helper.claim().token
 
@@ -112,7 +112,7 @@ def test_release_ends_the_lease_unless_the_given_token_differs(helper: QueueHelp
 
 
 @pytest.mark.parametrize("was_leased", [True, False])
-def test_release_only_affects_the_confirmed_lease(
+def test_release_does_not_end_a_lease_acquired_during_the_prompt(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, *, was_leased: bool
 ) -> None:
     helper.publish("group", 1, 2)
@@ -185,7 +185,9 @@ def test_redrive_moves_only_dead_letters_that_match_the_filters(helper: QueueHel
         assert {group for group in ("a", "b") if helper.waiting(group)} == redriven, selection
 
 
-def test_redrive_inserts_at_front_unless_to_tail_is_given(helper: QueueHelper) -> None:
+def test_redrive_puts_messages_at_front_of_group_by_default_or_at_end_on_request(
+    helper: QueueHelper,
+) -> None:
     helper.dead_letter("front", 1)
     helper.dead_letter("tail", 1)
     helper.publish("front", 2)
@@ -250,7 +252,7 @@ def test_redrive_and_drop_fail_if_selection_is_invalid_or_matches_nothing(
     assert helper.queue.dead_letters().total == 1
 
 
-def test_empty_option_is_rejected(helper: QueueHelper) -> None:
+def test_empty_option_value_is_rejected(helper: QueueHelper) -> None:
     """Reject empty option values, which usually come from an unset shell variable."""
     helper.dead_letter("a")
     helper.publish("b")

@@ -80,7 +80,7 @@ def test_new_schedule_skips_earlier_ticks(helper: QueueHelper) -> None:
     assert get_last_outcome(helper) == "new"
 
 
-def test_missed_tick_is_published_unless_missed_option_is_skip(
+def test_missed_tick_is_published_unless_schedule_skips_missed_ticks(
     helper: QueueHelper,
 ) -> None:
     declare(AN_HOUR_AGO)
@@ -100,7 +100,7 @@ def test_missed_tick_is_published_unless_missed_option_is_skip(
     assert len(helper.waiting(TOPIC)) == 2
 
 
-def test_overlap_skip_omits_ticks_until_previous_run_finishes(
+def test_schedule_that_forbids_overlap_skips_ticks_until_previous_run_finishes(
     helper: QueueHelper,
 ) -> None:
     def next_tick() -> str:
@@ -285,7 +285,7 @@ def test_halted_schedule_is_reported_until_resumed(
 
 
 @pytest.mark.parametrize(("overlap", "state"), [("queue", "active"), ("skip", "halted")])
-def test_halt_in_concurrent_group_halts_schedule_only_with_overlap_skip(
+def test_halted_message_in_concurrent_group_blocks_schedule_only_if_overlap_is_forbidden(
     helper: QueueHelper, overlap: str, state: str
 ) -> None:
     declare(JUST_NOW, overlap=overlap)

@@ -175,7 +175,7 @@ def test_interrupted_run_resumes_without_duplicates(
     assert publish(path, "--run", "two", "--json").document["published"] == 7
 
 
-def test_rerun_with_corrected_file_publishes_only_previously_rejected_lines(
+def test_publishing_a_corrected_file_sends_only_the_lines_rejected_earlier(
     helper: QueueHelper, tmp_path: Path
 ) -> None:
     path = tmp_path / "orders.csv"
@@ -249,7 +249,7 @@ def test_invalid_headers_and_options_are_rejected(helper: QueueHelper, tmp_path:
 
 
 @pytest.mark.usefixtures("helper")
-def test_messages_from_concurrent_run_are_counted_as_duplicates(
+def test_messages_already_published_by_a_concurrent_run_are_counted_as_duplicates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, send = tmp_path / "orders.csv", command.publish_and_count_duplicates

@@ -24,7 +24,7 @@ class Order:
     customer: str
 
 
-def test_suspicious_rows_are_reported_by_line(helper, tmp_path):
+def test_suspicious_csv_rows_are_reported_with_line_numbers(helper, tmp_path):
     path = tmp_path / "orders.csv"
     for rows, lines in [
         ("17,1,2\n18,1,2\n19,12", [4]),
@@ -54,7 +54,7 @@ def test_suspicious_group_fields_are_reported_in_json_files(helper, tmp_path):
     assert (len(result.document["warnings"]), result.document["warnings_omitted"]) == (20, 2)
 
 
-def test_invalid_json_error_mentions_only_one_line_number(helper, tmp_path):
+def test_invalid_json_error_does_not_repeat_the_line_number(helper, tmp_path):
     path = tmp_path / "orders.jsonl"
     path.write_text('{"number": 17}\n{"number" 18}\n')
 

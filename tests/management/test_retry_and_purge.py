@@ -44,7 +44,7 @@ def test_retry_moves_group_to_front_of_its_tier(
     assert not helper.queue.retry("ahead")
 
 
-def test_retry_does_not_affect_paused_groups_or_held_messages(helper: QueueHelper) -> None:
+def test_retry_does_not_affect_paused_groups_or_delayed_messages(helper: QueueHelper) -> None:
     helper.park("paused")
     helper.queue.pause("paused")
     publish("note", 1, group="held", delay=600, hold=True, on_commit=False)
@@ -77,7 +77,9 @@ def test_purge_keeps_messages_published_after_cutoff(
     assert bool(helper.transport.claim("worker", 60)) == bool(later)
 
 
-def test_redrive_invalidates_purge_cutoff_only_for_the_same_group(helper: QueueHelper) -> None:
+def test_purge_deletes_nothing_if_its_group_was_redriven_after_the_cutoff(
+    helper: QueueHelper,
+) -> None:
     helper.dead_letter("g", "redriven")
     helper.publish("g", 1, 2)
     publish("note", 1, group="other", delay=600, hold=True, on_commit=False)
@@ -103,7 +105,9 @@ def test_purge_keeps_messages_claimed_after_cutoff(helper: QueueHelper) -> None:
     assert [helper.queue.purge("g", upto=upto) for upto in cutoffs] == [0, 0, 0, 2]
 
 
-def test_resharding_invalidates_purge_cutoff(helper: QueueHelper, settings: Any) -> None:
+def test_purge_deletes_nothing_if_the_queue_was_resharded_after_the_cutoff(
+    helper: QueueHelper, settings: Any
+) -> None:
     group = group_in_shard(1, 2)
     helper.halt(group)
     cutoff = helper.queue.explain(group).cutoff

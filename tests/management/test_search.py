@@ -67,7 +67,7 @@ def test_errors_are_grouped_ignoring_numbers_and_ids(helper: QueueHelper) -> Non
     assert selected == {f"halted-{number}" for number in range(len(IDS))}
 
 
-def test_errors_without_topic_are_grouped_separately(helper: QueueHelper) -> None:
+def test_errors_with_no_recorded_topic_are_listed_separately(helper: QueueHelper) -> None:
     """Check errors recorded by earlier versions of groupqueue, which didn't store the topic."""
     publish("pay", 1, group="wide", width=2, on_commit=False)
     helper.transport.settle(Settlement.halt(helper.claim(), "poison", "killed by signal 9"))
@@ -83,7 +83,7 @@ def test_errors_without_topic_are_grouped_separately(helper: QueueHelper) -> Non
     assert len(helper.queue.halted(HaltFilter(topic="pay"))) == 2
 
 
-def test_error_from_summary_can_be_used_to_find_all_affected_groups(helper: QueueHelper) -> None:
+def test_filtering_by_a_summarized_error_finds_all_affected_groups(helper: QueueHelper) -> None:
     for group in ("ann", "bob"):
         helper.publish(group, topic="pay")
         halt = Settlement.halt(helper.claim(), "max_attempts", f"KeyError: {group}")
@@ -240,7 +240,7 @@ def list_ranked(helper: QueueHelper, order: Order, limit: int = 2) -> list[str]:
     return result
 
 
-def test_ranking_is_paginated(helper: QueueHelper) -> None:
+def test_sorted_group_list_is_paginated(helper: QueueHelper) -> None:
     for count in (2, 5, 1, 4, 3):
         helper.publish(f"with {count}", *range(count))
     helper.queue.pause("empty")

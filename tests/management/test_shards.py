@@ -178,7 +178,9 @@ def test_newest_dead_letters_are_listed_across_unbalanced_shards(sharded: Sharde
     ]
 
 
-def test_migrated_dead_letter_keeps_original_time(sharded: ShardedQueue) -> None:
+def test_dead_letter_moved_to_another_shard_keeps_its_original_timestamp(
+    sharded: ShardedQueue,
+) -> None:
     sharded.set_layout("5 3")
     sharded.dead_letter(1, "500-0")
     sharded.dead_letter(1, "900-0", died=100)
@@ -258,7 +260,7 @@ def test_bulk_operations_are_rejected_during_resharding(sharded: ShardedQueue) -
     assert queue.drop(LetterFilter(entries=["5-0@0", "5-0@1"])) == 2
 
 
-def test_process_with_old_shard_count_reads_all_shards(sharded: ShardedQueue) -> None:
+def test_process_with_outdated_shards_setting_still_reads_all_shards(sharded: ShardedQueue) -> None:
     queue = sharded.queue
     sharded.dead_letter(2, "5-0")
     publish("note", 1, group=GROUPS[1], delay=600)
@@ -318,7 +320,7 @@ def test_commands_and_metrics_report_each_shard(sharded: ShardedQueue) -> None:
     assert (rejected.code, "set it to 3" in rejected.error) == (2, True)
 
 
-def test_drop_cutoff_tolerates_clock_skew_between_shards(
+def test_drop_keeps_newer_dead_letters_despite_clock_skew_between_shards(
     sharded: ShardedQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class SlowTerminal(Terminal):

@@ -96,7 +96,7 @@ def test_time_to_drain_excludes_halted_groups(helper: QueueHelper) -> None:
     assert helper.queue.trend().drained_in_seconds is None
 
 
-def test_backlog_is_derived_from_counters(helper: QueueHelper) -> None:
+def test_past_backlog_is_calculated_from_per_minute_counters(helper: QueueHelper) -> None:
     helper.publish("waiting", 1, 2, 3)
     publish("note", 1, group="later", delay=3600)
     start = now_minute(helper) // 15 * 15 - 30

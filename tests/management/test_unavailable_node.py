@@ -120,7 +120,9 @@ def test_skipping_unavailable_shards_is_opt_in() -> None:
         queue.partial().drop(LetterFilter())
 
 
-def test_failed_node_is_tried_once(outage: Outage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unavailable_node_is_contacted_only_once(
+    outage: Outage, monkeypatch: pytest.MonkeyPatch
+) -> None:
     view, perform, called = get_queue().partial(), RedisTransport.perform, []
 
     def record(transport: RedisTransport, call: Any) -> Any:
@@ -134,7 +136,7 @@ def test_failed_node_is_tried_once(outage: Outage, monkeypatch: pytest.MonkeyPat
     assert [shard for shard in called if shard in outage.down] == outage.down[:1]
 
 
-def test_doctor_audits_the_healthy_shards_and_shows_placement(outage: Outage) -> None:
+def test_doctor_audits_healthy_shards_and_lists_the_shards_on_each_node(outage: Outage) -> None:
     result = run_cli("doctor", "--json")
 
     [report] = result.document["queues"]

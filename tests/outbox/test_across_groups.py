@@ -111,7 +111,7 @@ def test_stale_lease_is_rejected_without_failing_other_groups() -> None:
     assert calls == [[9], [0], [1]]
 
 
-def test_concurrent_change_of_fencing_token_causes_conflict() -> None:
+def test_inbox_write_fails_if_fencing_token_changed_since_it_was_read() -> None:
     declare(is_async=True)
     publish_round(0)
     run_until_empty()
@@ -129,7 +129,7 @@ def test_concurrent_change_of_fencing_token_causes_conflict() -> None:
     assert InboxRecord.objects.count() == 6
 
 
-def test_prefetched_inbox_state_avoids_queries_and_is_safe_when_stale(monkeypatch) -> None:
+def test_inbox_prefetch_saves_queries_without_causing_duplicate_writes(monkeypatch) -> None:
     calls = declare()
     publish_round(0)
     first, second, overtaken = members = claim_all()
@@ -147,7 +147,7 @@ def test_prefetched_inbox_state_avoids_queries_and_is_safe_when_stale(monkeypatc
     assert effects() == [0, 1, 2]
 
 
-def test_prefetch_query_is_not_repeated_by_handler_that_starts_during_it(monkeypatch) -> None:
+def test_concurrent_handlers_do_not_prefetch_the_same_inbox_rows(monkeypatch) -> None:
     declare()
     publish_round(0)
     first, second, third = claim_all()
@@ -168,7 +168,7 @@ def test_prefetch_query_is_not_repeated_by_handler_that_starts_during_it(monkeyp
     assert effects() == [0, 1, 2]
 
 
-def test_reading_the_inbox_does_not_scan_a_table_without_statistics() -> None:
+def test_inbox_query_uses_an_index_even_without_table_statistics() -> None:
     declare()
     publish_round(0)
     deliveries = [member.delivery for member in claim_all()]
@@ -190,7 +190,7 @@ def test_reading_the_inbox_does_not_scan_a_table_without_statistics() -> None:
     assert re.search(index_lookup[connection.vendor], plan), plan
 
 
-def test_state_is_not_prefetched_if_a_receiver_could_switch_databases(request) -> None:
+def test_inbox_is_not_prefetched_if_a_signal_receiver_could_switch_databases(request) -> None:
     def switch_tenant(**_: object) -> None:
         pass
 

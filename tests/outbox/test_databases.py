@@ -85,7 +85,7 @@ def _short_lock_timeout() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("database")
-def test_messages_follow_commit_order_without_blocking(
+def test_messages_are_queued_in_commit_order_without_blocking_other_transactions(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     groups, lock, last = "abc", threading.Lock(), {"a": 0, "b": 0, "c": 0}

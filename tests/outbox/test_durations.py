@@ -97,7 +97,9 @@ def coalesced(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
 
 @pytest.mark.parametrize("sender", ["publisher", "relay later", "relay during an earlier hook"])
-def test_durations_are_measured_from_commit_time(sender: str, default_client: redis.Redis) -> None:
+def test_delay_and_expiry_are_measured_from_commit_time(
+    sender: str, default_client: redis.Redis
+) -> None:
     with unsent() if sender == "relay later" else contextlib.nullcontext(), transaction.atomic():
         if sender == "relay during an earlier hook":
             transaction.on_commit(relay_elsewhere)
@@ -113,7 +115,7 @@ def test_durations_are_measured_from_commit_time(sender: str, default_client: re
 
 
 @pytest.mark.parametrize("is_alive", [True, False])
-def test_relay_waits_for_commit_time_then_falls_back_to_publish_time(
+def test_relay_uses_publish_time_if_commit_time_is_never_recorded(
     monkeypatch: pytest.MonkeyPatch, *, is_alive: bool
 ) -> None:
     with transaction.atomic():
@@ -162,7 +164,7 @@ def test_messages_with_equal_delays_keep_their_order(default_client: redis.Redis
 
 @pytest.mark.usefixtures("_page_sizes")
 @pytest.mark.parametrize("sender", ["relay", "publisher"])
-def test_overdue_rows_are_enqueued_in_due_order(sender: str) -> None:
+def test_overdue_rows_are_enqueued_in_order_of_due_time(sender: str) -> None:
     start = datetime.datetime.now(datetime.UTC) - datetime.timedelta(hours=10)
     with unsent():
         publish("t", 8, group="group", delay=8 * HOUR, dedup_key="é" * 200)  # A long header.
@@ -214,7 +216,7 @@ def test_rows_with_equal_delays_are_coalesced_despite_clock_skew(coalesced: list
 
 
 @pytest.mark.usefixtures("_page_sizes")
-def test_first_row_with_a_dedup_key_is_kept_even_if_duplicate_is_due_earlier() -> None:
+def test_deduplication_keeps_the_first_row_even_if_the_second_is_due_earlier() -> None:
     dedup: dict[str, Any] = {"dedup_key": "key", "dedup_by": "key", "dedup_window": 9 * HOUR}
     with unsent():
         publish("t", "first", group="group", delay=HOUR, **dedup)
@@ -227,7 +229,7 @@ def test_first_row_with_a_dedup_key_is_kept_even_if_duplicate_is_due_earlier() -
 
 
 @pytest.mark.usefixtures("_page_sizes")
-def test_duplicate_rows_published_further_apart_than_dedup_window_are_delivered() -> None:
+def test_rows_are_not_deduplicated_outside_the_dedup_window() -> None:
     with unsent():
         for payload in (1, 1, 2):
             age_rows(2)
@@ -239,7 +241,7 @@ def test_duplicate_rows_published_further_apart_than_dedup_window_are_delivered(
     assert not OutgoingMessage.objects.exists()
 
 
-def test_old_row_does_not_conflict_with_a_later_use_of_its_dedup_key() -> None:
+def test_row_is_sent_even_if_its_expired_dedup_key_has_been_reused() -> None:
     with unsent():
         publish("t", 1, group="group", dedup_key="key", dedup_window=HOUR)
     age_rows(2)
@@ -270,7 +272,7 @@ def test_unsent_row_cannot_be_cancelled() -> None:
 
 
 @pytest.mark.parametrize("skew_hours", [-2, 0, 2])
-def test_clock_offset_reflects_clock_skew_but_not_latency(skew_hours: int) -> None:
+def test_clock_offset_measures_clock_skew_and_ignores_latency(skew_hours: int) -> None:
     now = time.monotonic()
     offset_ms = ClockReading(
         queries.now_ms() + skew_hours * HOUR_MS, now - 60, now + 60

@@ -108,7 +108,9 @@ def test_failed_attempt_is_rolled_back_and_retried() -> None:
     assert names() == ["a0"]
 
 
-def test_stale_worker_has_no_effect(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_of_a_worker_that_lost_its_lease_are_not_committed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     declare()
     publish("add", "a", group="group")
     stale, read = claim(), inbox_queries.read
@@ -138,7 +140,9 @@ def test_expired_lease_rolls_back_transaction() -> None:
 
 @pytest.mark.django_db(transaction=False)
 @pytest.mark.parametrize("wrap", [lambda function: function, sync_to_async], ids=["sync", "async"])
-def test_once_handlers_run_inside_testcase(configure: Configure, wrap: Any) -> None:
+def test_exactly_once_handlers_work_inside_django_test_case(
+    configure: Configure, wrap: Any
+) -> None:
     @handler("added", once=True)
     def added(delivery: Delivery) -> None:
         Group.objects.create(name=f"{delivery.payload} follows")
@@ -155,7 +159,7 @@ def test_once_handlers_run_inside_testcase(configure: Configure, wrap: Any) -> N
     assert not OutgoingMessage.objects.exists()
 
 
-def test_once_rejects_unknown_database() -> None:
+def test_exactly_once_handler_rejects_unknown_database() -> None:
     for database in ("elsewhere", 1, None):
         with pytest.raises(HandlerError, match=f"'default'.*{database!r}"):
             handler("add", once=database)(lambda delivery: None)  # type: ignore[arg-type]

@@ -119,7 +119,7 @@ def test_messages_are_handled_once_after_failover_loses_acks(
 
 
 @pytest.mark.parametrize("legacy", [False, True])
-def test_unacked_message_is_handled_once_after_skip_and_redrive(*, legacy: bool) -> None:
+def test_committed_message_is_not_handled_again_after_skip_and_redrive(*, legacy: bool) -> None:
     declare()
     first, _ = (publish("add", number, group="group") for number in (1, 2))
     commit_without_ack(legacy=legacy)
@@ -132,7 +132,7 @@ def test_unacked_message_is_handled_once_after_skip_and_redrive(*, legacy: bool)
     assert effects() == [1, 2]
 
 
-def test_unacked_message_is_handled_once_after_older_one_is_redriven() -> None:
+def test_committed_message_is_not_handled_again_after_an_older_one_is_redriven() -> None:
     declare()
     first, _ = (publish("add", number, group="group") for number in (1, 2))
     get_queue().skip("group", first)
@@ -144,7 +144,9 @@ def test_unacked_message_is_handled_once_after_older_one_is_redriven() -> None:
 
 
 @pytest.mark.parametrize("legacy", [False, True])
-def test_unacked_message_is_handled_once_if_group_becomes_concurrent(*, legacy: bool) -> None:
+def test_committed_message_is_not_handled_again_if_its_group_becomes_concurrent(
+    *, legacy: bool
+) -> None:
     declare()
     publish("add", 1, group="group")
     commit_without_ack(legacy=legacy)
@@ -154,7 +156,7 @@ def test_unacked_message_is_handled_once_if_group_becomes_concurrent(*, legacy: 
     assert effects() == [1, 2]
 
 
-def test_batch_error_is_not_counted_against_already_handled_message() -> None:
+def test_failed_batch_retries_only_messages_that_were_not_already_handled() -> None:
     declare(lambda: None, lambda: 1 / 0, batch=2)
     _, second = (publish("add", number, group="group") for number in (1, 2))
     commit_without_ack()
@@ -178,7 +180,7 @@ def test_transaction_rolls_back_if_handler_returns_after_lease_loss() -> None:
 
 
 @pytest.mark.parametrize("width", [None, 2])
-def test_messages_are_handled_once_after_token_reset(width: int | None) -> None:
+def test_messages_are_handled_once_even_if_fencing_tokens_go_backwards(width: int | None) -> None:
     declare()
     publish("add", 1, group="group", width=width)
     commit_without_ack()

@@ -174,7 +174,9 @@ def test_unavailable_shard_is_skipped(configure: Configure) -> None:
     assert recorded() == {kept}
 
 
-def test_pruning_resumes_after_each_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pruning_continues_where_it_stopped_at_its_deadline(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(inbox_pruning, "ROWS_PER_QUERY", 2)
     monkeypatch.setattr(inbox_pruning, "MESSAGES_PER_SCAN", 3)
     kept = {record(message_id) for message_id in fill(5)}
@@ -188,7 +190,9 @@ def test_pruning_resumes_after_each_time_slice(monkeypatch: pytest.MonkeyPatch) 
     assert recorded() == kept
 
 
-def test_short_lived_pruner_makes_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pruner_deletes_some_records_before_it_has_read_them_all(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(inbox_pruning, "ROWS_PER_QUERY", 2)
     expired = {record(new_id()) for _ in range(40)}
     pruner = InboxPruner("default", "default")

@@ -51,7 +51,7 @@ def test_rejected_rows_can_be_listed_retried_and_deleted(
     )
 
 
-def test_row_is_either_sent_or_deleted(configure: Configure) -> None:
+def test_deleted_row_is_never_sent_and_sent_row_cannot_be_deleted(configure: Configure) -> None:
     configure(MAX_GROUP_DEPTH=1, SHARDS=2)
     for number in range(3):
         publish("t", number, group="g")

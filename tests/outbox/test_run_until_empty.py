@@ -51,7 +51,7 @@ def test_uncommitted_rows_are_not_sent() -> None:
 
 
 @pytest.mark.django_db
-def test_capture_excludes_messages_from_failed_handler() -> None:
+def test_captured_messages_exclude_those_published_by_a_failed_handler() -> None:
     @handler("first", once=True, backoff=(60, 60))
     def first(delivery: Delivery) -> None:
         publish("t", delivery.payload, group="follows")

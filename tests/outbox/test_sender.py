@@ -91,7 +91,7 @@ def test_crash_before_row_deletion_causes_no_duplicates(
     assert not OutgoingMessage.objects.exists()
 
 
-def test_full_group_and_dedup_conflict_do_not_block_other_rows(configure: Configure) -> None:
+def test_dedup_conflict_or_full_group_does_not_block_other_rows(configure: Configure) -> None:
     configure(MAX_GROUP_DEPTH=2)
     publish_many([Outgoing("t", number, group="full") for number in range(5)])
     first = publish("t", 1, group="group", dedup_key="key")

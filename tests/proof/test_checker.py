@@ -188,7 +188,7 @@ def test_valid_histories_have_no_findings():
     assert_valid(skipped().add("trim", (60_000, ""), [2], ("XTRIM", "dead", 2, "MINID", "=", 5)))
 
 
-def test_i1_detects_lost_or_corrupted_messages():
+def test_checker_detects_lost_or_corrupted_messages():
     assert_violation("I1 is missing from its list", History().publish(A, B), left=[A])
     assert_violation("I1 was never added", History(), left=[A])
     assert_violation("I1 in the wrong order", History().publish(A, B), left=[B, A])
@@ -309,7 +309,7 @@ def test_i1_detects_lost_or_corrupted_messages():
     )
 
 
-def test_i2_i3_detect_unhandled_or_reordered_messages():
+def test_checker_detects_unhandled_or_reordered_messages():
     assert_violation("I2 is still waiting", History().publish(A), left=[A], drained=True)
     assert_violation(
         f"I3 {B} of group 'g' was leased before {A} had ended",
@@ -364,7 +364,7 @@ def test_i2_i3_detect_unhandled_or_reordered_messages():
     )
 
 
-def test_i4_i5_detect_overlapping_leases_and_stale_tokens():
+def test_checker_detects_overlapping_leases_and_stale_tokens():
     assert_violation(
         "I4 leased again while token 7", leased().claim(A, 8, deliveries=2), **HOLDS_A_AGAIN
     )
@@ -435,7 +435,7 @@ def test_inconsistent_lease_extension_is_reported():
     assert_violation("I3 which begins with", leased().add(*extension), **HOLDS_A)
 
 
-def test_i6_i7_report_audit_findings_and_exceeded_delivery_limits():
+def test_checker_reports_audit_findings_and_exceeded_delivery_limits():
     assert_violation("I6 orphaned group", History(), audit=["orphaned group"])
     assert_violation("I7 expected 2 and 1", leased().nack(A, 7).claim(A, 8), **HOLDS_A_AGAIN)
     assert_violation(
@@ -456,7 +456,7 @@ def test_i6_i7_report_audit_findings_and_exceeded_delivery_limits():
     assert_violation("I7 was handled twice", leased(), *(handled("invoke", A, 7),) * 2, **HOLDS_A)
 
 
-def test_i8_detects_duplicate_or_partial_effects():
+def test_checker_detects_duplicate_or_partial_effects():
     assert_violation("I8 had already run", History().publish(A).publish(B, depth=1), left=[A, B])
     assert_violation(
         "I8 a repeated publish had effects",
@@ -526,7 +526,7 @@ def test_i8_detects_duplicate_or_partial_effects():
     )
 
 
-def test_i9_i10_detect_excess_commands_and_late_lease_expiry():
+def test_checker_detects_too_many_commands_and_leases_that_last_too_long():
     assert_violation(
         "I9 called 500 commands", History().add("stop", ("why", ""), ["ok"], commands=500)
     )

@@ -103,7 +103,7 @@ def test_resharding_aborts_foreground_redrive() -> None:
     assert payloads(SECOND) == [0, 1, 2]
 
 
-def test_job_is_stored_in_old_format_unless_to_tail_is_set() -> None:
+def test_redrive_job_with_default_options_is_stored_in_the_old_format() -> None:
     stored = {
         "kind": "redrive",
         "wanted": {"entries": []},

@@ -107,7 +107,7 @@ def test_every_online_replica_must_acknowledge(configure: Configure, start: Star
     assert reshard().code == 0
 
 
-def test_ignore_replicas_overrides_confirm(configure: Configure) -> None:
+def test_ignore_replicas_option_overrides_confirm_setting(configure: Configure) -> None:
     publish("t", 1, group=MIGRATING)
     configure(1, CONFIRM=1)
 

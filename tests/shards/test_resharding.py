@@ -23,7 +23,9 @@ def claim(prefix: str):
     return get_transport().perform(calls.claim(prefix, "worker", visibility_ms=60_000))
 
 
-def test_old_shard_count_is_accepted_with_allow_former(configure: Configure) -> None:
+def test_allow_former_option_permits_resharding_before_the_setting_is_updated(
+    configure: Configure,
+) -> None:
     publish("t", 1, group=MIGRATING)
 
     assert "set SHARDS to 2" in run_cli("reshard", "--to", 2, "--allow-former").stdout
@@ -101,7 +103,7 @@ def test_partially_migrated_group_accepts_messages_but_cannot_be_claimed(
     assert [element[:32].decode() for element in elements] == ids
 
 
-def test_publish_succeeds_after_resharding_crashes_in_final_batch_of_group() -> None:
+def test_group_accepts_messages_after_resharding_crashes_while_moving_it() -> None:
     publish("t", 1, group=MIGRATING)
     reshard(2, until="pack")
 
@@ -172,7 +174,7 @@ def test_resharding_to_same_count_moves_misplaced_groups(
     assert get_queue().audit().faults == ()
 
 
-def test_lost_migration_list_is_rebuilt(
+def test_resharding_rebuilds_a_lost_list_of_groups_to_move(
     default_client: redis.Redis,
 ) -> None:
     publish("t", 1, group=MIGRATING)
@@ -186,7 +188,7 @@ def test_lost_migration_list_is_rebuilt(
     assert payloads(MIGRATING) == [1, 2]
 
 
-def test_interrupted_group_listing_continues_only_on_the_same_server(
+def test_scan_for_groups_to_move_restarts_if_the_server_has_changed(
     default_client: redis.Redis,
 ) -> None:
     publish("t", 1, group=MIGRATING)
@@ -202,7 +204,7 @@ def test_interrupted_group_listing_continues_only_on_the_same_server(
         )
 
 
-def test_group_is_unblocked_after_lost_migration_commit(
+def test_resharding_unblocks_a_group_whose_migration_was_left_unfinished(
     default_client: redis.Redis,
 ) -> None:
     reshard(2, until="pack")
@@ -250,7 +252,7 @@ def test_external_publisher_can_use_new_shard_count_only_after_resharding(
 
 
 @pytest.mark.parametrize(("choice", "expected"), [("discard", [3]), ("keep", [1, 3])])
-def test_messages_left_on_retired_shard_require_leftovers_option(
+def test_reshard_requires_leftovers_option_if_a_retired_shard_still_has_messages(
     default_client: redis.Redis, choice: str, expected: list[int]
 ) -> None:
     reshard(2)
@@ -276,7 +278,7 @@ def test_messages_left_on_retired_shard_require_leftovers_option(
     assert get_queue().audit().faults == ()
 
 
-def test_late_cleanup_of_retired_shard_has_no_effect_once_shard_is_reused() -> None:
+def test_delayed_cleanup_does_not_delete_messages_from_a_reused_shard() -> None:
     reshard(2)
     reshard(1)
     retired = get_transport().perform(calls.layout(SECOND)).stored
@@ -288,7 +290,7 @@ def test_late_cleanup_of_retired_shard_has_no_effect_once_shard_is_reused() -> N
     assert payloads(MIGRATING) == [1]
 
 
-def test_commands_suggested_during_resharding_include_allow_former(configure: Configure) -> None:
+def test_suggested_reshard_command_includes_allow_former_option(configure: Configure) -> None:
     publish("t", 1, group=MIGRATING)
     reshard(2, until="pack")
 
@@ -300,7 +302,9 @@ def test_commands_suggested_during_resharding_include_allow_former(configure: Co
         publish("t", 2, group=MIGRATING)
 
 
-def test_new_resharding_succeeds_after_shard_zero_loses_layout(default_client: redis.Redis) -> None:
+def test_resharding_can_be_restarted_after_shard_zero_loses_its_layout_key(
+    default_client: redis.Redis,
+) -> None:
     publish("t", 1, group=MIGRATING)
     reshard(3, until="lagging")
     default_client.delete(f"{FIRST}:layout")
@@ -327,7 +331,7 @@ def test_resharding_started_by_older_release_can_be_resumed(
     assert payloads(MIGRATING) == [1]
 
 
-def test_new_process_discovers_layout_without_shard_zero() -> None:
+def test_new_process_discovers_shard_layout_while_shard_zero_is_unavailable() -> None:
     reshard(2)
 
     def perform(call: calls.ScriptCall[object]) -> object:

@@ -56,7 +56,7 @@ def test_mismatched_shards_setting_is_rejected(
         assert len(default_client.keys("*:q:*")) == 1
 
 
-def test_dedup_key_is_scoped_to_group_or_queue() -> None:
+def test_dedup_keys_of_different_groups_and_ungrouped_messages_are_independent() -> None:
     groups = [GROUPS[0], group_in_shard(0, 4, "beside"), GROUPS[1], None]
     messages = [Outgoing("t", 1, group=group, dedup_key="key") for group in groups]
 

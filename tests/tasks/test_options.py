@@ -62,7 +62,7 @@ def command(*arguments: str) -> str:
     return output.getvalue()
 
 
-def test_tasks_are_shown_and_filtered_by_path(define: Define) -> None:
+def test_tasks_are_shown_and_filtered_by_import_path(define: Define) -> None:
     jobs = define("".join(f"@task(max_attempts=1, group='{n}')\ndef {n}(): 1 / 0\n" for n in "ab"))
     first, _, queue = jobs.a.enqueue(), jobs.b.enqueue(), get_queue()
     assert "tests.jobs.a" in command("peek", "a")
@@ -112,7 +112,9 @@ def test_metrics_include_topic_and_task_name() -> None:
         assert series in text
 
 
-def test_crashed_first_attempt_is_counted(define: Define, client: redis.Redis) -> None:
+def test_first_attempt_is_counted_even_if_the_worker_crashed(
+    define: Define, client: redis.Redis
+) -> None:
     result = define("@task(group='g')\ndef job(): pass").job.enqueue()
     client.hset(f"{get_transport('default').prefix}:attempts", "g", 1)  # Left behind by a crash.
 
@@ -132,7 +134,7 @@ def test_tasks_framework_logs_task_start_and_success(caplog: pytest.LogCaptureFi
     assert "state=SUCCESSFUL" in caplog.text
 
 
-def test_task_options_from_settings_decorator_and_using_follow_precedence(
+def test_task_options_are_applied_in_order_of_precedence(
     define: Define, settings: Settings
 ) -> None:
     jobs = define("@task(max_attempts=2, group='declared')\ndef job(n): 1 / 0")
@@ -201,7 +203,7 @@ def test_options_of_a_backend_subclass_are_checked(define: Define, settings: Set
         assert len(compat.task_backends["default"].check()) == error_count
 
 
-def test_unreachable_max_block_in_on_error_causes_a_warning(
+def test_check_warns_if_retries_cannot_reach_max_block_set_in_on_error(
     define: Define, settings: Settings
 ) -> None:
     on_error = {"builtins.OSError": {"max_block": "3d"}}
@@ -222,7 +224,7 @@ def test_invalid_max_block_does_not_crash_the_checks(settings: Settings) -> None
     assert error.id == "groupqueue.E008"
 
 
-def test_task_recreated_around_wrapped_function_keeps_its_options(define: Define) -> None:
+def test_task_keeps_its_options_when_rebuilt_with_a_wrapper_function(define: Define) -> None:
     jobs = define("@task(group='g{n}', on_error={ArithmeticError: 'halt'})\ndef job(n): 1 / 0")
     original = jobs.job
     wrapper = functools.wraps(original.func)(lambda n: original.func(n=n))
@@ -239,7 +241,9 @@ def test_task_recreated_around_wrapped_function_keeps_its_options(define: Define
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("outbox", [False, True])
-def test_duplicate_task_returns_the_original_id(settings: Settings, *, outbox: bool) -> None:
+def test_enqueuing_a_duplicate_task_returns_the_original_id(
+    settings: Settings, *, outbox: bool
+) -> None:
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"OUTBOX": outbox}}
     charge = shop.charge.using(dedup_key="a {literal} key")
     results = [charge.enqueue(17), charge.enqueue(17)]
@@ -258,7 +262,7 @@ def test_expiry_is_passed_to_the_message() -> None:
     assert published[0].expires_in == 90
 
 
-def test_result_of_an_expiring_task_is_not_kept_for_a_month(client: redis.Redis) -> None:
+def test_result_ttl_is_based_on_the_expiry_time_of_the_task(client: redis.Redis) -> None:
     result = shop.note.using(expires_in="2h").enqueue("x")
 
     ttl_seconds = client.ttl(f"{get_transport('default').prefix}:result:{result.id}")
@@ -275,7 +279,7 @@ def test_result_of_an_expiring_task_is_not_kept_for_a_month(client: redis.Redis)
         "async def job(): return (await Group.objects.acreate(name='x')).name",
     ],
 )
-def test_once_task_succeeds_without_rerunning_on_redelivery(
+def test_exactly_once_task_is_not_run_again_on_redelivery(
     define: Define,
     monkeypatch: pytest.MonkeyPatch,
     finished: list[Any],
@@ -303,7 +307,7 @@ def test_once_task_succeeds_without_rerunning_on_redelivery(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_once_task_is_not_marked_successful_if_commit_fails(
+def test_exactly_once_task_is_not_marked_successful_if_commit_fails(
     define: Define, finished: list[Any]
 ) -> None:
     source = (
@@ -315,7 +319,7 @@ def test_once_task_is_not_marked_successful_if_commit_fails(
     assert [result.status for result in finished] == ["FAILED"]
 
 
-def test_database_option_selects_the_transaction(
+def test_enqueue_waits_for_commit_on_the_configured_database(
     settings: Settings, monkeypatch: pytest.MonkeyPatch, django_db_blocker: Any
 ) -> None:
     monkeypatch.setitem(
@@ -365,7 +369,9 @@ def consume_option(function):
 """
 
 
-def test_decorators_do_not_hide_the_cause_of_a_type_error(define: Define) -> None:
+def test_signature_mismatch_is_distinguished_from_type_error_in_decorated_task(
+    define: Define,
+) -> None:
     header = f"{DECORATORS}@task(max_attempts=1)\n"
     # The new version has dropped an argument that the old worker still requires.
     define(f"{header}@forward\ndef job(a, b): pass").job.enqueue(1)
@@ -409,7 +415,9 @@ def test_task_whose_body_never_ran_does_not_succeed(define: Define, source: str)
     assert (result.status, type(failure.error)) == ("FAILED", HandlerError)
 
 
-def test_attempt_number_keeps_counting_when_old_attempts_are_dropped(settings: Settings) -> None:
+def test_attempt_number_stays_correct_after_old_attempt_records_are_discarded(
+    settings: Settings,
+) -> None:
     configure(settings, TASK_OPTIONS={"*": {"max_attempts": 60}})
     result = shop.come_back.enqueue(54)
 
@@ -505,7 +513,7 @@ def test_doctor_reports_high_memory_use_by_task_results(monkeypatch: pytest.Monk
     assert "RESULT_RETENTION" in finding.hint
 
 
-def test_backport_signals_and_exceptions_are_supported(define: Define) -> None:
+def test_signals_and_exceptions_of_django_tasks_backport_are_supported(define: Define) -> None:
     backport = pytest.importorskip("django_tasks")
     signals, received = importlib.import_module("django_tasks.signals"), []
     job = define("@task\ndef job(): pass", task=backport.task).job

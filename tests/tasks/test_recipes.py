@@ -46,7 +46,9 @@ def test_view_can_wait_for_task_result(
     assert browser.get("/quotes/unknown/").status_code == 404
 
 
-def test_wagtail_tasks_for_a_deleted_object_do_not_halt(define: Define, settings: Settings) -> None:
+def test_wagtail_tasks_for_a_deleted_object_are_dead_lettered(
+    define: Define, settings: Settings
+) -> None:
     [block] = blocks((DOCS / "how-to/wagtail.md").read_text(), "python")
     settings.TASKS = define(block.text).TASKS
     # Stub tasks with the same import paths and signatures as Wagtail's tasks.

@@ -153,7 +153,7 @@ def test_skipped_task_has_failed_status_until_redriven() -> None:
     assert "deleted" in shop.charge.get_result(first.id).errors[0].traceback
 
 
-def test_group_is_resolved_from_template_function_or_using_method() -> None:
+def test_group_can_be_set_by_a_template_a_function_or_the_using_method() -> None:
     bare = compat.Task(func=shop.note.func, **_get_options(shop.note))
     cases = {
         "template": (shop.charge, {"order_id": 17}, "order:17"),
@@ -239,7 +239,7 @@ def test_deferred_task_stays_ready_until_cancelled(client: redis.Redis) -> None:
         assert enqueued.task.get_result(enqueued.id).status == "FAILED"
 
 
-def test_cancelled_task_has_failed_status_while_its_group_has_older_tasks() -> None:
+def test_cancelled_task_is_reported_as_failed_while_earlier_tasks_are_still_waiting() -> None:
     run_after = datetime.datetime(2100, 1, 1, tzinfo=datetime.UTC)
     results = [shop.charge.enqueue(17) for _ in range(2)]
     results.append(shop.charge.using(run_after=run_after).enqueue(17))

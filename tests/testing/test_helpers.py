@@ -233,7 +233,7 @@ def test_captured_publish_sends_message_published_signal(no_redis: None) -> None
     assert [arguments["message_id"] for arguments in sent] == [message_id]
 
 
-def test_capture_ends_with_the_block() -> None:
+def test_messages_published_after_the_with_block_are_not_captured() -> None:
     with capture_published() as published:
         send(1)
     send(2)
@@ -303,7 +303,7 @@ def test_matching_method_filters_captured_messages_by_any_field(captured: Any) -
     assert captured.matching("orders.paid", group="order-19") == []
 
 
-def test_matching_accepts_unencoded_values(no_redis: None) -> None:
+def test_matching_method_accepts_dates_and_decimals_as_criteria(no_redis: None) -> None:
     payload = {"at": datetime.date(2027, 3, 1), "lines": (1, Decimal("9.50"))}
     with capture_published() as published:
         publish("a", payload, group="g", headers={"for": datetime.timedelta(days=1)})
@@ -406,7 +406,7 @@ class CaptureInTestCaseTests(TestCase):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_message_is_captured_on_real_commit(no_redis: None) -> None:
+def test_message_is_captured_only_when_the_transaction_commits(no_redis: None) -> None:
     with capture_published() as published:
         with transaction.atomic():
             send(1)
@@ -429,7 +429,7 @@ def test_every_due_message_is_handled(handled: list[Any]) -> None:
     assert run_until_empty() == Ran(processed=0, failures=())
 
 
-def test_groups_are_interleaved_in_order(handled: list[Any]) -> None:
+def test_groups_are_served_round_robin_and_keep_their_message_order(handled: list[Any]) -> None:
     for payload in ("a1", "a2", "a3", "b1", "b2", "c1"):
         send(payload, group=payload[0])
 
@@ -438,7 +438,9 @@ def test_groups_are_interleaved_in_order(handled: list[Any]) -> None:
     assert handled == ["a1", "b1", "c1", "a2", "b2", "a3"]
 
 
-def test_priority_share_is_respected(handled: list[Any], settings: Settings) -> None:
+def test_high_priority_group_is_handled_first_if_priority_share_is_one(
+    handled: list[Any], settings: Settings
+) -> None:
     settings.GROUPQUEUE = {"default": IN_MEMORY | {"PRIORITY_SHARE": 1}}
     send("later", group="a")
     send("now", group="b", priority=4)
@@ -661,7 +663,7 @@ def test_on_error_policies_are_applied(handled: list[Any]) -> None:
     ]
 
 
-def test_max_block_limits_retries(handled: list[Any]) -> None:
+def test_retries_stop_when_max_block_is_reached(handled: list[Any]) -> None:
     register_failing_handler(
         ZeroDivisionError(),
         max_attempts=100,
@@ -704,7 +706,7 @@ CONTROL_EXCEPTIONS = [
 ]
 
 
-def test_concurrent_group_continues_past_a_waiting_message(handled: list[Any]) -> None:
+def test_failing_message_does_not_block_a_concurrent_group(handled: list[Any]) -> None:
     attempts = register_failing_handler(Retry(delay=60), max_attempts=3)
     publish("fail", 1, group="wide", width=2)
     send(2, group="wide")
@@ -735,7 +737,7 @@ def test_run_until_empty_raises_handler_error_for_topic_without_handler() -> Non
     assert (parked.group, parked.deliveries) == ("g", 0)
 
 
-def test_advance_parked_ignores_unhandled_topics(handled: list[Any]) -> None:
+def test_advance_parked_does_not_retry_a_message_that_has_no_handler(handled: list[Any]) -> None:
     publish("unknown.topic", 1, group="g")
     send(2, group="good")
 
@@ -835,7 +837,9 @@ async def test_async_batch_handler_receives_batches() -> None:
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_handlers_run_in_a_copy_of_the_test_context(*, is_async: bool) -> None:
+def test_handlers_inherit_context_variables_from_the_test_but_cannot_change_them(
+    *, is_async: bool
+) -> None:
     seen: list[str | None] = []
 
     def change(delivery: Delivery) -> None:
@@ -906,7 +910,7 @@ def test_limit_counts_each_message_in_a_batch() -> None:
     assert run_until_empty(limit=4).processed == 4
 
 
-def test_lost_lease_of_batch_is_reported_for_its_first_message() -> None:
+def test_lost_batch_lease_is_reported_as_a_failure_of_the_first_message() -> None:
     @handler("batch", batch=5)
     def handle_batch(deliveries: list[Delivery]) -> None:
         reset_fake_redis()
@@ -922,7 +926,7 @@ def test_lost_lease_of_batch_is_reported_for_its_first_message() -> None:
     ]
 
 
-def test_interrupted_message_is_released() -> None:
+def test_message_is_released_if_its_handler_is_interrupted() -> None:
     for interruption in (KeyboardInterrupt(), pytest.fail.Exception("failed")):
         reset_fake_redis()
         attempts = register_failing_handler(interruption)
@@ -1050,7 +1054,7 @@ def test_advance_parked_works_on_a_real_server(
     assert (result.processed, result.failed, handled) == (3, 3, [2, 3, 4])
 
 
-def test_message_that_becomes_due_while_advancing_is_handled(
+def test_message_that_becomes_due_just_before_the_clock_is_advanced_is_handled(
     handled: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     message_id = send(1, delay=60)
@@ -1186,13 +1190,13 @@ class RunInTestCaseTests(TestCase):
     def test_rows_do_not_leak_between_tests(self) -> None:
         assert self.names() == ["from the class"]
 
-    def test_pending_messages_are_treated_as_committed(self) -> None:
+    def test_messages_published_in_the_test_transaction_are_handled(self) -> None:
         publish("save", "sync", group="g")
 
         assert run_until_empty().processed == 2
         assert self.names() == ["from the class", "sync"]
 
-    def test_captured_commit_hook_does_not_resend_an_already_sent_message(self) -> None:
+    def test_message_is_not_published_twice_when_commit_hooks_are_captured(self) -> None:
         with self.captureOnCommitCallbacks(execute=True):
             publish("save", "sync", group="g")
             assert run_until_empty().processed == 2
@@ -1223,7 +1227,9 @@ class RunInTestCaseTests(TestCase):
         assert self.names() == ["from the class"]
         assert backlog() == 1
 
-    def test_explicit_atomic_block_is_not_treated_as_committed(self) -> None:
+    def test_message_published_in_an_atomic_block_is_not_handled_until_the_block_exits(
+        self,
+    ) -> None:
         with transaction.atomic():
             publish("save", "sync", group="g")
             assert run_until_empty().processed == 0
@@ -1283,7 +1289,7 @@ def test_handler_changes_are_committed_when_the_test_has_no_transaction(handled:
 
 
 @pytest.mark.django_db
-def test_pytest_django_transaction_is_treated_as_committed(handled: list[Any]) -> None:
+def test_messages_published_in_a_pytest_django_transaction_are_handled(handled: list[Any]) -> None:
     send(1)
 
     assert run_until_empty().processed == 1
@@ -1353,7 +1359,7 @@ def test_unknown_criterion_is_rejected() -> None:
         published.assert_published("orders.paid", prio=1, count=0)
 
 
-def test_criteria_cover_all_message_fields() -> None:
+def test_every_message_field_except_topic_can_be_a_criterion() -> None:
     names = {field.name for field in dataclasses.fields(PublishedMessage)}
 
     assert set(MessageCriteria.__annotations__) == names - {"topic"}

@@ -27,7 +27,9 @@ async def test_free_threads_argument_accepts_its_old_name(proxied_shard: Shard):
         await shard.transport.turn("worker", [], 1, visibility=30, hands=0, free_threads=0)
 
 
-async def test_min_priority_ignores_lower_tiers_and_keeps_wakeup_signals(proxied_shard: Shard):
+async def test_wait_with_min_priority_ignores_lower_tiers_and_consumes_no_wakeup_signal(
+    proxied_shard: Shard,
+):
     wait = proxied_shard.transport.wait_for_hint
     await proxied_shard.publish("low", priority=1)
     assert await wait(0.01, min_priority=2) is False
@@ -40,7 +42,7 @@ async def test_min_priority_ignores_lower_tiers_and_keeps_wakeup_signals(proxied
         await wait(0.01, min_priority=5)
 
 
-def test_renamed_fields_can_be_read_passed_and_replaced():
+def test_renamed_fields_still_work_under_their_old_names():
     lease = Lease("group", 1, "id", b"", 0, 1, 0, 0, 0, place="a")
     assert lease.place == lease.lane == "a"
     assert lease._replace(place="b").lane == "b"

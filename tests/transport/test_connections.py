@@ -58,7 +58,7 @@ CACHES = {
 }
 
 
-def test_location_returns_url_of_connection_without_password():
+def test_location_returns_the_server_url_without_credentials():
     for connection, expected in (
         ("redis://here.invalid:7001/3", "redis://here.invalid:7001/3"),
         ("redis://user:secret@here.invalid/1", "redis://here.invalid:6379/1"),
@@ -92,7 +92,7 @@ def test_invalid_connection_error_names_setting():
             function("nowhere")
 
 
-def test_location_and_fail_fast_calls_do_not_leak_connections(
+def test_temporary_transports_do_not_leak_connections(
     default_client: redis.Redis, default_server: Server
 ):
     gc.collect()

@@ -261,7 +261,7 @@ def test_unresponsive_server_is_not_restarted(directory):
     assert server_pid(directory) == pid
 
 
-def test_lock_timeout_error_includes_lock_file(directory, monkeypatch):
+def test_lock_timeout_error_names_the_lock_file(directory, monkeypatch):
     monkeypatch.setattr(embedded, "LOCK_TIMEOUT_SECONDS", 0.1)
     directory.mkdir(mode=0o700)
     for name in ("users.lock", "start.lock"):
@@ -463,7 +463,7 @@ def test_startup_error_includes_server_log(directory):
         embedded.ensure_running(directory)
 
 
-def test_parse_embedded_url():
+def test_embedded_url_is_parsed_into_a_directory_path():
     for url, directory in [
         ("embedded:///var/lib/queue", Path("/var/lib/queue")),
         ("embedded://data/queue", Path("data/queue")),

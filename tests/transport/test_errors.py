@@ -58,7 +58,7 @@ WRONG_TYPE = [
 ]
 
 
-def test_driver_errors_are_translated_to_matching_type_with_original_message():
+def test_translated_driver_errors_have_the_right_type_and_keep_their_message():
     for errors, expected in (
         (UNAVAILABLE, ServerUnavailable),
         (NOT_READY, CommandNotExecuted),
@@ -84,7 +84,7 @@ def test_permission_error_mentions_acl_rules():
         assert "ACL rules" in str(translate_error(error_class(message)))
 
 
-def test_error_says_nothing_stored_only_if_server_was_never_reached():
+def test_error_says_nothing_was_stored_only_if_the_server_was_never_reached():
     lost, refused = (
         ServerUnavailable("the reply was lost"),
         CommandNotExecuted("connection refused"),
@@ -103,7 +103,7 @@ def test_error_says_nothing_stored_only_if_server_was_never_reached():
     assert str(unknown[0]) == "connection refused"
 
 
-def test_rejected_retry_after_lost_reply_has_unknown_outcome():
+def test_outcome_is_unknown_if_a_reply_is_lost_and_the_resent_request_is_rejected():
     lost, refused = (
         ServerUnavailable("the reply was lost"),
         CommandNotExecuted("connection refused"),

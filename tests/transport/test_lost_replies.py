@@ -36,7 +36,9 @@ async def test_retried_publish_is_stored_once(proxied_shard: Shard, proxy: Proxy
     assert proxied_shard.redis.hgetall(proxied_shard.named("backlog")) == {b"0": b"1"}
 
 
-async def test_publish_without_reply_reports_unknown_outcome(proxied_shard: Shard, proxy: Proxy):
+async def test_publish_reports_unknown_outcome_if_all_replies_are_lost(
+    proxied_shard: Shard, proxy: Proxy
+):
     proxy.lose_reply(times=TRIES)
 
     with pytest.raises(ServerUnavailable, match="not known whether the messages were stored"):
@@ -61,7 +63,7 @@ async def test_original_publish_request_is_ignored_if_it_arrives_after_the_retry
     assert stat(proxied_shard, "published") == 2
 
 
-async def test_publish_after_lost_request_is_not_treated_as_retry(
+async def test_new_publish_is_not_mistaken_for_a_retry_of_a_lost_request(
     proxied_shard: Shard, proxy: Proxy
 ):
     await proxied_shard.publish("group", b"before")
@@ -121,7 +123,7 @@ async def test_retried_settlement_is_applied_once(proxied_shard: Shard, proxy: P
 
 
 @pytest.mark.failure_mode(row=10)
-async def test_leases_of_fetch_with_lost_reply_are_recovered_without_retrying_it(
+async def test_leases_can_be_recovered_after_a_fetch_reply_is_lost(
     proxied_shard: Shard, proxy: Proxy
 ):
     await proxied_shard.publish_many(
@@ -150,7 +152,9 @@ async def test_leases_of_fetch_with_lost_reply_are_recovered_without_retrying_it
     }
 
 
-async def test_wait_recovers_after_lost_reply(proxied_shard: Shard, proxy: Proxy):
+async def test_waiting_for_a_wakeup_signal_works_again_after_a_lost_reply(
+    proxied_shard: Shard, proxy: Proxy
+):
     proxy.lose_reply(command="BLPOP")
 
     with pytest.raises(ServerUnavailable):

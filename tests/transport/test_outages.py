@@ -28,7 +28,7 @@ def count_blocked_clients(client: redis.Redis) -> int:
 
 @both_modes
 @pytest.mark.usefixtures("instant_retries")
-async def test_unreachable_server_error_says_nothing_was_stored(
+async def test_error_says_nothing_was_stored_if_server_is_unreachable(
     mode: str, queue_prefix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     def fail_lookup(*_: object, **__: object) -> Any:
@@ -145,7 +145,7 @@ async def test_connections_to_demoted_primary_are_closed(
 
 @both_modes
 @pytest.mark.usefixtures("instant_retries")
-async def test_replica_is_unavailable_until_it_is_promoted(
+async def test_calls_to_a_replica_fail_until_it_becomes_the_primary(
     mode: str, spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ):
     raw_client.replicaof("127.0.0.1", str(free_port()))
@@ -160,7 +160,9 @@ async def test_replica_is_unavailable_until_it_is_promoted(
         assert (await transport.claim("worker", 30)).payload == b"1"
 
 
-async def test_server_busy_with_a_script_is_unavailable(spare_shard: Shard, spare_server: Server):
+async def test_call_raises_server_unavailable_while_server_is_busy_with_a_script(
+    spare_shard: Shard, spare_server: Server
+):
     def run_forever() -> str:
         """Run an endless script to keep the server busy. Return its error once it is killed."""
         with redis.Redis.from_url(spare_server.url, retry=None, socket_timeout=60) as client:

@@ -35,7 +35,7 @@ async def call_queue(request: pytest.FixtureRequest, default_client: redis.Redis
         await get_async_transport().close()
 
 
-async def test_pausing_and_resuming_a_group(call_queue: CallQueue):
+async def test_group_can_be_paused_and_resumed(call_queue: CallQueue):
     get_transport().publish("group", b"1")
 
     assert await call_queue("pause", "group", "data fix") is True
@@ -47,7 +47,7 @@ async def test_pausing_and_resuming_a_group(call_queue: CallQueue):
     assert (await call_queue("snapshot")).held == ()
 
 
-async def test_skipping_the_head_of_a_group(call_queue: CallQueue):
+async def test_first_message_of_a_group_can_be_skipped(call_queue: CallQueue):
     first = get_transport().publish("group", b"1")
     second = get_transport().publish("group", b"2")
 

@@ -11,7 +11,7 @@ from tests.transport.shards import ONE_HOUR, Shard
 from tests.transport.table_cases import collect_failures
 
 
-async def test_every_operation_is_one_command(proxied_shard: Shard, proxy: Proxy):
+async def test_every_operation_sends_exactly_one_command(proxied_shard: Shard, proxy: Proxy):
     with collect_failures() as row:
         for name, prepare in OPERATIONS.items():
             with row(name):

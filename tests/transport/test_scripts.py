@@ -665,7 +665,7 @@ def test_only_expected_sections_modify_locks():
     }
 
 
-def test_lazy_sections_define_the_function_that_their_wrapper_calls():
+def test_every_lazy_section_defines_a_function_of_the_same_name():
     """Check that each lazy section defines the function that its wrapper calls.
 
     Otherwise, the wrapper would recurse forever and block the server.
@@ -777,7 +777,7 @@ async def test_no_script_unpacks_more_than_a_thousand_values(real_shard: Shard):
 
 
 @pytest.mark.usefixtures("_guarded")
-async def test_unpack_guard_detects_oversized_call(real_shard: Shard, monkeypatch):
+async def test_unpacking_more_than_a_thousand_values_is_detected(real_shard: Shard, monkeypatch):
     call = calls.publish(real_shard.prefix, [envelope("one")] * 1000, publisher="p", sequence=1)
     arguments = [*call.arguments, *call.arguments[-3:]]
     too_many = ScriptCall("publish", call.prefix, arguments, call.decode, repeatable=False)

@@ -24,7 +24,7 @@ def gate() -> Iterator[threading.Event]:
     event.set()
 
 
-def test_one_thread_runs_per_key(gate: threading.Event) -> None:
+def test_thread_group_runs_at_most_one_thread_per_key(gate: threading.Event) -> None:
     threads = ThreadGroup()
     first = threads.start("a", gate.wait, name="a")
 
@@ -76,7 +76,7 @@ def test_reaper_handles_overlapping_crashes(gate: threading.Event, monkeypatch) 
     assert reaped == {"first", "second"}
 
 
-def test_bulk_job_is_retried_after_failed_start(monkeypatch) -> None:
+def test_bulk_job_can_be_started_again_after_a_failed_start(monkeypatch) -> None:
     connect = mock.Mock(side_effect=OSError)
     monkeypatch.setattr(bulk_jobs, "new_transport", connect)
     monkeypatch.setattr(threading, "excepthook", lambda _: None)

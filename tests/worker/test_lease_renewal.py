@@ -163,7 +163,7 @@ def test_operator_release_sends_lease_lost_signal_once(
     assert [trace.details["arguments"] for trace in lost] == [["delivery"]] * 2
 
 
-def test_message_is_not_handled_under_lease_that_expired_before_fetch_reply(
+def test_handler_is_not_called_if_the_lease_expires_before_the_fetch_reply_arrives(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(VISIBILITY_TIMEOUT=2)
@@ -229,7 +229,7 @@ def test_ack_is_retried_until_server_returns(
 
 
 @pytest.mark.failure_mode(row=9)
-def test_lost_settlement_reply_is_logged_as_unknown(
+def test_worker_logs_an_unknown_outcome_if_a_settlement_reply_is_lost(
     valkey_harness: WorkerHarness, valkey: Server
 ) -> None:
     harness = valkey_harness

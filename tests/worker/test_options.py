@@ -57,7 +57,9 @@ def test_max_messages_is_exact_across_processes(
     assert {trace.reason for trace in harness.traces.all("worker_stopping")} == {"max_messages"}
 
 
-def test_max_messages_counts_claims_of_crashed_process(harness: WorkerHarness) -> None:
+def test_messages_claimed_by_a_crashed_process_count_towards_max_messages(
+    harness: WorkerHarness,
+) -> None:
     harness.publish("crash.once", "deadly", priority=4)
     harness.publish_numbered("note", ["g"], 5)
     worker = harness.start_worker("--max-messages", 3)
@@ -77,7 +79,9 @@ def test_process_is_not_restarted_after_max_messages(harness: WorkerHarness) -> 
     worker.wait_for_logged("not restarting")
 
 
-def test_max_seconds_waits_for_running_handlers(harness: WorkerHarness) -> None:
+def test_worker_waits_for_running_handlers_when_max_seconds_is_reached(
+    harness: WorkerHarness,
+) -> None:
     harness.publish("gate")
     harness.publish("note", n=1)
     worker = harness.start_worker("--max-seconds", 2)

@@ -19,7 +19,7 @@ def live_harness(shared_harness: WorkerHarness) -> WorkerHarness:
 
 
 @pytest.mark.failure_mode(row=12)
-def test_group_messages_never_overlap_across_workers(
+def test_messages_of_a_group_are_handled_one_at_a_time_across_workers(
     harness: WorkerHarness,
 ) -> None:
     groups, count = ("g1", "g2", "g3"), 20
@@ -52,7 +52,7 @@ def assert_one_at_a_time(started: list[Trace], ended: list[Trace]) -> None:
         assert ends[before.token] <= after.at, (before, after)
 
 
-def test_sync_handlers_run_in_parallel_including_main_thread(
+def test_sync_handlers_run_in_parallel_on_the_main_thread_and_other_threads(
     live_harness: WorkerHarness, group: str
 ) -> None:
     for number in range(3):
@@ -85,7 +85,9 @@ def test_async_handler_does_not_block_sync_handler(live_harness: WorkerHarness, 
     live_harness.wait_for_ended(group=group)
 
 
-def test_startup_objects_are_frozen_for_gc(live_harness: WorkerHarness, group: str) -> None:
+def test_objects_created_at_startup_are_excluded_from_garbage_collection(
+    live_harness: WorkerHarness, group: str
+) -> None:
     live_harness.publish("collector", group)
 
     [trace] = live_harness.wait_for_ended(group=group)

@@ -160,7 +160,9 @@ def test_sigterm_to_child_restarts_only_that_process(
 
 @pytest.mark.parametrize("target", ["supervisor", "process"])
 @pytest.mark.failure_mode(row=35)
-def test_signal_just_before_wait_is_handled(harness: WorkerHarness, target: str) -> None:
+def test_sigterm_is_handled_if_it_arrives_just_before_the_worker_starts_waiting(
+    harness: WorkerHarness, target: str
+) -> None:
     worker = harness.start_worker()
     [process] = harness.wait_for_processes()
     pid = worker.pid if target == "supervisor" else process
@@ -194,7 +196,7 @@ def test_shutdown_timeout_releases_unfinished_messages(
     worker.wait_for_logged("2 leases were released")
 
 
-def test_interrupted_messages_are_logged_up_to_limit(harness: WorkerHarness) -> None:
+def test_at_most_20_interrupted_messages_are_logged_individually(harness: WorkerHarness) -> None:
     ids = {
         harness.publish("gate.async", f"group {number}", secret="moonlight"): f"group {number}"
         for number in range(22)
@@ -306,7 +308,7 @@ Handler.timeout_for = timeout_for
 """
 
 
-def test_process_is_not_restarted_while_draining(harness: WorkerHarness) -> None:
+def test_process_is_not_restarted_during_graceful_shutdown(harness: WorkerHarness) -> None:
     harness.publish("gate")
     worker = harness.start_worker()
     [started] = harness.wait_for_started()
@@ -465,7 +467,7 @@ def test_os_signal_handlers_are_restored_after_message_handler_changes_them(
     assert worker.wait() == 0
 
 
-def test_with_reload_first_ctrl_c_drains_worker_and_second_releases_leases(
+def test_second_ctrl_c_ends_graceful_shutdown_when_reload_is_enabled(
     harness: WorkerHarness,
 ) -> None:
     worker = harness.start_worker("--reload", "--concurrency", 2)

@@ -63,7 +63,9 @@ def test_failing_handler_triggers_message_failed_and_message_dead_signals(
     assert (dead.reason, dead.error) == ("max_attempts", "RuntimeError: simulated failure")
 
 
-def test_failure_log_includes_queue_and_next_step(live_harness: WorkerHarness, group: str) -> None:
+def test_failure_log_names_the_queue_and_says_whether_the_message_will_be_retried(
+    live_harness: WorkerHarness, group: str
+) -> None:
     message = live_harness.publish("fail", group)
     live_harness.traces.wait_for("message_dead", group=group)
 

@@ -92,7 +92,7 @@ def test_explanation_includes_state_and_reason():
         assert re.search(pattern, explanation.reason)
 
 
-def test_lease_start_is_derived_from_token():
+def test_lease_start_time_is_derived_from_the_fencing_token():
     explanation = explain(**LEASED)
 
     assert explanation.leased_since == from_epoch_ms(1796007991000)
@@ -138,7 +138,7 @@ def test_corrupt_message_has_empty_topic():
     assert (message.published_at, message.size_bytes) == (from_epoch_ms(1796007990000), 2)
 
 
-def test_filter_is_converted_to_entry_id_ranges():
+def test_dead_letter_filter_is_converted_to_entry_id_ranges():
     for selection, oldest_first, newest_first in [
         (LetterFilter(), [("-", "+")], [("+", "-")]),
         (LetterFilter(since=from_epoch_ms(5), group="g"), [("5-0", "+")], [("+", "5-0")]),

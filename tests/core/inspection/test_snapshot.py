@@ -45,13 +45,13 @@ def test_leased_group_is_decoded():
     assert view.due_at == from_epoch_ms(1796008021297)
 
 
-def test_group_due_in_current_millisecond_is_due_with_zero_wait():
+def test_group_that_becomes_due_this_millisecond_has_zero_wait_time():
     [view] = decode_snapshot(waiting=[group(due=b"%d.999" % NOW)]).waiting
 
     assert (view.state, view.wait_seconds) == ("due", 0)
 
 
-def test_wait_time_of_group_added_at_front_is_measured_from_publish_time():
+def test_wait_time_is_measured_from_publish_time_if_due_time_is_zero():
     unknown, known = decode_snapshot(waiting=[group(due=b"0", head=b""), group(due=b"0")]).waiting[
         ::-1
     ]

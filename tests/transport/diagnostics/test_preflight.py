@@ -164,7 +164,7 @@ def suggested_rules(finding: Finding) -> str:
 
 
 @pytest.mark.failure_mode(row=24)
-def test_missing_permission_is_reported_with_working_fix(
+def test_missing_permission_is_reported_with_acl_rules_that_grant_it(
     spare_server: Server, raw_client: redis.Redis
 ):
     raw_client.execute_command("ACL", "LOG", "RESET")
@@ -188,7 +188,9 @@ def test_missing_permission_is_reported_with_working_fix(
     assert raw_client.acl_log() == []
 
 
-def test_ping_is_only_required_for_health_checks(spare_server: Server, raw_client: redis.Redis):
+def test_ping_permission_is_required_only_if_health_checks_are_enabled(
+    spare_server: Server, raw_client: redis.Redis
+):
     rules = "~gq:* +@all -ping"
     assert check_with_acl(spare_server, raw_client, rules) == []
 
@@ -226,13 +228,13 @@ def test_renamed_command_is_reported(kind: Kind, tmp_path: Path):
     assert "run zadd on" in finding.text
 
 
-def test_fakeredis_has_no_denied_commands():
+def test_permission_check_passes_on_fakeredis():
     transport = RedisTransport(fakeredis.FakeRedis(), "gq:{default:0}")
 
     assert denied_commands(transport) == []
 
 
-def test_every_command_has_complete_acl_example(
+def test_permission_check_has_a_valid_example_of_every_command(
     redis_client: redis.Redis,
 ):
     known = redis_client.command()

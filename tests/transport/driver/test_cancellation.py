@@ -85,7 +85,7 @@ async def test_cancellation_does_not_affect_concurrent_calls(
     await transport.close()
 
 
-async def test_publish_after_cancellation_is_not_treated_as_retry(
+async def test_message_published_after_a_cancelled_call_is_stored(
     server: Server, redis_client: redis.Redis, queue_prefix: str
 ):
     transport = AsyncRedisTransport(redis.asyncio.Redis.from_url(server.url), queue_prefix)

@@ -112,7 +112,7 @@ async def test_unsupported_client_is_rejected():
             build(client)
 
 
-def test_cloned_sentinel_client_keeps_discovery():
+def test_cloned_sentinel_client_uses_the_same_sentinels_and_service_name():
     sentinel = redis.sentinel.Sentinel([("127.0.0.1", 1)])
     clone = clone_client(sentinel.master_for("primary", db=3))
 
@@ -144,7 +144,7 @@ async def test_async_conversion_preserves_connection_options():
         assert type(connection).__name__ == client.connection_pool.connection_class.__name__
 
 
-def test_socket_timeout_is_clamped():
+def test_socket_timeout_of_cloned_client_is_kept_within_limits():
     for configured in (None, 0.1, 600):
         for patient in (True, False):
             clone = clone_client(redis.Redis(socket_timeout=configured), patient=patient)

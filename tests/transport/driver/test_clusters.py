@@ -217,7 +217,7 @@ def on_retry(transport: Any, callback: Callable[[], object]) -> None:
 
 
 @pytest.mark.parametrize("transport_class", TRANSPORTS)
-async def test_unreachable_cluster_error_says_nothing_was_stored(
+async def test_error_says_nothing_was_stored_if_cluster_is_unreachable(
     transport_class: type, open_transport: TransportFactory
 ):
     transport = open_transport(

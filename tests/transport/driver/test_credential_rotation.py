@@ -102,7 +102,7 @@ async def test_new_credentials_trigger_reconnect(
     await transport.close()
 
 
-async def test_constantly_changing_token_causes_one_reconnect_per_interval(
+async def test_transport_reconnects_once_per_refresh_interval_if_credentials_keep_changing(
     transport: Any, raw_client: redis.Redis, clock: list[float]
 ):
     transport, tokens = transport
@@ -140,7 +140,7 @@ async def test_provider_failure_only_affects_new_connections(
     assert raw_client.llen("gq:{q:0}:q:group") == 3
 
 
-async def test_async_provider_is_awaited():
+async def test_async_credential_provider_is_awaited():
     class SyncAndAsync(TokenProvider):
         async def get_credentials_async(self) -> tuple[str, str]:
             return USER, "awaited"

@@ -108,7 +108,9 @@ def rejecting_writes(server: Server) -> Iterator[None]:
 
 
 @pytest.mark.long
-async def test_failover_wait_is_per_node_and_resets_on_recovery(cluster: Cluster, connect: Connect):
+async def test_calls_stop_waiting_for_a_failing_node_until_it_recovers(
+    cluster: Cluster, connect: Connect
+):
     (first, *others), (healthy, *_) = (shards_on(cluster, node) for node in cluster.nodes)
     transport = connect(cluster.url, FAILOVER_PATIENCE=0.2)
     attempts = record_attempts(transport)
@@ -146,7 +148,7 @@ async def test_transports_using_the_same_sentinel_share_the_failover_wait(
         await send(transport)
 
 
-def test_overlapping_failover_waits_count_once_and_old_outages_are_forgotten(
+def test_total_failover_wait_excludes_overlaps_and_old_outages(
     monkeypatch: pytest.MonkeyPatch,
 ):
     nodes, now = node_health.Health(), 10
@@ -176,7 +178,7 @@ async def test_outbox_calls_are_retried_only_once_when_server_is_down(
     assert len(attempts) == 2
 
 
-async def test_unresponsive_server_causes_one_timeout_for_all_shards(
+async def test_calls_to_other_shards_fail_immediately_after_a_server_times_out(
     spare_server: Server, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(client_cloning, "SOCKET_TIMEOUT_SECONDS", 0.2)
@@ -239,7 +241,7 @@ def test_discovery_tries_short_timeout_before_normal_timeout():
 
 
 @pytest.mark.long
-async def test_unannounced_hostname_is_an_error_but_null_endpoint_is_supported(
+async def test_cluster_node_may_omit_its_endpoint_but_not_a_required_hostname(
     cluster: Cluster, connect: Connect
 ):
     def prefer(endpoint_type: str) -> None:
@@ -270,7 +272,7 @@ def count_waits(server: Server) -> int:
 
 
 @pytest.mark.long
-async def test_missing_replicas_cause_one_timeout_per_node(
+async def test_wait_for_missing_replicas_times_out_only_once_per_node(
     cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(write_confirmation, "WAIT_MS", 1)

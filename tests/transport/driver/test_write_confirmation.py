@@ -99,7 +99,7 @@ def test_retried_publish_waits_for_replica_but_ack_does_not(
         assert transport.ack(transport.claim("worker", ONE_HOUR)) == 0
 
 
-async def test_primary_demotion_while_waiting_for_replicas_reports_unknown_outcome(
+async def test_publish_outcome_is_unknown_if_primary_is_demoted_before_replicas_confirm(
     own_server: Server, settings: Any, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(WAIT_MS, 3_600_000)

@@ -105,7 +105,7 @@ async def test_only_failed_message_of_batch_is_dead_lettered(shard: Shard):
     assert (dead_letter[b"deliveries"], dead_letter[b"failures"]) == (b"1", b"1")
 
 
-async def test_settlement_with_done_count_out_of_range_for_batch_is_rejected(shard: Shard):
+async def test_batch_settlement_with_invalid_done_count_is_rejected(shard: Shard):
     await publish_numbers(shard)
     [lease] = await fetch(shard, batch=3)
     before = shard.dump()
@@ -121,7 +121,7 @@ async def test_settlement_with_done_count_out_of_range_for_batch_is_rejected(sha
     assert shard.dump() == before
 
 
-async def test_stale_token_cannot_settle_batch(shard: Shard):
+async def test_batch_settlement_with_a_stale_token_is_rejected(shard: Shard):
     await publish_numbers(shard)
     [stale] = await fetch(shard, batch=5)
     shard.expire_lease("group")
@@ -164,7 +164,7 @@ async def test_released_batch_is_redelivered_as_batch(shard: Shard):
 # After a crash ------------------------------------------------------------------------------
 
 
-async def test_crashed_batch_is_redelivered_individually(shard: Shard):
+async def test_messages_of_a_batch_are_redelivered_one_at_a_time_after_a_crash(shard: Shard):
     await publish_numbers(shard)
     await fetch(shard, batch=3)
     shard.expire_lease("group")
@@ -209,7 +209,9 @@ async def test_only_poison_message_of_batch_exhausts_its_attempts(shard: Shard):
     assert get_batch_record(shard) is None
 
 
-async def test_message_redelivered_alone_counts_once_in_stats_and_rate_limit(shard: Shard):
+async def test_redelivery_after_a_batch_crash_counts_as_one_message_in_stats_and_rate_limit(
+    shard: Shard,
+):
     await publish_numbers(shard, 3)
     await fetch(shard, batch=3)
     shard.expire_lease("group")
@@ -287,7 +289,7 @@ async def test_fetch_is_limited_by_payload_size(shard: Shard):
     assert 4 <= len(payloads(lease)) <= 17
 
 
-async def test_large_batch_needs_few_commands(real_shard: Shard):
+async def test_large_batch_is_read_with_at_most_two_lrange_commands(real_shard: Shard):
     await publish_numbers(real_shard, 1000)
     leases: list[Lease] = []
 
@@ -307,7 +309,7 @@ async def create_dead_letter(shard: Shard) -> None:
     await settle(shard, Settlement.dead(await shard.claim(), "why"))
 
 
-async def test_redrive_inserts_after_leased_batch(shard: Shard):
+async def test_redriven_message_is_queued_behind_a_leased_batch(shard: Shard):
     await create_dead_letter(shard)
     await publish_numbers(shard)
     [lease] = await fetch(shard, batch=3)
@@ -319,7 +321,7 @@ async def test_redrive_inserts_after_leased_batch(shard: Shard):
     assert payloads(next_lease) == [b"dead", b"3", b"4"]
 
 
-async def test_redrive_inserts_after_isolated_message(shard: Shard):
+async def test_redriven_message_is_queued_behind_a_message_leased_in_isolation(shard: Shard):
     await create_dead_letter(shard)
     await publish_numbers(shard)
     await fetch(shard, batch=3)

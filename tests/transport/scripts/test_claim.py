@@ -201,7 +201,7 @@ async def test_manually_emptied_groups_are_cleaned_up(shard: Shard):
     assert shard.redis.zrange(shard.keys.ready(0), 0, -1) == [b"live"]
 
 
-async def test_locked_group_with_stale_score_is_deferred(shard: Shard):
+async def test_leased_group_is_not_claimed_again_even_if_it_appears_due(shard: Shard):
     await shard.publish("group")
     await shard.claim()
     shard.make_due("group", 0)

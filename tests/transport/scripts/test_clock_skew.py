@@ -61,7 +61,7 @@ async def test_due_groups_keep_their_order_after_backward_clock_jump(shard: Shar
 
 
 @pytest.mark.failure_mode(row=40)
-async def test_lease_keeps_its_duration(shard: Shard):
+async def test_lease_keeps_its_remaining_time_after_backward_clock_jump(shard: Shard):
     await lease_one(shard, "leased", visibility=10)
     rewind_clock(shard)
 
@@ -101,7 +101,9 @@ async def test_pauses_holds_and_long_backoffs_are_preserved(shard: Shard):
     assert shard.place("long backoff")[1] > shard.now_ms() + 2 * HOUR_MS
 
 
-async def test_group_waiting_for_a_handler_can_be_adopted_after_clock_jump(shard: Shard):
+async def test_group_without_a_handler_is_claimable_once_one_is_added_after_a_clock_jump(
+    shard: Shard,
+):
     await shard.publish("unhandled")
     lease = await shard.claim()
     await shard.transport.settle(Settlement.unhandled(lease, 3600, "gone"))

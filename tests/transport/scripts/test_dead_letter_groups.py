@@ -82,7 +82,7 @@ async def test_group_is_dead_lettered_in_order(shard: Shard):
     assert remaining <= {"backlog", "dead", "fence", "publisher", "stats", "wake"}
 
 
-async def test_single_message_group_needs_no_dead_letter_marker(shard: Shard):
+async def test_new_message_is_delivered_after_a_single_message_group_is_dead_lettered(shard: Shard):
     await fail_group(shard, 1)
 
     assert get_flags(shard) is None
@@ -114,7 +114,7 @@ async def test_large_group_is_dead_lettered_incrementally(sync_shard: Shard):
     check(shard)
 
 
-async def test_batch_messages_before_failure_are_acked(shard: Shard):
+async def test_messages_before_the_failed_one_in_a_batch_are_acked(shard: Shard):
     ids = await shard.publish("group", b"0", b"1", b"2", b"3")
     [lease] = (await shard.turn(batch=3)).leases
 
@@ -246,7 +246,7 @@ async def test_messages_redriven_to_tail_are_delivered(shard: Shard):
 # Corrupt state ----------------------------------------------------------------------------
 
 
-async def test_wrong_key_type_defers_only_affected_group(shard: Shard):
+async def test_key_of_wrong_type_delays_dead_lettering_but_not_other_groups(shard: Shard):
     for name in ("dead", "q:group"):
         with shard.row(name):
             await fail_group(shard, 3)
@@ -292,7 +292,9 @@ async def test_dead_letter_marker_is_cleared_when_group_is_empty(shard: Shard):
     assert shard.places("group") == []
 
 
-async def test_wrong_type_of_doomed_or_rates_key_fails_before_writing(sync_shard: Shard):
+async def test_fetch_writes_nothing_if_a_dead_lettering_or_rate_key_has_the_wrong_type(
+    sync_shard: Shard,
+):
     shard = sync_shard
     for name in ("doomed", "rates"):
         with shard.row(name):

@@ -273,7 +273,7 @@ async def test_redrive_prepends_in_original_order(shard: Shard):
     assert await drain(shard) == [1, 2, 3, 4, 5]
 
 
-async def test_redrive_inserts_after_leased_head(shard: Shard):
+async def test_redriven_messages_are_queued_behind_the_leased_message(shard: Shard):
     await publish_dead_letters(shard, "group", 1, 2)
     await shard.publish("group", body(3), body(4))
     running = await shard.transport.claim("worker", 60)
@@ -393,7 +393,7 @@ async def test_interrupted_redrive_leaves_group_paused_and_is_resumable(sync_sha
         assert await drain(shard) == list(range(250))
 
 
-async def test_redrive_resumes_group_even_if_reply_to_its_pause_call_was_lost(sync_shard: Shard):
+async def test_redrive_does_not_leave_group_paused_after_a_lost_reply(sync_shard: Shard):
     shard = sync_shard
     add_dead_letters(shard, ["group"], 101)
     flow = bulk_flow(shard, "redrive", ALL_DEAD_LETTERS, to_tail=False)
@@ -441,7 +441,7 @@ async def test_halted_group_stays_halted_after_redrive(shard: Shard):
     assert (CODEC.decode(lease.payload).payload, lease.deliveries) == (1, 1)
 
 
-async def test_redrive_to_front_unparks_group(shard: Shard):
+async def test_redrive_to_front_makes_a_parked_group_due(shard: Shard):
     await publish_dead_letters(shard, "group", 1)
     await shard.publish("group", body(2))
     await shard.transport.nack(await shard.transport.claim("worker", 60), 3600, error="boom")
@@ -706,7 +706,7 @@ async def test_group_halts_when_stream_ids_run_out(real_shard: Shard):
         assert (await shard.transport.claim("worker", 60)).id == first.id
 
 
-async def test_group_dead_lettering_waits_when_stream_ids_run_out(real_shard: Shard):
+async def test_dead_lettering_a_group_is_postponed_when_stream_ids_run_out(real_shard: Shard):
     shard = real_shard
     await shard.publish("group", b"1", b"2")
     lease = await shard.transport.claim("worker", 60)
@@ -721,7 +721,7 @@ async def test_group_dead_lettering_waits_when_stream_ids_run_out(real_shard: Sh
     check(shard)
 
 
-async def test_drop_and_redrive_ignore_newer_dead_letters(shard: Shard):
+async def test_drop_and_redrive_ignore_dead_letters_added_while_they_run(shard: Shard):
     async def add_late_entry() -> None:
         add_dead_letter(shard, None, "late")
 

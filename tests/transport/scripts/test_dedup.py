@@ -154,7 +154,7 @@ async def test_key_only_dedup_ignores_content_and_group(shard: Shard):
     assert bodies(await handle_all(shard, want=1)) == [b"first", b"1"]
 
 
-async def test_key_only_dedup_still_stores_digest(shard: Shard):
+async def test_message_deduplicated_by_key_only_still_has_its_content_digest_stored(shard: Shard):
     # Older publishers and those that compare content need the digest.
     await send(shard, keyed("compared"), by_key("alone"))
     stored = [shard.redis.get(shard.named(f"dedup:{key}"))[32:] for key in ("compared", "alone")]
@@ -169,7 +169,7 @@ async def test_key_only_dedup_still_stores_digest(shard: Shard):
 # Conflicts -------------------------------------------------------------------------------------
 
 
-async def test_conflict_rejects_whole_call(shard: Shard):
+async def test_dedup_conflict_rejects_every_message_in_the_call(shard: Shard):
     first, fresh = keyed("key"), keyed("new", body=b"1")
     for name, first_id, envelopes in (
         ("another body", first.id, [keyed("new"), keyed("key", body=b"other")]),
@@ -188,7 +188,7 @@ async def test_conflict_rejects_whole_call(shard: Shard):
             assert shard.dump() == before
 
 
-async def test_wrong_key_type_fails_before_writing(sync_shard: Shard):
+async def test_publish_writes_nothing_if_a_key_has_the_wrong_type(sync_shard: Shard):
     shard = sync_shard
     for name in ("dedup:key", "publisher:me", "q:group", "scheduled"):
         with shard.row(name):
@@ -257,7 +257,9 @@ async def test_retried_publish_reports_the_same_conflict(proxied_shard: Shard, p
     assert ":publisher:" in changed
 
 
-async def test_retried_publish_does_not_conflict_with_reused_dedup_key(shard: Shard):
+async def test_retried_publish_succeeds_even_if_another_message_has_reused_its_dedup_key(
+    shard: Shard,
+):
     envelopes = [keyed("key"), keyed("scheduled", due="+5000000"), keyed("other", "elsewhere")]
     call = calls.publish(shard.prefix, envelopes, publisher="me", sequence=1)
     await shard.transport.perform(call)

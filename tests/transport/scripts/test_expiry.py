@@ -67,7 +67,7 @@ async def test_expired_head_is_dropped_on_claim(shard: Shard):
             audit(shard)
 
 
-async def test_expired_messages_between_live_ones_are_dropped(shard: Shard):
+async def test_expired_messages_in_the_middle_of_a_group_are_dropped(shard: Shard):
     live = [envelope("group", b"%d" % number) for number in range(3)]
     old = [expiring("group", b"old") for _ in range(3)]
     await send_expired(shard, live[0], old[0], live[1], old[1], old[2], live[2])
@@ -213,7 +213,7 @@ async def test_expired_held_message_blocks_group_until_due(shard: Shard):
     assert leftover_keys(shard) == set()
 
 
-async def test_corrupt_element_never_expires(shard: Shard):
+async def test_corrupt_message_never_expires(shard: Shard):
     start = b"a" * 45
     for head in (b"f" * 58, start + b"0000000000e00", start + b"0x00000000001", b"short"):
         with shard.row(head):

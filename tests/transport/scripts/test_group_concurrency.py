@@ -142,7 +142,7 @@ async def test_retried_message_has_its_own_delivery_and_failure_counts(shard: Sh
     assert redelivered.token > second.token
 
 
-async def test_retry_gets_slot_before_new_messages(shard: Shard):
+async def test_retried_message_gets_a_free_slot_before_new_messages(shard: Shard):
     await publish_concurrent(shard, 5, width=2)
     first, second = await fetch(shard)
     [third] = await settle(shard, Settlement.retry(first, 3600, "boom"), want=1)
@@ -340,7 +340,7 @@ async def test_width_one_does_not_make_group_concurrent(shard: Shard):
     assert not shard.redis.exists(shard.named("wide"), shard.named("paused"))
 
 
-async def test_held_message_that_increases_width_still_waits(shard: Shard):
+async def test_held_message_waits_until_due_even_if_it_increases_the_width(shard: Shard):
     await publish_concurrent(shard, 1, width=2)
     await fetch(shard)
     options = EnvelopeOptions(width=4, hold=True, due=LATER)
@@ -408,7 +408,7 @@ async def test_halt_affects_only_one_message(shard: Shard):
     assert leftover_keys(shard) == {"dead"}
 
 
-async def test_skipping_halted_in_progress_message_wakes_worker(shard: Shard):
+async def test_skipping_a_halted_message_wakes_a_worker(shard: Shard):
     await publish_concurrent(shard, 2, width=2)
     first, _ = await fetch(shard)
     await publish_concurrent(shard, 1, width=1)
@@ -544,7 +544,7 @@ async def test_explain_inspect_and_peek_support_concurrent_groups(shard: Shard):
         assert (page.depth, [message.id for message in page.messages]) == (5, ids[start:][:limit])
 
 
-async def test_explain_supports_group_with_only_subgroups(shard: Shard):
+async def test_explain_describes_a_group_whose_messages_are_all_in_progress(shard: Shard):
     await publish_concurrent(shard, 4, width=4)
     parked, halted, *_ = await fetch(shard)
     await settle(
@@ -566,7 +566,7 @@ async def test_explain_supports_group_with_only_subgroups(shard: Shard):
 # Corrupt state ----------------------------------------------------------------------------
 
 
-async def test_corrupt_element_acquires_and_releases_slot(shard: Shard):
+async def test_corrupt_message_frees_its_slot_when_dead_lettered(shard: Shard):
     for junk in (b"", b"junk", b"x" * 31, b"\xff"):
         with shard.row(junk):
             await publish_concurrent(shard, 4, width=2)
@@ -587,7 +587,7 @@ async def test_corrupt_element_acquires_and_releases_slot(shard: Shard):
             assert [dead_letter[b"group"] for dead_letter in dead_letters] == [b"group"] * 4
 
 
-async def test_corrupt_element_in_subgroup_can_be_skipped(shard: Shard):
+async def test_corrupt_in_progress_message_can_be_skipped(shard: Shard):
     await publish_concurrent(shard, 2, width=2)
     shard.redis.lset(shard.keys.fifo("group"), 0, b"junk")
     for lease in await fetch(shard):
@@ -598,7 +598,7 @@ async def test_corrupt_element_in_subgroup_can_be_skipped(shard: Shard):
     assert shard.redis.zcard(shard.named("places:group")) == 1
 
 
-async def test_operations_ignore_unrelated_group_listed_in_slot_set(shard: Shard):
+async def test_corrupt_slot_record_does_not_let_operations_affect_another_group(shard: Shard):
     for build, *arguments in (
         (calls.purge, ["group"]),
         (calls.release, "group"),
@@ -675,7 +675,7 @@ async def test_width_increase_writes_nothing_if_ready_set_key_has_wrong_type(sha
             assert shard.dump() == before
 
 
-async def test_wrong_width_key_type_fails_before_writing(shard: Shard):
+async def test_publish_and_redrive_write_nothing_if_the_width_key_has_the_wrong_type(shard: Shard):
     await publish_concurrent(shard, 1)
     await dead_letter_all(shard)
     [later] = await send(

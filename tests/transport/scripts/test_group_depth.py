@@ -29,7 +29,7 @@ def set_max_depth(shard: Shard, depth: int) -> None:
     shard.unwrapped._max_group_depth = depth
 
 
-async def test_full_group_rejects_whole_call(shard: Shard):
+async def test_publish_stores_nothing_if_any_group_is_full(shard: Shard):
     set_max_depth(shard, 3)
     await shard.publish_many([("a", b"1", 0), ("b", b"1", 0), ("b", b"2", 0)])
     before = shard.dump()
@@ -78,7 +78,7 @@ async def test_due_scheduled_messages_and_redrives_ignore_depth_limit(shard: Sha
     assert bodies(await handle_all(shard)) == [b"dead", b"1", b"2", b"3", b"4", b"5"]
 
 
-async def test_call_is_limited_to_500_messages(shard: Shard):
+async def test_publish_call_is_limited_to_500_messages_if_a_depth_limit_is_set(shard: Shard):
     set_max_depth(shard, 1_000)
 
     with pytest.raises(InvalidArgument, match="1 to 500"):
@@ -89,7 +89,7 @@ async def test_call_is_limited_to_500_messages(shard: Shard):
 # Retries ----------------------------------------------------------------------------------
 
 
-async def test_retry_of_call_that_filled_group_succeeds(shard: Shard):
+async def test_retried_publish_succeeds_even_if_its_first_attempt_filled_the_group(shard: Shard):
     call = calls.publish(
         shard.prefix, [envelope("group")], publisher="me", sequence=1, max_group_depth=1
     )
@@ -99,7 +99,7 @@ async def test_retry_of_call_that_filled_group_succeeds(shard: Shard):
     assert shard.depth("group") == 1
 
 
-async def test_rejected_calls_reuse_publisher_id(proxied_shard: Shard):
+async def test_publisher_keeps_its_id_after_a_rejected_publish(proxied_shard: Shard):
     set_max_depth(proxied_shard, 1)
     await send(proxied_shard, keyed("key"))
     for number in range(3):
@@ -112,7 +112,7 @@ async def test_rejected_calls_reuse_publisher_id(proxied_shard: Shard):
     assert len([name for name in proxied_shard.names() if name.startswith("publisher:")]) == 1
 
 
-async def test_late_arriving_publish_request_is_ignored_after_retry_was_rejected(
+async def test_rejected_publish_is_not_stored_later_by_a_delayed_request(
     proxied_shard: Shard, proxy: Proxy
 ):
     set_max_depth(proxied_shard, 1)
@@ -129,7 +129,7 @@ async def test_late_arriving_publish_request_is_ignored_after_retry_was_rejected
     assert bodies(await handle_all(proxied_shard)) == [b"after"]
 
 
-async def test_rejected_retry_succeeds_if_late_original_request_was_stored(
+async def test_publish_succeeds_if_its_delayed_request_is_stored_once_the_group_has_room(
     proxied_shard: Shard, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ):
     set_max_depth(proxied_shard, 1)
@@ -149,7 +149,7 @@ async def test_rejected_retry_succeeds_if_late_original_request_was_stored(
     assert proxied_shard.depth("group") == 1
 
 
-async def test_publish_reports_unknown_outcome_if_rejection_cannot_be_confirmed(
+async def test_publish_to_full_group_reports_unknown_outcome_after_repeated_network_errors(
     proxied_shard: Shard, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ):
     set_max_depth(proxied_shard, 1)

@@ -129,7 +129,7 @@ REMOVAL_METHODS: dict[str, Callable[[Shard, str], Awaitable[object]]] = {
 }
 
 
-async def test_hold_applies_when_message_becomes_head(shard: Shard):
+async def test_held_message_still_waits_when_it_reaches_the_front_of_its_group(shard: Shard):
     for name, remove in REMOVAL_METHODS.items():
         with shard.row(name):
             [first] = await shard.publish("group", b"first")
@@ -171,7 +171,7 @@ REQUEUE_METHODS: dict[str, Callable[[Shard, Lease], Awaitable[object]]] = {
 }
 
 
-async def test_requeued_head_is_not_blocked_by_held_message(shard: Shard):
+async def test_held_message_does_not_delay_redelivery_of_an_earlier_message(shard: Shard):
     for name, requeue in REQUEUE_METHODS.items():
         with shard.row(name):
             [first] = await shard.publish("group")
@@ -276,7 +276,7 @@ async def test_cancelling_held_head_unblocks_group(shard: Shard):
     assert shard.redis.hget(shard.named("backlog"), "0") == b"0"
 
 
-async def test_cancel_keeps_group_state(shard: Shard):
+async def test_cancelling_a_held_message_does_not_change_the_group_state(shard: Shard):
     for state in ("waiting", "leased", "paused"):
         with shard.row(state):
             before = [] if state == "paused" else [b"1", b"2"]
@@ -322,7 +322,7 @@ async def test_due_held_message_cannot_be_cancelled_or_rescheduled(shard: Shard)
     audit(shard)
 
 
-async def test_leased_held_head_is_unaffected_by_cancel_and_reschedule(shard: Shard):
+async def test_held_message_cannot_be_cancelled_or_rescheduled_while_leased(shard: Shard):
     [identifier] = await send(shard, held("group"))
     # The scripts never lease a held message early, so create that state manually.
     shard.make_due("group", 0)
@@ -366,7 +366,7 @@ async def test_reschedule_changes_due_time_of_held_message(shard: Shard):
     audit(shard)
 
 
-async def test_reschedule_keeps_group_state(shard: Shard):
+async def test_rescheduling_a_held_message_does_not_change_the_group_state(shard: Shard):
     for state in ("waiting", "leased", "paused"):
         for due in ("1", f"+{SOON_MS}"):
             with shard.row((state, due)):
@@ -405,7 +405,7 @@ async def test_purge_unschedules_held_messages(shard: Shard):
     assert await reschedule(shard, removed, "+5") is False
 
 
-async def test_held_message_records_left_by_purge_are_removed_when_due(shard: Shard):
+async def test_leftover_records_of_purged_held_messages_are_removed_when_due(shard: Shard):
     await send(shard, *(held("group") for _ in range(1500)))
     assert (await shard.perform(calls.purge, ["group"])).messages == 1500
     cancelled, *remaining = (
@@ -423,7 +423,7 @@ async def test_held_message_records_left_by_purge_are_removed_when_due(shard: Sh
     assert stat(shard, "cancelled") == 0
 
 
-async def test_corrupt_scheduled_data_is_not_promoted(shard: Shard):
+async def test_corrupt_scheduled_message_is_kept_but_not_enqueued(shard: Shard):
     [identifier] = await send(shard, scheduled("group"))
     stored = shard.redis.hget(shard.named("scheduled:data"), identifier)
     for other, data in (("a" * 32, stored), ("b" * 32, b"M000000000" + b"b" * 32 + b"1" * 26)):

@@ -121,7 +121,7 @@ async def test_each_group_is_counted_in_one_state(shard: Shard):
     assert held["paused"].due_at is None
 
 
-async def test_group_view_shows_head_and_lease(shard: Shard):
+async def test_snapshot_shows_the_first_message_and_lease_of_a_group(shard: Shard):
     head, _ = await shard.publish("ünïcode", b"1", b"2", priority=4)
     lease = await shard.transport.claim("worker", 60)
 
@@ -156,7 +156,7 @@ async def test_lists_are_ordered_and_limited(shard: Shard):
     assert sum(view.leased for view in snapshot.tiers) == 10
 
 
-async def test_snapshot_lists_parked_group_even_if_leases_exceed_the_limit(shard: Shard):
+async def test_snapshot_lists_a_parked_group_even_if_many_groups_are_leased(shard: Shard):
     await shard.publish_many([(f"group-{number}", b"1", 0) for number in range(30)])
     result = await shard.transport.turn("worker", [], 30, visibility=60)
     await shard.transport.nack(result.leases[0], 3600)
@@ -166,7 +166,7 @@ async def test_snapshot_lists_parked_group_even_if_leases_exceed_the_limit(shard
     assert [view.group for view in snapshot.parked] == ["group-0"]
 
 
-async def test_snapshot_reports_partial_lease_count(shard: Shard):
+async def test_snapshot_reports_when_there_are_too_many_leases_to_count(shard: Shard):
     await shard.publish_many([(f"group-{number}", b"1", number % 5) for number in range(3000)])
     for _ in range(8):
         await shard.transport.turn("worker", [], 375, visibility=600)

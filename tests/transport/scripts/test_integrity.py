@@ -147,7 +147,9 @@ async def test_corruption_does_not_cause_busy_loop(
 
 
 @pytest.mark.parametrize("operation", ["skip", "purge", "resume"])
-async def test_malformed_subgroup_pause_is_repaired_as_halt(sync_shard: Shard, operation: str):
+async def test_repair_marks_in_progress_message_as_halted_if_its_pause_record_is_malformed(
+    sync_shard: Shard, operation: str
+):
     shard = sync_shard
     await send(shard, concurrent("group", width=2))
     lease = await shard.claim()
@@ -249,7 +251,7 @@ async def assert_reported_only(shard: Shard, *expected: tuple[str, str]) -> None
     assert shard.dump() == before
 
 
-async def test_corrupt_element_is_reported_with_position(sync_shard: Shard):
+async def test_corrupt_message_is_reported_with_its_position(sync_shard: Shard):
     shard = sync_shard
     invalid_elements = ["nonsense", ELEMENT.replace("0", "G"), f"{ID}179600762712x{NEVER}"]
     invalid_elements += [f"{ID}1796007627120never........", ""]
@@ -334,7 +336,7 @@ async def test_unknown_key_is_reported(sync_shard: Shard):
     await assert_reported_only(sync_shard, *((name, "unknown-key") for name in names))
 
 
-async def test_repaired_subgroup_gets_next_slot(sync_shard: Shard):
+async def test_repaired_in_progress_message_gets_the_next_free_slot(sync_shard: Shard):
     shard = sync_shard
     await send(shard, *(concurrent("group", b"%d" % number, width=2) for number in range(3)))
     first, second = (await shard.transport.turn("worker", [], 2, visibility=60)).leases
@@ -350,7 +352,7 @@ async def test_repaired_subgroup_gets_next_slot(sync_shard: Shard):
     assert [lease.id for lease in result.leases] == [first.id]
 
 
-async def test_wrong_group_key_type_does_not_abort_audit(sync_shard: Shard):
+async def test_audit_continues_if_a_group_key_has_the_wrong_type(sync_shard: Shard):
     shard = sync_shard
     with collect_failures() as row:
         for name in ("q:group", "lock:group", "batch:group", "places:group", "worker:w"):
@@ -372,7 +374,7 @@ async def test_wrong_group_key_type_does_not_abort_audit(sync_shard: Shard):
                 assert ("other", "no-tier") in repaired
 
 
-async def test_wrong_queue_key_type_aborts_audit(sync_shard: Shard):
+async def test_audit_stops_if_a_queue_key_has_the_wrong_type(sync_shard: Shard):
     shard = sync_shard
     await waiting(shard)
     with collect_failures() as row:
@@ -459,7 +461,7 @@ async def test_audit_reads_bounded_data_per_call(sync_shard: Shard, monkeypatch)
     assert len(done) >= 3, "each call should stop after 4 MB"
 
 
-async def test_audit_and_repair_limit_reported_faults(sync_shard: Shard):
+async def test_audit_and_repair_list_no_more_faults_than_the_limit(sync_shard: Shard):
     shard = sync_shard
     await shard.publish_many([(f"group-{number}", b"1", 0) for number in range(300)])
     shard.redis.delete(shard.named("prio"))
@@ -484,7 +486,7 @@ def _low_count_limit() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("_low_count_limit")
-async def test_backlog_mismatch_based_on_approximate_count_is_not_repaired(sync_shard: Shard):
+async def test_backlog_counter_is_not_repaired_from_an_approximate_count(sync_shard: Shard):
     shard = sync_shard
     await shard.publish_many([(f"group-{n}", b"1", n % 2) for n in range(1100)])
     await shard.transport.turn("worker", [], 400, visibility=600)
@@ -511,7 +513,7 @@ async def test_repairing_many_groups_leaves_correct_backlog_counters_unchanged(s
 
 
 @pytest.mark.usefixtures("_low_count_limit")
-async def test_non_numeric_backlog_is_replaced_with_count(sync_shard: Shard):
+async def test_repair_recalculates_a_non_numeric_backlog_counter(sync_shard: Shard):
     shard = sync_shard
     await shard.publish_many([(f"group-{n}", b"1", n % 2) for n in range(130)])
     for junk in ("abc", "9" * 30):

@@ -59,7 +59,7 @@ async def test_large_renewal_is_split_into_calls(shard: Shard):
 # Recovering ----------------------------------------------------------------------------------
 
 
-async def test_recover_releases_only_leases_that_worker_claimed_after_given_token(shard: Shard):
+async def test_recover_releases_only_newer_leases_of_the_given_worker(shard: Shard):
     await shard.publish_many([(group, b"1", 0) for group in "abcde"])
     await shard.transport.nack(await shard.claim(), error="boom")
     b, c = await shard.claim(), await shard.claim()
@@ -144,7 +144,7 @@ async def test_leases_recovered_from_dead_worker_count_as_crashes(shard: Shard):
 # Late fetches -----------------------------------------------------------------------------
 
 
-async def test_abandoned_fetch_settles_but_does_not_claim(shard: Shard):
+async def test_abandoned_fetch_applies_its_settlements_but_claims_no_groups(shard: Shard):
     await shard.publish("group", b"1", b"2")
     lease = await shard.claim()
     await shard.publish("other")

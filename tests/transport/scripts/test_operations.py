@@ -194,7 +194,7 @@ async def test_release_requeues_without_counting_delivery(shard: Shard):
     assert redelivered.token > first.token
 
 
-async def test_release_with_token_ignores_other_leases(shard: Shard):
+async def test_release_has_no_effect_if_the_token_does_not_match(shard: Shard):
     await shard.publish("group")
     first = await shard.transport.claim("worker", 30)
     await release(shard)
@@ -486,7 +486,7 @@ async def test_resume_clears_malformed_pause(shard: Shard):
         await shard.publish("group")
 
 
-async def test_redrive_ignores_zero_size_batch_record(shard: Shard):
+async def test_lease_can_be_acked_after_redrive_despite_a_corrupt_batch_size(shard: Shard):
     ids = await shard.publish("group", b"1", b"2")
     await shard.transport.perform(calls.skip(shard.prefix, "group", ids[0]))
     lease = await shard.transport.claim("worker", 60)

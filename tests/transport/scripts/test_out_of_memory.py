@@ -31,7 +31,7 @@ def exhaust_memory(shard: Shard) -> None:
 
 
 @pytest.mark.failure_mode(row=25)
-async def test_publish_and_redrive_are_rejected(spare_shard: Shard):
+async def test_publish_and_redrive_are_rejected_when_server_is_out_of_memory(spare_shard: Shard):
     shard = spare_shard
     await shard.publish("group", b"1", b"2")
     await shard.transport.settle(Settlement.dead(await shard.claim(), "why"))
@@ -56,7 +56,7 @@ async def test_publish_and_redrive_are_rejected(spare_shard: Shard):
 
 
 @pytest.mark.parametrize("mode", MODES)
-async def test_publish_reports_unknown_outcome_if_its_retry_is_rejected(
+async def test_publish_outcome_is_unknown_if_server_runs_out_of_memory_after_a_lost_reply(
     mode: str, spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ):
     with Proxy(spare_server.port) as proxy:
@@ -108,7 +108,9 @@ async def test_worker_and_operator_calls_succeed_when_server_is_out_of_memory(sp
     assert await shard.transport.wait_for_hint(2) is True
 
 
-async def test_promote_cancel_and_reschedule_still_work(spare_shard: Shard):
+async def test_scheduled_messages_can_be_delivered_cancelled_and_rescheduled_when_out_of_memory(
+    spare_shard: Shard,
+):
     shard = spare_shard
     due, cancelled, moved = await send(
         shard, scheduled("group", b"due"), scheduled("group"), scheduled("group", b"moved")

@@ -34,7 +34,7 @@ INVALID_MESSAGES = (
 )
 
 
-async def test_message_round_trip(shard: Shard):
+async def test_claim_returns_the_published_message_and_its_metadata(shard: Shard):
     before = shard.now_ms()
     [identifier] = await shard.publish("order-17", b'["paid",{"id":17}]', priority=3)
     after = shard.now_ms()
@@ -103,7 +103,7 @@ async def test_new_groups_are_ordered_by_first_message(shard: Shard):
     assert [lease.group for lease in await shard.claim_all()] == ["b", "a", "c", "d", *one_by_one]
 
 
-async def test_front_arrival_puts_new_groups_first(shard: Shard):
+async def test_new_groups_are_claimed_first_if_arrival_is_front(shard: Shard):
     await shard.publish("old", b"1", b"2")
     shard.unwrapped._arrival = "front"
     await shard.publish("fresh", b"1", b"2")
@@ -128,7 +128,7 @@ async def test_messages_are_delivered_in_publish_order(shard: Shard):
     assert seen == [b"1", b"2", b"3", b"4", b"later"]
 
 
-async def test_publish_keeps_group_state(shard: Shard):
+async def test_publishing_to_an_existing_group_does_not_change_its_state(shard: Shard):
     for state in STATES:
         with shard.row(state):
             await create_group_in_state(shard, state, tier=1)
@@ -140,7 +140,7 @@ async def test_publish_keeps_group_state(shard: Shard):
             assert bool(await shard.claim()) == (state == "due")
 
 
-async def test_settlement_restores_missing_ready_entry(shard: Shard):
+async def test_settlement_restores_a_group_that_is_missing_from_the_ready_set(shard: Shard):
     await shard.publish("group", b"1")
     lease = await shard.claim()
     shard.redis.zrem(shard.keys.ready(0), "group")
@@ -170,7 +170,7 @@ async def test_concurrent_publishers_keep_their_order(shard: Shard):
 # Wrong key types --------------------------------------------------------------------------
 
 
-async def test_wrong_key_type_rolls_back_call(shard: Shard):
+async def test_publish_stores_nothing_if_a_key_has_the_wrong_type(shard: Shard):
     same = b"the same twice"
     for wrong, lost in (
         ("q:broken", ""),

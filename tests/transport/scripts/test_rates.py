@@ -168,7 +168,7 @@ async def test_limit_persists_after_group_drains(shard: Shard):
     assert bodies(await handle(shard, GROUP_LIMIT)) == [b"2"]
 
 
-async def test_rate_limit_key_expires_at_theoretical_arrival_time(shard: Shard):
+async def test_rate_limit_key_expires_when_the_full_burst_is_available_again(shard: Shard):
     await shard.publish("group", b"1")
 
     await handle(shard, Rates(queue=ONE_PER_HOUR, group=BURST_OF_THREE))
@@ -241,7 +241,7 @@ async def test_rate_override_takes_precedence_over_settings_until_cleared(shard:
             assert await set_rate(shard, "", group) == ""
 
 
-async def test_override_keeps_group_state(shard: Shard):
+async def test_rate_override_does_not_change_the_group_state(shard: Shard):
     for state in STATES:
         with shard.row(state):
             await create_group_in_state(shard, state, messages=3)

@@ -48,7 +48,7 @@ async def test_heartbeat_does_not_overwrite_stored_schema_version(shard: Shard):
     assert shard.redis.hget(shard.named("meta"), "schema") == str(SCHEMA_VERSION + 1).encode()
 
 
-async def test_depart_removes_worker_from_registry(shard: Shard):
+async def test_departing_worker_is_removed_from_the_registry(shard: Shard):
     await heartbeat(shard, "w1")
     await heartbeat(shard, "w2")
 
@@ -59,7 +59,7 @@ async def test_depart_removes_worker_from_registry(shard: Shard):
     assert not shard.redis.exists(shard.keys.worker("w1"))
 
 
-async def test_invalid_schema_is_returned_verbatim(shard: Shard):
+async def test_heartbeat_returns_an_invalid_schema_version_unchanged(shard: Shard):
     for stored in ("abc", "9" * 5000, ""):
         shard.redis.hset(shard.named("meta"), "schema", stored)
 

@@ -41,7 +41,7 @@ def get_ids(shard: Shard, group: str) -> list[str]:
     ]
 
 
-async def test_resending_stores_only_new_messages(shard: Shard):
+async def test_relaying_the_same_messages_again_stores_only_the_new_ones(shard: Shard):
     first, second, third = (envelope("group") for _ in range(3))
     await send(shard, first, second)
 
@@ -51,7 +51,7 @@ async def test_resending_stores_only_new_messages(shard: Shard):
     audit(shard)
 
 
-async def test_relayed_id_expires_only_after_its_outbox_row_is_deleted(shard: Shard):
+async def test_id_of_relayed_message_is_remembered_until_its_outbox_row_is_deleted(shard: Shard):
     message = envelope("group")
     await send(shard, message)
     assert shard.redis.lpop(shard.named("q:group"))  # Simulate handling the message.

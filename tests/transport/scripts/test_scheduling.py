@@ -114,7 +114,7 @@ async def test_scheduled_messages_are_listed_earliest_first(shard: Shard):
 # When they are due ---------------------------------------------------------------------------
 
 
-async def test_due_messages_precede_later_publishes(shard: Shard):
+async def test_due_scheduled_messages_are_delivered_before_messages_published_later(shard: Shard):
     await shard.publish("group", b"waits")
     third, first, second = await send(
         shard, scheduled("group", b"3"), scheduled("group", b"1"), scheduled("group", b"2")
@@ -135,7 +135,7 @@ async def test_equal_due_times_are_ordered_by_id(shard: Shard):
     assert bodies(await handle_all(shard)) == [b"%d" % number for number in range(20)]
 
 
-async def test_claim_and_fetch_promote_due_messages(shard: Shard):
+async def test_claim_and_fetch_enqueue_scheduled_messages_that_are_due(shard: Shard):
     for method in ("claim", "turn"):
         with shard.row(method):
             [identifier] = await send(shard, scheduled("group", b"late", tier=2))
@@ -149,7 +149,7 @@ async def test_claim_and_fetch_promote_due_messages(shard: Shard):
             audit(shard)
 
 
-async def test_fetch_without_claims_enqueues_due_messages_and_wakes_worker(shard: Shard):
+async def test_fetch_enqueues_due_messages_even_if_it_requests_no_groups(shard: Shard):
     # A new group takes the tier of its first due message.
     second, first = await send(shard, scheduled("group", tier=1), scheduled("group", tier=4))
     set_due(shard, first, second)
@@ -161,7 +161,7 @@ async def test_fetch_without_claims_enqueues_due_messages_and_wakes_worker(shard
     assert shard.redis.llen(shard.named("wake")) == 1
 
 
-async def test_promotion_keeps_group_state(shard: Shard):
+async def test_enqueuing_a_scheduled_message_does_not_change_the_group_state(shard: Shard):
     for state in STATES:
         with shard.row(state):
             await create_group_in_state(shard, state, tier=1)
@@ -175,7 +175,7 @@ async def test_promotion_keeps_group_state(shard: Shard):
             audit(shard)
 
 
-async def test_promotion_keeps_empty_group_paused(shard: Shard):
+async def test_paused_empty_group_stays_paused_when_a_scheduled_message_becomes_due(shard: Shard):
     await shard.perform(calls.pause, "group", "why")
     [identifier] = await send(shard, scheduled("group"))
     set_due(shard, identifier)
@@ -210,7 +210,7 @@ async def test_due_high_priority_message_overtakes_backlog_of_due_messages(shard
     assert waiting == [message.group for message in flood]
 
 
-async def test_fetch_claims_nothing_until_promotion_completes(shard: Shard):
+async def test_fetch_claims_nothing_until_all_due_messages_are_enqueued(shard: Shard):
     messages = [scheduled(f"g{number % 7}", b"%d" % number) for number in range(1100)]
     set_due(shard, *await send(shard, *messages))
     shard.redis.delete(shard.named("wake"))
@@ -249,7 +249,7 @@ async def test_new_message_does_not_overtake_backlog_of_due_scheduled_messages(s
     ]
 
 
-async def test_promotion_is_limited_by_payload_size(shard: Shard):
+async def test_large_scheduled_messages_are_enqueued_over_several_fetches(shard: Shard):
     large = [scheduled("group", b"x" * 100_000) for _ in range(150)]
     set_due(shard, *await send(shard, *large))
 
@@ -279,7 +279,7 @@ async def test_publish_and_fetch_command_counts_are_fixed_if_nothing_is_schedule
     assert sum(result.values()) == 39, result
 
 
-async def test_settling_checks_next_message_for_hold_only_if_held_messages_exist(real_shard: Shard):
+async def test_settlement_skips_the_hold_check_if_there_are_no_held_messages(real_shard: Shard):
     shard = real_shard
 
     async def count_settle_commands() -> int:
@@ -334,7 +334,7 @@ async def test_cancelled_message_is_not_delivered(shard: Shard):
     assert leftover_keys(shard) == set()
 
 
-async def test_unscheduled_message_cannot_be_cancelled_or_rescheduled(shard: Shard):
+async def test_only_scheduled_messages_can_be_cancelled_or_rescheduled(shard: Shard):
     [waiting] = await shard.publish("group")
     promoted, cancelled, _ = await send(shard, *(scheduled("promoted") for _ in range(3)))
     await cancel(shard, cancelled)

@@ -48,7 +48,7 @@ LOSSES: dict[str, tuple[str, Callable[[Shard], object]]] = {
 
 
 @pytest.mark.failure_mode(row=2)
-async def test_stale_token_cannot_settle(shard: Shard):
+async def test_settlement_with_a_stale_token_is_rejected(shard: Shard):
     for name, end_lease in SETTLE_METHODS.items():
         with shard.row(name):
             await shard.publish("group", b"1", b"2")
@@ -212,7 +212,7 @@ async def test_dead_letter_includes_error_and_counters(shard: Shard):
     assert (next_lease.payload, next_lease.deliveries, next_lease.failures) == (b"good", 1, 0)
 
 
-async def test_poison_message_does_not_increase_failure_count(shard: Shard):
+async def test_crashes_do_not_increase_the_failure_count(shard: Shard):
     await shard.publish("group")
     for _ in range(3):
         await shard.claim()
@@ -289,7 +289,7 @@ async def test_backlog_is_counted_per_tier(shard: Shard):
     assert shard.redis.hgetall(shard.named("backlog")) == {b"0": b"2", b"4": b"1"}
 
 
-async def test_corrupt_elements_can_be_dead_lettered(shard: Shard):
+async def test_corrupt_messages_can_be_dead_lettered(shard: Shard):
     shard.redis.rpush(shard.keys.fifo("edited"), b"", b"short", b"\xff" * 80)
     shard.redis.hset(shard.named("prio"), "edited", 0)
     shard.make_due("edited", 0)

@@ -194,7 +194,7 @@ async def test_stop_time_and_reason_are_reported(shard: Shard):
     assert "stopped" not in (await explain(shard)).reason
 
 
-async def test_queue_flags_are_not_listed_as_paused_group(shard: Shard):
+async def test_stop_and_rate_flags_are_not_listed_as_paused_groups(shard: Shard):
     await shard.publish_many([("paused", b"1", 0), ("live", b"1", 0)])
     await pause(shard, "paused")
     await stop(shard)

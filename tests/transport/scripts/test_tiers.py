@@ -75,7 +75,7 @@ async def test_claim_takes_longest_waiting_group_at_or_above_min_priority(shard:
             assert claimed == [tier for tier in (1, 4, 0, 3, 2) if tier >= min_priority]
 
 
-async def test_fetch_applies_priority_preference(shard: Shard):
+async def test_fetch_claims_groups_in_the_requested_priority_order(shard: Shard):
     for published, want, preference, claimed in (
         # The highest tier comes first, then the longest wait within it.
         ("0a 4b 4c 2d", 4, Preference(preferred=4), "b c d a"),

@@ -20,7 +20,7 @@ async def get_snapshot(shard: Shard) -> Snapshot:
     return await shard.perform(calls.inspect, 20, snapshot_decoder(20))
 
 
-async def test_unhandled_group_is_reported_with_wait_time(sync_shard: Shard):
+async def test_group_without_a_handler_is_reported_with_its_waiting_time(sync_shard: Shard):
     shard = sync_shard
     for group in ("a", "b", "c"):
         await shard.publish(group, b"1", priority=3)
@@ -60,7 +60,7 @@ async def test_groups_regain_original_order_once_their_topic_has_a_handler(sync_
     assert {topic.topic for topic in (await get_snapshot(shard)).unhandled} == {"unknown"}
 
 
-async def test_ack_clears_unhandled_and_outage_records(sync_shard: Shard):
+async def test_ack_deletes_the_records_of_missing_handlers_and_transient_errors(sync_shard: Shard):
     shard = sync_shard
     await shard.publish("a", b"1", b"2")
     await park(shard, a="gone")
@@ -77,7 +77,7 @@ async def test_ack_clears_unhandled_and_outage_records(sync_shard: Shard):
     assert (await shard.turn()).leases[0].outages == 0
 
 
-async def test_stale_outage_count_is_ignored(sync_shard: Shard):
+async def test_leftover_count_of_transient_errors_is_ignored(sync_shard: Shard):
     shard = sync_shard
     await shard.publish("a")
     shard.redis.hset(shard.named("outages"), "a", "17 1")

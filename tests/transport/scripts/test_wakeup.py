@@ -122,7 +122,7 @@ async def test_ack_and_nack_send_wakeup_signal_if_messages_remain(shard: Shard):
 # Sharing -------------------------------------------------------------------------------------
 
 
-async def test_prefetch_leaves_half_of_groups_for_idle_workers(shard: Shard):
+async def test_prefetch_leaves_half_of_the_due_groups_for_idle_workers(shard: Shard):
     for want, free_threads, claimed in (
         *((10, 0, 3), (10, 2, 3), (10, 5, 5), (10, 6, 6), (10, None, 6)),
         *((6, 1, 3), (5, 0, 5), (0, 0, 0)),
@@ -139,7 +139,7 @@ async def test_prefetch_leaves_half_of_groups_for_idle_workers(shard: Shard):
             assert observed == ((True, 1) if claimed < 6 else (False, 0))
 
 
-async def test_single_worker_claims_remaining_groups_on_next_fetch(shard: Shard):
+async def test_next_fetch_claims_the_remaining_groups_if_no_other_worker_is_idle(shard: Shard):
     await shard.publish_many([(f"group-{number}", b"1", 0) for number in range(6)])
     shard.redis.delete(shard.named("wake"))
 

@@ -683,7 +683,7 @@ async def test_wait_raises_error_if_wakeup_key_has_wrong_type(shard: Shard):
         await shard.transport.wait_for_hint(0.01)
 
 
-async def test_claim_defers_group_with_wrong_list_type(shard: Shard):
+async def test_claim_postpones_a_group_whose_message_list_has_the_wrong_type(shard: Shard):
     await shard.publish_many([("broken", b"1", 0), ("held", b"1", 0), ("live", b"1", 0)])
     [held] = (await shard.transport.turn("worker", [], 2, visibility=60)).leases[1:]
     shard.expire_lease("broken")

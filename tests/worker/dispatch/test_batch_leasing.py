@@ -81,7 +81,7 @@ def test_batches_of_same_size_are_leased_in_one_call(leased, scripts):
     assert scripts.count("extend") == 2  # The first batch of each size.
 
 
-def test_group_with_alternating_topics_is_not_read_repeatedly(leased):
+def test_read_ahead_is_minimal_if_a_group_alternates_between_topics(leased):
     send("g", ["plain", "large"] * 30)
 
     drain_queue()

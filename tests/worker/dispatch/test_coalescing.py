@@ -164,7 +164,9 @@ def test_only_the_newest_of_consecutive_messages_is_handled(harness, handled):
         ({}, {"delay": HOUR, "hold": True}, [1]),
     ],
 )
-def test_only_eligible_messages_are_superseded(harness, handled, first, second, expected):
+def test_superseding_respects_tenants_expiry_times_and_held_messages(
+    harness, handled, first, second, expected
+):
     harness.configure(MIDDLEWARE=[f"{__name__}.Tenants"])
     harness.publish("edit", n=1, options=first)
     harness.publish("edit", n=2, options=second)
@@ -214,7 +216,7 @@ def test_superseding_failed_message_resets_attempts(harness):
 
 
 @pytest.mark.parametrize("to_tail", [True, False])
-def test_redriven_message_does_not_replace_newer_ones(harness, handled, to_tail):
+def test_redriven_message_does_not_supersede_newer_messages(harness, handled, to_tail):
     queue, client = get_queue(harness.queue), make_client(harness)
     harness.publish_numbered("edit", ["g"], 4)
     queue.skip("g", harness.group("g").head_id)
@@ -227,7 +229,7 @@ def test_redriven_message_does_not_replace_newer_ones(harness, handled, to_tail)
     assert handled == ([3, 0] if to_tail else [1, 3])
 
 
-def test_delayed_message_does_not_replace_a_later_one_from_the_same_call(harness, handled):
+def test_delayed_message_does_not_supersede_a_message_published_after_it(harness, handled):
     delayed, _ = publish_many(
         [Outgoing("edit", {"n": 0}, group="g", delay=HOUR), Outgoing("edit", {"n": 1}, group="g")],
         queue=harness.queue,
@@ -266,7 +268,7 @@ def test_lost_reply_does_not_increase_delivery_count(harness, monkeypatch, has_r
     assert (heads([item]), item.lease.deliveries) == ([2], 1)
 
 
-def test_coalescing_of_long_backlog_continues_at_next_claim(harness, monkeypatch):
+def test_long_backlog_is_coalesced_over_several_fetches(harness, monkeypatch):
     monkeypatch.setattr(coalescing, "MAX_ROUNDS", 2)
     harness.publish_numbered("edit", ["g"], 25)
     client = make_client(harness)
@@ -274,7 +276,7 @@ def test_coalescing_of_long_backlog_continues_at_next_claim(harness, monkeypatch
     assert [heads(fetch(client)), heads(fetch(client))] == [[], [24]]
 
 
-def test_coalescing_reaches_newest_message_despite_byte_limit(harness):
+def test_backlog_of_large_messages_is_coalesced_in_one_fetch(harness):
     for n in range(12):
         for group in "abc":
             harness.publish("edit", group, n=n, padding="x" * 200_000)
@@ -300,7 +302,7 @@ def test_only_handler_calls_count_towards_rate_limit(harness, scope):
 # Windows --------------------------------------------------------------------------------
 
 
-def test_window_starts_at_first_message_and_does_not_restart(harness):
+def test_later_messages_do_not_extend_the_batching_window(harness):
     client = make_client(harness)
     harness.publish("edit.window", n=1)
     assert fetch(client) == []
@@ -332,7 +334,7 @@ def test_full_batch_is_delivered_before_window_ends(harness, count, max_batch):
     assert heads(fetch(make_client(harness, max_batch))) == [0]
 
 
-def test_window_checks_are_throttled_and_cover_all_groups(harness):
+def test_periodic_check_of_batching_windows_is_throttled_and_covers_all_groups(harness):
     client, window = make_client(harness), Window("batch", HOUR_MS, 3)
     harness.publish_numbered("batch", [f"g{n:04}" for n in range(1100)], 1)
     assert fetch(client) + fetch(client) + fetch(client) == []
@@ -358,7 +360,7 @@ def test_groups_of_a_cross_group_batch_share_a_batching_window(harness, last_gro
     assert {item.lease.group for item in fetch(client) + fetch(client)} == {"a", "b", last_group}
 
 
-def test_run_until_empty_ends_windows_but_not_pauses_or_retry_delays(harness, handled):
+def test_run_until_empty_skips_batching_windows_but_not_pauses_or_retry_delays(harness, handled):
     client, queue = make_client(harness), get_queue(harness.queue)
     for n, group in enumerate(["waiting", "paused", "failed"]):
         harness.publish("edit.window", group, n=n)

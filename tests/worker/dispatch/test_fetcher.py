@@ -126,7 +126,7 @@ def test_max_messages_disables_pipelining() -> None:
     assert record_fetches(1, concurrency=2, max_messages=9) == expected
 
 
-def test_fetch_requests_half_the_capacity() -> None:
+def test_each_fetch_requests_half_of_the_worker_capacity() -> None:
     for concurrency, fills_demand, expected in (
         (1, True, [(32, 1), (32, 0)]),
         (16, True, [(40, 16), (39, 0)]),

@@ -168,7 +168,7 @@ def test_async_handler_gets_dedicated_thread_that_is_later_reused(runner: Runner
     assert set(threads[:2]) == set(threads[2:])
 
 
-def test_task_that_outlives_its_handler_does_not_share_a_thread(runner: Runner) -> None:
+def test_background_task_does_not_share_a_thread_with_the_next_handler(runner: Runner) -> None:
     resume, tasks, threads = asyncio.Event(), [], []
 
     async def background() -> threading.Thread:

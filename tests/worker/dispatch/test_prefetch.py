@@ -64,7 +64,7 @@ def test_one_slow_handler_stops_prefetch(monkeypatch):
 
 
 @pytest.mark.parametrize(("busy", "spare"), [(0, MAX_PREFETCH), (1, MAX_PREFETCH), (2, 0)])
-def test_no_prefetch_while_all_threads_are_stalled(monkeypatch, busy, spare):
+def test_prefetching_stops_while_all_threads_are_stalled(monkeypatch, busy, spare):
     queue = PrefetchQueue(fail_on_release, slots=2)
     for _ in range(30):
         handle(queue, monkeypatch, 0.0001)

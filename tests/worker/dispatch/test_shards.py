@@ -119,7 +119,7 @@ def test_leases_on_all_shards_are_released_after_crash_or_shutdown(
     assert f"Recovered 1 group in shard 3 of queue {harness.queue!r}" in worker.log
 
 
-def test_worker_follows_resharding_and_exits_if_shards_setting_is_outdated(
+def test_worker_adapts_during_resharding_and_then_exits_if_its_settings_are_outdated(
     harness: WorkerHarness,
 ) -> None:
     harness.config.constants |= FAST_HEARTBEATS | NO_POLLING
@@ -238,7 +238,7 @@ def test_worker_watches_fewer_shards_as_more_workers_join() -> None:
         assert sum(assignment.poll_seconds(shard, 2) == 2 for shard in range(16)) == watched
 
 
-def test_heartbeat_counts_only_live_workers_in_same_state_as_peers(harness: WorkerHarness) -> None:
+def test_peer_count_includes_only_live_workers_in_the_same_state(harness: WorkerHarness) -> None:
     harness.configure(SHARDS=4)
     for number in range(99):
         beat(harness, f"w{number}", peer="busy 0", behind="3")

@@ -123,7 +123,7 @@ def test_burst_worker_handles_only_due_messages(
 # Several workers ---------------------------------------------------------------------------
 
 
-def test_busy_worker_does_not_keep_wakeup_signals_from_idle_worker(harness: WorkerHarness) -> None:
+def test_idle_worker_is_woken_while_another_worker_is_busy(harness: WorkerHarness) -> None:
     harness.config.constants |= NO_POLLING
     harness.publish("gate", "busy")
     harness.start_worker()

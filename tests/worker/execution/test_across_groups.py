@@ -108,7 +108,7 @@ def test_batch_is_filled_from_all_shards(drain, configure):
     assert [len(call.split()) for call in calls] == [150, 20]
 
 
-def test_large_group_fills_batch_without_other_groups(drain):
+def test_batch_contains_only_one_group_if_that_group_can_fill_it(drain):
     calls = declare(batch=3)
     send(["a1", "a2", "a3", "b1", "b2", "c1", "c2"])
 
@@ -151,7 +151,7 @@ class Tenants:
             raise ValueError("commit failed")
 
 
-def test_partitions_are_not_mixed(drain, configure):
+def test_messages_of_different_tenants_are_not_batched_together(drain, configure):
     configure(MIDDLEWARE=[f"{__name__}.Tenants"])
     calls = declare()
     for name, tenant in zip("abcd", (1, 2, 1, 2), strict=True):
@@ -215,7 +215,7 @@ class Reading(TypedDict):
     value: int
 
 
-def test_invalid_payload_is_excluded_and_mutated_payloads_are_reset_after_split(drain):
+def test_retries_of_a_split_batch_get_unmodified_payloads_and_omit_invalid_ones(drain):
     pytest.importorskip("msgspec")
     stored = []
 
@@ -259,7 +259,7 @@ def test_max_crashes_of_one_disables_cross_group_batches(drain):
     assert calls == ["a", "b"]
 
 
-def test_message_with_max_crashes_of_one_is_not_leased_during_batch():
+def test_message_with_max_crashes_of_one_is_not_leased_while_a_batch_runs():
     states = []
     calls = declare(lambda _: states.append(remaining("b")), batch=3)
     handler("fragile", max_crashes=1)(lambda delivery: calls.append(delivery.payload))
@@ -282,7 +282,7 @@ def test_message_with_max_crashes_of_one_is_not_leased_during_batch():
         (["recycling", "SIGTERM"], dict.fromkeys("abcde", ("due", 0))),
     ],
 )
-def test_worker_finishes_splitting_failed_batch_only_on_routine_stop(reasons, expected):
+def test_failed_batch_is_still_split_during_recycling_but_not_after_sigterm(reasons, expected):
     dispatchers = []
 
     def stop_and_fail(delivery):

@@ -132,7 +132,7 @@ def test_error_counts_as_failure_of_first_unacknowledged_message(
     assert numbers(succeeded) == [0, 1, 0, 1, 2, 3, 4]
 
 
-def test_acknowledgements_after_an_unacknowledged_message_are_ignored(
+def test_out_of_order_acknowledgements_in_a_batch_are_ignored(
     live_harness: WorkerHarness, group: str
 ) -> None:
     with paused(live_harness.queue, group):
@@ -260,7 +260,7 @@ def test_batch_lease_ends_before_corrupt_message_or_unhandled_topic(
     assert (view.head_id, view.depth, view.deliveries) == (unknown, 2, 0)
 
 
-def test_invalid_payload_ends_lease_and_is_dead_lettered(
+def test_message_with_invalid_payload_is_dead_lettered_and_ends_the_batch_lease(
     live_harness: WorkerHarness, group: str
 ) -> None:
     pytest.importorskip("msgspec")
@@ -380,7 +380,7 @@ def test_max_crashes_of_one_disables_batching(
     assert get_batches(batching) == [[0], [1]]
 
 
-def test_batch_timeout_restarts_process_and_splits_batch(
+def test_process_is_restarted_and_batch_is_split_if_the_batch_times_out(
     batching: WorkerHarness,
 ) -> None:
     batching.publish_numbered("batch.overrun", ["g"], 4)
@@ -431,7 +431,9 @@ def test_lost_lease_stops_batch_and_sends_signal_for_each_started_message(
 
 
 @pytest.mark.long
-def test_crash_in_mixed_batch_halts_only_responsible_group(batching: WorkerHarness) -> None:
+def test_crash_in_cross_group_batch_halts_only_the_group_that_caused_it(
+    batching: WorkerHarness,
+) -> None:
     batching.configure(MAX_CRASHES=2)
     for n, group in enumerate("abbc"):
         batching.publish("mixed", group, n=n, kill=n == 2)
@@ -446,7 +448,7 @@ def test_crash_in_mixed_batch_halts_only_responsible_group(batching: WorkerHarne
 
 
 @pytest.mark.long
-def test_timeout_of_mixed_batch_is_reported_once(batching: WorkerHarness) -> None:
+def test_timeout_of_cross_group_batch_is_reported_once(batching: WorkerHarness) -> None:
     batching.publish_numbered("mixed.overrun", ["a", "b", "c"], 1)
     batching.start_worker()
 
@@ -454,7 +456,7 @@ def test_timeout_of_mixed_batch_is_reported_once(batching: WorkerHarness) -> Non
     assert len(batching.traces.all("message_failed")) == 1
 
 
-def test_early_return_after_losing_one_lease_of_mixed_batch_acks_no_other_group(
+def test_no_group_is_acked_if_batch_handler_returns_early_after_losing_one_lease(
     batching: WorkerHarness,
 ) -> None:
     batching.publish("mixed", "a", n=0)
@@ -470,7 +472,7 @@ def test_early_return_after_losing_one_lease_of_mixed_batch_acks_no_other_group(
     assert sorted(delivery_counts(batching.wait_for_ended(3))) == [(n, 1, 1, 0) for n in range(3)]
 
 
-def test_slow_mixed_batch_releases_leases_of_other_topics_and_shuts_down_cleanly(
+def test_leases_of_other_topics_are_released_while_a_cross_group_batch_is_slow(
     batching: WorkerHarness,
 ) -> None:
     batching.publish("mixed", "a", n=0)
@@ -490,7 +492,7 @@ def test_slow_mixed_batch_releases_leases_of_other_topics_and_shuts_down_cleanly
 
 
 @pytest.mark.long
-def test_max_messages_limits_mixed_batches(batching: WorkerHarness) -> None:
+def test_max_messages_limits_the_size_of_cross_group_batches(batching: WorkerHarness) -> None:
     batching.publish_numbered("mixed", list("abcdefgh"), 2)
 
     assert batching.start_worker("--max-messages", 13).wait() == 0
@@ -529,7 +531,9 @@ def test_timeout_resets_between_messages(in_flight: InFlight) -> None:
     )
 
 
-def test_lease_lost_between_messages_is_visible_on_the_next_delivery(in_flight: InFlight) -> None:
+def test_next_delivery_has_lease_lost_set_if_the_lease_is_lost_between_messages(
+    in_flight: InFlight,
+) -> None:
     seen: list[Delivery] = []
 
     def lose_lease() -> bool:

@@ -103,7 +103,7 @@ def get_fixes(database: Database, role: str = "handler", **settings: Any) -> lis
 
 
 @requires_postgresql
-def test_reconnect_warning_applies_only_to_handlers_using_unpooled_database_server(
+def test_reconnect_warning_is_omitted_for_sqlite_and_pools_and_for_the_outbox_relay(
     postgresql: PostgreSQL, tmp_path: Path, django_db_blocker
 ) -> None:
     with django_db_blocker.unblock():

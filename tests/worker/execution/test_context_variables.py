@@ -75,7 +75,7 @@ def live_harness(shared_harness: WorkerHarness) -> WorkerHarness:
 
 
 @sync_and_async
-def test_each_delivery_starts_with_startup_context(
+def test_each_delivery_starts_with_the_context_variables_set_at_worker_startup(
     live_harness: WorkerHarness, group: str, suffix: str
 ) -> None:
     live_harness.publish_numbered(f"set{suffix}", [f"{group}-{n}" for n in range(9)], 3)

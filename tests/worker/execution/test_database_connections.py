@@ -152,7 +152,7 @@ def test_fast_health_check_skips_query_and_detects_broken_connection(
 
 @requires_postgresql
 @sync_and_async
-def test_dead_pooled_connection_does_not_fail_attempt(
+def test_dead_pooled_connection_does_not_cause_a_failed_attempt(
     postgresql: PostgreSQL, harness: WorkerHarness, suffix: str
 ) -> None:
     database = harness.config.databases["default"] = postgresql.settings()
@@ -172,7 +172,7 @@ def test_dead_pooled_connection_does_not_fail_attempt(
 
 @requires_postgresql
 @sync_and_async
-def test_connection_lost_in_handler_fails_one_attempt(
+def test_losing_the_connection_in_a_handler_causes_one_failed_attempt(
     postgresql_harness: WorkerHarness, postgresql: PostgreSQL, suffix: str
 ) -> None:
     postgresql_harness.publish(f"database.write_at_gate{suffix}", "cut")

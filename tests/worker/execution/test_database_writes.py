@@ -50,7 +50,9 @@ def options(kind: str, database: Database, harness: WorkerHarness) -> dict[str, 
 
 
 @pytest.mark.parametrize("kind", [POSTGRESQL, POOL, MARIADB])
-def test_first_retry_connects_to_new_primary(database, options, harness: WorkerHarness) -> None:
+def test_first_retry_after_a_database_failover_uses_the_new_primary(
+    database, options, harness: WorkerHarness
+) -> None:
     harness.configure(MAX_ATTEMPTS=2)
     cases = [("steps", step) for step in ("write", "wrapped", "caught", "driver")]
     cases += [("steps.async", "write"), ("steps.once", "write")]
@@ -80,14 +82,14 @@ def test_read_only_errors_do_not_use_up_attempts(database, options, harness: Wor
     assert harness.dead_letters() == []
 
 
-def test_mysql_error_1290_counts_as_read_only_only_for_read_only_option() -> None:
+def test_mysql_error_1290_is_a_read_only_error_only_if_its_message_says_so() -> None:
     assert is_read_only(OperationalError(1290, "running with the --super-read-only option"))
     assert not is_read_only(OperationalError(1290, "running with the --secure-file-priv option"))
     assert not is_read_only(KeyError(1792))
 
 
 @pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL, POOL, MARIADB])
-def test_with_autocommit_off_handler_fails_only_if_it_leaves_work_uncommitted(
+def test_handler_fails_if_it_leaves_uncommitted_work_when_autocommit_is_off(
     kind, database, options, harness: WorkerHarness
 ) -> None:
     options["AUTOCOMMIT"] = False

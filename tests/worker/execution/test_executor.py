@@ -52,7 +52,7 @@ for group in ("returns", "terminated"):
 """
 
 
-def test_child_forked_without_hooks_does_not_settle_or_ignore_sigterm() -> None:
+def test_child_forked_from_c_code_settles_nothing_and_exits_on_sigterm() -> None:
     environment = os.environ | {"DJANGO_SETTINGS_MODULE": "tests.settings"}
 
     output = subprocess.check_output([sys.executable, "-c", C_FORK], cwd=ROOT, env=environment)

@@ -78,7 +78,7 @@ def test_failure_parks_only_its_group(live_harness: WorkerHarness, group: str, e
     assert "simulated failure" in view.last_error or error == "retry"
 
 
-def test_last_failed_attempt_halts_group_until_resumed(
+def test_group_halts_after_the_last_failed_attempt_until_it_is_resumed(
     live_harness: WorkerHarness, group: str
 ) -> None:
     message = live_harness.publish("recover", group, n=0, gate=group)
@@ -163,7 +163,7 @@ def test_on_error_selects_policy_by_exception_class(
     assert reasons(live_harness, f"{group}.key") == [(ids["key"][0], "max_attempts")]
 
 
-def test_max_block_limits_retries(live_harness: WorkerHarness, group: str) -> None:
+def test_retries_stop_when_max_block_is_reached(live_harness: WorkerHarness, group: str) -> None:
     live_harness.publish("fail.briefly", group, queue=dead_letter_queue(live_harness))
     live_harness.publish("note", group, queue=dead_letter_queue(live_harness))
 
@@ -295,7 +295,7 @@ def test_codec_error_does_not_crash_worker(
 
 
 @pytest.mark.failure_mode(row=36)
-def test_unknown_topic_waits_for_worker_with_handler(
+def test_message_with_unknown_topic_waits_for_a_worker_that_can_handle_it(
     harness: WorkerHarness,
 ) -> None:
     # Long enough that only the new worker's startup can unpark the group.

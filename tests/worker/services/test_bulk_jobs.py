@@ -40,7 +40,7 @@ def submit_resume_job(harness: WorkerHarness, groups: str, per_second: float | N
 
 
 @pytest.mark.long
-def test_recycled_process_finishes_planning_bulk_job_and_makes_progress(
+def test_process_finishes_planning_a_bulk_job_before_it_is_recycled(
     harness: WorkerHarness,
 ) -> None:
     harness.add_app("slow", SLOW_PLANNING)
@@ -52,7 +52,9 @@ def test_recycled_process_finishes_planning_bulk_job_and_makes_progress(
     assert harness.traces.wait_for("planned")[0].pid == harness.wait_for_processes()[0]
 
 
-def test_changes_are_logged_when_worker_stops_during_job(harness: WorkerHarness) -> None:
+def test_progress_of_a_bulk_job_is_recorded_in_the_audit_log_when_the_worker_stops(
+    harness: WorkerHarness,
+) -> None:
     harness.config.constants["groupqueue.worker.services.bulk_jobs.STOP_TIMEOUT_SECONDS"] = 60
     submit_resume_job(harness, "ab", per_second=0.01)
     worker = harness.start_worker()

@@ -60,7 +60,9 @@ def test_system_check_reports_invalid_schedule(harness: WorkerHarness) -> None:
     assert "'15 months'" in checked.stderr.splitlines()[-1]
 
 
-def test_halted_schedule_is_logged_immediately(harness: WorkerHarness) -> None:
+def test_worker_logs_immediately_when_a_periodic_message_halts_its_group(
+    harness: WorkerHarness,
+) -> None:
     source = HANDLERS.format(every="1000d", queue=harness.queue)
     harness.add_app("ticking", source.replace("every=", "max_attempts=1, every="))
     worker = harness.start_worker()

@@ -140,7 +140,7 @@ def test_start_is_retried_when_out_of_file_descriptors(
     assert worker.wait() == 0
 
 
-def test_processes_drain_when_supervisor_dies(
+def test_processes_shut_down_gracefully_when_supervisor_dies(
     harness: WorkerHarness,
 ) -> None:
     harness.publish("gate")
@@ -162,7 +162,7 @@ def test_processes_drain_when_supervisor_dies(
 # Misbehaving handlers ---------------------------------------------------------------------
 
 
-def test_stopped_event_loop_restarts_process_and_counts_as_a_crash(
+def test_process_is_restarted_and_a_crash_is_counted_if_the_event_loop_stops(
     harness: WorkerHarness,
 ) -> None:
     worker = harness.start_worker()
@@ -197,7 +197,7 @@ def test_forked_child_exits_after_handler(harness: WorkerHarness) -> None:
 
 
 @pytest.mark.failure_mode(row=7)
-def test_handler_timeout_restarts_process_and_counts_as_a_crash(
+def test_process_is_restarted_and_a_crash_is_counted_if_a_handler_times_out(
     harness: WorkerHarness,
 ) -> None:
     harness.publish("gate", "neighbour")
@@ -351,7 +351,7 @@ def test_crash_is_not_counted_against_message_waiting_to_run_in_isolation(
     assert (started.deliveries, started.crashes) == (2, 1)
 
 
-def test_message_near_crash_limit_runs_alone_without_blocking_process(
+def test_message_near_crash_limit_is_parked_until_it_can_run_alone(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(MAX_CRASHES=2)

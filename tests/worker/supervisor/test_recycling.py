@@ -99,7 +99,7 @@ def test_invalid_limits_are_rejected() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("limit", ["--burst", "--max-messages=5"])
-def test_worker_with_burst_or_max_messages_option_continues_after_recycling(
+def test_recycling_works_with_the_burst_and_max_messages_options(
     harness: WorkerHarness, limit: str
 ) -> None:
     harness.publish_numbered("note", "ab" if limit != "--burst" else "a", 5)
@@ -137,7 +137,7 @@ def test_shutdown_timeout_applies_to_worker_shutdown_but_not_to_recycling(
 
 
 @pytest.mark.long
-def test_project_metrics_survive_recycling_of_leaking_process(
+def test_custom_metrics_are_kept_when_a_process_is_recycled_for_its_memory_use(
     harness: WorkerHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
