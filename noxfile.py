@@ -66,7 +66,7 @@ SMOKE = (
     "tests/testing/test_helpers.py",
     "tests/transport/scripts/test_claim.py",
     "tests/transport/test_connections.py",
-    "tests/transport/test_errors.py",
+    "tests/transport/test_error_translation.py",
     "tests/transport/test_lost_replies.py",
     "tests/transport/scripts/test_publish.py",
     "tests/transport/scripts/test_settlements.py",

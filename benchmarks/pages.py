@@ -28,11 +28,11 @@ from django.urls import reverse
 from benchmarks.server import Server, add_server_options
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.histogram import TopicStats
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.message_history import RawEntry, encode_entry, encode_page
 from groupqueue.core.shard_layout import Layout
+from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.queues import get_queue
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.redis import RedisTransport, raw_envelope

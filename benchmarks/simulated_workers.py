@@ -24,9 +24,9 @@ from groupqueue.core.calls import Settlement
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch.shard_client import MAX_IDLE_SECONDS, FetchLimits, ShardClient
 from groupqueue.worker.dispatch.shard_rotation import ShardRotation
+from groupqueue.worker.handler_metrics import HandlerMetrics
 from groupqueue.worker.in_flight import always_false
 from groupqueue.worker.lease_renewal import LeaseRenewer
-from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.services.heartbeats import HEARTBEAT_SECONDS, REGISTRY_TTL_MS
 

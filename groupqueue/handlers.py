@@ -23,12 +23,12 @@ from groupqueue import conf, signals
 from groupqueue.core.calls import MAX_BATCH
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import name_readers, to_label
+from groupqueue.core.handler_source_locations import CallSite, call_sites, wrapped_callables
 from groupqueue.core.message_validation import validate_topic
 from groupqueue.core.messages import DedupBy, Envelope
 from groupqueue.core.payload_types import PayloadConverter, PayloadType, get_payload_type
 from groupqueue.core.periodic_schedules import Missed, Overlap, Schedule, build_schedule
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS, OnExhausted, RetryPolicy
-from groupqueue.core.source_locations import CallSite, call_sites, wrapped_callables
 from groupqueue.durations import Duration
 from groupqueue.exceptions import (
     ConfigurationError,

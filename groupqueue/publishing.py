@@ -22,9 +22,9 @@ from groupqueue.core.identifiers import new_id
 from groupqueue.core.message_options import build_envelope_options
 from groupqueue.core.message_validation import priority_to_tier, validate_group, validate_topic
 from groupqueue.core.messages import DedupBy, Envelope, EnvelopeOptions, Outgoing
-from groupqueue.core.replication_timeout import shared_replica_wait
 from groupqueue.core.shard_layout import colocate_id
 from groupqueue.core.shard_router import Batch, Shards
+from groupqueue.core.shared_confirm_timeout import shared_replica_wait
 from groupqueue.durations import Duration
 from groupqueue.exceptions import (
     GroupQueueError,
@@ -717,9 +717,9 @@ def _send_after_commit(
         break
     commit = None
     if outbox_db and any(envelope.options for envelope in envelopes):
-        from groupqueue.outbox import commit_times  # noqa: PLC0415 - needs the outbox app
+        from groupqueue.outbox import commit_times_for_delays  # noqa: PLC0415 - needs the outbox app
 
-        commit = commit_times.track(transaction, envelopes)
+        commit = commit_times_for_delays.track(transaction, envelopes)
     previous = predecessor or _get_last_hook(transaction)
     confirmations = previous.confirmations if previous else _Confirmations()
     sender = _CommitHook(

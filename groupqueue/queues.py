@@ -14,6 +14,7 @@ from groupqueue import conf, transport
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
+from groupqueue.core.inspection.cross_shard_pagination import read_held, read_scheduled
 from groupqueue.core.inspection.group_and_id_search import (
     SearchResult,
     find_in_queue,
@@ -30,7 +31,6 @@ from groupqueue.core.inspection.group_and_message_details import (
 from groupqueue.core.inspection.group_ranking import Order, RankedGroups, rank_groups
 from groupqueue.core.inspection.inactive_message_search import Matches, Query, look_up
 from groupqueue.core.inspection.message_status import MessageStatus
-from groupqueue.core.inspection.pagination import read_held, read_scheduled
 from groupqueue.core.inspection.partial_reads import SkippedShards
 from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, Snapshot
 from groupqueue.core.inspection.topic_backlog import TopicBacklog, estimate_backlog

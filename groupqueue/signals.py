@@ -27,7 +27,7 @@ from typing import Any
 
 from django.dispatch import Signal
 
-from groupqueue import forks
+from groupqueue import fork_safety
 from groupqueue.core.calls import RemovedMessage
 
 log = logging.getLogger("groupqueue")
@@ -134,7 +134,7 @@ def send(signal: Signal, sender: object, **arguments: Any) -> None:
     """Send a signal, logging exceptions from receivers instead of raising them."""
     if not signal.receivers:
         return
-    forks.check()
+    fork_safety.check()
     try:
         _log_errors(signal.send_robust(_get_sender(sender), **arguments))
     except Exception as error:  # For example, an async receiver called inside an event loop.
@@ -167,7 +167,7 @@ async def asend(signal: Signal, sender: object, **arguments: Any) -> None:
     """Async version of `send`. Django runs sync receivers in a thread."""
     if not signal.receivers:
         return
-    forks.check()
+    fork_safety.check()
     try:
         _log_errors(await signal.asend_robust(_get_sender(sender), **arguments))
     except Exception as error:
@@ -194,7 +194,7 @@ def _log_error(receiver: object, error: Exception) -> None:
     )
 
 
-@forks.after_fork
+@fork_safety.after_fork
 def _unlock_after_fork() -> None:
     """Replace the signals' locks, which another thread may have held at the time of the fork."""
     for signal in globals().values():

@@ -21,7 +21,7 @@ from pytest_django import Settings
 from groupqueue import monitoring, publish
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.histogram import TopicStats, bin_durations
+from groupqueue.core.topic_statistics import TopicStats, bin_durations
 from groupqueue.integrations.prometheus import worker_metrics
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.transport.connections import get_transport

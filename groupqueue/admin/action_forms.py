@@ -9,9 +9,9 @@ from urllib.parse import parse_qsl, unquote
 
 from django.utils.translation import gettext as _
 
-from groupqueue.actions import bulk, edit_payload, groups, outbox, queues, scheduling
+from groupqueue.actions import bulk, edit_payload, groups, outbox, queues, scheduled_messages
 from groupqueue.actions.base import ActionContext, ActionResult
-from groupqueue.admin.filters import parse_dead_letter_filter, parse_halt_filter
+from groupqueue.admin.filter_forms import parse_dead_letter_filter, parse_halt_filter
 from groupqueue.core.inspection.group_and_message_details import LetterFilter
 from groupqueue.core.operations.bulk_jobs import JobKind
 from groupqueue.core.operations.halted_group_search import HaltFilter
@@ -168,6 +168,6 @@ QUEUE_ACTIONS: Actions = {
         "act_in_bulk",
     ),
     "run-now": AdminAction(
-        lambda context, form: scheduling.run_periodic(context, form.data.get("topic", ""))
+        lambda context, form: scheduled_messages.run_periodic(context, form.data.get("topic", ""))
     ),
 }

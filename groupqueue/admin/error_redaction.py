@@ -12,7 +12,7 @@ from django.core.exceptions import PermissionDenied
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.admin.context import Permissions
+from groupqueue.admin.request_state import Permissions
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.group_and_message_details import (
     DeadLetter,

@@ -20,8 +20,8 @@ from groupqueue.admin.components import (
     Table,
     numeric,
 )
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.trends import DAY_STEP_MINUTES, Minute, Trend, read_day
 from groupqueue.time_formats import format_exact_time
 
@@ -109,7 +109,10 @@ def _table(name: str, minutes: Sequence[Minute], labels: dict[str, str]) -> Tabl
         caption=_("Data table, newest first"),
         columns=(Column(_("Time")), *map(numeric, labels.values())),
         rows=[
-            Row(_time_cell(minute), [formatting.count(getattr(minute, field)) for field in labels])
+            Row(
+                _time_cell(minute),
+                [formatting.count(getattr(minute, field)) for field in labels],
+            )
             for minute in reversed(minutes)
         ],
     )

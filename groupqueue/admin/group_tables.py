@@ -12,8 +12,8 @@ from django.utils.translation import pgettext
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Button, Column, Field, Row, Table, numeric
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.text_formatting import printable
 from groupqueue.time_formats import format_exact_time
@@ -141,7 +141,10 @@ def _lease_cells(group: GroupView, _now: datetime.datetime) -> Sequence[Cell]:
 
 
 def _held_cells(group: GroupView, now: datetime.datetime) -> Sequence[Cell]:
-    return (formatting.since(group.held_since, now), formatting.long_text(group.held_reason))
+    return (
+        formatting.since(group.held_since, now),
+        formatting.long_text(group.held_reason),
+    )
 
 
 def _parked_cells(group: GroupView, now: datetime.datetime) -> Sequence[Cell]:

@@ -35,10 +35,10 @@ from groupqueue.admin.action_forms import (
     Actions,
     AdminAction,
 )
-from groupqueue.admin.context import PageContext, Permissions
 from groupqueue.admin.error_redaction import RedactingQueue, reject_error_filters, should_redact
 from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES
-from groupqueue.admin.rendering import get_layout_context, get_page_blocks
+from groupqueue.admin.request_state import PageContext, Permissions
+from groupqueue.admin.template_context import get_layout_context, get_page_blocks
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
 from groupqueue.models import GroupQueue

@@ -7,8 +7,8 @@ from dataclasses import replace
 from django.utils.translation import gettext as _
 
 from groupqueue.admin.components import Table
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
+from groupqueue.admin.request_state import PageContext
 
 MAX_START = 10**9
 

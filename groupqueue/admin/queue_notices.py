@@ -8,7 +8,7 @@ from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Notice
-from groupqueue.admin.context import PageContext
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.worker_status import MAX_LOST_WORKERS
 from groupqueue.core.text_formatting import printable

@@ -16,10 +16,10 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from groupqueue.core.display_names import split_label
-from groupqueue.core.histogram import cumulative_buckets, total_seconds
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.snapshot_merging import sum_tiers
 from groupqueue.core.inspection.trends import Trend
+from groupqueue.core.topic_statistics import cumulative_buckets, total_seconds
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
 

@@ -18,15 +18,15 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Duplicates, RelayResult, ScriptCall
 from groupqueue.core.messages import Envelope, EnvelopeOptions
-from groupqueue.core.replication_timeout import shared_replica_wait
 from groupqueue.core.shard_layout import MessagesMigrating
 from groupqueue.core.shard_router import Batch
+from groupqueue.core.shared_confirm_timeout import shared_replica_wait
 from groupqueue.exceptions import DedupConflict, GroupQueueError, WrongShards
 from groupqueue.handlers import send_published_signals
-from groupqueue.outbox import commit_times, due_time_sorting, queries
-from groupqueue.outbox.clock_offsets import ClockReading
+from groupqueue.outbox import commit_times_for_delays, due_time_sorting, queries
 from groupqueue.outbox.connection_recovery import discard_if_broken
 from groupqueue.outbox.queries import Row
+from groupqueue.outbox.server_time_conversion import ClockReading
 from groupqueue.transport.redis import RedisTransport
 
 log = logging.getLogger("groupqueue")
@@ -96,8 +96,10 @@ class Sender:
         if not envelopes:
             return {}
         self._own = envelopes
-        if timed := [envelope.id for envelope in envelopes if commit_times.is_timed(envelope)]:
-            time_ms = commit_times.local_time_ms(timed[0]) or queries.commit_time_ms()
+        if timed := [
+            envelope.id for envelope in envelopes if commit_times_for_delays.is_timed(envelope)
+        ]:
+            time_ms = commit_times_for_delays.local_time_ms(timed[0]) or queries.commit_time_ms()
             self._own_times = dict.fromkeys(timed, time_ms)
         try:
             with shared_replica_wait():
@@ -112,7 +114,7 @@ class Sender:
                 "Could not send messages; they remain in the outbox: %s", error, extra=fields
             )
         if self._own_times:
-            commit_times.record(self._using, self._own_times, time_ms)
+            commit_times_for_delays.record(self._using, self._own_times, time_ms)
         return {
             index: self._original_ids[envelope.id]
             for index, envelope in enumerate(envelopes)
@@ -202,7 +204,7 @@ class Sender:
 
     def _read(self, entries: Sequence[queries.RowInfo], *, bodies: bool = True) -> list[Row]:
         rows = queries.read(self._using, entries, self._own, bodies=bodies)
-        return commit_times.resolve(self._using, rows, self._own_times)
+        return commit_times_for_delays.resolve(self._using, rows, self._own_times)
 
     def _publish(self, by_id: Mapping[str, Row]) -> list[tuple[Batch, RelayResult]]:
         """Send messages to their shards, and return the results from the shards that responded."""
@@ -227,7 +229,7 @@ class Sender:
         return results
 
     def _send_batch(self, batch: Batch, by_id: Mapping[str, Row]) -> RelayResult:
-        is_timed = any(map(commit_times.is_timed, batch.envelopes))
+        is_timed = any(map(commit_times_for_delays.is_timed, batch.envelopes))
         clock = self._clock(
             batch.prefix, OFFSET_MAX_AGE_SECONDS if is_timed else CLOCK_MAX_AGE_SECONDS
         )

@@ -22,7 +22,7 @@ from groupqueue.core.task_results import Unrecorded
 from groupqueue.exceptions import GroupQueueError, HandlerError, UnknownTask
 from groupqueue.handlers import Handler, handler, once_database_finders
 from groupqueue.tasks import checks, options  # noqa: F401 - registers a system check
-from groupqueue.tasks.attempts import Attempt
+from groupqueue.tasks.attempt_status import Attempt
 from groupqueue.tasks.backport_interop import has_custom_receivers
 from groupqueue.tasks.compat import (
     Task,

@@ -15,7 +15,7 @@ from groupqueue.core.calls import Duplicates, ScriptCall
 from groupqueue.core.message_options import encode_due_time
 from groupqueue.core.messages import DedupBy, Envelope, Outgoing, from_epoch_ms
 from groupqueue.durations import Duration, to_seconds
-from groupqueue.testing import transactions
+from groupqueue.testing import simulated_commits
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.connections import get_async_transport, get_transport
 from groupqueue.transport.redis import RedisTransport
@@ -195,7 +195,7 @@ class PublishedMessages(Sequence[PublishedMessage]):
         if self:
             lines = [f"\n  {number}. {message}" for number, message in enumerate(self, 1)]
             return f"Published, in this order:{''.join(lines)}"
-        if transactions.has_unsent():
+        if simulated_commits.has_unsent():
             return (
                 "Nothing was published, but publish() was called in a transaction that is still"
                 " open:"

@@ -28,14 +28,14 @@ from groupqueue.exceptions import (
     StaleLease,
 )
 from groupqueue.queues import get_queue
-from groupqueue.testing import transactions
+from groupqueue.testing import simulated_commits
 from groupqueue.testing.clock import ShardTimers
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.cross_group_batch import CrossGroupBatch
 from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
 from groupqueue.worker.dispatch.batching_windows import skip_windows
-from groupqueue.worker.dispatch.coalescing import coalesce
 from groupqueue.worker.dispatch.cross_group_batching import CrossGroupBatcher
+from groupqueue.worker.dispatch.message_coalescing import coalesce
 from groupqueue.worker.dispatch.shard_client import report_settlement
 from groupqueue.worker.execution.context_variables import fresh_context
 from groupqueue.worker.execution.executor import call, call_async, prepare
@@ -142,7 +142,7 @@ def run_until_empty(
     """
     worker = _InlineWorker(queue, limit, raise_errors=raise_errors)
     with worker.capture_errors():
-        transactions.send_pending()
+        simulated_commits.send_pending()
         while worker.deliver_next() or (advance_parked and worker.advance_and_deliver()):
             continue
     return worker.result()
@@ -205,7 +205,7 @@ class _InlineWorker:
     def deliver_next(self) -> bool:
         """Claim, handle and settle a message or batch. Return False if nothing is due."""
         in_flight = self._claim()
-        while in_flight is None and transactions.flush_outbox(self._config.name):
+        while in_flight is None and simulated_commits.flush_outbox(self._config.name):
             in_flight = self._claim()
         if in_flight is None:
             return False
@@ -392,7 +392,7 @@ def _handle(in_flight: InFlight) -> None:
         return
     with (
         get_middleware_stack(in_flight) or contextlib.nullcontext() as error,
-        transactions.run_commit_hooks(),
+        simulated_commits.run_commit_hooks(),
     ):
         call(in_flight, error)
 
@@ -401,7 +401,7 @@ async def _handle_async(in_flight: InFlight) -> None:
     # Run the middleware on the event loop, as a worker does. Otherwise tests would pass with a
     # middleware that lacks `uses_database` and prepares the wrong connection in production.
     async with get_middleware_stack(in_flight) or contextlib.nullcontext() as error:
-        hooks = transactions.run_commit_hooks()
+        hooks = simulated_commits.run_commit_hooks()
         await sync_to_async(hooks.__enter__)()
         await call_async(in_flight, error)
         await sync_to_async(hooks.__exit__)(None, None, None)

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import redis
 import redis.asyncio
 
-from groupqueue import forks
+from groupqueue import fork_safety
 from groupqueue.core import calls
 from groupqueue.core.calls import Preference, ScriptCall, Settlement, Turned
 from groupqueue.core.calls.base import arun_flow
@@ -21,11 +21,16 @@ from groupqueue.durations import Duration
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.base import Transport, call_step, eval_arguments, raw_envelope
 from groupqueue.transport.driver.client_cloning import clone_async_client, connection_limit
-from groupqueue.transport.driver.client_conversion import to_async_client
-from groupqueue.transport.driver.clusters import MAX_REDIRECTS, TOO_MANY_REDIRECTS, Address, Cluster
-from groupqueue.transport.driver.server_client import AsyncNode
+from groupqueue.transport.driver.cluster_routing import (
+    MAX_REDIRECTS,
+    TOO_MANY_REDIRECTS,
+    Address,
+    Cluster,
+)
+from groupqueue.transport.driver.single_node_client import AsyncNode
+from groupqueue.transport.driver.sync_async_conversion import to_async_client
 from groupqueue.transport.driver.write_confirmation import Command, Confirmation, Unconfirmed
-from groupqueue.transport.errors import (
+from groupqueue.transport.error_translation import (
     DRIVER_ERRORS,
     NO_SCRIPT,
     CommandNotExecuted,
@@ -56,7 +61,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
     @property
     def client(self) -> redis.asyncio.Redis:
         """A redis-py client for the server. In a cluster, use `client_of()` instead."""
-        forks.check()
+        fork_safety.check()
         return self._default_node.client
 
     async def client_of(self, prefix: str) -> redis.asyncio.Redis:
@@ -210,7 +215,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
 
     async def close(self) -> None:
         """Async version of `RedisTransport.close()`."""
-        forks.check()
+        fork_safety.check()
         closing, self._closing = self._closing, None
         if closing:
             await closing.aclose()
@@ -218,12 +223,12 @@ class AsyncRedisTransport(Transport[AsyncNode]):
             await self._disconnect()
 
     async def _disconnect(self) -> None:
-        forks.check()
+        fork_safety.check()
         for node in (self._default_node, *self._nodes.values()):
             await node.close()
 
     async def _register_shutdown_hook(self) -> None:
-        forks.check()
+        fork_safety.check()
         if self._closing is None:
             self._closing = self._disconnect_on_shutdown()
             await anext(self._closing)

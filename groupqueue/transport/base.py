@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 
-from groupqueue import forks
+from groupqueue import fork_safety
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall, Settlement, Turned
 from groupqueue.core.calls.leases_and_heartbeats import RecoveryPage
@@ -22,10 +22,10 @@ from groupqueue.core.retries import FAILOVER_SECONDS
 from groupqueue.core.validators import validate_integer, validate_string
 from groupqueue.durations import Duration
 from groupqueue.exceptions import InvalidArgument, InvalidMessage, ServerUnavailable
-from groupqueue.transport import scripts, validators
+from groupqueue.transport import argument_validation, scripts
 from groupqueue.transport.driver import write_confirmation
 from groupqueue.transport.driver.client_cloning import MAX_WAIT_SECONDS, has_sentinels, is_fake
-from groupqueue.transport.driver.clusters import (
+from groupqueue.transport.driver.cluster_routing import (
     Address,
     Cluster,
     PrimarySearch,
@@ -34,9 +34,14 @@ from groupqueue.transport.driver.clusters import (
 )
 from groupqueue.transport.driver.interrupt_safety import stringify_integers
 from groupqueue.transport.driver.node_health import Health
-from groupqueue.transport.driver.server_client import AsyncNode, Node
+from groupqueue.transport.driver.single_node_client import AsyncNode, Node
 from groupqueue.transport.driver.write_confirmation import Confirmation
-from groupqueue.transport.errors import ASK, DRIVER_ERRORS, CommandNotExecuted, is_timeout
+from groupqueue.transport.error_translation import (
+    ASK,
+    DRIVER_ERRORS,
+    CommandNotExecuted,
+    is_timeout,
+)
 from groupqueue.transport.retry import backoff_until, delays_within, retry_call
 
 T = TypeVar("T")
@@ -75,7 +80,7 @@ class Transport(ABC, Generic[N]):
         health: Health | None = None,
     ) -> None:
         """Set up the transport without connecting. See `RedisTransport` for the arguments."""
-        forks.check()
+        fork_safety.check()
         self._patient = patient
         self._source_client = client
         self.cluster = get_cluster(client)
@@ -85,8 +90,8 @@ class Transport(ABC, Generic[N]):
             self.cluster.client_at(self.cluster.seeds[0]) if self.cluster else client
         )
         """The standalone server. In a cluster, it is only used to read connection options."""
-        validators.check_shard(prefix, arrival, max_group_depth)
-        validators.check_failover(failover_patience, confirm)
+        argument_validation.check_shard(prefix, arrival, max_group_depth)
+        argument_validation.check_failover(failover_patience, confirm)
         self.prefix = prefix
         self._arrival = arrival
         self._max_group_depth = max_group_depth
@@ -256,7 +261,7 @@ class Transport(ABC, Generic[N]):
     def _renew_flow(
         self, leases: Sequence[Lease], visibility: Duration, prefix: str
     ) -> Flow[list[Lease]]:
-        validators.check_list(leases, Lease, "leases")
+        argument_validation.check_list(leases, Lease, "leases")
         visibility_ms = calls.to_milliseconds(visibility, "visibility", positive=True)
         lost: list[Lease] = []
         for chunk in calls.chunked(leases, calls.MAX_LEASES_PER_CALL):
@@ -266,7 +271,7 @@ class Transport(ABC, Generic[N]):
     def _recover_flow(
         self, worker_id: str, after_token: int, upto_turn: int, prefix: str, *, is_dead: bool
     ) -> Flow[int]:
-        validators.check_recovery(worker_id, after_token, upto_turn)
+        argument_validation.check_recovery(worker_id, after_token, upto_turn)
         released, cursor = 0, "0"
         while True:
             page: RecoveryPage = yield calls.recover(
@@ -283,7 +288,7 @@ class Transport(ABC, Generic[N]):
                 return released
 
     def _wait_command(self, timeout_seconds: float, prefix: str = "") -> tuple[str, str, str]:
-        validators.check_timeout(timeout_seconds)
+        argument_validation.check_timeout(timeout_seconds)
         # Stay well below the socket timeout, and avoid 0, which would block forever.
         bounded = min(max(timeout_seconds, 0.001), MAX_WAIT_SECONDS)
         return "BLPOP", f"{prefix or self.prefix}:wake", f"{bounded:.3f}"
@@ -309,7 +314,7 @@ class Transport(ABC, Generic[N]):
     def _claim_call(
         self, worker_id: str, visibility: Duration, min_priority: int
     ) -> ScriptCall[Lease | None]:
-        validators.check_worker_id(worker_id)
+        argument_validation.check_worker_id(worker_id)
         return calls.claim(
             self.prefix,
             worker_id,
@@ -318,17 +323,17 @@ class Transport(ABC, Generic[N]):
         )
 
     def _ack_call(self, lease: Lease) -> ScriptCall[int]:
-        validators.check_lease(lease)
+        argument_validation.check_lease(lease)
         return calls.ack(self.prefix, lease)
 
     def _nack_call(self, lease: Lease, delay: Duration, error: str) -> ScriptCall[int]:
-        validators.check_lease(lease)
+        argument_validation.check_lease(lease)
         validate_string("error", error)
         delay_ms = calls.to_milliseconds(delay, "delay")
         return calls.nack(self.prefix, lease, delay_ms=delay_ms, error=error)
 
     def _settle_call(self, settlement: Settlement) -> ScriptCall[int]:
-        validators.check_settlement(settlement)
+        argument_validation.check_settlement(settlement)
         return calls.settle(self.prefix, settlement)
 
     def _turn_flow(
@@ -341,8 +346,8 @@ class Transport(ABC, Generic[N]):
         hands: int | None,
         **options: Any,
     ) -> Flow[Turned]:
-        validators.check_worker_id(worker_id)
-        validators.check_list(settlements, Settlement, "settlements")
+        argument_validation.check_worker_id(worker_id)
+        argument_validation.check_list(settlements, Settlement, "settlements")
         validate_integer("want", want, 0)
         if hands is not None:
             if options["free_threads"] is not None:
@@ -363,7 +368,7 @@ class Transport(ABC, Generic[N]):
         should_continue: Callable[[], bool] | None = None,
     ) -> Flow[bool]:
         """Poll for a due group in `min_tier` or above, without consuming wake-up signals."""
-        validators.check_timeout(timeout_seconds)
+        argument_validation.check_timeout(timeout_seconds)
         deadline = time.monotonic() + min(timeout_seconds, MAX_WAIT_SECONDS)
         poll = calls.turn(
             prefix or self.prefix, "", [], 0, visibility_ms=1, preference=calls.Preference(min_tier)
@@ -394,7 +399,7 @@ def call_step(step: Any) -> Any:
     return step()
 
 
-@forks.after_fork
+@fork_safety.after_fork
 def _reset_after_fork() -> None:
     for transport in list(_transports):
         transport.begin_anew_after_fork()
@@ -417,7 +422,7 @@ class PublisherSequences:
 
     def acquire(self) -> tuple[str, int]:
         """Return an unused publisher name and its next sequence number."""
-        forks.check()
+        fork_safety.check()
         try:
             name, sequence = self._free.pop()
         except IndexError:

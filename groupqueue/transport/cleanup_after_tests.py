@@ -13,8 +13,8 @@ import redis
 from groupqueue import conf, key_prefix_for_tests
 from groupqueue.transport import connections
 from groupqueue.transport.driver.client_cloning import clone_client
-from groupqueue.transport.driver.clusters import Cluster
-from groupqueue.transport.errors import DRIVER_ERRORS
+from groupqueue.transport.driver.cluster_routing import Cluster
+from groupqueue.transport.error_translation import DRIVER_ERRORS
 from groupqueue.transport.redis import RedisTransport
 
 # Limits the scan of a database with millions of keys.

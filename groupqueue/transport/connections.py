@@ -12,18 +12,18 @@ from django.core.cache import InvalidCacheBackendError
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from groupqueue import conf, forks, key_prefix_for_tests
+from groupqueue import conf, fork_safety, key_prefix_for_tests
 from groupqueue.exceptions import ConfigurationError
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.driver.client_cloning import is_fake
-from groupqueue.transport.driver.client_conversion import (
+from groupqueue.transport.driver.cluster_routing import Cluster, format_address, get_cluster
+from groupqueue.transport.driver.node_health import Health
+from groupqueue.transport.driver.sync_async_conversion import (
     get_type_name,
     is_async,
     to_async_client,
     to_sync_client,
 )
-from groupqueue.transport.driver.clusters import Cluster, format_address, get_cluster
-from groupqueue.transport.driver.node_health import Health
 from groupqueue.transport.driver.url_parsing import (
     CLUSTER_SCHEMES,
     SCHEMES,
@@ -33,8 +33,8 @@ from groupqueue.transport.driver.url_parsing import (
     validate_url,
 )
 from groupqueue.transport.embedded import parse_embedded_url
-from groupqueue.transport.embedded.connections import embedded_client
-from groupqueue.transport.errors import DRIVER_ERRORS, translate_discovery_error
+from groupqueue.transport.embedded.autostart_connections import embedded_client
+from groupqueue.transport.error_translation import DRIVER_ERRORS, translate_discovery_error
 from groupqueue.transport.redis import RedisTransport
 
 _EMBEDDED_SCHEME = "embedded://"
@@ -281,11 +281,11 @@ def _from_django_redis(alias: str, path: str) -> redis.Redis:
 
 
 def _get_lock() -> threading.Lock:
-    forks.check()
+    fork_safety.check()
     return _lock
 
 
-@forks.after_fork
+@fork_safety.after_fork
 def _unlock_after_fork() -> None:
     """Replace the lock, which another thread may have held at the time of the fork."""
     global _lock  # noqa: PLW0603

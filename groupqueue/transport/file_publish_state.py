@@ -13,7 +13,7 @@ from groupqueue.conf import get_config
 from groupqueue.core.calls import encode_name, run_flow
 from groupqueue.core.messages import Outgoing
 from groupqueue.transport.connections import get_transport
-from groupqueue.transport.errors import DRIVER_ERRORS, translate_error
+from groupqueue.transport.error_translation import DRIVER_ERRORS, translate_error
 
 # A checkpoint is stored as a dedup key, with zeros in place of the message id.
 _NO_MESSAGE = "0" * 32

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import redis
 import redis.asyncio
 
-from groupqueue import forks
+from groupqueue import fork_safety
 from groupqueue.core import calls
 from groupqueue.core.calls import Preference, ScriptCall, Settlement, Turned
 from groupqueue.core.calls.base import run_flow
@@ -20,10 +20,15 @@ from groupqueue.durations import Duration
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport.base import Transport, call_step, eval_arguments, raw_envelope
 from groupqueue.transport.driver.client_cloning import SOCKET_TIMEOUT_SECONDS, clone_client
-from groupqueue.transport.driver.clusters import MAX_REDIRECTS, TOO_MANY_REDIRECTS, Address, Cluster
-from groupqueue.transport.driver.server_client import Node
+from groupqueue.transport.driver.cluster_routing import (
+    MAX_REDIRECTS,
+    TOO_MANY_REDIRECTS,
+    Address,
+    Cluster,
+)
+from groupqueue.transport.driver.single_node_client import Node
 from groupqueue.transport.driver.write_confirmation import Command, Unconfirmed
-from groupqueue.transport.errors import (
+from groupqueue.transport.error_translation import (
     DRIVER_ERRORS,
     NO_SCRIPT,
     CommandNotExecuted,
@@ -74,7 +79,7 @@ class RedisTransport(Transport[Node]):
         Args:
             prefix: Key prefix of the shard.
         """
-        forks.check()
+        fork_safety.check()
         if (cluster := self.cluster) is None:
             return self._default_node.client
         return self._node(cluster, self._primary(cluster, prefix, refresh=True)).client
@@ -370,13 +375,13 @@ class RedisTransport(Transport[Node]):
 
     def close(self) -> None:
         """Close the connections; the transport opens new ones if it is used again."""
-        forks.check()
+        fork_safety.check()
         for node in (self._default_node, *self._nodes.values()):
             node.close()
 
     def close_idle(self) -> None:
         """Close the connections that no call is using."""
-        forks.check()
+        fork_safety.check()
         for node in (self._default_node, *self._nodes.values()):
             node.close_idle()
 
@@ -414,7 +419,7 @@ class RedisTransport(Transport[Node]):
 
     def _execute(self, prefix: str, method: Callable[..., Any], *args: Any) -> Any:
         """Call a `Node` method on a shard's primary, following MOVED redirects."""
-        forks.check()
+        fork_safety.check()
         if (cluster := self.cluster) is None:
             return method(self._default_node, *args)
         for _ in range(MAX_REDIRECTS):
@@ -426,7 +431,7 @@ class RedisTransport(Transport[Node]):
 
     def _begin(self, prefix: str, command: Command) -> Callable[[], Any]:
         """Send a command to a shard's primary, and return a function that waits for the reply."""
-        forks.check()
+        fork_safety.check()
         if (cluster := self.cluster) is None:
             return self._default_node.begin(command)
         address = self._primary(cluster, prefix)

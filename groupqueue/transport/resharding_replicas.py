@@ -17,9 +17,9 @@ from groupqueue.core.operations.resharding import ReplicasUnavailable
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
 from groupqueue.transport.driver import write_confirmation
 from groupqueue.transport.driver.client_cloning import has_sentinels, is_fake
-from groupqueue.transport.driver.clusters import Address
-from groupqueue.transport.driver.sentinels import SentinelMonitor
-from groupqueue.transport.errors import DRIVER_ERRORS, RESPONSE_ERROR, translate_error
+from groupqueue.transport.driver.cluster_routing import Address
+from groupqueue.transport.driver.sentinel_monitor import SentinelMonitor
+from groupqueue.transport.error_translation import DRIVER_ERRORS, RESPONSE_ERROR, translate_error
 from groupqueue.transport.redis import RedisTransport
 
 T = TypeVar("T")

@@ -19,7 +19,7 @@ from groupqueue.exceptions import (
     StaleLease,
     WrongShards,
 )
-from groupqueue.transport.errors import (
+from groupqueue.transport.error_translation import (
     SERVER_REJECTIONS,
     CommandNotExecuted,
     combine_errors,

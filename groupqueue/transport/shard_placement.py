@@ -12,8 +12,8 @@ from groupqueue.core.calls import ScriptCall
 from groupqueue.core.shard_layout import MAX_SHARDS
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport.connections import new_transport
-from groupqueue.transport.driver.clusters import Address, format_address
-from groupqueue.transport.errors import ASK
+from groupqueue.transport.driver.cluster_routing import Address, format_address
+from groupqueue.transport.error_translation import ASK
 from groupqueue.transport.redis import RedisTransport
 
 T = TypeVar("T")

@@ -12,7 +12,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Lease
 from groupqueue.handlers import Handler
-from groupqueue.worker.metrics import HandlerMetrics
+from groupqueue.worker.handler_metrics import HandlerMetrics
 
 if TYPE_CHECKING:
     from groupqueue.outbox.inbox_queries import State

@@ -28,7 +28,10 @@ from groupqueue.worker.dispatch.batching_windows import WindowSweeper
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.shard_client import ShardClient
 from groupqueue.worker.execution import context_variables
-from groupqueue.worker.execution.connection_reuse import ReconnectDetector, set_conn_max_age
+from groupqueue.worker.execution.database_connection_reuse import (
+    ReconnectDetector,
+    set_conn_max_age,
+)
 from groupqueue.worker.execution.database_connections import (
     check_pooled_connections,
     watch_connections,
@@ -39,17 +42,17 @@ from groupqueue.worker.exit_codes import (
     EXIT_TIMEOUT,
     RECYCLING,
 )
+from groupqueue.worker.handler_metrics import HandlerMetrics
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.lease_renewal import LeaseRenewer
 from groupqueue.worker.logs import OutageLoggers, configure_logging, log_interrupted
-from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import install_signal_handler
 from groupqueue.worker.recycling import RecyclingLimits
 from groupqueue.worker.services.bulk_jobs import BulkJobService
 from groupqueue.worker.services.django_signal_sender import SignalThread
+from groupqueue.worker.services.health_reporter import LivenessReporter
 from groupqueue.worker.services.heartbeats import HeartbeatSender
-from groupqueue.worker.services.liveness import LivenessReporter
 
 if TYPE_CHECKING:
     from groupqueue.outbox.relay import Relay

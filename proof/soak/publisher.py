@@ -22,7 +22,7 @@ from groupqueue.exceptions import (
     PartlyPublished,
     ServerOutOfMemory,
 )
-from groupqueue.transport.errors import CommandNotExecuted
+from groupqueue.transport.error_translation import CommandNotExecuted
 from proof.event_log import Recorder
 from proof.soak.config import RunConfig, StopSignal, get_run_config
 from proof.soak.workload import Message, PublishCall, generate_calls, remove_disruptive_faults

@@ -12,8 +12,8 @@ from groupqueue.conf import get_config
 from groupqueue.transport.connections import new_transport
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.shard_client import ShardClient
+from groupqueue.worker.handler_metrics import HandlerMetrics
 from groupqueue.worker.lease_renewal import LeaseRenewer
-from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 
 LEASE_SECONDS = 60.0

@@ -13,14 +13,14 @@ import redis
 from groupqueue import Outgoing, get_queue, publish, publish_many
 from groupqueue.core import calls
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.histogram import TopicStats
-from groupqueue.core.inspection import pagination
+from groupqueue.core.inspection import cross_shard_pagination
 from groupqueue.core.inspection.group_and_message_details import LetterFilter
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
 from groupqueue.core.operations.bulk_runner import run_job
 from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable, WrongShards
 from groupqueue.integrations import prometheus
 from groupqueue.transport.connections import get_async_transport
@@ -136,7 +136,7 @@ def test_group_pagination_spans_shards(sharded: ShardedQueue) -> None:
 def test_scheduled_messages_are_merged_across_shards(
     sharded: ShardedQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pagination, "MAX_READ_AHEAD", 4)
+    monkeypatch.setattr(cross_shard_pagination, "MAX_READ_AHEAD", 4)
     queue, groups = sharded.queue, random.Random(1).choices(GROUPS, (1, 3, 9), k=60)
     ids = [publish("note", 1, group=group, delay=3600 * n) for n, group in enumerate(groups, 1)]
 

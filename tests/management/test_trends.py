@@ -6,8 +6,8 @@ import pytest
 
 from groupqueue import publish
 from groupqueue.core import calls
-from groupqueue.core.histogram import TopicStats, bin_durations
 from groupqueue.core.inspection.trends import RETENTION_MINUTES, Trend, read_day
+from groupqueue.core.topic_statistics import TopicStats, bin_durations
 from groupqueue.exceptions import InvalidArgument
 from tests.management.conftest import QueueHelper
 

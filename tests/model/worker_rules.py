@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Preference, Settlement, Turned
-from groupqueue.core.histogram import TopicStats
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Lease
 from groupqueue.core.rate_limits import Rate, Rates
+from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.exceptions import OutcomeUnknown, StaleLease
 from tests.model.base_rules import DAY_SECONDS, NO_TIER, WORKERS, BaseRules, choices, pick, step
 from tests.model.claim_checks import FetchRequest, apply_extension, apply_fetch

@@ -20,11 +20,11 @@ from groupqueue import HaltFilter, get_queue
 from groupqueue.checks import check_tasks
 from groupqueue.core import calls
 from groupqueue.core.display_names import to_label
-from groupqueue.core.histogram import TopicStats
+from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.exceptions import HandlerError, UnknownTask
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.tasks import GroupQueueBackend, compat, task
-from groupqueue.tasks.attempts import Attempt
+from groupqueue.tasks.attempt_status import Attempt
 from groupqueue.tasks.checks import (
     check_task_options,
     check_task_retry_limits,

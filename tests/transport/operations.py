@@ -6,12 +6,12 @@ from collections.abc import Awaitable, Callable
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Preference, Settlement
-from groupqueue.core.histogram import TopicStats
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.group_and_message_details import decode_explanation
 from groupqueue.core.inspection.snapshot import decode_held_groups, snapshot_decoder
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease
 from groupqueue.core.rate_limits import Rate, Rates
+from groupqueue.core.topic_statistics import TopicStats
 from tests.transport.envelopes import expiring, held, keyed, scheduled, send
 from tests.transport.shards import Shard, envelope
 

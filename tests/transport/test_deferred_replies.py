@@ -12,7 +12,7 @@ import redis
 
 from groupqueue.core import calls
 from groupqueue.exceptions import ServerUnavailable, WrongKeyType
-from groupqueue.transport.embedded.connections import embedded_client
+from groupqueue.transport.embedded.autostart_connections import embedded_client
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Server, free_port, wait_until
 from tests.transport.proxy import Proxy

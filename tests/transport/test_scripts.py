@@ -12,10 +12,10 @@ import redis
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Preference, ScriptCall, Settlement
-from groupqueue.core.histogram import TopicStats
 from groupqueue.core.inspection.snapshot import snapshot_decoder
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, Leased, from_epoch_ms
 from groupqueue.core.rate_limits import Rate, Rates
+from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.transport import scripts
 from tests.transport import lua_files
 from tests.transport.shards import Shard, envelope

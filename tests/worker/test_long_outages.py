@@ -12,7 +12,7 @@ import pytest
 from groupqueue import conf
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.worker.dispatch.shard_client import MAX_BACKOFF_SECONDS, FetchLimits, ShardClient
-from groupqueue.worker.metrics import HandlerMetrics
+from groupqueue.worker.handler_metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.supervisor import main
 from groupqueue.worker.supervisor.main import MAX_RESTART_SECONDS, Supervisor

@@ -9,7 +9,6 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
 from groupqueue.admin.components import Block
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.pages import (
     all_queues,
     audit_log,
@@ -26,6 +25,7 @@ from groupqueue.admin.pages import (
     search,
     workers,
 )
+from groupqueue.admin.request_state import PageContext
 
 
 class Page(NamedTuple):

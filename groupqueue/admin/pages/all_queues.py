@@ -11,10 +11,10 @@ from groupqueue import conf
 from groupqueue.admin import formatting, queue_notices
 from groupqueue.admin.backlog_bars import backlog_bars
 from groupqueue.admin.components import Block, Column, Notice, Row, Table
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import trend_graph
 from groupqueue.admin.pages.queue_dashboard import summary_rows
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.outbox.backlog import get_backlog

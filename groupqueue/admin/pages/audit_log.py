@@ -8,7 +8,7 @@ from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Row, Table, numeric
-from groupqueue.admin.context import PageContext
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.operations.audit_log import Action
 
 ACTIONS_PER_PAGE = 100

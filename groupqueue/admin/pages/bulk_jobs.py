@@ -7,8 +7,8 @@ from django.utils.translation import gettext as _
 from groupqueue.actions.bulk import describe_job
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Button, Column, Row, Table, numeric
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.operations.bulk_jobs import JobView
 
 
@@ -67,5 +67,7 @@ def _row(job: JobView, context: PageContext) -> Row:
             ),
         )
     return Row(
-        formatting.long_text(describe_job(request) if request else _("unknown")), cells, buttons
+        formatting.long_text(describe_job(request) if request else _("unknown")),
+        cells,
+        buttons,
     )

@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 from django.http import Http404
 from django.utils.translation import gettext as _
 
-from groupqueue.admin import formatting, payloads
+from groupqueue.admin import formatting, payload_display
 from groupqueue.admin.components import (
     Block,
     Button,
@@ -25,12 +25,12 @@ from groupqueue.admin.components import (
     Text,
     numeric,
 )
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.error_redaction import should_redact
-from groupqueue.admin.filters import get_filter_params, parse_dead_letter_filter
+from groupqueue.admin.filter_forms import get_filter_params, parse_dead_letter_filter
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.admin.pagination import get_start, paginate
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, split_entry
 from groupqueue.core.inspection.group_and_message_details import DeadLetter, LetterFilter
 from groupqueue.core.text_formatting import printable
@@ -147,7 +147,7 @@ def get_detail_blocks(context: PageContext) -> list[Block]:
             else []
         ),
         DefinitionList(id="details", caption=_("Details"), rows=rows),
-        *payloads.payload_blocks(message, context),
+        *payload_display.payload_blocks(message, context),
     ]
     if dead_letter.traceback:
         blocks.append(

@@ -9,9 +9,9 @@ from django.utils.translation import gettext as _
 from groupqueue.actions import edit_payload
 from groupqueue.actions.base import ActionResult
 from groupqueue.admin.components import Block, Button, Controls, Editor, Field, Notice, Text
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import reason_field
+from groupqueue.admin.request_state import PageContext
 
 
 def get_blocks(context: PageContext) -> list[Block]:

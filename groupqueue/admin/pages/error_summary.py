@@ -20,11 +20,11 @@ from groupqueue.admin.components import (
     Table,
     numeric,
 )
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.error_redaction import should_redact
-from groupqueue.admin.filters import encode_halt_filter
+from groupqueue.admin.filter_forms import encode_halt_filter
 from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.admin.pagination import get_start, paginate
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.operations.error_summary import ErrorKind, read_errors
 from groupqueue.core.operations.halted_group_search import HaltFilter
 
@@ -91,7 +91,8 @@ def get_blocks(context: PageContext) -> list[Block]:
 def _row(kind: ErrorKind, selection: HaltFilter, context: PageContext, *, is_exact: bool) -> Row:
     cells = (
         replace(
-            formatting.plain(kind.name), link=kind.name and context.url("errors", topic=kind.name)
+            formatting.plain(kind.name),
+            link=kind.name and context.url("errors", topic=kind.name),
         ),
         formatting.count(kind.halted, warn=True),
         formatting.count(kind.retried),

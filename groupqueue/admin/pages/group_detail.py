@@ -11,7 +11,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
 
 from groupqueue import conf
-from groupqueue.admin import formatting, payloads
+from groupqueue.admin import formatting, payload_display
 from groupqueue.admin.components import (
     Block,
     Button,
@@ -25,12 +25,12 @@ from groupqueue.admin.components import (
     Text,
     numeric,
 )
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import group_buttons, reason_field, state_cell
 from groupqueue.admin.pages.audit_log import actions_table
 from groupqueue.admin.pages.inactive_message_tables import incomplete_notice, related_tables
 from groupqueue.admin.pagination import get_start, paginate
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core import calls, json_output
 from groupqueue.core.inspection.group_and_message_details import (
     Explanation,
@@ -93,7 +93,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     else:
         shown = [] if start else list(page.messages)
     if shown:
-        blocks += payloads.payload_blocks(shown[0], context)
+        blocks += payload_display.payload_blocks(shown[0], context)
     if failing.traceback:
         blocks.append(
             Text(
@@ -194,7 +194,8 @@ def get_json(context: PageContext) -> dict[str, Any]:
         "related": _find_related(context).to_dict(),
         "traceback": explanation.traceback,
         "messages": [
-            json_output.message_to_dict(message) | payloads.get_visible_data(message, context)
+            json_output.message_to_dict(message)
+            | payload_display.get_visible_data(message, context)
             for message in page.messages
         ],
     }

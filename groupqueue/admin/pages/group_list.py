@@ -9,9 +9,9 @@ from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Field, Filter, Notice
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import HELD, LARGEST, WAITING, groups_table
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.group_ranking import Order
 
 GROUPS_PER_PAGE = 50

@@ -19,9 +19,9 @@ from groupqueue.admin.components import (
     Row,
     Table,
 )
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.group_tables import reason_field
 from groupqueue.admin.pagination import get_start, paginate
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.text_formatting import printable
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.listing import STATES, OutboxRow, OutboxUnavailable, list_rows

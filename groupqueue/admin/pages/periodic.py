@@ -6,8 +6,8 @@ from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Button, Column, Notice, Row, Table, numeric
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.periodic_schedules import Upcoming
 from groupqueue.periodic import upcoming
 

@@ -22,10 +22,10 @@ from groupqueue.admin.components import (
     Table,
     numeric,
 )
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import trend_graph
 from groupqueue.admin.group_tables import HELD, LEASED, PARKED, WAITING, groups_table, reason_field
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.snapshot import RunningDelivery, Snapshot, TierView
 from groupqueue.core.inspection.snapshot_merging import sum_tiers
 from groupqueue.core.inspection.trends import TopicSummary, Trend

@@ -8,8 +8,8 @@ from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Row, Table
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.pagination import get_start, paginate
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.group_and_message_details import Scheduled
 
 MESSAGES_PER_PAGE = 50
@@ -41,5 +41,6 @@ def _row(scheduled: Scheduled, context: PageContext) -> Row:
     group = formatting.identifier(scheduled.group, link=context.url("group", group=scheduled.group))
     topic = formatting.plain(scheduled.message.name if scheduled.message else "")
     return Row(
-        formatting.timestamp(scheduled.due_at), (formatting.identifier(scheduled.id), topic, group)
+        formatting.timestamp(scheduled.due_at),
+        (formatting.identifier(scheduled.id), topic, group),
     )

@@ -6,8 +6,8 @@ from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Notice, Row, Table, numeric
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.core.inspection.worker_status import is_unresponsive
 from groupqueue.core.text_formatting import printable

@@ -16,7 +16,6 @@ from groupqueue.core.calls.base import (
 )
 from groupqueue.core.calls.settlements import Settled, Settlement
 from groupqueue.core.field_aliases import accept_field_alias
-from groupqueue.core.histogram import TopicStats, encode_stats
 from groupqueue.core.messages import (
     HIGHEST_TIER,
     Lease,
@@ -26,6 +25,7 @@ from groupqueue.core.messages import (
     split_slot,
 )
 from groupqueue.core.rate_limits import MAX_DIGITS, NO_RATES, Rates
+from groupqueue.core.topic_statistics import TopicStats, encode_stats
 from groupqueue.core.validators import validate_integer
 from groupqueue.exceptions import InvalidArgument, StaleLease
 

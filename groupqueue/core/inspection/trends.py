@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, pairs_to_dict
 from groupqueue.core.display_names import split_label
-from groupqueue.core.histogram import TopicStats, decode_stats, percentile
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.shard_router import Shards
+from groupqueue.core.topic_statistics import TopicStats, decode_stats, percentile
 from groupqueue.core.validators import validate_integer
 
 RETENTION_MINUTES = 48 * 60

@@ -4,7 +4,7 @@
 -- ARGV[1] count   integer  number of topics, 1..100
 -- then per topic: topic, metrics
 -- Reply {"ok"}
--- Invariants: metrics have the form "<name>=<number> …" (see core/histogram.py) and are summed by name. A
+-- Invariants: metrics have the form "<name>=<number> …" (see core/topic_statistics.py) and are summed by name. A
 -- bucket holds at most 100 topics; further topics are combined under the empty name. It also holds at most 100
 -- labels of the form "<topic>\31<name>"; further names are combined under their topic.
 --@include init_shard

@@ -30,7 +30,7 @@ from groupqueue.management.base import (
     Output,
     Subcommand,
 )
-from groupqueue.management.help import HelpFormatter, format_examples, format_overview
+from groupqueue.management.help_text import HelpFormatter, format_examples, format_overview
 from groupqueue.management.output import redirect_to_devnull
 from groupqueue.management.subcommands import doctor
 from groupqueue.management.subcommands.inspection import READ_SUBCOMMANDS

@@ -21,8 +21,8 @@ from groupqueue.worker.logs import configure_logging
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import handle_signals, handle_signals_until_exit
 from groupqueue.worker.supervisor import autoreload, probes
-from groupqueue.worker.supervisor.launch_command import EntryPoint, find_entry_point
 from groupqueue.worker.supervisor.main import Supervisor
+from groupqueue.worker.supervisor.original_command_line import EntryPoint, find_entry_point
 from groupqueue.worker.supervisor.startup_checks import (
     UnsafeServer,
     check_servers,

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from django.core.management.base import CommandParser
 
-from groupqueue.actions import bulk, groups, queues, scheduling
+from groupqueue.actions import bulk, groups, queues, scheduled_messages
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY
 from groupqueue.core.operations.groups import count_purgeable
@@ -88,12 +88,14 @@ def _purge(context: ActionContext, options: Options) -> ActionResult:
 
 @action_handler
 def _cancel(context: ActionContext, options: Options) -> ActionResult:
-    return scheduling.cancel(context, options["id"])
+    return scheduled_messages.cancel(context, options["id"])
 
 
 @action_handler
 def _reschedule(context: ActionContext, options: Options) -> ActionResult:
-    return scheduling.reschedule(context, options["id"], delay=options["delay"], eta=options["eta"])
+    return scheduled_messages.reschedule(
+        context, options["id"], delay=options["delay"], eta=options["eta"]
+    )
 
 
 @action_handler

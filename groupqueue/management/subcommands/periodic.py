@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.core.management.base import CommandParser
 
-from groupqueue.actions import scheduling
+from groupqueue.actions import scheduled_messages
 from groupqueue.core import json_output
 from groupqueue.core.periodic_schedules import Upcoming
 from groupqueue.management import output
@@ -28,7 +28,7 @@ def schedule(queue: Queue, options: Options) -> Output:
     """List the schedules in order of their next run, or publish a periodic message now."""
     if options["run"] is not None:
         context = get_action_context(queue, "schedule", options["why"])
-        return render_result(scheduling.run_periodic(context, options["run"]))
+        return render_result(scheduled_messages.run_periodic(context, options["run"]))
     return _list_schedules(queue, options)
 
 

@@ -12,8 +12,8 @@ from groupqueue import conf
 from groupqueue.exceptions import ServerRefused
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.diagnostics.acl import acl_rule, denied_commands, required_commands
-from groupqueue.transport.driver.clusters import format_address
-from groupqueue.transport.errors import (
+from groupqueue.transport.driver.cluster_routing import format_address
+from groupqueue.transport.error_translation import (
     ASK,
     DRIVER_ERRORS,
     NO_PERMISSION,

@@ -23,15 +23,15 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from groupqueue.exceptions import InvalidArgument
-from groupqueue.transport.driver.client_conversion import (
+from groupqueue.transport.driver.credential_rotation import SharedCredentials
+from groupqueue.transport.driver.interrupt_safety import make_interrupt_safe
+from groupqueue.transport.driver.sync_async_conversion import (
     POOL_OPTION_PREFIXES,
     get_type_name,
     is_async,
     to_async_client,
     to_sync_client,
 )
-from groupqueue.transport.driver.credential_rotation import SharedCredentials
-from groupqueue.transport.driver.interrupt_safety import make_interrupt_safe
 
 # A server that doesn't respond for this long is unavailable. Blocking waits must be shorter.
 SOCKET_TIMEOUT_SECONDS = 5.0

@@ -15,7 +15,7 @@ from typing import Any
 
 from redis import CredentialProvider
 
-from groupqueue.transport.errors import NoCredentials
+from groupqueue.transport.error_translation import NoCredentials
 
 # Tokens are valid for at least 15 minutes, and providers replace them well before they expire.
 REFRESH_INTERVAL_SECONDS = 60.0

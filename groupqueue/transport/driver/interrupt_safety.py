@@ -18,7 +18,7 @@ from redis.exceptions import ResponseError
 from redis.exceptions import TimeoutError as DriverTimeoutError
 
 from groupqueue.transport.driver.credential_rotation import get_connection_credentials
-from groupqueue.transport.errors import DRIVER_ERRORS, NOTHING_SENT
+from groupqueue.transport.error_translation import DRIVER_ERRORS, NOTHING_SENT
 
 
 @functools.cache

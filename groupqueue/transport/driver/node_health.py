@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from groupqueue.transport.driver.client_cloning import clone_client, pools
-from groupqueue.transport.driver.client_conversion import to_sync_client
-from groupqueue.transport.driver.clusters import Address
-from groupqueue.transport.errors import DRIVER_ERRORS, is_timeout
+from groupqueue.transport.driver.cluster_routing import Address
+from groupqueue.transport.driver.sync_async_conversion import to_sync_client
+from groupqueue.transport.error_translation import DRIVER_ERRORS, is_timeout
 
 # After this long without a failed call, the next failure is treated as a new outage.
 OUTAGE_EXPIRY_SECONDS = 300.0

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 import redis
 
 from groupqueue.exceptions import ConfigurationError
-from groupqueue.transport.driver.clusters import Address, Cluster
+from groupqueue.transport.driver.cluster_routing import Address, Cluster
 
 SCHEMES = ("redis://", "rediss://", "unix://")
 CLUSTER_SCHEMES = ("redis+cluster://", "rediss+cluster://")

@@ -9,9 +9,9 @@ import redis
 
 from groupqueue.core.calls import ScriptCall
 from groupqueue.core.messages import Envelope
-from groupqueue.core.replication_timeout import lagging_nodes
+from groupqueue.core.shared_confirm_timeout import lagging_nodes
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
-from groupqueue.transport.errors import ASK, translate_error
+from groupqueue.transport.error_translation import ASK, translate_error
 
 Command = Sequence[str | bytes]
 

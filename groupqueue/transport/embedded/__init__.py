@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from groupqueue import forks
+from groupqueue import fork_safety
 from groupqueue.exceptions import ConfigurationError, ServerUnavailable
 
 if sys.platform != "win32":
@@ -87,7 +87,7 @@ def ensure_running(directory: Path) -> Path:
         ServerUnavailable: If the server cannot be started.
     """
     directory = directory.expanduser().resolve()
-    forks.check()
+    fork_safety.check()
     try:
         with _mutex:
             path = socket_path(directory)
@@ -107,7 +107,7 @@ def release(directory: Path | None = None) -> None:
 
     A server shuts down when no process uses it.
     """
-    forks.check()
+    fork_safety.check()
     with _mutex:
         for path in [directory.expanduser().resolve()] if directory else list(_user_locks):
             lock = _user_locks.pop(path, None)
@@ -259,7 +259,7 @@ def _file_id(status: os.stat_result) -> tuple[int, int]:
     return (status.st_dev, status.st_ino)
 
 
-@forks.after_fork
+@fork_safety.after_fork
 def _reacquire_locks_after_fork() -> None:
     """Give a forked child its own locks, since it may exit before or after its parent."""
     global _mutex  # noqa: PLW0603 - another thread may have held it during the fork

@@ -20,13 +20,13 @@ from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
 from groupqueue.worker.dispatch.batching_windows import open_windows
-from groupqueue.worker.dispatch.coalescing import coalesce, release_after_error
+from groupqueue.worker.dispatch.message_coalescing import coalesce, release_after_error
 from groupqueue.worker.dispatch.shard_assignment import ShardAssignment
+from groupqueue.worker.handler_metrics import HandlerMetrics
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.lease_renewal import LeaseRenewer, mark_lost
 from groupqueue.worker.logs import OutageLogger
 from groupqueue.worker.message_history import encode_history
-from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares
 
 log = logging.getLogger("groupqueue.worker")

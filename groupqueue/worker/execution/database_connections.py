@@ -19,7 +19,7 @@ from django.db.transaction import TransactionManagementError
 
 from groupqueue.middleware import Call
 from groupqueue.worker.execution import database_failover
-from groupqueue.worker.execution.connection_reuse import closed_in_transaction
+from groupqueue.worker.execution.database_connection_reuse import closed_in_transaction
 from groupqueue.worker.execution.uncommitted_work import TransactionTracker
 
 log = logging.getLogger("groupqueue.worker")

@@ -20,16 +20,16 @@ from typing import TYPE_CHECKING
 from groupqueue.conf.schema import Retention
 from groupqueue.core import calls
 from groupqueue.core.display_names import to_label
-from groupqueue.core.histogram import encode_stats
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.inspection.snoozes import decode_snoozes
+from groupqueue.core.topic_statistics import encode_stats
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.handlers import registered
 from groupqueue.time_formats import format_duration
 from groupqueue.transport.redis import RedisTransport
+from groupqueue.worker.handler_metrics import HandlerMetrics
 from groupqueue.worker.lease_renewal import LeaseRenewer
 from groupqueue.worker.logs import OutageLogger, describe_shard
-from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.services.periodic_scheduler import Scheduler
 from groupqueue.worker.shard_threads import ShardThreads
 

@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 
 from django.utils import autoreload
 
-from groupqueue.worker.supervisor.launch_command import EntryPoint
+from groupqueue.worker.supervisor.original_command_line import EntryPoint
 
 
 def watch(on_change: Callable[[], None]) -> None:

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from groupqueue.core.histogram import TopicStats, decode_stats
+from groupqueue.core.topic_statistics import TopicStats, decode_stats
 from groupqueue.worker.supervisor.process_slot import ProcessSlot
 
 # With the default visibility timeout, a process that is silent this long has lost its leases.

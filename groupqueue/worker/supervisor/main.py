@@ -22,8 +22,8 @@ from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.os_signals import handle_signals
 from groupqueue.worker.supervisor import prometheus_multiprocess
 from groupqueue.worker.supervisor.health import Health
-from groupqueue.worker.supervisor.launch_command import EntryPoint, import_path
 from groupqueue.worker.supervisor.lease_reaper import Reaper
+from groupqueue.worker.supervisor.original_command_line import EntryPoint, import_path
 from groupqueue.worker.supervisor.process_slot import ProcessSlot
 from groupqueue.worker.supervisor.recycler import Recycler
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from groupqueue.worker.options import WorkerOptions
-from groupqueue.worker.supervisor.launch_command import EntryPoint
+from groupqueue.worker.supervisor.original_command_line import EntryPoint
 
 
 @dataclass(slots=True, eq=False)

@@ -15,13 +15,13 @@ import redis
 
 from groupqueue import Outgoing, apublish_many, publish_many
 from groupqueue.core import calls
-from groupqueue.core.replication_timeout import shared_replica_wait
+from groupqueue.core.shared_confirm_timeout import shared_replica_wait
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
 from groupqueue.transport import base, connections
 from groupqueue.transport.base import raw_envelope
 from groupqueue.transport.diagnostics import preflight
 from groupqueue.transport.driver import client_cloning, node_health, write_confirmation
-from groupqueue.transport.driver.clusters import PrimarySearch
+from groupqueue.transport.driver.cluster_routing import PrimarySearch
 from groupqueue.transport.driver.url_parsing import cluster_from_url
 from tests.clusters import HOST, Cluster, running_cluster, send_command
 from tests.sentinel import NAME, sentinel
@@ -33,7 +33,7 @@ from tests.servers import (
     start_server,
     wait_until,
 )
-from tests.transport.driver.test_clusters import call_async
+from tests.transport.driver.test_cluster_routing import call_async
 
 Connect = Callable[..., Any]
 
@@ -215,7 +215,7 @@ async def test_first_call_succeeds_despite_unresponsive_seed_node(
 ):
     monkeypatch.setattr(client_cloning, "SOCKET_TIMEOUT_SECONDS", DEADLINE_SECONDS)
     monkeypatch.setattr(
-        "groupqueue.transport.driver.clusters.SEARCH_TIMEOUT_SECONDS", DEADLINE_SECONDS / 2
+        "groupqueue.transport.driver.cluster_routing.SEARCH_TIMEOUT_SECONDS", DEADLINE_SECONDS / 2
     )
     seed, other = cluster.nodes
     prefix = shards_on(cluster, other)[0]

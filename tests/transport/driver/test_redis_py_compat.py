@@ -38,7 +38,7 @@ from pathlib import Path
 
 import redis, redis.asyncio
 from groupqueue import AsyncRedisTransport, RedisTransport
-from groupqueue.transport.embedded.connections import embedded_client
+from groupqueue.transport.embedded.autostart_connections import embedded_client
 
 assert not hasattr(redis.Connection, "can_read")
 

@@ -15,7 +15,7 @@ from groupqueue.exceptions import ServerUnavailable
 from tests.clusters import HOST, send_command
 from tests.sentinel import NAME, sentinel
 from tests.servers import Server, free_port
-from tests.transport.driver.test_clusters import call_async, on_retry
+from tests.transport.driver.test_cluster_routing import call_async, on_retry
 
 
 async def test_publishers_follow_sentinel_failover(
@@ -25,8 +25,10 @@ async def test_publishers_follow_sentinel_failover(
     queue_prefix: str,
     monkeypatch: pytest.MonkeyPatch,
 ):
-    monkeypatch.setattr("groupqueue.transport.driver.server_client.SENTINEL_POLL_SECONDS", 0)
-    monkeypatch.setattr("groupqueue.transport.driver.server_client.SENTINEL_BACKOFF_SECONDS", 0)
+    monkeypatch.setattr("groupqueue.transport.driver.single_node_client.SENTINEL_POLL_SECONDS", 0)
+    monkeypatch.setattr(
+        "groupqueue.transport.driver.single_node_client.SENTINEL_BACKOFF_SECONDS", 0
+    )
     monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", ())
     key, waiting = f"{queue_prefix}:q:group", threading.Semaphore(0)
 

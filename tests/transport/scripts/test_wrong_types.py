@@ -11,9 +11,9 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.histogram import TopicStats
 from groupqueue.core.inspection.group_and_message_details import decode_explanation
 from groupqueue.core.inspection.snapshot import decode_held_groups, snapshot_decoder
+from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.exceptions import WrongKeyType
 from groupqueue.transport import scripts
 from tests.transport.envelopes import concurrent, held, keyed, scheduled, send

@@ -64,7 +64,7 @@ def test_redis_outage_fails_readiness_probe_but_not_liveness_probe(
 def test_suspended_process_fails_liveness_probe(harness: WorkerHarness) -> None:
     harness.config.constants |= {
         "groupqueue.worker.supervisor.health.REPORT_TIMEOUT_SECONDS": 1,
-        "groupqueue.worker.services.liveness.REPORT_SECONDS": 0.05,
+        "groupqueue.worker.services.health_reporter.REPORT_SECONDS": 0.05,
     }
     worker = HttpWorker(harness)
     worker.wait_for("/readyz", 200)
@@ -82,7 +82,7 @@ def test_suspended_process_fails_liveness_probe(harness: WorkerHarness) -> None:
 def test_metrics_survive_process_restarts(harness: WorkerHarness) -> None:
     harness.config.constants |= {
         "groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.1,
-        "groupqueue.worker.services.liveness.REPORT_SECONDS": 0.05,
+        "groupqueue.worker.services.health_reporter.REPORT_SECONDS": 0.05,
     }
     worker = HttpWorker(harness)
     labels = f'{{queue="{harness.queue}",topic="%s"}}'

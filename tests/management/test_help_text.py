@@ -8,7 +8,7 @@ import shlex
 import pytest
 
 from groupqueue.management.commands.group_queues import DOCTOR, SUBCOMMANDS, WATCH
-from groupqueue.management.help import EXAMPLES
+from groupqueue.management.help_text import EXAMPLES
 from tests.management.conftest import COMMAND
 
 

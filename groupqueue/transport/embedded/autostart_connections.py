@@ -11,7 +11,7 @@ import redis.asyncio
 
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.embedded import ensure_running, socket_path
-from groupqueue.transport.errors import CommandNotExecuted
+from groupqueue.transport.error_translation import CommandNotExecuted
 
 
 def embedded_client(directory: Path) -> redis.Redis:

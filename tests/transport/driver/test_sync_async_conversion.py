@@ -23,7 +23,7 @@ from groupqueue.exceptions import ConfigurationError, InvalidArgument
 from groupqueue.transport import connections
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.connections import get_async_transport, get_transport, location
-from groupqueue.transport.driver.client_conversion import to_async_client, to_sync_client
+from groupqueue.transport.driver.sync_async_conversion import to_async_client, to_sync_client
 from groupqueue.transport.redis import RedisTransport
 from tests.sentinel import NAME, sentinel
 from tests.servers import Server

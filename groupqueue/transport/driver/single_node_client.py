@@ -24,9 +24,9 @@ from groupqueue.transport.driver.client_cloning import (
     is_fake,
     pools,
 )
-from groupqueue.transport.driver.clusters import CLUSTER_SLOTS
+from groupqueue.transport.driver.cluster_routing import CLUSTER_SLOTS
 from groupqueue.transport.driver.write_confirmation import Command, Confirmation, Unconfirmed
-from groupqueue.transport.errors import DRIVER_ERRORS, READ_ONLY, RESPONSE_ERROR
+from groupqueue.transport.error_translation import DRIVER_ERRORS, READ_ONLY, RESPONSE_ERROR
 
 # After these errors the server may have been demoted, and reconnecting may reach the new primary.
 # This doesn't apply in a cluster, where an address always refers to the same node.

@@ -16,11 +16,11 @@ from groupqueue.core.operations.resharding import Resharding
 from groupqueue.exceptions import HandlerError, ServerUnavailable
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.dispatch import coalescing
+from groupqueue.worker.dispatch import message_coalescing
 from groupqueue.worker.dispatch.shard_client import FetchLimits, ShardClient
 from groupqueue.worker.execution.executor import prepare
+from groupqueue.worker.handler_metrics import HandlerMetrics
 from groupqueue.worker.in_flight import InFlight, always_false
-from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from tests.shards.conftest import group_in_shard
 from tests.worker.harness import NO_POLLING, WorkerHarness
@@ -257,7 +257,7 @@ def test_lost_reply_does_not_increase_delivery_count(harness, monkeypatch, has_r
             perform()
         raise ServerUnavailable("no reply")
 
-    monkeypatch.setattr(coalescing, "ERROR_DELAY_SECONDS", 0)
+    monkeypatch.setattr(message_coalescing, "ERROR_DELAY_SECONDS", 0)
     harness.publish_numbered("edit", ["g"], 3)
     client = make_client(harness)
     intercept_removal(client, lose_reply)
@@ -269,7 +269,7 @@ def test_lost_reply_does_not_increase_delivery_count(harness, monkeypatch, has_r
 
 
 def test_long_backlog_is_coalesced_over_several_fetches(harness, monkeypatch):
-    monkeypatch.setattr(coalescing, "MAX_ROUNDS", 2)
+    monkeypatch.setattr(message_coalescing, "MAX_ROUNDS", 2)
     harness.publish_numbered("edit", ["g"], 25)
     client = make_client(harness)
 

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from groupqueue.worker.supervisor import launch_command
-from groupqueue.worker.supervisor.launch_command import find_entry_point
+from groupqueue.worker.supervisor import original_command_line
+from groupqueue.worker.supervisor.original_command_line import find_entry_point
 from tests.table_rows import row
 from tests.worker.harness import REPOSITORY, WorkerHarness
 
@@ -166,7 +166,7 @@ def test_worker_uses_django_setup_when_entry_script_cannot_be_rerun(
 def test_find_entry_point_parses_command_line(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(launch_command, "_starting_directory", lambda _: "/")
+    monkeypatch.setattr(original_command_line, "_starting_directory", lambda _: "/")
     script = __file__
     for argv, expected in (
         ((script, "work", "--burst"), ([], "", script, ["work", "--burst"])),

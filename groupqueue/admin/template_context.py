@@ -10,8 +10,8 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Notice
-from groupqueue.admin.context import PageContext
 from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES, SEARCH, Page
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, InvalidMessage, WrongShards
 from groupqueue.transport import connections

@@ -18,7 +18,10 @@ import redis.sentinel
 
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.transport.driver.credential_rotation import ThreadedProvider
-from groupqueue.transport.embedded.connections import AsyncEmbeddedConnection, EmbeddedConnection
+from groupqueue.transport.embedded.autostart_connections import (
+    AsyncEmbeddedConnection,
+    EmbeddedConnection,
+)
 
 _VALKEY_CLIENTS = {"valkey.client": False, "valkey.asyncio.client": True}
 _CLUSTER_CLIENTS = ("RedisCluster", "ValkeyCluster")

@@ -10,7 +10,7 @@ from groupqueue.exceptions import (
     ServerUnavailable,
     WrongKeyType,
 )
-from groupqueue.transport.errors import (
+from groupqueue.transport.error_translation import (
     DRIVER_ERRORS,
     CommandNotExecuted,
     as_publish_error,

@@ -11,7 +11,7 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Text
-from groupqueue.admin.context import PageContext
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.group_and_message_details import StoredMessage
 from groupqueue.core.json_output import json_or_repr
 from groupqueue.core.text_formatting import truncate

@@ -6,7 +6,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Sequence
 
-from groupqueue.core.histogram import TopicStats, bin_durations
+from groupqueue.core.topic_statistics import TopicStats, bin_durations
 
 
 class HandlerMetrics:

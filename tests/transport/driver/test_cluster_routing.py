@@ -395,7 +395,9 @@ async def test_discovery_skips_failed_node_and_disconnects_removed_node(
     monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.setattr("groupqueue.transport.base.DISCOVERY_TIMEOUT_SECONDS", ONE_HOUR)
-    monkeypatch.setattr("groupqueue.transport.driver.clusters.SEARCH_TIMEOUT_SECONDS", ONE_HOUR)
+    monkeypatch.setattr(
+        "groupqueue.transport.driver.cluster_routing.SEARCH_TIMEOUT_SECONDS", ONE_HOUR
+    )
     transport = open_transport(cluster.url, transport_class, patient=False)
     # The standalone server rejects CLUSTER SLOTS and is not in the slot map.
     nodes = [(HOST, spare_server.port), *transport.cluster.seeds]

@@ -7,7 +7,7 @@ from typing import Any
 
 import redis
 
-from groupqueue.transport.errors import DRIVER_ERRORS, CommandNotExecuted, is_timeout
+from groupqueue.transport.error_translation import DRIVER_ERRORS, CommandNotExecuted, is_timeout
 
 SKIP_AFTER_TIMEOUT_SECONDS = 60.0
 

@@ -18,12 +18,12 @@ import redis
 from redis.crc import key_slot
 
 from groupqueue.exceptions import GroupQueueError, ServerRefused, ServerUnavailable
-from groupqueue.transport.driver.client_conversion import (
+from groupqueue.transport.driver.sync_async_conversion import (
     POOL_OPTION_PREFIXES,
     is_cluster,
     to_node_client,
 )
-from groupqueue.transport.errors import (
+from groupqueue.transport.error_translation import (
     ASK,
     DRIVER_ERRORS,
     MOVED,
