@@ -117,7 +117,7 @@ def test_value_in_unnamed_column_is_rejected(helper: QueueHelper, tmp_path: Path
     result = publish(path)
 
     assert (result.code, stored(helper)) == (1, [])
-    assert "line 2: cell 3" in result.error
+    assert "line 2: column 3" in result.error
 
 
 def test_malformed_csv_is_rejected(tmp_path: Path) -> None:
@@ -128,8 +128,8 @@ def test_malformed_csv_is_rejected(tmp_path: Path) -> None:
         (b"a;b,c\n1;2,3\n", "--delimiter"),
         (b"\n\n", "no header"),
         (b'number,b\n1,2\n3,"4\n5,6\n', "line 3: invalid CSV"),
-        (b"number,b\n1,2\n3,4\n1,2,3\n", "line 4: cell 3"),
-        (b"number,b\n1,2,3\n", "line 2: cell 3"),
+        (b"number,b\n1,2\n3,4\n1,2,3\n", "line 4: column 3"),
+        (b"number,b\n1,2,3\n", "line 2: column 3"),
         (b"number,b\n", "nothing to publish .*line 1: number, b"),
         (b"number,b\n1,2\nnumber,b\n3,4\n", "line 3: repeated header"),
         ("number,b\n1,2\n".encode("utf-8-sig") * 2, "line 3: repeated header"),
@@ -233,8 +233,8 @@ def test_invalid_headers_and_options_are_rejected(helper: QueueHelper, tmp_path:
     path = tmp_path / "orders.csv"
     command = ("publish", "orders", "--group", "all", "--file", path)
     for content, expected, *options in [
-        ("order,name\n1,Ann,call\n2,Bo,x\n3,Cy", "line 2: cell 3"),
-        ("order,amount\n1,12,50\n2,13,75\n3,14,00", "line 2: cell 3"),
+        ("order,name\n1,Ann,call\n2,Bo,x\n3,Cy", "line 2: column 3"),
+        ("order,amount\n1,12,50\n2,13,75\n3,14,00", "line 2: column 3"),
         ("1,Ann\n2,Bo", "--header-line"),
         ("Ann,1\nBo,2", "--header-line"),
         ("n\n1", "at least 1 second", "--remember", "0"),

@@ -386,7 +386,9 @@ async def test_publish_reports_startup_failure(directory, settings, monkeypatch)
 
     monkeypatch.setattr(tempfile, "tempdir", f"/tmp/{'t' * 100}")
     settings.GROUPQUEUE = {"default": {"CONNECTION": f"embedded://{directory}/{'d' * 100}"}}
-    with pytest.raises(ServerUnavailable, match=r"too long for a socket.*; nothing was stored$"):
+    with pytest.raises(
+        ServerUnavailable, match=r"too long for a Unix socket.*; nothing was stored$"
+    ):
         get_transport().publish("group", b"1")
     monkeypatch.undo()  # The teardown of `directory` may need the temporary directory.
 
