@@ -59,7 +59,7 @@ class Wait(NamedTuple):
 
     @property
     def kind(self) -> str:
-        """The part of the group's name before the hyphen. Waits are reported by this prefix."""
+        """The part of the group's name before the hyphen, used to categorise wait times."""
         return self.group.partition("-")[0]
 
     @property
@@ -79,7 +79,7 @@ def simulate(
     workers: int,
     service_seconds: float = 0,
 ) -> list[Wait]:
-    """Run `turns` fetches on an empty shard and return all waits.
+    """Run `turns` fetches on an empty shard and return how long the groups waited.
 
     Each handler takes `service_seconds`, or longer if the fetches are slow.
     """

@@ -40,7 +40,7 @@ class Dataset(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The number of groups or messages, whichever is larger."""
+        """The number of groups or the number of messages, whichever is larger."""
         return max(self)
 
     @property
@@ -57,12 +57,12 @@ class Step(NamedTuple):
 
 
 def by_groups(counts: Sequence[int]) -> list[Dataset]:
-    """Return one dataset for each number of groups."""
+    """Return a dataset for each value in `counts`, with that many one-message groups."""
     return [Dataset(groups=count, messages=count) for count in counts]
 
 
 def by_depth(counts: Sequence[int]) -> list[Dataset]:
-    """Return one single-group dataset for each number of messages."""
+    """Return one dataset per value in `counts`, each a single group with that many messages."""
     return [Dataset(groups=1, messages=count) for count in counts]
 
 
@@ -96,7 +96,7 @@ def comparisons(datasets: Sequence[Dataset]) -> list[Comparison]:
 def _claim(
     transport: RedisTransport, dataset: Dataset, settlements: list[Settlement]
 ) -> list[Settlement]:
-    """Claim a group and release the previous one, leaving the dataset unchanged."""
+    """Release the previously claimed group and claim another, so that no message is consumed."""
     del dataset
     result = transport.turn("benchmark", settlements, 1, visibility=VISIBILITY_SECONDS)
     return [Settlement.release(lease) for lease in result.leases]

@@ -23,7 +23,7 @@ _samples = array("q")
 
 @handler(NOOP)
 def noop(delivery: Delivery) -> None:  # noqa: ARG001
-    """Record a timestamp."""
+    """Do no work, and only record a timestamp."""
     _samples.append(time.monotonic_ns())
 
 
@@ -56,7 +56,7 @@ def handle_peer_message(delivery: Delivery) -> None:
 
 @handler(f"{PEERS}.async")
 async def handle_peer_message_async(delivery: Delivery) -> None:
-    """Run the shared handler on the event loop."""
+    """Async version of `handle_peer_message`."""
     base_program.handle(delivery.payload)
 
 

@@ -142,7 +142,7 @@ def smallest_call(bench: Bench) -> ScriptCall[Any]:
 
 
 def publish_call(count: int, bench: Bench) -> ScriptCall[Any]:
-    """Return a call that publishes `count` messages."""
+    """Return a script call that publishes `count` messages."""
     prefix = bench.transport.prefix
     return calls.publish(prefix, list(envelopes(count)), publisher=f"{1:032x}", sequence=1)
 

@@ -54,7 +54,7 @@ def get_benchmarks() -> list[Benchmark]:
 
 
 def bare_round_trip(bench: Bench) -> Sequence[Reading]:
-    """Call an empty script with EVALSHA, as an upper bound for any redis-py call."""
+    """Call an empty script with EVALSHA, to measure the highest call rate that redis-py allows."""
     sha = bench.client.script_load("return 1")
     execute: Callable[..., Any] = bench.client.execute_command
     prefix = bench.transport.prefix

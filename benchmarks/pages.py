@@ -75,7 +75,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _fill(scale: float, workers: int) -> None:
-    """Fill each shard separately, then store the shard layout."""
+    """Fill each shard with sample data, then store the shard layout."""
     shards, client = get_queue().shards, get_transport("default").client
     groups: defaultdict[int, list[str]] = defaultdict(list)
     for number in range(int(GROUPS * scale)):

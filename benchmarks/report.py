@@ -28,7 +28,7 @@ class Round(NamedTuple):
 
 
 class Comparison(NamedTuple):
-    """A pair of readings whose ratio is calculated in each round."""
+    """Two measurements whose ratio is calculated in each round."""
 
     name: str
     numerator: str

@@ -63,7 +63,7 @@ def measure(server: Server, options: argparse.Namespace) -> None:
 
 
 def measure_all(bench: Bench, benchmarks: Sequence[Benchmark], *, times: int) -> list[Round]:
-    """Run all benchmarks in sequence, repeating the sequence `times` times."""
+    """Run the whole list of benchmarks `times` times."""
     rounds: list[Round] = []
     for number in range(times):
         for benchmark in benchmarks:

@@ -74,7 +74,7 @@ class Fleet:
                 key.data(has_wakeup=connection.recv(1024).startswith(b"*2"))
 
     def listen(self, client: ShardClient, callback: Callable[..., None]) -> None:
-        """Listen for a wake-up signal on a dedicated connection until the shard's next poll."""
+        """Wait for a wake-up signal on a dedicated connection, until the next poll is due."""
         address = self._address.hostname, self._address.port or 0
         connection = self._free.pop() if self._free else socket.create_connection(address)
         seconds = min(max(client.next_due - time.monotonic(), 0.001), MAX_IDLE_SECONDS)

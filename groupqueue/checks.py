@@ -174,8 +174,8 @@ def get_retry_warnings(owner: str, policies: list[RetryPolicy]) -> Messages:
     return [
         checks.Warning(
             f"{owner} gives up after {policy.max_attempts} attempts, before its max_block of"
-            f" {format_duration(policy.max_block_seconds or 0)} is reached, unless the error is"
-            " transient",
+            f" {format_duration(policy.max_block_seconds or 0)} is reached. Only transient errors"
+            " are retried for longer",
             hint="To retry until the time limit, use retry_for instead of max_block. To limit both"
             " time and attempts, set max_attempts explicitly. For a queue, the settings are"
             " RETRY_FOR, MAX_BLOCK and MAX_ATTEMPTS.",
@@ -270,7 +270,7 @@ def _get_configs() -> Iterator[conf.QueueConfig]:
 
 
 def _get_tick_payload_error(handler: handlers.Handler[Any]) -> str:
-    """Return the validation error for a tick payload, or an empty string if it is valid."""
+    """Return why a handler would reject a periodic message's payload, or an empty string."""
     try:
         if handler.read_payload:
             handler.read_payload(tick_payload(datetime.datetime.now(datetime.UTC)))

@@ -23,7 +23,7 @@ def parse_duration(text: str) -> float | None:
 
 
 def to_seconds(value: object) -> Any:
-    """Convert a duration to seconds. Other values are returned for the caller to validate."""
+    """Convert a duration to seconds. Return any other value unchanged, for later validation."""
     if isinstance(value, datetime.timedelta):
         return value.total_seconds()
     if isinstance(value, str) and (seconds := parse_duration(value)) is not None:

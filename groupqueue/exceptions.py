@@ -149,7 +149,10 @@ class InvalidArgument(GroupQueueError, ValueError):
 
 
 class CorruptMessage(GroupQueueError):
-    """A stored message cannot be decoded; ON_EXHAUSTED applies and the handler isn't called."""
+    """A stored message cannot be decoded.
+
+    The handler isn't called, and the ON_EXHAUSTED setting decides what happens to the message.
+    """
 
 
 # Server errors -------------------------------------------------------------------
@@ -191,8 +194,8 @@ class OutcomeUnknown(StaleLease):
         GroupQueueError.__init__(
             self,
             f"the result for group {lease.group!r} (lease token {lease.token}) was sent to Redis,"
-            " but the reply was lost. The lease has since ended, so either the result was recorded"
-            " or the lease expired first",
+            " but the reply was lost. Either the result was recorded, or the lease expired first"
+            " and the message will be delivered again",
         )
         self.lease = lease
         self.word = "unknown"

@@ -536,9 +536,10 @@ def parse_variant_options(name: str, options: Mapping[str, Any]) -> dict[str, An
 def get_time_limited_policies(
     attributes: Mapping[str, Any], policy: RetryPolicy
 ) -> list[RetryPolicy]:
-    """Return those of a handler's retry policies that set a time limit, including in `on_error`.
+    """Return the handler's retry policies that have a time limit.
 
-    `attributes` is either a handler's attributes or the result of `parse_variant_options`.
+    Policies in `on_error` are included. `attributes` is either a handler's attributes or the result
+    of `parse_variant_options`.
     """
     general = attributes["_policy_changes"]
     return [

@@ -16,7 +16,7 @@ from groupqueue.queues import Queue
 
 
 class RelatedMessages(NamedTuple):
-    """The matches in the outbox, the schedule, the dead letters and the history."""
+    """The matching messages in the outbox, the schedule, the dead letters and the history."""
 
     outbox: tuple[OutboxRow, ...]
     scheduled: tuple[Scheduled, ...]
@@ -30,7 +30,7 @@ class RelatedMessages(NamedTuple):
 
     @property
     def ids(self) -> set[str]:
-        """The ids of all matches."""
+        """The ids of all matching messages."""
         return {
             *(row.id for row in self.outbox),
             *(message.id for message in self.scheduled),

@@ -131,7 +131,7 @@ def with_headers(middleware: Sequence[Any], message: Outgoing, queue: str) -> Ou
             with _error_policy(instance):
                 added = publishing(message, queue) or {}
                 if not all(isinstance(part, str) for header in added.items() for part in header):
-                    raise TypeError("the headers that a middleware adds must be a dict of str")
+                    raise TypeError("header names and values added by middleware must be strings")
                 headers = {**(message.headers or {}), **added}
                 message = dataclasses.replace(message, headers=headers or message.headers)
     return message

@@ -89,7 +89,10 @@ def metrics(_: HttpRequest) -> HttpResponse:
 
 
 class _OutboxQuery(threading.Thread):
-    """Read an outbox in the background, because Django's database calls have no timeout."""
+    """A thread that reads an outbox's backlog.
+
+    The query runs in the background because Django's database calls have no timeout.
+    """
 
     def __init__(self, queue: str) -> None:
         super().__init__(name=f"groupqueue-outbox-metrics-{queue}", daemon=True)

@@ -233,7 +233,7 @@ def validate_message(message: Outgoing, *, queue: str = "default") -> None:
 
 
 def run(queue: str, flow: Flow[T]) -> T | None:
-    """Run a flow on the publishing transport. Returns None inside `capture_published`."""
+    """Run a flow on the queue's transport. Inside `capture_published`, the result is None."""
     return run_flow(flow, get_transport(queue).perform, time.sleep)
 
 
@@ -494,7 +494,7 @@ class _SendOperation:
     def defer_unconfirmed(self, batch: Sequence[Envelope], error: NotConfirmed) -> Duplicates:
         """Save a NotConfirmed error so that it can be raised once all messages are stored.
 
-        Return the duplicates in the batch.
+        Return a dict that maps the index of each duplicate in the batch to the original's id.
         """
         self._unconfirmed = error
         return {
@@ -537,7 +537,7 @@ class _SendOperation:
 
 
 def _chunks(envelopes: Sequence[Envelope]) -> Iterator[Sequence[Envelope]]:
-    """Split messages into chunks that fit in one call. A larger message gets a chunk of its own."""
+    """Split messages into chunks that each fit in one call. An oversized message is sent alone."""
     start = size = 0
     for index, envelope in enumerate(envelopes):
         length = len(envelope.body)
@@ -651,7 +651,10 @@ class _Confirmations:
 
 
 class _AfterSendHook:
-    """A commit hook that runs a callback once, without breaking the chain of `_CommitHook`s."""
+    """A commit hook that runs a callback once.
+
+    Unlike other hooks, it doesn't prevent the `_CommitHook`s around it from being chained.
+    """
 
     __slots__ = ("_callback",)
 

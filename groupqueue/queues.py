@@ -511,7 +511,7 @@ class Queue:
             False if the message is not scheduled, otherwise True.
 
         Raises:
-            InvalidMessage: Unless exactly one valid `delay` or `eta` is given.
+            InvalidMessage: If `delay` or `eta` is invalid, or if both or neither are given.
         """
         return self.run(self._operations.reschedule(message_id, _encode_due(delay, eta)))
 
@@ -649,11 +649,14 @@ class Queue:
 
         Returns:
             The message's status. A message is only reported as "handled" if its outcome was
-            recorded. Without HISTORY, outcomes are only recorded temporarily, and in three cases:
-            an earlier call to this method found the message in the queue, the message was redriven,
-            or it was among the first 200 in a group that an operator unblocked. Any other message
-            that has left its group is reported as "dead" if it is among the 500 newest dead
-            letters, and as "gone" otherwise.
+            recorded. Without HISTORY, an outcome is only recorded, temporarily, in these cases:
+
+            - An earlier call to this method found the message in the queue.
+            - The message was redriven.
+            - An operator unblocked the group while the message was among its first 200.
+
+            Any other message that has left its group is reported as "dead" if it is among the 500
+            newest dead letters, and as "gone" otherwise.
         """
         return self.follow_many([(group, message_id)])[0]
 
@@ -903,7 +906,7 @@ class Queue:
         """Run a low-level flow: a generator of Redis calls.
 
         Args:
-            flow: The flow, usually built with `shards`.
+            flow: The flow, usually built with the queue's `shards` attribute.
 
         Returns:
             The flow's return value.
@@ -974,7 +977,7 @@ class PartialQueue(Queue):
         return self
 
     def run(self, flow: Flow[T]) -> T:
-        """Like `Queue.run`, but don't contact a node again after it was found to be unavailable."""
+        """Like `Queue.run`, but don't contact nodes that are already known to be unavailable."""
         if self.shards.layout.in_use == 1:
             return super().run(flow)
         with self._open_transport() as queue_transport:

@@ -148,7 +148,10 @@ def send_expired(queue: str, expired: Iterable[RemovedMessage]) -> None:
 
 
 def send_dead_lettered(queue: str, dead_lettered: Iterable[RemovedMessage]) -> None:
-    """Send `message_dead` for messages that were dead-lettered because an earlier one failed."""
+    """Send `message_dead` for messages that were dead-lettered along with their whole group.
+
+    This happens when an earlier message in the group exhausts its attempts.
+    """
     for message in dead_lettered:
         send(
             message_dead,
@@ -175,7 +178,7 @@ async def asend(signal: Signal, sender: object, **arguments: Any) -> None:
 
 
 def _get_sender(sender: object) -> object:
-    """Return the signal's sender. For a handler variant, this is the registered handler."""
+    """Return the signal's sender. For a copy made by `Handler.variant()`, return the original."""
     return getattr(sender, "signal_sender", sender)
 
 

@@ -38,7 +38,7 @@ class Bound(Protocol):
 
 
 def get_command_limit(operation: Operation, *, has_costly_features: bool) -> int:
-    """Return the command limit for an operation. Scripts without a bound are unlimited.
+    """Return how many Redis commands an operation may run. Some scripts have no limit.
 
     `has_costly_features` is true if the shard has concurrent groups, rate limits or dead-lettered
     groups. An operation may then have to defer due groups and examine in-progress messages.
@@ -93,7 +93,7 @@ def _with_receipts(bound: Bound) -> Bound:
 
 
 def _per_argument(cost: int, argument: int) -> Bound:
-    """Return a bound of `cost` times the value of the script argument at index `argument`."""
+    """Return a function that limits commands to `cost` times the given script argument."""
     return lambda operation, *, has_costly_features: cost * int(operation.args[argument])  # noqa: ARG005
 
 

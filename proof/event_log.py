@@ -80,7 +80,7 @@ def read_records(folder: Path | str) -> list[LogEvent]:
 
 
 def has_succeeded(folder: Path | str, actor: str, since_ns: int) -> bool:
-    """Return whether an actor has logged a success since the given wall-clock time.
+    """Return whether a process has logged a successful call since the given wall-clock time.
 
     `actor` is the prefix of the log file names. The files may still be open for writing.
     """

@@ -232,7 +232,7 @@ class Leases:
             self.counts[group].failures += 1
 
     def start(self, parent: bytes, group: bytes) -> None:
-        """Move a message's counters from its concurrent group to the slot in which it starts."""
+        """Move a message's counters from its concurrent group to its subgroup when it starts."""
         if parent in self.counts:
             self.counts[group] = self.counts.pop(parent)
 

@@ -292,7 +292,7 @@ class TransitionChecker:
             tracked.state, tracked.number = state or LOST, self.number
 
     def _may_delete(self, entry: bytes) -> bool:
-        """Return whether a dead letter was deleted explicitly or by the retention policy."""
+        """Return whether `drop` or the retention policy was allowed to delete this dead letter."""
         if self.script == "drop":
             return entry in self.args[1:]
         max_age_ms, max_count = self.args
@@ -335,9 +335,10 @@ class TransitionChecker:
                 order.put_last(message.group, message.id)
 
     def _find_leased(self) -> dict[bytes, list[list[str]]]:
-        """Return the ids of each group's leased messages, which may stay ahead of redriven ones.
+        """Return the ids of each group's leased messages.
 
-        A lease that is about to expire may be treated as either active or expired.
+        These messages are allowed to stay ahead of redriven ones. A lease that is about to expire
+        may be treated as either active or expired.
         """
         allowed: dict[bytes, list[list[str]]] = {}
         for effect in self.operation.effects:

@@ -150,7 +150,7 @@ class _Step:
                 )
 
     def _check_ended(self) -> None:
-        """Check that accepted settlements and purges ended their leases."""
+        """Check that a lease is no longer active after an accepted settlement or a purge."""
         purged = self.args[1:] if self.script == "purge" else ()
         for group in {*self.settled, *purged}:
             held = self.leases.current.get(group)
@@ -308,7 +308,7 @@ class _Step:
                 self._end_halts(lambda group: group not in drained or group == self.args[0])
 
     def _resume(self, parent: bytes) -> None:
-        """Resume a group and its slots, resetting the counts of halted messages."""
+        """Resume a group and its slots, and reset the delivery counts of its halted messages."""
         holds = self.checker.holds
         for group in [key for key in holds if parent in (key, split_slot(key)[0])]:
             if "halted" in holds.pop(group):
@@ -332,7 +332,7 @@ class _Step:
 
 
 def _enables_costly_feature(operation: Operation) -> bool:
-    """Return whether an operation enables a feature that raises the cost of later operations."""
+    """Return whether an operation enables a feature that makes later scripts run more commands."""
     if operation.script in ("rate", "redrive"):
         return True
     if operation.script == "turn":

@@ -148,7 +148,10 @@ class Lists:
 
 
 class ExpectedOrder:
-    """The order in which each group's messages must finish, tracked independently of the lists."""
+    """The order in which each group's messages must finish.
+
+    It is tracked independently of the Redis lists that store the messages.
+    """
 
     def __init__(self) -> None:
         self._tail = self._front = 0

@@ -82,7 +82,7 @@ def test_retry_for_cannot_be_combined_with_other_limits(configure):
         assert name.upper() in conf.get_errors()[0].text
 
 
-def test_check_warns_if_retries_run_out_before_max_block_is_reached(configure):
+def test_check_warns_if_retries_run_out_before_the_max_block_duration_elapses(configure):
     configure(MAX_BLOCK="1h")
     handler("alone", max_block="3d")(lambda _: None)
     handler("explicit", max_block="3d", max_attempts=5)(lambda _: None)
@@ -94,7 +94,7 @@ def test_check_warns_if_retries_run_out_before_max_block_is_reached(configure):
     assert "'alone'" in for_handler.msg
 
 
-def test_task_retry_limits_can_be_overridden_and_are_checked(settings):
+def test_task_retry_limits_can_be_overridden_and_are_covered_by_a_system_check(settings):
     options = {"TASK_OPTIONS": {"shop.*": {"max_block": "3d"}}}
     backend = {"BACKEND": "groupqueue.tasks.GroupQueueBackend", "OPTIONS": options}
     settings.TASKS = {"default": backend}
@@ -103,7 +103,7 @@ def test_task_retry_limits_can_be_overridden_and_are_checked(settings):
     assert any("shop.*" in warning.msg for warning in check_task_retry_limits())
 
 
-def test_time_spent_snoozed_carries_over_to_the_superseding_message(default_client):
+def test_superseding_message_inherits_the_time_spent_snoozed(default_client):
     @handler("t", coalesce=True)
     def wait(_delivery):
         raise Snooze("1h")

@@ -64,7 +64,7 @@ def test_registry_is_read_only() -> None:
         handlers.registered()["orders.paid"] = None  # type: ignore[index]
 
 
-def test_handler_wraps_the_function() -> None:
+def test_handler_decorator_wraps_the_function() -> None:
     @handler("orders.paid")
     def order_paid(delivery: Delivery) -> str:
         """Book the payment."""
@@ -216,7 +216,7 @@ def test_batch_handler_receives_a_list() -> None:
         assert orders_paid([make_delivery(payload=17)]) == [17]
 
 
-def test_bare_decorator_error_shows_usage() -> None:
+def test_decorator_without_arguments_raises_an_error_that_shows_correct_usage() -> None:
     with pytest.raises(HandlerError, match=r'as in @handler\("orders.paid"\)'):
 
         @handler  # type: ignore[arg-type]
@@ -395,7 +395,7 @@ def test_on_error_overrides_handler_policy() -> None:
     assert instance.policy_for(RetryPolicy()) == handler_policy
 
 
-def test_most_specific_exception_class_wins() -> None:
+def test_policy_for_the_most_specific_exception_class_is_used() -> None:
     for classes in ([Exception, OSError, Flaky], [Flaky, OSError, Exception]):
         attempts = {Exception: 2, OSError: 3, Flaky: 4}
         instance = handler(
@@ -407,7 +407,7 @@ def test_most_specific_exception_class_wins() -> None:
             assert instance.policy_after(error, RetryPolicy()).max_attempts == allowed
 
 
-def test_on_error_accepts_base_exceptions() -> None:
+def test_on_error_accepts_base_exception_subclasses() -> None:
     instance = handler("orders.paid", on_error={SystemExit: "halt"})(noop)
 
     assert instance.policy_after(SystemExit(), RetryPolicy()).max_attempts == 1

@@ -140,7 +140,7 @@ def _isolated_run(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     conf.reset()
 
 
-def test_only_an_empty_environment_variable_disables_the_test_key_prefix(
+def test_key_prefix_is_disabled_only_if_its_environment_variable_is_empty(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for value, prefix in {"1": "test-", "test": "test-", "": ""}.items():

@@ -94,7 +94,7 @@ class Probe:
     ("error", "outcome"),
     [(KeyError(), "retried"), (Reject(), "exhausted"), (Snooze(3600), "snoozed")],
 )
-def test_middleware_error_before_handler_skips_the_handler(
+def test_handler_is_not_called_if_required_middleware_fails_before_it(
     settings, handled, error, outcome, uses_database
 ) -> None:
     outer, inner = Probe(), Probe()

@@ -48,7 +48,7 @@ def test_dumpdata_skips_the_model() -> None:
         assert output.getvalue().strip() == "[]"
 
 
-def test_queryset_is_empty() -> None:
+def test_group_queue_model_has_an_empty_queryset() -> None:
     assert list(GroupQueue.objects.all()) == []
     assert GroupQueue.objects.count() == 0
     assert str(GroupQueue(name="billing")) == "billing"

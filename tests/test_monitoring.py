@@ -194,7 +194,7 @@ def test_database_error_does_not_break_the_scrape(
     assert scrape(client)["outbox_up"] == 1
 
 
-def test_scrapes_share_one_query_while_the_database_hangs(
+def test_metrics_scrapes_do_not_start_new_queries_while_the_database_hangs(
     client: Client, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     released, queries = threading.Event(), []

@@ -66,7 +66,7 @@ def postgresql(django_db_setup: None, django_db_blocker: Any) -> Iterator[Postgr
 def database(
     request: pytest.FixtureRequest, django_db_setup: None, django_db_blocker: Any
 ) -> Iterator[str]:
-    """Select the database for real transactions, and delete the test's rows afterwards."""
+    """Set up a database for tests that really commit, and delete their rows afterwards."""
     vendor = getattr(request, "param", "sqlite")
     override = contextlib.nullcontext()
     if vendor == "postgresql":
@@ -655,14 +655,18 @@ def request_client(settings: Settings) -> Iterator[Client]:
     connection.settings_dict["ATOMIC_REQUESTS"] = False
 
 
-def test_atomic_request_sends_on_commit(recorder: Recorder, request_client: Client) -> None:
+def test_message_published_in_an_atomic_request_is_sent_on_commit(
+    recorder: Recorder, request_client: Client
+) -> None:
     response = request_client.get("/view/")
 
     assert response.content == b"True"
     assert recorder.payloads == [[1], [2]]
 
 
-def test_failed_atomic_request_sends_nothing(recorder: Recorder, request_client: Client) -> None:
+def test_failed_atomic_request_sends_no_messages(
+    recorder: Recorder, request_client: Client
+) -> None:
     response = request_client.get("/view/?fail")
 
     assert response.status_code == 500
@@ -693,7 +697,7 @@ def test_apublish_inside_async_to_sync_is_discarded_on_outer_rollback(recorder: 
     assert recorder.calls == []
 
 
-def test_apublish_inside_async_to_sync_sends_immediately_outside_a_transaction(
+def test_apublish_via_async_to_sync_sends_immediately_if_no_transaction_is_open(
     recorder: Recorder,
 ) -> None:
     async_to_sync(apublish)("number", 1, group="g")
@@ -758,7 +762,9 @@ class CaptureOnCommitTest(TestCase):
         assert self.recorder.payloads == [[1, 2]]
         assert len(callbacks) == 2
 
-    def test_each_block_that_captures_commit_callbacks_sends_only_its_own_messages(self) -> None:
+    def test_capture_on_commit_callbacks_sends_only_messages_published_inside_its_block(
+        self,
+    ) -> None:
         with self.captureOnCommitCallbacks(execute=True):
             send(1)
         send("between")
@@ -829,7 +835,9 @@ def script_calls(client: redis.Redis) -> int:
     )
 
 
-def test_transaction_uses_one_script_call(default_client: redis.Redis) -> None:
+def test_messages_from_one_transaction_are_sent_in_one_script_call(
+    default_client: redis.Redis,
+) -> None:
     send("warm up")
     before = script_calls(default_client)
 

@@ -476,7 +476,7 @@ async def test_apublish_stores_messages_in_order(
 
 @pytest.mark.usefixtures("async_connections")
 @pytest.mark.failure_mode(row=31)
-async def test_oversized_message_stores_nothing(
+async def test_oversized_message_is_not_stored(
     default_client: redis.Redis,
 ) -> None:
     overhead = len('["a",""]')

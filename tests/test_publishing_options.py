@@ -244,7 +244,7 @@ def test_duplicate_with_different_headers_or_options_is_not_a_conflict(
     assert stored() == [first]
 
 
-async def test_dedup_by_key_ignores_content(
+async def test_deduplicating_by_key_only_ignores_message_content(
     settings: Settings, default_client: redis.Redis, publishers: list[Publish]
 ) -> None:
     first = publish("a", {"event": "e-1", "tries": 1}, group="g", dedup_key="e-1")
@@ -292,7 +292,7 @@ def test_publish_many_accepts_messages_with_different_options(
     assert published == [first, plain, later, held, expiring, new]
 
 
-def test_partly_published_error_lists_the_original_id_for_a_duplicate(
+def test_partly_published_exception_lists_the_original_id_of_a_duplicate(
     default_client: redis.Redis,
 ) -> None:
     first = publish("a", 0, group="g", dedup_key="k")
@@ -484,7 +484,7 @@ def test_message_rescheduled_to_now_is_delivered(default_client: redis.Redis) ->
     assert get_queue().reschedule(message_id, delay=HOUR) is False
 
 
-def test_cancel_fails_if_held_message_is_behind_1000_other_messages(
+def test_held_message_cannot_be_cancelled_if_1000_messages_are_ahead_of_it(
     default_client: redis.Redis,
 ) -> None:
     publish_many(Outgoing("a", number, group="g") for number in range(1000))

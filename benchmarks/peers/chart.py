@@ -66,7 +66,7 @@ def svg(report: Report) -> str:
 
 
 def bars(report: Report, figure: str) -> list[Bars]:
-    """Return the bars of one panel, sorted by throughput with the first payload, highest first."""
+    """Return the bars of one panel, fastest first. The first payload's results set the order."""
     values: dict[str, dict[str, float]] = {}
     for payload in PAYLOADS:
         for name, entry in report["figures"][payload][figure].items():

@@ -45,7 +45,7 @@ class Program:
         return result
 
     def close(self) -> None:
-        """Close the pipes after the program has exited."""
+        """Close the pipes. Call this after the program has exited."""
         assert self._process.stdin is not None
         with contextlib.suppress(OSError):
             self._process.stdin.close()

@@ -13,7 +13,8 @@ client = redis.Redis.from_url(job().url)
 def deposit_with_lock(account: int, number: int) -> None:
     """Make a deposit while holding the account's lock.
 
-    This waits for the lock, because a retry would move the message to the end of the queue.
+    Wait for the lock instead of retrying, because a retry would move the message to the end of the
+    queue.
     """
     with client.lock(f"account:{account}", timeout=30, sleep=0.005):
         deposit(account, number)

@@ -44,7 +44,7 @@ def deposit(account: int, *numbers: int) -> None:
 
 
 def deposit_many(messages: Iterable[tuple[int, int]]) -> None:
-    """Like `deposit`, but apply the messages of several accounts and log one entry for each."""
+    """Like `deposit`, but for messages to several accounts. Log one entry per account."""
     started_at, cpu_before = time.monotonic(), time.thread_time()
     numbers = defaultdict(list)
     for account, number in messages:

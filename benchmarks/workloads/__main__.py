@@ -64,7 +64,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 
 def select_workloads(patterns: Sequence[str]) -> list[Workload]:
-    """Return the workloads that match any of the patterns, and their baselines."""
+    """Return the workloads that match any of the patterns, plus their baseline workloads."""
     names = [workload.name for workload in WORKLOADS]
     selected: set[str | None] = set()
     for pattern in patterns:

@@ -48,7 +48,7 @@ COUNTED_WORKLOADS = {
 def count_costs(
     counted: CountedWorkload, server: Server, database: Mapping[str, Any] | None
 ) -> dict[str, float]:
-    """Run a worker on a workload and return its counts, most of which are per message."""
+    """Run a worker on a workload and return its cost counters, mostly averaged per message."""
     workload = counted.workload
     environment = get_environment(workload, database)
     # Stop before the backlog runs out, because an idle worker polls on a timer.

@@ -13,7 +13,7 @@ HANDLER_SECONDS = 0.05
 
 @handler("seats.assigned", max_attempts=1)
 def assign_seat(delivery: Delivery) -> None:
-    """Halt the booking's group if the seat doesn't exist, until an operator edits the payload."""
+    """Fail if the seat doesn't exist. The group then halts until an operator edits the payload."""
     seat = delivery.payload["seat"]
     if seat[-1] not in SEATS_PER_ROW:
         raise ValueError(f"{delivery.group} has an unknown seat: {seat}")
@@ -21,7 +21,7 @@ def assign_seat(delivery: Delivery) -> None:
 
 @handler("bags.checked", max_attempts=1, on_exhausted="dead_letter")
 def check_bag(delivery: Delivery) -> None:
-    """Dead-letter overweight bags."""
+    """Check a bag, and dead-letter its message if the bag is overweight."""
     if (weight := delivery.payload["kg"]) > MAX_BAG_KG:
         raise ValueError(f"the bag weighs {weight} kg, but the limit is {MAX_BAG_KG} kg")
 

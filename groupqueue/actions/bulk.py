@@ -130,7 +130,7 @@ def submit_job(
     job_id = context.queue.submit(job)
     text = _("Submitted job %(id)s: %(job)s.") % {"id": job_id, "job": describe_job(job)}
     if count is not None:
-        text += " " + _("Matching items when the job was confirmed: %d.") % count
+        text += " " + _("Items that matched when you confirmed the job: %d.") % count
     # The worker logs the number of changes, so a count in this entry would duplicate it.
     return context.record(ActionResult("ok", text, {"job": job_id}), _get_target(selection))
 
@@ -146,7 +146,7 @@ def stop_job(context: ActionContext, job_id: str) -> ActionResult:
 def get_shard_cutoff(queue: Queue) -> str | None:
     """Return a cutoff for `LetterFilter(upto=…)`, or None if the queue has a single shard.
 
-    Shards can have different clocks, so one timestamp can't serve as the cutoff for all of them.
+    Each shard needs its own cutoff, because the shards' clocks can differ.
     """
     return queue.newest_entries() if queue.shards.layout.in_use > 1 else None
 
@@ -216,9 +216,9 @@ def _record_dead_letters(
 
 
 class _CountingQueue(Queue):
-    """A `Queue` that counts the items changed by one Lua script, across all calls to it.
+    """A `Queue` that keeps a running total of the items changed by a given Lua script.
 
-    If an action is interrupted, the count shows how much of it was completed.
+    If an action is interrupted, the total shows how far it got.
     """
 
     def __init__(self, queue: Queue, script: str) -> None:

@@ -227,7 +227,7 @@ def _reject(outcome: str, group: str) -> ActionResult:
             " handler."
         ),
         "unavailable": _(
-            "the inbox could not be queried to check if the message was already handled."
+            "the inbox could not be queried to check whether the message was already handled."
         ),
     }
     text = _("Cannot edit the payload in group %(group)s: %(reason)s")

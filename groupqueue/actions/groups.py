@@ -119,8 +119,7 @@ def purge(context: ActionContext, group: str, upto: str | None = None) -> Action
     result = make_result("ok" if count else "empty", text, group=group, messages=count)
     if kept:
         result = result.with_warning(
-            _("Messages kept because they weren't among those you confirmed for deletion: %d.")
-            % kept
+            _("Only the messages that you confirmed were deleted. Messages kept: %d.") % kept
         )
     if backlog and (backlog.waiting or backlog.trouble):
         warning = ngettext(

@@ -38,7 +38,7 @@ class Cell:
 
     @property
     def has_long_word(self) -> bool:
-        """Whether the text may have to be broken in the middle of a word to fit in a table."""
+        """Whether the text has a word that may be too long to fit in a table cell."""
         return any(len(word) > MAX_UNBROKEN_LENGTH for word in self.text.split())
 
 

@@ -82,7 +82,8 @@ class TaskOptions(NamedTuple):
     def get_retention_ms(self, delay_seconds: float = 0.0, *, is_finished: bool) -> int:
         """Return how long to keep a task's result, in milliseconds.
 
-        If the task hasn't finished, a minimum retention applies and `delay_seconds` is added to it.
+        For an unfinished task, the retention is at least PENDING_RESULT_RETENTION_SECONDS, and
+        `delay_seconds` is added to it.
         """
         seconds = self.result_retention
         if not is_finished:
@@ -188,8 +189,8 @@ def monitoring_token() -> str:
 def task_backends(*, include_subclasses: bool = False) -> dict[str, Mapping[str, Any]]:
     """Return the entries in TASKS that use a groupqueue backend.
 
-    With `include_subclasses`, any backend that has TASK_OPTIONS is assumed to be a subclass. This
-    avoids importing the backends.
+    With `include_subclasses`, also return any entry that has TASK_OPTIONS. Its backend is assumed
+    to subclass a groupqueue backend, so that it doesn't have to be imported.
     """
     return {
         alias: options

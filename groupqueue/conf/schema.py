@@ -179,7 +179,8 @@ def _clean_codec(path: str, value: object) -> Codec:
 
 def _clean_middleware_list(path: str, value: object) -> tuple[Any, ...]:
     if not isinstance(value, list | tuple):
-        raise validators.invalid_value(path, "a list of middleware or dotted paths", value)
+        expected = "a list of middleware instances, classes or dotted paths"
+        raise validators.invalid_value(path, expected, value)
     return tuple(_clean_middleware(f"{path}[{index}]", item) for index, item in enumerate(value))
 
 
@@ -300,13 +301,13 @@ KEYS: Mapping[str, Key] = {
     "PRIORITY_SHARE": Key(
         0.8,
         _share,
-        "fraction of the time that a worker takes its next group from the most urgent tier with"
-        " work due; otherwise it takes the group that has waited longest",
+        "fraction of claims reserved for the most urgent tier that has due groups; the other"
+        " claims go to the group that has waited longest",
     ),
     "HIGH_RATIO": Key(
         None,
         validators.optional(_share),
-        "fraction of the time that a worker gives precedence to the tiers at or above"
+        "fraction of claims reserved for the tiers at or above"
         " PRIORITY_THRESHOLD; None to use PRIORITY_SHARE instead",
     ),
     "PRIORITY_THRESHOLD": Key(
@@ -316,7 +317,10 @@ KEYS: Mapping[str, Key] = {
         5, _positive_integer, "number of failed attempts before ON_EXHAUSTED applies"
     ),
     "MAX_CRASHES": Key(
-        3, _positive_integer, "number of worker crashes per message before ON_EXHAUSTED applies"
+        3,
+        _positive_integer,
+        "number of times that workers may crash while handling a message before ON_EXHAUSTED"
+        " applies",
     ),
     "BACKOFF": Key((1, 300), validators.backoff, "initial and maximum retry delay, in seconds"),
     "ON_EXHAUSTED": Key(
@@ -342,8 +346,8 @@ KEYS: Mapping[str, Key] = {
         None,
         validators.optional(validators.seconds),
         "number of seconds to keep retrying after transient errors, such as an unreachable"
-        " database or API; if None, the limit is MAX_ATTEMPTS, MAX_BLOCK or RETRY_FOR if you set"
-        " one, and one hour otherwise",
+        " database or API; None means one hour, unless you set MAX_ATTEMPTS, MAX_BLOCK or"
+        " RETRY_FOR, in which case that limit applies",
     ),
     "OUTAGE_ERRORS": Key(
         (),

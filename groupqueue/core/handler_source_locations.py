@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class CallSite(NamedTuple):
-    """A line of source code. Reloading its module produces a different `CallSite`."""
+    """A line of source code. If the module is reloaded, the same line gets a new `CallSite`."""
 
     code: CodeType
     line: int
@@ -41,7 +41,7 @@ def call_sites(frame: FrameType) -> tuple[CallSite, CallSite]:
 
 
 def wrapped_callables(wrapper: object) -> set[object]:
-    """Identify the callables that a function closes over, through any number of decorators."""
+    """Return identifiers for the callables in a function's closure, including nested closures."""
     identities: set[object] = set()
     pending, seen = _captured_by(wrapper), {id(wrapper)}
     while pending:

@@ -120,7 +120,10 @@ def dead_letter_to_dict(dead_letter: DeadLetter) -> dict[str, Any]:
 
 
 def scheduled_to_dict(scheduled: Scheduled) -> dict[str, Any]:
-    """Serialize a scheduled message. "message" is None if it was published with `hold`."""
+    """Serialize a scheduled message.
+
+    The "message" field is None if the message was published with `hold`.
+    """
     message = scheduled.message
     return to_dict(scheduled) | {"message": message_to_dict(message) if message else None}
 

@@ -145,7 +145,10 @@ def encode_page(entries: Sequence[RawEntry]) -> bytes:
 
 
 def split_pages(pages: Iterable[bytes], containing: bytes = b"") -> Iterator[RawEntry]:
-    """Yield the entries that contain the lowercase text `containing`, newest first in each page."""
+    """Yield the history entries that contain the text in `containing`, which must be lowercase.
+
+    The entries of each page are yielded newest first.
+    """
     for page in pages:
         parts = _RUN_END.split(page)
         for index in range(len(parts) - 4, -1, -3):

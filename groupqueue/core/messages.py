@@ -171,7 +171,7 @@ class Envelope(NamedTuple):
 
 
 class Leased(bytes):
-    """A message that follows the head in a batch lease, decoded on demand."""
+    """A message in a batch lease other than the first. Its fields are decoded on demand."""
 
     __slots__ = ()
 
@@ -242,7 +242,7 @@ class Lease(NamedTuple):
 
     @property
     def crashes(self) -> int:
-        """The number of earlier deliveries that ended without an outcome."""
+        """The number of earlier deliveries that ended without the worker reporting an outcome."""
         return self.deliveries - 1 - self.failures
 
     def of(self, leased: Leased) -> Lease:

@@ -44,7 +44,10 @@ class Batch(NamedTuple):
 
 
 class Shards:
-    """A process's view of a queue's shards. Flows raise WrongShards if SHARDS is out of date."""
+    """A process's view of a queue's shards.
+
+    The flows that it builds raise WrongShards if the SHARDS setting is out of date.
+    """
 
     def __init__(self, queue: str, setting: int = 1, *, prefix: str = DEFAULT_PREFIX) -> None:
         self.queue = queue
@@ -92,8 +95,8 @@ class Shards:
     def of_group(self, group: str, make: ShardOperation[T], *, adds: bool = False) -> Flow[T]:
         """Run an operation on a group's shard, waiting if the group is being migrated.
 
-        Pass `adds=True` if the operation only appends to the group. During a migration, it is then
-        treated like a publish, which has to wait less than other operations.
+        Pass `adds=True` if the operation only appends to the group. Like a publish, it then spends
+        less time waiting for a migration than other operations do.
         """
         subject = f"+{group}" if adds else f"#{group}"
 
@@ -143,9 +146,9 @@ class Shards:
     def of_message(
         self, message_id: str, make: ShardOperation[T], is_found: Callable[[T], bool]
     ) -> Flow[T]:
-        """Run an operation on each shard in turn until it finds the message.
+        """Run an operation on each shard in turn until the message is found.
 
-        The shard that the id maps to is tried first. Return the result from the last shard tried.
+        Start with the shard that the id maps to, and return the result from the last shard tried.
         """
 
         def attempt(layout: Layout) -> Flow[T]:
@@ -203,9 +206,10 @@ class Shards:
         """Refresh the shard layout. An unused queue is initialized from the SHARDS setting.
 
         If a shard has rejected a call, its layout is compared with that of shard 0, and the newer
-        one is stored on both. If shard 0 is unavailable, the rejecting shard's layout is used,
-        provided that it is newer than this process's. That is safe because shards reject any call
-        that was routed with the wrong layout.
+        one is stored on both.
+
+        If shard 0 is unavailable, the rejecting shard's layout is used if it is newer than the one
+        this process has. That is safe because shards reject calls routed with the wrong layout.
         """
         reported = refusal.stored if refusal else ""
         initial = Layout(self.setting, version=1).stored if self.setting > 1 else ""
@@ -302,9 +306,9 @@ def _route_key(prefix: str, layout: Layout) -> str:
 
 
 def _unconfirmed(call: ScriptCall[T]) -> ScriptCall[T]:
-    """Return a copy of a layout call that doesn't wait for replicas.
+    """Return a copy of a `layout` script call that doesn't wait for replicas.
 
-    If a failover loses the layout, it is sent to the shard again.
+    Waiting is unnecessary, because a layout that is lost in a failover is sent to the shard again.
     """
     return dataclasses.replace(call, confirmed=False)
 

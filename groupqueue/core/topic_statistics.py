@@ -29,7 +29,7 @@ _STAT_PATTERN = re.compile(r"([a-z]+|\d{1,3})=(\d{1,15})")
 
 
 def bin_durations(seconds: Sequence[float]) -> TopicStats:
-    """Count durations by bin, sampling large inputs."""
+    """Count the durations in each histogram bin. For large inputs, estimate from a sample."""
     stride = 1 + len(seconds) // _MAX_SAMPLES
     bins = Counter(map(bisect_right, repeat(_BIN_EDGES), seconds[::stride]))
     return TopicStats({index: count * stride for index, count in bins.items()})

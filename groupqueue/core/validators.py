@@ -33,7 +33,7 @@ def validate_integer(
     expected: str = "",
     error: type[Exception] = InvalidArgument,
 ) -> int:
-    """Accept an integer from `low` to `high`.
+    """Return `value` if it is an integer from `low` to `high`, and raise `error` otherwise.
 
     `expected` replaces the description of the valid values in the error message.
     """
@@ -135,7 +135,7 @@ def integer(expected: str, *, low: int, high: float = math.inf) -> Validator:
 
 
 def boolean(path: str, value: object) -> bool:
-    """Accept only True and False, since a string such as "false" would be truthy."""
+    """Accept only True and False. A string such as "false" would otherwise count as true."""
     if isinstance(value, bool):
         return value
     raise invalid_value(path, "True or False", value)

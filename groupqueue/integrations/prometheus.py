@@ -36,7 +36,7 @@ COUNTERS = {
     "published": "Messages published",
     "acked": "Messages handled",
     "retried": "Failed attempts that were retried",
-    "halted": "Messages that halted their groups",
+    "halted": "Messages whose failure halted their group",
     "dead": "Messages that became dead letters",
     "expired": "Messages that expired before they were handled",
     "superseded": (
@@ -81,9 +81,9 @@ def queue_metrics(
     metrics = _Metrics()
     for queue, reading in readings.items():
         is_up = isinstance(reading, Reading) and not reading.snapshot.unavailable_shards
-        metrics.gauge("up", "1 if all shards of the queue can be read", is_up, queue=queue)
+        metrics.gauge("up", "1 if every shard in the queue can be read", is_up, queue=queue)
         if isinstance(reading, Reading):
-            text = "1 if some shards are unavailable, so the queue's gauges are incomplete"
+            text = "1 if some shards are unavailable and the queue's gauges omit them"
             metrics.gauge("partial", text, not is_up, queue=queue)
             _add_queue(metrics, queue, reading)
             _add_shards(metrics, queue, reading.snapshot)
@@ -165,7 +165,7 @@ def _add_shards(metrics: _Metrics, queue: str, snapshot: Snapshot) -> None:
 
 
 def _add_outbox(metrics: _Metrics, queue: str, backlog: Backlog) -> None:
-    text = "1 if all outbox databases of the queue can be read"
+    text = "1 if the queue's outbox can be read in every database"
     metrics.gauge("outbox_up", text, not backlog.trouble, queue=queue)
     if backlog.trouble:
         return

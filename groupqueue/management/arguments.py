@@ -206,8 +206,8 @@ def add_dead_letter_selection(parser: CommandParser) -> None:
     parser.add_argument(
         "--upto",
         metavar="ENTRIES",
-        help="Select dead letters up to and including these entry ids, one per shard. The redrive"
-        " subcommand prints the value to use.",
+        help="Select dead letters up to and including this entry id (give one id per shard). The"
+        " redrive subcommand prints the value to use.",
     )
     add_dead_letter_filters(parser)
 

@@ -114,7 +114,7 @@ def audited(handle: Handler) -> Handler:
 
 
 def get_action_context(queue: Queue, name: str, reason: str = "") -> ActionContext:
-    """Return the context for an action run by the current operating system user."""
+    """Return an `ActionContext` that names the operating system user as the operator."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError):  # The user in a container may have no name.

@@ -38,7 +38,10 @@ def get_outbox_databases(queue: str) -> Sequence[str]:
 
 
 def get_backlog(queue: str, group: str | None = None) -> Backlog | None:
-    """Return the backlog of a queue or one of its groups, or None if it has no outbox."""
+    """Return the outbox backlog of a queue or of one group.
+
+    Return None if the queue has no outbox.
+    """
     databases = get_outbox_databases(queue)
     if not databases:
         return None

@@ -76,7 +76,7 @@ def is_timed(envelope: Envelope) -> bool:
 
 
 def local_time_ms(message_id: str) -> int | None:
-    """Return the commit time of a message that this process is committing, otherwise None."""
+    """Return a message's commit time, or None if this process isn't committing the message."""
     commit = _by_message_id.get(message_id)
     return None if commit is None else commit.time_ms or queries.now_ms()
 

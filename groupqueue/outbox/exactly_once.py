@@ -147,7 +147,7 @@ def _attempt(
 
 
 def _check_fences(deliveries: list[Delivery], state: inbox_queries.State) -> None:
-    """Raise StaleLease if the inbox shows that a delivery's group has since been leased again."""
+    """Raise StaleLease if the inbox shows that a newer lease has replaced a delivery's lease."""
     leases = {(delivery.place, delivery.fencing_token): delivery for delivery in deliveries}
     for (place, token), delivery in leases.items():
         fence = state.fences.get(place)

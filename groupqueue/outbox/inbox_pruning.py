@@ -74,7 +74,7 @@ class InboxPruner:
             return
 
     def full_pass(self) -> Flow[None]:
-        """Check every expired row.
+        """Check every expired inbox row, and delete those that are no longer needed.
 
         When this flow yields a delay, the caller doesn't need to sleep. The delay only marks a
         point at which the pass can be suspended.

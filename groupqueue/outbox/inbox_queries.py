@@ -116,7 +116,7 @@ def record(using: str, deliveries: Sequence[Delivery], fences: Mapping[bytes, Fe
         groups.update({message_id: inherited[message_id] for message_id in missing})
     write = _write_postgresql if connections[using].vendor == "postgresql" else _write_portable
     if not write(using, queue, sorted(writes), sorted(groups.items())):
-        raise IntegrityError("another worker has handled a message in the same group")
+        raise IntegrityError("another worker handled a message in this group at the same time")
 
 
 def refresh(using: str, queue: str, message_ids: Collection[str]) -> None:

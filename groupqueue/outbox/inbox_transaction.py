@@ -37,7 +37,11 @@ def autocommit(using: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def handler_transaction(using: str, is_held: Callable[[], bool]) -> Iterator[None]:
-    """Run a block atomically. Stop waiting for the write lock if `is_held` returns False."""
+    """Run the block in a transaction.
+
+    On SQLite, first wait for the write lock, but give up if `is_held()` reports that the lease has
+    ended.
+    """
     connection = connections[using]
     with transaction.atomic(using=using), _prevent_close(connection):
         if connection.vendor == "sqlite":

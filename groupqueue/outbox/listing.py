@@ -94,7 +94,7 @@ def list_rows(
 
 @contextlib.contextmanager
 def translate_errors(using: str) -> Iterator[None]:
-    """Raise OutboxUnavailable instead of a database error."""
+    """Translate database errors raised in the block into OutboxUnavailable."""
     try:
         yield
     except Error as error:

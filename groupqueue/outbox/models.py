@@ -53,9 +53,9 @@ class InboxRecord(models.Model):
 
 
 class HandledMessages(models.Model):
-    """A group's fence row, which records the lease of the last committed `once` transaction.
+    """The lease under which a `once` handler last committed for a group (the "fence row").
 
-    Older workers that predate `InboxRecord` use only this row to detect redeliveries.
+    Workers from versions that predate `InboxRecord` use only this row to detect redeliveries.
     """
 
     queue = models.CharField(max_length=64)

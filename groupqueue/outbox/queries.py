@@ -175,7 +175,7 @@ def set_commit_time(using: str, message_ids: Collection[str], time_ms: int) -> N
 def keep_publish_time(using: str, keys: Iterable[int]) -> None:
     """Use the publish time as the commit time of rows whose publisher is presumed dead.
 
-    Other senders then don't wait for that publisher to record a commit time.
+    This stops other senders from waiting for that publisher to record a commit time.
     """
     _update_pending(using, keys, "published_ms = published_ms + 1", [])
 
@@ -188,7 +188,7 @@ def now_ms() -> int:
 def commit_time_ms() -> int:
     """Return the commit time to store for a transaction that has just been committed.
 
-    One millisecond is added to the current time, so that the result never equals a publish time.
+    This is the current time plus one millisecond, so that it differs from the rows' publish time.
     """
     return now_ms() + 1
 
@@ -249,7 +249,7 @@ def get_group_key(group: str) -> str:
 
 
 def get_digest(name: bytes) -> str:
-    """Return a hex digest, which compares the same way under every database collation."""
+    """Return a hex digest of a name, so that comparisons don't depend on the database collation."""
     return hashlib.blake2b(name, digest_size=16).hexdigest()
 
 

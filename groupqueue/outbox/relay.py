@@ -162,9 +162,9 @@ class TableRelay:
                 self._prune(transport, deadline)
 
     def _acquire_leadership(self, transport: RedisTransport) -> bool:
-        """Acquire or renew the relay role on all shards.
+        """Ask every shard to make this worker its outbox relay, or to renew that role.
 
-        This worker is the leader if the first shard that responds grants it the role.
+        This worker is the leader if it gets the role from the first shard that responds.
         """
         deleted, self._deleted = self._deleted, {}
         self._roles.clear()

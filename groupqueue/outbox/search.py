@@ -12,7 +12,7 @@ MAX_SCANNED_ROWS = 1000
 
 
 class OutboxMatches(NamedTuple):
-    """The matching rows of all of a queue's databases."""
+    """The outbox rows that match a search, across all databases that the queue uses."""
 
     rows: tuple[OutboxRow, ...]
     is_complete: bool

@@ -184,8 +184,7 @@ class Sender:
     def _list(self, limit: int, groups: set[str] | None) -> tuple[list[queries.RowInfo], set[str]]:
         """Return the pending rows in sending order, and the keys of groups with overdue messages.
 
-        Scheduled messages are only checked for being overdue if the rows don't fit in one call. If
-        they do fit, the set of keys is empty.
+        If all the rows fit in one call, due times aren't checked and the set of keys is empty.
         """
         blocked = self._blocked_groups if groups is None else ()
         entries = queries.list_pending(

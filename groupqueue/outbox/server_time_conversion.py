@@ -18,7 +18,7 @@ class ClockReading(NamedTuple):
     received_at: float
 
     def before_ms(self, local_time: float) -> int:
-        """Convert a local monotonic time to server time. The result may be early, but not late."""
+        """Convert a local monotonic time to server time, erring on the early side."""
         return self.server_ms - max(0, math.ceil((self.received_at - local_time) * 1000))
 
     def offset_ms(self) -> int:

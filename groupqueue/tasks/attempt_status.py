@@ -90,7 +90,7 @@ class Attempt:
     def succeed(self, sender: type, returned: tuple[Any] | None) -> None:
         """Record that the task succeeded.
 
-        `returned` is None if the `once` option skipped a redelivered task.
+        `returned` is None if the task didn't run because `once` detected a redelivery.
         """
         if self.stores_result or self.has_finish_receivers:
             detail = self._encode(returned)
@@ -115,7 +115,7 @@ class Attempt:
             signals.send(task_finished, sender, task_result=self._result)
 
     def fail(self, error: BaseException, state: TaskState, unrecorded: Unrecorded) -> bool:
-        """Record an error. Return False if another worker has taken over."""
+        """Record the task's error. Return False if another worker has taken over the task."""
         detail = self._config.codec.encode(self._delivery.topic, serialize_error(error), None)
         self._start_locally()
         try:

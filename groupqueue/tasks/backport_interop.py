@@ -59,7 +59,7 @@ def is_logged() -> bool:
 
 @contextlib.contextmanager
 def shared_exceptions() -> Iterator[None]:
-    """Re-raise Django's task exceptions so that they also match the backport's classes."""
+    """Make Django's task exceptions catchable as the django-tasks backport's exceptions too."""
     try:
         yield
     except tuple(_EXCEPTION_NAMES) as error:

@@ -88,7 +88,7 @@ class GroupTask(GenericTask[P, R], Generic[P, R]):
             backend: Alias of a backend in the TASKS setting.
             dedup_key: Only the first task with this key is stored within the queue's DEDUP_WINDOW.
                 A literal string or a function, like `group`.
-            expires_in: The time after which the task is dropped if it hasn't started.
+            expires_in: Drop the task if it hasn't started within this time.
 
         Returns:
             The new task. Omitted options keep their values.
@@ -307,7 +307,10 @@ def apply_rule(
 
 
 def copy_task(task: Task[P, R], **changes: Any) -> Task[P, R]:
-    """Copy a task without validating it, since settings may have changed after it was enqueued."""
+    """Copy a task without validating it.
+
+    Validation is skipped because the settings may have changed since the task was enqueued.
+    """
     task_class: Any = type(task)
     copy: Task[P, R] = object.__new__(task_class)
     assign = object.__setattr__

@@ -176,7 +176,8 @@ def find_time_limited_tasks() -> list[Task[..., Any]]:
 def _override(options: dict[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Merge two sets of options.
 
-    Setting `retry_for` clears the other retry limits, and vice versa.
+    Setting `retry_for` clears `max_attempts` and `max_block`. Setting either of those clears
+    `retry_for`.
     """
     if overrides.get("retry_for"):
         options = options | {"max_attempts": None, "max_block": None}

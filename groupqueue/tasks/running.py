@@ -174,7 +174,7 @@ def _check_has_run(task: Task[..., Any], value: Any) -> None:
 def _check_type_error(
     task: Task[..., Any], args: list[Any], kwargs: dict[str, Any], error: TypeError
 ) -> None:
-    """Raise UnknownTask if a TypeError means that the function rejected its arguments."""
+    """Raise UnknownTask if a TypeError was caused by arguments that don't fit the function."""
     function = inspect.unwrap(task.func)
     code = getattr(function, "__code__", None)
     if any(frame.f_code is code for frame, _ in traceback.walk_tb(error.__traceback__)):
@@ -233,7 +233,7 @@ def _record_failure(
 def _record_crash(
     delivery: Delivery | None, error: str, exception: BaseException | None, **_: object
 ) -> None:
-    """Record the failure of a task that reached the crash limit without raising an exception."""
+    """Mark a task as failed if it reached the crash limit and so has no exception to record."""
     if delivery is not None and exception is None:
         _record_failure(delivery, GroupQueueError(error), None, "crash")
 

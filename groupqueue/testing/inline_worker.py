@@ -222,7 +222,7 @@ class _InlineWorker:
         return True
 
     def _gather(self, first: InFlight) -> CrossGroupBatcher:
-        """Prepare a lease, and claim more groups if its handler uses `across_groups`."""
+        """Prepare a lease for handling. If its handler uses `across_groups`, claim more groups."""
         batcher, budget = CrossGroupBatcher(), self._remaining_deliveries()
         in_flight: InFlight | None = first
         while in_flight is not None:

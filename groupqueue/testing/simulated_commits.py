@@ -24,7 +24,7 @@ def has_unsent() -> bool:
 
 
 def send_pending() -> None:
-    """Send the messages that are only waiting for the TestCase's own transaction."""
+    """Send the messages that are waiting only for the TestCase's own transaction to commit."""
     for connection in _connections():
         if _only_testcase_is_open(connection):
             for hook in _publishing_hooks(connection):
@@ -33,7 +33,10 @@ def send_pending() -> None:
 
 
 def flush_outbox(queue: str) -> int:
-    """Send the outbox rows that a worker would see, and return their count."""
+    """Send the outbox rows that a worker would see if the TestCase's transaction were committed.
+
+    Return the number of rows sent.
+    """
     sent = 0
     for using in get_outbox_databases(queue):
         from groupqueue.outbox.sender import Sender  # noqa: PLC0415 - needs the outbox app

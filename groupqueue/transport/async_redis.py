@@ -234,7 +234,10 @@ class AsyncRedisTransport(Transport[AsyncNode]):
             await anext(self._closing)
 
     async def _disconnect_on_shutdown(self) -> AsyncGenerator[None, None]:
-        """Disconnect on event loop shutdown, which closes all async generators."""
+        """Disconnect when the event loop shuts down.
+
+        This is an async generator because the loop closes all async generators on shutdown.
+        """
         try:
             yield
         finally:

@@ -191,7 +191,7 @@ class Transport(ABC, Generic[N]):
             ) from TimeoutError()
 
     def _reject_frozen_server(self, call: ScriptCall[Any]) -> None:
-        """Raise CommandNotExecuted instead of waiting again for a server that has timed out.
+        """Raise CommandNotExecuted to fail fast if the server has already timed out.
 
         This doesn't apply to Redis Cluster.
         """
@@ -247,7 +247,7 @@ class Transport(ABC, Generic[N]):
     def _limit_delays(
         self, prefix: str, delays: Iterable[float], limit_seconds: float
     ) -> Iterator[float]:
-        """Yield retry delays until calls have waited `limit_seconds` in total for a shard's node.
+        """Yield retry delays until the total wait for a shard's node reaches `limit_seconds`.
 
         The total includes the time that other calls have waited for the same node.
         """
@@ -430,5 +430,5 @@ class PublisherSequences:
         return name, sequence + 1
 
     def release(self, name: str, sequence: int) -> None:
-        """Return a name to the pool after its call has received a reply."""
+        """Return a publisher name to the pool once the call that used it has received a reply."""
         self._free.append((name, sequence))

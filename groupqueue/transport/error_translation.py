@@ -128,7 +128,7 @@ def rejected_retry_error(earlier: ServerUnavailable, rejection: GroupQueueError)
     if isinstance(earlier, CommandNotExecuted):
         return rejection
     combined = ServerUnavailable(
-        f"Redis did not reply to a request, and rejected it when it was sent again ({rejection})"
+        f"Redis did not reply to a request. The request was sent again and rejected ({rejection})"
     )
     combined.__cause__ = rejection
     return combined

@@ -233,8 +233,8 @@ class RedisTransport(Transport[Node]):
 
         Raises:
             ServerUnavailable: If there was no reply. The call may have run, or may still run. Use
-                `recover()` to release any leases that it claimed and to stop it from claiming any
-                later.
+                `recover()` to release any leases that the call claimed, and to prevent it from
+                claiming any if it runs later.
         """
         flow = self._turn_flow(
             worker_id,
@@ -392,7 +392,10 @@ class RedisTransport(Transport[Node]):
         return call.decode(self._evaluate(call))
 
     def _evaluate(self, call: ScriptCall[Any], reply: Callable[[], Any] | None = None) -> Any:
-        """Run a script and return its raw reply. Pass `reply` if the call was already sent."""
+        """Run a script and return its raw reply.
+
+        If the call was already sent, `reply` is the function that waits for its reply.
+        """
         script, confirmation = self._script(call), self._confirmation(call)
         if self._health.outages and not reply:
             self._reject_frozen_server(call)

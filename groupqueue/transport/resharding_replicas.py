@@ -29,7 +29,7 @@ RETRY_PAUSE_SECONDS = 0.1
 
 
 class ReplicaWaiter:
-    """Performs the calls of a resharding run, retrying each until replicas acknowledge it."""
+    """Performs the script calls for resharding, retrying each until replicas acknowledge it."""
 
     def __init__(
         self, transport: RedisTransport, timeout_seconds: float, report: Callable[[str], None]

@@ -35,9 +35,11 @@ MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.02, 0.4
 
 
 def retry_call(call: ScriptCall[T], error: ServerUnavailable, delays: Iterable[float]) -> Flow[T]:
-    """Retry a call after each delay, provided that it is idempotent or was never executed.
+    """Retry a call that failed with `error`, waiting for each of `delays` in turn.
 
-    The final error reflects all attempts, including any whose outcome is unknown.
+    A call is only retried if it is idempotent or was never executed. If the server stays
+    unavailable, raise ServerUnavailable. The error is only a CommandNotExecuted if none of the
+    attempts was executed.
     """
     for delay_seconds in delays:
         never_executed = isinstance(error, CommandNotExecuted)
@@ -65,7 +67,7 @@ def retry_call(call: ScriptCall[T], error: ServerUnavailable, delays: Iterable[f
 
 
 def delays_within(delays: Iterable[float], seconds: float) -> Iterator[float]:
-    """Yield the given delays until `seconds` have passed."""
+    """Yield the given delays, stopping once `seconds` have elapsed."""
     deadline = time.monotonic() + seconds
     for delay_seconds in delays:
         yield delay_seconds
@@ -93,10 +95,10 @@ def _has_sequence_number(call: ScriptCall[Any]) -> bool:
 def _confirm_rejection(
     call: ScriptCall[Any], error: ServerUnavailable, rejection: GroupQueueError
 ) -> Flow[bool]:
-    """After a retried publish is rejected, prevent the original call from taking effect later.
+    """Make sure that a publish has no effect after its retry was rejected.
 
-    Return False if the original call has already stored the messages. The caller can then ignore
-    the rejection.
+    The original request may still be in transit, so this stops it from being applied later. Return
+    False if it has already stored the messages, in which case the caller can ignore the rejection.
     """
     try:
         return bool((yield calls.consume_sequence_number(call)))

@@ -61,9 +61,9 @@ def setup_django() -> None:
 
 
 def run_entry_point(program: Mapping[str, Any], path: Sequence[str]) -> int:
-    """Run the script that started the supervisor. It is expected to raise SystemExit.
+    """Run the script that started the supervisor. The script should end by raising SystemExit.
 
-    `path` is the supervisor's import path.
+    `path` is the supervisor's `sys.path`.
     """
     kind, target = program["kind"], program["target"]
     if not sys.flags.safe_path:
@@ -102,8 +102,8 @@ def work() -> int:
 def reset_signal_handlers() -> None:
     """Restore the default signal handlers in a process forked by a message handler.
 
-    If this function isn't called at the time of the fork, the signal handler installed by
-    `os_signals.install_signal_handler` restores the defaults when the first signal arrives.
+    If this function isn't called when the process forks, the defaults are restored when the first
+    signal arrives; see `os_signals.install_signal_handler`.
     """
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)

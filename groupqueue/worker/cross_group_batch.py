@@ -11,8 +11,8 @@ from groupqueue.worker.in_flight import InFlight
 class CrossGroupBatch(InFlight):
     """Presents several leases to the executor as one batch.
 
-    Only the member leases are renewed and settled. The batch's own settlement records the outcome
-    of the handler call, and `distribute` applies it to the members.
+    The batch itself is never renewed or settled; only the leases in it are. Its settlement records
+    the outcome of the handler call, and `distribute` applies that outcome to each lease.
     """
 
     def __init__(self, members: Sequence[InFlight]) -> None:
@@ -35,7 +35,7 @@ class CrossGroupBatch(InFlight):
 
     @property
     def started_at(self) -> float | None:
-        """The handler call's start time. It is stored on each member lease for timeout checks."""
+        """When the handler call started. Stored on each lease in the batch for timeout checks."""
         return self.members[0].started_at
 
     @started_at.setter
@@ -45,7 +45,7 @@ class CrossGroupBatch(InFlight):
 
     @property
     def expires_at(self) -> float:
-        """The earliest expiry time of the member leases."""
+        """The earliest expiry time of the leases in the batch."""
         return min(member.expires_at for member in self.members)
 
     @expires_at.setter

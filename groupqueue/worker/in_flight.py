@@ -100,8 +100,8 @@ class InFlight:
     def settlement(self) -> Settlement | None:
         """How to settle the lease, or None if undecided.
 
-        An acknowledgement is only built when this property is read, which avoids building one for
-        every message of the lease.
+        For an acknowledgement, the settlement is built only when this property is read, instead of
+        after every message.
         """
         if self.has_succeeded:
             return Settlement.ack(self.lease, self.done)
@@ -131,8 +131,8 @@ class InFlight:
     def acknowledged(self) -> int:
         """The number of messages that count as done even if the current handler call fails.
 
-        This includes the messages that a running batch handler has acknowledged, up to the first
-        one that it hasn't.
+        For a running batch handler, this includes the acknowledged messages at the start of the
+        batch. Counting stops at the first unacknowledged message.
         """
         count = self.done
         if self.handler is not None and self.handler.batch is not None:

@@ -268,7 +268,8 @@ def log_interrupted(running: Sequence[tuple[Delivery, float]]) -> Iterator[None]
     """Log interrupted messages in a background thread while the `with` block runs.
 
     `running` lists the messages as `(delivery, seconds)` pairs. The caller releases their leases
-    inside the block, so that slow logging and an unresponsive server don't delay each other.
+    inside the block. Slow logging then can't delay the release, and an unresponsive server can't
+    delay the logging.
     """
     thread = threading.Thread(target=_log_interruptions, args=(running,), daemon=True)
     with contextlib.suppress(RuntimeError):  # The thread limit has been reached.

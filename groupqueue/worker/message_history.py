@@ -1,4 +1,4 @@
-"""Prepare the history entries that a fetch records together with its settlements."""
+"""Prepare history entries for finished messages, to be stored when they are settled."""
 
 from __future__ import annotations
 

@@ -88,5 +88,5 @@ class ClaimShares:
         return Preference(self.min_priority, min(max(earned, 0), want), self._threshold)
 
     def charge(self, preference: Preference, claimed: int) -> None:
-        """Update the number of claims owed to high-priority groups after a fetch."""
+        """Record a fetch's claims, so that later fetches give high-priority groups their share."""
         self._credit += claimed * self._share - min(preference.preferred, claimed)

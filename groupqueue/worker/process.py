@@ -208,7 +208,7 @@ class WorkerProcess:
         return self._exit_code
 
     def _hand_over_background_work(self) -> None:
-        """Wait for background work that the next process would otherwise have to start again.
+        """Wait for the bulk jobs and the outbox relay to stop, so that their work isn't repeated.
 
         The wait ends early if this process is told to stop.
         """
@@ -249,11 +249,11 @@ class WorkerProcess:
             self._abort("pump failed")
 
     def drain(self, reason: str, *, seconds: float | None = None) -> None:
-        """Stop claiming, and exit once the leases of the running handlers are settled.
+        """Stop claiming messages, and exit once the running handlers' leases are settled.
 
-        Unfinished messages are released after `seconds`, which defaults to --shutdown-timeout. If
-        the process is only being recycled, that time limit doesn't apply until the process is also
-        told to stop for another reason.
+        Unfinished messages are released after `seconds`, which defaults to --shutdown-timeout.
+        Recycling doesn't start that timer. It starts when the process is told to stop for any other
+        reason.
         """
         self._dispatcher.stop(reason)
         with self._drain_lock:
@@ -281,7 +281,7 @@ class WorkerProcess:
         timer.start()
 
     def force_exit(self) -> NoReturn:
-        """Release every lease without counting a delivery, and exit immediately."""
+        """Release all leases without counting their deliveries, and exit immediately."""
         self._exit_lock.acquire()
         try:
             self._dispatcher.close(FINAL_FETCH_SECONDS)

@@ -202,9 +202,9 @@ class ClusterFaults:
     def _wait_for_unreplicated(
         self, primary: Server, replica: Server, wanted: Counter[str]
     ) -> Counter[str]:
-        """Wait for the replica to fall behind, and return the difference in each counter.
+        """Wait for the replica to fall behind, and return how far behind each of its counters is.
 
-        `wanted` is the minimum difference between the primary's and the replica's counters.
+        `wanted` holds the minimum difference to wait for in each counter.
         """
 
         def difference() -> Counter[str]:

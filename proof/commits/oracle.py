@@ -54,9 +54,9 @@ class History:
         effects: The rows written by handlers, in insertion order.
         dead_lettered: Ids of messages that were deliberately rejected or skipped.
         dead_letters_seen: The reason of each dead letter that the operator found, by message id.
-        unprotected: The periods whose writes a failover rolled back after the inbox's retention
+        unprotected: Periods whose writes were rolled back by a failover after the inbox retention
             time had passed. There are none unless the machine stalls during a failover.
-        rolled_back: All periods whose writes a failover rolled back.
+        rolled_back: All periods whose writes were rolled back by a failover.
     """
 
     def __init__(

@@ -51,7 +51,7 @@ class Publisher:
         self._handler_faults = shuffle_forever(HANDLER_FAULTS, rng)
 
     def run(self, stop_signal: StopSignal) -> None:
-        """Publish until SIGTERM."""
+        """Publish messages until SIGTERM is received."""
         pause_seconds = 0.0
         while not stop_signal.wait(pause_seconds):
             pause_seconds = 0.1

@@ -34,7 +34,7 @@ MAX_OVERTIME_SECONDS = 120.0
 
 
 class NoTarget(Exception):
-    """Raised when a fault has no target at the moment. The fault should be retried later."""
+    """There is currently nothing to inject this fault into. Try again later."""
 
 
 FaultContext = Callable[[System, random.Random, float], AbstractContextManager[dict[str, Any]]]

@@ -45,7 +45,7 @@ class Operator:
         ]
 
     def run(self) -> None:
-        """Run until SIGTERM."""
+        """Perform random operator actions until SIGTERM is received."""
         while not self._stop_signal.wait(ROUND_SECONDS):
             weights = [4, 2, 3, 1, 0.3]
             for action in (self._resume, *self._rng.choices(self._actions, weights)):

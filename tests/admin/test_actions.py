@@ -208,7 +208,9 @@ def test_group_page_buttons_perform_and_log_their_actions(
     assert len(entries) == LogEntry.objects.count() == 6
 
 
-def test_stop_and_start_are_logged(manager: Client, shard: RedisTransport, page_url: str) -> None:
+def test_stopping_and_starting_a_queue_are_logged(
+    manager: Client, shard: RedisTransport, page_url: str
+) -> None:
     shard.publish("order-17", b"")
     (form,) = get_page(manager, page_url).controls()
     assert form.name() == "stop"

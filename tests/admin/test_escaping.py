@@ -99,7 +99,7 @@ def assert_same_structure(
     marker: str,
     get_page: Callable[[str], HttpResponse],
 ) -> str:
-    """Assert that the marker doesn't change the page's structure, and return its HTML."""
+    """Assert that the marker doesn't change the page's structure, and return the page's HTML."""
     pages = []
     for text in (harmless(marker), marker):
         client.flushdb()

@@ -124,7 +124,7 @@ def test_embedded_server_failure_shows_notice(
     assert url in get_page(viewer, page_url).html
 
 
-def test_wrong_key_type_shows_notice(
+def test_page_shows_a_notice_if_a_redis_key_has_the_wrong_type(
     viewer: Client, shard: RedisTransport, default_client: redis.Redis, page_url: str
 ) -> None:
     default_client.set(f"{shard.prefix}:ready:2", "not a sorted set")

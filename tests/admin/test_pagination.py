@@ -52,7 +52,7 @@ def test_out_of_range_page_links_to_an_earlier_page(
 
 
 @pytest.mark.usefixtures("one_of_each")
-def test_partial_scan_does_not_claim_that_nothing_matches(
+def test_empty_search_result_says_when_only_some_dead_letters_were_scanned(
     viewer: Client, shard: RedisTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shard.settle(Settlement.dead(publish_and_claim(shard, "newer", 0, messages=1), "poison"))

@@ -122,7 +122,7 @@ def test_actions_require_csrf_token(sign_in: SignIn, shard: RedisTransport, page
     assert [group.group for group in get_queue().snapshot().held] == ["order-17"]
 
 
-def test_no_add_change_or_delete_views(admin_client: Client, page_url: str) -> None:
+def test_admin_has_no_add_change_or_delete_views(admin_client: Client, page_url: str) -> None:
     for name in ("add", "delete", "history"):
         with pytest.raises(NoReverseMatch):
             reverse(f"admin:groupqueue_groupqueue_{name}")

@@ -1,1 +1,1 @@
-"""Tests for the benchmark tools and the fairness guarantees. None of them asserts on speed."""
+"""Tests for the benchmark tools and the fairness guarantees. They don't depend on speed."""

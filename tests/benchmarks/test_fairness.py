@@ -66,7 +66,7 @@ def test_new_groups_do_not_starve_backlogged_group(run_scenario: Simulate):
     assert max(wait.rounds for wait in waits) <= 2
 
 
-def test_adding_new_groups_at_the_front_starves_backlogged_group(run_scenario: Simulate):
+def test_backlogged_group_starves_if_new_groups_are_always_served_first(run_scenario: Simulate):
     *served, last = [wait for wait in run_scenario(fresh("front")) if wait.kind == "backlogged"]
 
     # The backlogged group is claimed once, while it is still new.

@@ -96,7 +96,7 @@ def test_leak_check_ignores_expected_keys_and_keys_with_a_ttl(
     assert find_leaked_keys(default_client, queue_prefix) == {"q:group", "prio"}
 
 
-def test_ratio_to_another_library_is_the_median_of_the_per_round_ratios() -> None:
+def test_comparison_with_another_library_uses_the_median_ratio_of_all_rounds() -> None:
     # Both queues ran at half speed in the second round.
     rounds = {OURS: [900, 400, 1000], "theirs": [300, 100, 200]}
     readings = [

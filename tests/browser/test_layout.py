@@ -41,7 +41,7 @@ FIND_CLIPPED = """() => [document.documentElement, ...document.querySelectorAll(
 SET_OPEN = "(elements, open) => elements.forEach(element => element.open = open)"
 
 
-def test_no_page_is_clipped(sign_in: SignIn) -> None:
+def test_no_page_has_clipped_content(sign_in: SignIn) -> None:
     page, clipped = sign_in("root"), {}
     base = page.url.partition("?")[0]
     urls = {name: f"{base}{name}/?{QUERIES.get(name, '')}" for name in PAGES}

@@ -56,7 +56,7 @@ def test_investigate_backlog(root: Page) -> None:
     expect(root.get_by_role("heading", name="Group partner-7")).to_be_visible()
 
 
-def test_retry_one_group_then_resume_all(root: Page, site: Site) -> None:
+def test_operator_can_retry_one_group_and_then_resume_all_groups(root: Page, site: Site) -> None:
     root.locator('#queues a[href*="/errors/"]').first.click()
     row = root.locator("#errors").get_by_role("row", name=re.compile("has no VAT rate"))
     site.fix("invoice")
@@ -74,7 +74,7 @@ def test_retry_one_group_then_resume_all(root: Page, site: Site) -> None:
     expect(root.locator("#log")).to_contain_text("VAT rate added")
 
 
-def test_inspect_redrive_and_delete_dead_letters(root: Page, site: Site) -> None:
+def test_dead_letters_can_be_inspected_redriven_and_deleted(root: Page, site: Site) -> None:
     row = root.get_by_role("row", name=re.compile("^mail"))
     row.get_by_role("link", name=str(DEAD_LETTER_COUNT), exact=True).click()
     root.get_by_label("Error contains").fill("CUSTOMER-7@")
@@ -99,7 +99,7 @@ def test_inspect_redrive_and_delete_dead_letters(root: Page, site: Site) -> None
     expect(root.get_by_text("No matching dead letters.")).to_be_visible()
 
 
-def test_rate_limit_and_pause_group(root: Page) -> None:
+def test_operator_can_rate_limit_and_pause_a_group(root: Page) -> None:
     search(root, "shelf-12")
     root.get_by_role("link", name="shelf-12", exact=True).first.click()
 

@@ -120,7 +120,7 @@ def test_supported_types_are_converted_to_strings_when_used_as_dict_keys():
     assert stored == {str(ORDER_ID): 1, "2027-03-01": 2, "red": 3, "3": 4, "5": 6, "null": 7}
 
 
-def test_timedelta_round_trip():
+def test_timedelta_survives_encoding_and_decoding():
     for duration in [
         datetime.timedelta.min,
         datetime.timedelta.max,

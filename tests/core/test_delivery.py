@@ -33,7 +33,7 @@ def test_delivery_exposes_message_fields_and_lease_counters():
     assert delivery.message is delivery.message
 
 
-def test_mark_lost_sets_lease_lost():
+def test_marking_a_lease_as_lost_sets_lease_lost_on_the_delivery():
     delivery = Delivery(LEASE, CONTENT, "default")
     assert delivery.lease_lost is False
 

@@ -25,7 +25,7 @@ def test_split_element_returns_id_timestamps_and_body():
     assert split_element(element) == (ID, 1796007991297, 0, b"")
 
 
-def test_malformed_element_is_returned_as_body():
+def test_malformed_stored_message_is_returned_unparsed_as_the_body():
     for element in [
         b"",
         b"short",

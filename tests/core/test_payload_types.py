@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 class Status(models.TextChoices):
-    """Django text choices."""
+    """A `TextChoices` enum for use in payloads."""
 
     PAID = "paid"
 

@@ -11,7 +11,7 @@ from tests.table_rows import row
 SECOND, MINUTE = 1_000_000, 60_000_000
 
 
-def test_parse_rate():
+def test_valid_rates_are_parsed():
     for text, rate in [
         ("1/s", Rate(SECOND)),
         ("10/m", Rate(6 * SECOND)),

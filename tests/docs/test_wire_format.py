@@ -19,7 +19,7 @@ from tests.table_rows import row
 
 
 @pytest.mark.skipif(shutil.which("redis-cli") is None, reason="requires redis-cli")
-def test_publish_with_redis_cli(
+def test_message_can_be_published_with_redis_cli(
     default_server: Server, default_client: redis.Redis, tmp_path: Path
 ) -> None:
     [block] = blocks((DOCS / "how-to/other-languages.md").read_text(), "sh")
@@ -49,7 +49,7 @@ def test_publish_with_redis_cli(
     assert get_queue().audit().faults == ()
 
 
-def test_invalid_arguments_store_nothing(default_client: redis.Redis) -> None:
+def test_nothing_is_stored_if_arguments_are_invalid(default_client: redis.Redis) -> None:
     body = '["t",1]'
     valid = ["me", "1", "fair", "04", "g", "a" * 32, body, "", "b" * 32, body, "h", "c" * 32, body]
     invalid = {

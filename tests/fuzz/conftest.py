@@ -10,5 +10,5 @@ from tests.management.conftest import QueueHelper
 
 @pytest.fixture
 def helper(default_client: redis.Redis) -> QueueHelper:
-    """A helper for the empty default queue."""
+    """A `QueueHelper` for the default queue, which starts out empty."""
     return QueueHelper(default_client)

@@ -206,7 +206,7 @@ def test_subcommands_exit_with_documented_codes(
     )
 )
 @fuzzed(50)
-def test_top_level_arguments_exit_with_documented_codes(args: list[str]) -> None:
+def test_top_level_command_exits_with_a_documented_code_for_any_arguments(args: list[str]) -> None:
     result = run(group_queues.Command, "group_queues", args)
 
     assert result.code in (0, EXIT_NOT_DONE, EXIT_USAGE, EXIT_UNAVAILABLE, EXIT_EXCEEDED)

@@ -37,7 +37,7 @@ EDGE_CASES = (
 
 @pytest.fixture
 def queue_url(server: Server, settings: Settings) -> str:
-    """Configure the default queue on each server type."""
+    """Configure the default queue. Tests that use this fixture run on each server type."""
     settings.GROUPQUEUE = {"default": {"CONNECTION": server.url}}
     return server.url
 
@@ -51,7 +51,7 @@ def superuser_client(db: None) -> Client:
 
 
 def assert_no_leftover_keys(client: redis.Redis) -> None:
-    """Assert that only permanent shard keys and expiring keys remain."""
+    """Assert that every remaining key is a permanent key of the shard or one that will expire."""
     prefix = get_queue().prefix + ":"
     keys = {key.decode("utf-8", "replace").removeprefix(prefix) for key in client.keys("*")}
     assert {

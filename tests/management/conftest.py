@@ -127,5 +127,5 @@ def dump_keys(helper: QueueHelper) -> dict[bytes, bytes]:
 
 @pytest.fixture
 def helper(default_client: redis.Redis) -> QueueHelper:
-    """A helper for the empty default queue."""
+    """A `QueueHelper` for the default queue, which starts out empty."""
     return QueueHelper(default_client)

@@ -104,7 +104,7 @@ def test_dead_letter_filter_description_includes_every_criterion() -> None:
     assert describe_filter(LetterFilter()) == "all"
 
 
-def test_double_dash_is_rejected_for_typed_options(helper: QueueHelper) -> None:
+def test_double_dash_is_rejected_as_the_value_of_a_non_string_option(helper: QueueHelper) -> None:
     helper.dead_letter("group")
     for argv in [
         ("stats", "--max-lag=--"),

@@ -52,7 +52,7 @@ async def test_pause_skip_and_resume(helper: QueueHelper, queue: Queue) -> None:
     assert await queue.aresume("group") is False
 
 
-async def test_stop_and_start(helper: QueueHelper, queue: Queue) -> None:
+async def test_async_api_can_stop_and_start_a_queue(helper: QueueHelper, queue: Queue) -> None:
     assert await queue.astop("planned maintenance") is True
     assert await queue.astop() is False
     assert (await queue.asnapshot()).stopped_reason == "planned maintenance"
@@ -103,7 +103,7 @@ async def test_held_groups_are_paginated(helper: QueueHelper, queue: Queue) -> N
     assert [view.depth for view in views.values() if view.depth] == [1]
 
 
-async def test_redrive_and_drop(helper: QueueHelper, queue: Queue) -> None:
+async def test_dead_letters_can_be_redriven_and_dropped(helper: QueueHelper, queue: Queue) -> None:
     helper.dead_letter("a", 1, 2, 3)
     helper.dead_letter("b", 1)
 
@@ -116,7 +116,7 @@ async def test_redrive_and_drop(helper: QueueHelper, queue: Queue) -> None:
     assert await queue.aredrive() == 0
 
 
-async def test_audit_and_repair(helper: QueueHelper, queue: Queue) -> None:
+async def test_async_api_can_audit_and_repair_a_queue(helper: QueueHelper, queue: Queue) -> None:
     helper.publish("healthy", 1)
     create_orphaned_groups(helper, "a", "b", "c")
 

@@ -100,7 +100,7 @@ def test_drop_job_keeps_redriven_messages_that_failed_again(helper: QueueHelper)
     helper.dead_letter("later")
 
     def pause(_: float) -> None:
-        """While the drop job is waiting, run the redrive job and dead-letter the messages again."""
+        """Run the redrive job while the drop job waits, and dead-letter the messages again."""
         if get_job(helper, redrive).state == "waiting":
             assert helper.queue.dead_letters().total == 3
             execute_job(helper, redrive, "bert", pause=fail)
@@ -125,7 +125,7 @@ def test_drop_job_keeps_redriven_messages_that_failed_again(helper: QueueHelper)
     )
 
 
-def test_job_finishes_even_if_it_is_handed_over_after_every_step(helper: QueueHelper) -> None:
+def test_job_finishes_even_if_its_worker_stops_after_every_step(helper: QueueHelper) -> None:
     for group in "ab":
         helper.dead_letter(group)
     job_id = helper.queue.submit(REDRIVE)

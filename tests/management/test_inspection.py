@@ -215,7 +215,7 @@ def test_stats_exit_code_is_4_when_limit_is_exceeded(helper: QueueHelper) -> Non
         assert exceeded["found"] > exceeded["limit"] == limit
 
 
-def test_stats_exit_code_is_0_within_limits(helper: QueueHelper) -> None:
+def test_stats_exits_with_code_0_if_no_threshold_is_exceeded(helper: QueueHelper) -> None:
     populate(helper)
     helper.dead_letter("dead", 1, 2)
 
@@ -339,7 +339,7 @@ def test_halted_groups_are_listed_before_other_held_groups(
     assert [view["group"] for view in views] == ["halted", *paused]
 
 
-def test_groups_subcommand_accepts_all_option_only_when_listing_held_groups(
+def test_listing_all_groups_is_allowed_only_for_the_held_state(
     helper: QueueHelper,
 ) -> None:
     assert run_cli("groups", "--all").code == 2

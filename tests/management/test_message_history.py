@@ -104,7 +104,7 @@ class CustomCodec(JSONCodec):
 
 
 @pytest.mark.parametrize(("codec", "topic"), [(JSONCodec, "note"), (CustomCodec, "")])
-def test_undelivered_messages_are_recorded(
+def test_history_records_dead_lettered_expired_and_skipped_messages(
     helper: QueueHelper, configure: Configure, codec: type, topic: str
 ) -> None:
     configure(ON_EXHAUSTED="dead_letter_group", CODEC=codec)

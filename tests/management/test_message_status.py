@@ -117,7 +117,9 @@ def test_operator_action_enables_status_tracking_for_the_whole_group(
     assert [status.state for status in statuses] == ["handled", "handled", "gone"]
 
 
-def test_message_that_was_running_during_resume_is_reported_as_handled(helper: QueueHelper) -> None:
+def test_message_is_reported_as_handled_even_if_its_group_was_resumed_while_it_ran(
+    helper: QueueHelper,
+) -> None:
     message_id = publish("note", 1, group="wide", width=2, on_commit=False)
     lease = helper.claim()
     helper.queue.pause("wide")
@@ -156,7 +158,9 @@ def test_follow_finds_message_redriven_to_the_end_of_a_large_group(helper: Queue
     assert helper.queue.follow("deep", "f" * 32).state == "gone"
 
 
-def test_follow_many_reports_outcomes_of_messages_it_found_earlier(helper: QueueHelper) -> None:
+def test_follow_many_reports_the_outcome_of_previously_followed_messages(
+    helper: QueueHelper,
+) -> None:
     queue = helper.queue
     messages = [
         ("plain", *helper.publish("plain")),
@@ -200,7 +204,9 @@ def test_follow_many_tracks_first_and_last_message_of_a_large_group(
     assert helper.client.exists(f"{helper.queue.prefix}:receipt:{ids[-1]}")
 
 
-def test_status_is_reported_after_skipping_the_previous_message(helper: QueueHelper) -> None:
+def test_message_is_reported_as_handled_even_if_the_previous_one_was_skipped(
+    helper: QueueHelper,
+) -> None:
     first, second = helper.publish("a", 1, 2)
     helper.queue.skip("a", first)
     helper.transport.ack(helper.claim())

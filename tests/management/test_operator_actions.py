@@ -33,7 +33,7 @@ def test_pause_and_resume(helper: QueueHelper) -> None:
     assert repeated.document["outcome"] == "not held"
 
 
-def test_stop_and_start(helper: QueueHelper) -> None:
+def test_queue_can_be_stopped_and_started(helper: QueueHelper) -> None:
     helper.publish("group")
 
     stopped = run_cli("stop", "--why", "planned maintenance", "--yes", "--json")
@@ -223,7 +223,7 @@ def test_drop_keeps_dead_letters_added_after_the_cutoff(
     )
 
     class SlowTerminal(Terminal):
-        """A terminal that adds a dead letter before answering the prompt."""
+        """A terminal where a new dead letter arrives before the user answers the prompt."""
 
         def readline(self, *_: Any) -> str:
             helper.dead_letter("late")
@@ -270,7 +270,7 @@ def test_empty_option_value_is_rejected(helper: QueueHelper) -> None:
     assert helper.queue.explain("b").state == "halted"
 
 
-def test_no_prompt_when_nothing_would_change(
+def test_prompt_is_skipped_when_nothing_would_change(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     type_input(monkeypatch, "")

@@ -77,7 +77,7 @@ def test_purge_keeps_messages_published_after_cutoff(
     assert bool(helper.transport.claim("worker", 60)) == bool(later)
 
 
-def test_purge_deletes_nothing_if_its_group_was_redriven_after_the_cutoff(
+def test_purge_skips_a_group_that_was_redriven_after_the_cutoff(
     helper: QueueHelper,
 ) -> None:
     helper.dead_letter("g", "redriven")
@@ -105,7 +105,7 @@ def test_purge_keeps_messages_claimed_after_cutoff(helper: QueueHelper) -> None:
     assert [helper.queue.purge("g", upto=upto) for upto in cutoffs] == [0, 0, 0, 2]
 
 
-def test_purge_deletes_nothing_if_the_queue_was_resharded_after_the_cutoff(
+def test_purge_with_a_cutoff_from_before_resharding_deletes_nothing(
     helper: QueueHelper, settings: Any
 ) -> None:
     group = group_in_shard(1, 2)

@@ -107,7 +107,7 @@ def test_error_scan_is_bounded(helper: QueueHelper, monkeypatch: pytest.MonkeyPa
     assert f"{result.groups_seen:,} of 2,000 groups were counted" in run_cli("errors").stdout
 
 
-def test_resume_accepts_error_from_summary(helper: QueueHelper) -> None:
+def test_resume_can_filter_by_error_text_copied_from_the_error_summary(helper: QueueHelper) -> None:
     assert run_cli("errors").stdout == "no errors\n"
     for number in (4, 5):
         fail(helper, f"order-{number}", f"DataError: order {number} is gone")
@@ -174,7 +174,7 @@ def test_find_respects_limit(helper: QueueHelper, text: str) -> None:
     assert (names(both), both.is_complete) == (["order-1", "order-2"], True)
 
 
-def test_find_message_in_any_state(helper: QueueHelper) -> None:
+def test_find_locates_a_message_in_any_state(helper: QueueHelper) -> None:
     helper.dead_letter("failed", 1)
     [dead_letter] = helper.queue.dead_letters().letters
     waiting = helper.publish("deep", *range(100))

@@ -56,7 +56,9 @@ def test_declined_prompt_changes_nothing(
     assert dump_keys(helper) == before
 
 
-def test_accepted_prompt_runs_action(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_action_runs_when_the_prompt_is_confirmed(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for command, answer in zip(destructive_commands(helper), ["y\n", "YES\n"] * 3, strict=True):
         type_input(monkeypatch, answer)
 

@@ -180,7 +180,7 @@ class BaseRules(RuleBasedStateMachine):
         self.redis.script_flush()
 
     def _set_clock_back(self, _: None) -> None:
-        """Simulate setting the clock back by a day after the last fencing token was issued."""
+        """Simulate a clock that was set back, by moving the last fencing token a day ahead."""
         ahead = int(self._now_ms() + DAY_MS) * 1000
         self.model.last_token = max(ahead, self.model.last_token)
         self.redis.set(self._key("fence"), self.model.last_token)
@@ -191,7 +191,7 @@ class BaseRules(RuleBasedStateMachine):
         self.model.workers[worker] = {}
 
     def _age_dead_letters(self, youngest: DeadLetter) -> None:
-        """Age the dead letter `youngest`, and all older dead letters, by one day."""
+        """Make `youngest` and all earlier dead letters one day older."""
         entries = self.redis.xrange(self._key("dead"))
         self.redis.delete(self._key("dead"))
         is_aged = True

@@ -86,7 +86,7 @@ def _find_group_by_head(model: QueueModel, removed: RemovedMessage) -> Group | N
 
 
 def _drop_expired(model: QueueModel, request: FetchRequest, expired: list[RemovedMessage]) -> None:
-    """Drop the expired messages that have reached the head of their group."""
+    """Remove from the model each expired message that is now first in its group."""
     for removed in list(expired):
         group = _find_group_by_head(model, removed)
         if group and is_due(model, request, group):
@@ -95,7 +95,7 @@ def _drop_expired(model: QueueModel, request: FetchRequest, expired: list[Remove
 
 
 def is_due(model: QueueModel, request: FetchRequest, group: Group) -> bool:
-    """Return whether a fetch may now lease a group or dead-letter its messages."""
+    """Return whether a fetch may now lease the group or dead-letter the group's messages."""
     return (
         group.tier >= request.preference.min_tier
         and not group.lease

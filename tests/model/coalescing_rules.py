@@ -17,7 +17,7 @@ class CoalescingRules(WorkerRules):
 
     @step(when=lambda self: self.leases, target_index=choices, position=st.integers(0, 3))
     def supersede(self, *, target_index: int, position: int) -> None:
-        """Read the messages that a leased group could coalesce, and remove the superseded ones."""
+        """Coalesce a leased group's messages by removing the superseded ones."""
         model, lease = self.model, self._pick_lease(target_index)
         group = model.get_leased_group(lease)
         reply = self._supersede(calls.Survivor(lease, 0, position))
@@ -48,7 +48,7 @@ class CoalescingRules(WorkerRules):
 
     @step(when=lambda self: self.leases, target_index=choices, size=st.sampled_from((0, 2, 4)))
     def open_window(self, *, target_index: int, size: int) -> None:
-        """Open a batching window, then check that it closes if two messages are waiting."""
+        """Open a batching window, and check that it closes once two messages are waiting."""
         lease: Lease = self._pick_lease(target_index)
         group = self.model.get_leased_group(lease)
         # Skip expiring messages: they shorten the window, and the model only supports whole days.

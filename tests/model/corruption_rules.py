@@ -29,7 +29,7 @@ class CorruptionRules(WorkerRules):
 
     @step(weight=3, action_index=choices, target_index=choices)
     def corrupt_data(self, *, action_index: int, target_index: int) -> None:
-        """Introduce one fault and check that it is handled."""
+        """Corrupt the data in one way, and check that the corruption is repaired."""
         self.min_wakeup_tier = (
             NO_TIER  # `repair` sends a wake-up signal whether or not a group is due.
         )
@@ -42,7 +42,10 @@ class CorruptionRules(WorkerRules):
         corrupt(target_index if targets is None else pick(targets, target_index))
 
     def _get_corruptions(self) -> list[tuple[Callable[[Any], None], list[Any] | None]]:
-        """Return (corruption, possible targets) pairs. None means that no target is needed."""
+        """Return pairs of a function that corrupts data and the targets that it can be applied to.
+
+        The targets are None if the function doesn't need one.
+        """
         model = self.model
         groups = list(model.groups.values())
         paused = [group for group in groups if group.key in model.suspensions]

@@ -237,7 +237,7 @@ class OperatorRules(BaseRules):
         lose_reply=st.booleans(),
     )
     def skip_in_failed_group(self, *, target_index: int, lose_reply: bool) -> None:
-        """Skip the head of a group that is already being dead-lettered."""
+        """Skip the first message of a group whose messages are already being dead-lettered."""
         name = pick(sorted(self.model.failed_groups), target_index)
         message_id = self.model.groups[name].head.id
         call = calls.skip(self.prefix, name, message_id)
@@ -299,7 +299,7 @@ class OperatorRules(BaseRules):
     def manage_dead_letters(
         self, *, action_index: int, selection: list[int], variant: int, lose_reply: bool
     ) -> None:
-        """Redrive, delete or trim dead letters, using some unknown and repeated entry ids."""
+        """Redrive, delete or trim dead letters. Some of the entry ids are unknown or repeated."""
         actions: list[Action] = [self._trim, self._drop, self._redrive, self._redrive]
         dead = self.model.dead
         groups = self.model.groups.values()

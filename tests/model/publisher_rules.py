@@ -44,7 +44,7 @@ class PublisherRules(BaseRules):
 
     @step(names=st.lists(st.sampled_from(GROUPS), min_size=1, max_size=4), lose_reply=st.booleans())
     def publish_from_outbox(self, *, names: list[str], lose_reply: bool) -> None:
-        """Publish outbox rows, and optionally send them again together with one new row."""
+        """Publish outbox rows. With `lose_reply`, resend the earlier rows along with the last."""
         messages = [self._make_message(name) for name in names]
         stored = 0
         rounds = [messages[:-1], messages] if lose_reply else [messages]

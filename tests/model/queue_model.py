@@ -172,9 +172,10 @@ class QueueModel(DeliveryModel):
         return len(dead_letters)
 
     def trim(self, days: int | None, count: int | None) -> int:
-        """Delete the oldest dead letters in excess of `count`, and return how many were deleted.
+        """Apply the retention limits to the dead letters, and return how many were deleted.
 
-        If there is no excess, delete the dead letters that are older than `days` instead.
+        If there are more than `count`, delete the oldest ones. Otherwise, delete those that are
+        older than `days`.
         """
         excess = len(self.dead) - count if count is not None else 0
         if excess > 0:

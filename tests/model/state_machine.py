@@ -59,7 +59,7 @@ class QueueMachine(
         seed: int,
         use_low_limits: bool,
     ) -> None:
-        """Populate the queue.
+        """Publish the initial messages and choose which features to test.
 
         Some features may be disabled, so that the remaining ones interact more often.
         """

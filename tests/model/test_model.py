@@ -143,7 +143,7 @@ def test_model_steps_call_every_script_except_sharding_scripts(
     assert not missing, f"add steps that call these scripts: {sorted(missing)}"
 
 
-def test_every_limit_patch_still_matches_a_lua_script():
+def test_patches_that_lower_script_limits_still_apply():
     all_scripts = [scripts.load(name) for name in scripts.names()]
     for patches in LIMIT_PATCHES:
         matching = [

@@ -241,7 +241,7 @@ class WorkerRules(BaseRules):
         return lease
 
     def _pause_leased(self, lease: Lease) -> None:
-        """Pause a group while its head is being handled."""
+        """Pause a group while its first message is being handled."""
         if self.model.get_leased_group(lease) and "operators" in self.features:
             self._pause_group(lease.group)
 
@@ -312,7 +312,7 @@ class WorkerRules(BaseRules):
         self.leases = [extended if other == lease else other for other in self.leases]
 
     def _recount(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
-        """Toggle whether the current lease is included in a message's delivery count."""
+        """Toggle whether the current delivery counts towards a message's delivery count."""
         lease = self._pick_lease(target_index)
         group = self.model.get_leased_group(lease)
         change: Any = 1 if group and group.lease and not group.lease.is_counted else -1

@@ -207,7 +207,7 @@ def test_inbox_is_not_prefetched_if_a_signal_receiver_could_switch_databases(req
     assert [other.inbox_state for other in others] == [None, None]
 
 
-def test_forced_shutdown_ignores_uncommitted_acknowledgements() -> None:
+def test_forced_shutdown_releases_messages_acknowledged_in_an_uncommitted_transaction() -> None:
     outcomes = []
 
     def interrupt() -> None:

@@ -19,7 +19,7 @@ from tests.servers import Server
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_pending_and_rejected_rows_are_reported_and_relayed(
+def test_commands_report_and_relay_pending_and_rejected_outbox_rows(
     configure: Configure, admin_client: Client
 ) -> None:
     assert run_cli("stats", "--json").document["outbox"]["waiting"] == 0

@@ -243,7 +243,7 @@ def test_rows_are_not_deduplicated_outside_the_dedup_window() -> None:
     assert not OutgoingMessage.objects.exists()
 
 
-def test_row_is_sent_even_if_its_expired_dedup_key_has_been_reused() -> None:
+def test_outbox_row_is_sent_even_if_its_dedup_key_expired_and_was_reused() -> None:
     with unsent():
         publish("t", 1, group="group", dedup_key="key", dedup_window=HOUR)
     age_rows(2)
@@ -264,7 +264,7 @@ def test_earliest_due_rows_are_sent_first_when_group_depth_is_limited(configure:
     assert payloads() == [1, 2]
 
 
-def test_unsent_row_cannot_be_cancelled() -> None:
+def test_message_cannot_be_cancelled_while_it_is_still_in_the_outbox() -> None:
     with unsent():
         message_id = publish("t", 1, group="group", delay=HOUR)
 

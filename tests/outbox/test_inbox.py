@@ -286,7 +286,7 @@ def test_close_old_connections_in_handler_does_not_end_the_transaction(*, is_asy
     assert effects() == [1]
 
 
-def test_closing_the_connection_is_not_treated_as_transient_error() -> None:
+def test_error_from_a_handler_closing_its_database_connection_is_not_transient() -> None:
     declare(connections.close_all)
     publish("add", 1, group="group")
     in_flight = claim()

@@ -1,4 +1,4 @@
-"""Tests that inbox rows are deleted only after they expire and their messages leave Redis."""
+"""Tests that an inbox row is kept until it has expired and its message has left Redis."""
 
 from __future__ import annotations
 
@@ -190,7 +190,7 @@ def test_pruning_continues_where_it_stopped_at_its_deadline(
     assert recorded() == kept
 
 
-def test_pruner_deletes_some_records_before_it_has_read_them_all(
+def test_pruner_deletes_expired_records_incrementally(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(inbox_pruning, "ROWS_PER_QUERY", 2)

@@ -238,7 +238,7 @@ def test_queue_names_are_case_sensitive(settings: Any) -> None:
 
 @on_servers
 @pytest.mark.usefixtures("database")
-def test_overdue_rows_of_one_transaction_are_sorted_by_due_time_across_pages(
+def test_overdue_rows_are_relayed_in_order_of_due_time_even_if_read_in_several_pages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(queries, "MAX_BATCH_ROWS", 2)

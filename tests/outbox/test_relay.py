@@ -15,7 +15,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.mark.usefixtures("configure")
-def test_relay_sends_leftover_rows_and_later_sets_an_expiry_on_their_ids(
+def test_relay_sends_leftover_rows_and_later_marks_their_ids_for_expiry(
     default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     worker = TableRelay("default", "default", "worker", get_transport())

@@ -82,7 +82,10 @@ def find_breaks(released: dict[str, str], current: dict[str, str]) -> list[str]:
 
 
 def find_additions(earlier: dict[str, str], current: dict[str, str]) -> dict[str, str]:
-    """Return the new or changed entries. Members of a re-exported class are not repeated."""
+    """Return the API entries that are new or have changed since an earlier release.
+
+    Members of a class that is merely re-exported from another module don't count as new.
+    """
 
     def strip_module(name: str) -> str:
         return re.sub(r"^[a-z_.]+(?=[A-Z]\w*\.)", "", name)

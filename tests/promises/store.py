@@ -58,7 +58,7 @@ def get_shard(client: Any, group: str) -> RedisTransport:
 
 
 def store_claimed(client: redis.Redis) -> None:
-    """Create the group states that require a claim, including a crashed worker's leases."""
+    """Create the groups whose states involve a claim, such as those leased by a crashed worker."""
     get_queue().set_rate("1000/s:1000")
     publish_numbers("doomed", 1, 2, 3)
     [doomed] = claim(client, "doomed")
@@ -92,7 +92,7 @@ def store_claimed(client: redis.Redis) -> None:
 
 
 def store_unclaimed() -> None:
-    """Create the group states that don't require a claim."""
+    """Create the groups whose states can be reached without claiming a message."""
     publish_numbers("waiting", 1, 2, 3)
     publish_numbers("urgent", 1, priority=4)
     publish_numbers("dead", 3)

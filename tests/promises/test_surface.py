@@ -215,7 +215,7 @@ def test_every_setting_is_accepted(settings: Settings) -> None:
     assert [message for message in run_checks() if str(message.id).startswith("groupqueue.")] == []
 
 
-def test_identifiers_promised_by_earlier_releases_still_exist(
+def test_identifiers_from_earlier_releases_still_exist(
     request: pytest.FixtureRequest,
 ) -> None:
     assert SURFACE["environment"] == [child.WORKER_ENV_VAR]

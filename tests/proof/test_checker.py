@@ -102,7 +102,7 @@ def skipped() -> History:
 
 
 def concurrent_group(*names: str) -> History:
-    """Return a history with a concurrent group of width 2."""
+    """Return a history with a group that allows two messages to be handled at once."""
     args = ["me", 1, "fair", 0, len(names)]
     for name in names:
         args += ["g", f"{name} 0   0", "1", "", "", "", 2]
@@ -526,7 +526,7 @@ def test_checker_detects_duplicate_or_partial_effects():
     )
 
 
-def test_checker_detects_too_many_commands_and_leases_that_last_too_long():
+def test_checker_detects_excessive_command_counts_and_lease_durations():
     assert_violation(
         "I9 called 500 commands", History().add("stop", ("why", ""), ["ok"], commands=500)
     )

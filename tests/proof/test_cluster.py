@@ -14,7 +14,7 @@ from proof.soak.processes import REPOSITORY
 from tests.servers import available_kinds
 
 
-def test_checker_tolerates_message_loss_in_failover_only_if_writes_are_unconfirmed():
+def test_checker_allows_failover_to_lose_messages_only_if_writes_are_unconfirmed():
     before, during = (LogEvent(at_ns, 0, 1, "publish", "ok", {"id": "a"}) for at_ns in (5, 15))
 
     for is_confirmed, phases in ((False, ["ok", "unknown"]), (True, ["ok", "ok"])):

@@ -102,7 +102,7 @@ def test_violation_fails_the_run():
     assert not summarize({"faults.kill": 1}, {"lost": ["1 had no effect"]})["ok"]
 
 
-def test_unexercised_feature_fails_the_run():
+def test_run_fails_if_a_feature_was_never_exercised():
     verdict = summarize({"faults.kill": 1, "messages.batch": 0}, {})
     assert (verdict["ok"], verdict["never_exercised"]) == (False, ["messages.batch"])
 

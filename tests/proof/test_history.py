@@ -60,7 +60,7 @@ class Run:
         return Envelope(new_id(), group, 0, b"body", options)
 
     def work(self, seed: int) -> None:
-        """Claim and settle with random outcomes, letting some leases expire first."""
+        """Claim leases and settle them with random outcomes, letting some expire first."""
         rng, name, settlements = random.Random(seed), f"worker-{seed}", list[Settlement]()
         for number in range(1, 90):
             seconds = rng.choice((SHORT_SECONDS, LONG_SECONDS, LONG_SECONDS))

@@ -58,7 +58,7 @@ def test_short_run_covers_every_fault():
     assert faults >= {fault.name for fault in HANDLER_FAULTS}
 
 
-def test_each_kind_of_problem_fails_the_phase():
+def test_soak_phase_fails_on_every_kind_of_problem():
     for phase in split_into_phases(60):
         passing = Outcome(phase=phase, faults=Counter([*phase.faults, *HANDLER_FAULT_NAMES]))
         assert passing.failures == []

@@ -25,7 +25,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
 def tls(
     request: pytest.FixtureRequest, tmp_path: Path, certificates: Certificates
 ) -> Iterator[Endpoint]:
-    """A TLS endpoint of each type available on this machine."""
+    """A TLS endpoint. Tests run with each kind of endpoint that this machine supports."""
     with endpoint(request.param, tmp_path / "tls", certificates) as tls_endpoint:
         yield tls_endpoint
 
@@ -42,5 +42,5 @@ def harness(default_server: Server, tmp_path: Path, settings: Settings) -> Itera
 
 @pytest.fixture
 def helper(default_client: redis.Redis) -> QueueHelper:
-    """A helper for the empty default queue."""
+    """A `QueueHelper` for the default queue, which starts out empty."""
     return QueueHelper(default_client)

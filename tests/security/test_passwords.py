@@ -228,7 +228,9 @@ def test_invalid_connection_error_omits_value(settings: Settings) -> None:
         assert "night" not in str(conf.get_errors())
 
 
-def test_invalid_callable_result_error_omits_value(settings: Settings) -> None:
+def test_error_for_a_callable_that_returns_an_invalid_value_omits_the_value(
+    settings: Settings,
+) -> None:
     for value in [
         "redis://:night@host:1/0",
         redis.ConnectionPool(host="host", password="night"),
@@ -244,7 +246,7 @@ def test_invalid_callable_result_error_omits_value(settings: Settings) -> None:
         assert "night" not in str(exc_info.value)
 
 
-def test_wrong_client_type_error_omits_repr() -> None:
+def test_error_for_a_client_of_the_wrong_type_omits_its_repr() -> None:
     class LeakyClient:
         """A client that exposes its password in its repr, as some drivers do."""
 

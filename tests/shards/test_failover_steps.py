@@ -83,7 +83,7 @@ class Scenario:
     def publish(self, payload: bytes, groups: tuple[str, ...] = GROUPS) -> None:
         """Publish to each group as a newly started process would.
 
-        Publishing the same payload again reuses its deduplication key.
+        If a payload is published again, it gets the same deduplication key.
         """
         for group in groups:
             options = EnvelopeOptions(dedup_key=f"{group}{payload[0]}", dedup_ms=10**7, digest="d")
@@ -131,7 +131,7 @@ class Scenario:
         return transport.perform(dataclasses.replace(step, replicas=0))
 
     def _reopen_groups(self, _seconds: float) -> None:
-        """Let publishers use the groups that are being moved, so that the test needn't sleep."""
+        """Make the groups that are being moved available to publishers, instead of sleeping."""
         for prefix, primary in self.primaries.items():
             for group in primary.client.hkeys(f"{prefix}:moving"):
                 primary.client.hset(f"{prefix}:moving", group, 1)

@@ -188,7 +188,7 @@ def test_resharding_rebuilds_a_lost_list_of_groups_to_move(
     assert payloads(MIGRATING) == [1, 2]
 
 
-def test_scan_for_groups_to_move_restarts_if_the_server_has_changed(
+def test_resharding_restarts_its_scan_if_the_server_has_changed(
     default_client: redis.Redis,
 ) -> None:
     publish("t", 1, group=MIGRATING)

@@ -56,7 +56,7 @@ def test_mismatched_shards_setting_is_rejected(
         assert len(default_client.keys("*:q:*")) == 1
 
 
-def test_dedup_keys_of_different_groups_and_ungrouped_messages_are_independent() -> None:
+def test_dedup_keys_are_scoped_to_a_group() -> None:
     groups = [GROUPS[0], group_in_shard(0, 4, "beside"), GROUPS[1], None]
     messages = [Outgoing("t", 1, group=group, dedup_key="key") for group in groups]
 
@@ -167,7 +167,9 @@ def test_schedule_keeps_its_latest_tick_after_its_group_is_renamed(
     assert payloads(new_group) == []
 
 
-def test_file_publish_is_deduplicated_after_resharding(configure: Configure, tmp_path) -> None:
+def test_republishing_a_file_after_resharding_creates_no_duplicates(
+    configure: Configure, tmp_path
+) -> None:
     configure(1)
     for shards in (4, 1):
         file = tmp_path / f"{shards}.jsonl"

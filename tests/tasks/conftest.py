@@ -20,7 +20,7 @@ Define = Callable[..., Any]
 
 @pytest.fixture
 def finished() -> Iterator[list[Any]]:
-    """The task results sent with `task_finished`. Signals sent in a transaction are ignored."""
+    """The task results from `task_finished` signals that were sent outside a transaction."""
     from groupqueue.tasks import compat
 
     results = []

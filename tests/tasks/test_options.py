@@ -203,7 +203,7 @@ def test_options_of_a_backend_subclass_are_checked(define: Define, settings: Set
         assert len(compat.task_backends["default"].check()) == error_count
 
 
-def test_check_warns_if_retries_cannot_reach_max_block_set_in_on_error(
+def test_check_warns_about_unreachable_max_block_in_on_error(
     define: Define, settings: Settings
 ) -> None:
     on_error = {"builtins.OSError": {"max_block": "3d"}}
@@ -406,7 +406,7 @@ def test_task_with_unknown_backend_waits_for_an_updated_worker(
         "@forward\nasync def job(): yield",
     ],
 )
-def test_task_whose_body_never_ran_does_not_succeed(define: Define, source: str) -> None:
+def test_task_fails_if_its_body_never_runs(define: Define, source: str) -> None:
     result = define(f"{DECORATORS}@task(max_attempts=1)\n{source}").job.enqueue()
 
     [failure] = run_until_empty(raise_errors=False).failures

@@ -58,7 +58,7 @@ def test_brief_outage_does_not_fail_a_task(
 
 
 @pytest.mark.parametrize(("state", "divisor"), [("SUCCESSFUL", 1), ("FAILED", 0)])
-def test_task_finished_is_sent_if_the_outcome_cannot_be_recorded(
+def test_task_finished_signal_is_sent_even_if_the_result_cannot_be_stored(
     define: Define, interrupt: Interrupt, finished: list[Any], state: str, divisor: int
 ) -> None:
     # The short timeout limits how long the worker waits for Redis.

@@ -34,7 +34,7 @@ BACKEND = "groupqueue.tasks.GroupQueueBackend"
 
 @pytest.fixture(autouse=True)
 def client(default_client: redis.Redis, settings: Settings) -> Iterator[redis.Redis]:
-    """Start with an empty queue and a retry delay that is longer than any test."""
+    """Provide a client for an empty queue whose retry delay is longer than any test."""
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"BACKOFF": (60, 300)}}
     yield default_client
     shop.calls.clear()
@@ -223,7 +223,7 @@ def test_priority_and_run_after_map_to_message_options() -> None:
     assert published[-1].eta == run_after
 
 
-def test_deferred_task_stays_ready_until_cancelled(client: redis.Redis) -> None:
+def test_deferred_task_has_ready_status_until_it_is_cancelled(client: redis.Redis) -> None:
     run_after = datetime.datetime(2100, 1, 1, tzinfo=datetime.UTC)
 
     ungrouped = shop.note.using(run_after=run_after).enqueue("x")
@@ -239,7 +239,7 @@ def test_deferred_task_stays_ready_until_cancelled(client: redis.Redis) -> None:
         assert enqueued.task.get_result(enqueued.id).status == "FAILED"
 
 
-def test_cancelled_task_is_reported_as_failed_while_earlier_tasks_are_still_waiting() -> None:
+def test_cancelled_task_is_reported_as_failed_without_affecting_other_tasks() -> None:
     run_after = datetime.datetime(2100, 1, 1, tzinfo=datetime.UTC)
     results = [shop.charge.enqueue(17) for _ in range(2)]
     results.append(shop.charge.using(run_after=run_after).enqueue(17))
@@ -306,7 +306,7 @@ def test_tasks_in_a_transaction_are_batched(client: redis.Redis) -> None:
     assert run_until_empty().processed == 20
 
 
-async def test_async_enqueue_and_get_result() -> None:
+async def test_tasks_can_be_enqueued_and_their_results_read_asynchronously() -> None:
     result = await shop.ship.aenqueue(17)
 
     await arun_until_empty()

@@ -386,7 +386,7 @@ class CaptureInTestCaseTests(TestCase):
             with pytest.raises(AssertionError, match="captureOnCommitCallbacks"):
                 published.assert_published("note")
 
-    def test_on_commit_false_is_captured_immediately(self) -> None:
+    def test_message_published_with_on_commit_false_is_captured_immediately(self) -> None:
         with capture_published() as published:
             send(1, on_commit=False)
 
@@ -490,7 +490,7 @@ def test_run_rejects_unknown_queue() -> None:
         run_until_empty("bills")
 
 
-def test_paused_group_is_skipped(handled: list[Any]) -> None:
+def test_run_until_empty_skips_paused_group(handled: list[Any]) -> None:
     send(1)
     get_queue().pause("g")
 
@@ -546,7 +546,7 @@ def test_async_handler_error_is_raised() -> None:
     assert excinfo.value is error
 
 
-def test_raise_errors_false_collects_failures(handled: list[Any]) -> None:
+def test_failures_are_collected_if_raise_errors_is_false(handled: list[Any]) -> None:
     error = ZeroDivisionError("by zero")
     register_failing_handler(error, backoff=(8, 8))
     message_id = publish("fail", 1, group="bad")
@@ -974,7 +974,7 @@ def test_advance_parked_preserves_relative_due_times(handled: list[Any]) -> None
     assert (result.processed, result.failed) == (2, 3)
 
 
-def test_advance_parked_delivers_scheduled_messages_in_order(handled: list[Any]) -> None:
+def test_advance_parked_option_delivers_scheduled_messages_in_order(handled: list[Any]) -> None:
     send("held", group="held", delay=7200, hold=True)
     send("behind it", group="held")
     send("in an hour", delay=3600)
@@ -989,7 +989,9 @@ def test_advance_parked_delivers_scheduled_messages_in_order(handled: list[Any])
     assert backlog() == 0
 
 
-def test_advance_parked_skips_rate_limit_delays(handled: list[Any], settings: Settings) -> None:
+def test_advance_parked_option_skips_rate_limit_delays(
+    handled: list[Any], settings: Settings
+) -> None:
     for rate in ["1/m", {"group": "1/m"}, {"queue": "1/m:2", "group": "1/h"}]:
         reset_fake_redis()
         handled.clear()
@@ -1024,7 +1026,7 @@ def test_advance_parked_terminates_with_corrupt_scheduled_data(handled: list[Any
     assert run_until_empty(advance_parked=True).processed == 0
 
 
-def test_expired_message_sends_signal(
+def test_signal_is_sent_when_a_message_expires(
     handled: list[Any], settings: Settings, default_server: Server, default_client: redis.Redis
 ) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": default_server.url}}
@@ -1038,7 +1040,7 @@ def test_expired_message_sends_signal(
     assert expired == [{"message_id": message_id, "group": "g", "queue": "default"}]
 
 
-def test_advance_parked_works_on_a_real_server(
+def test_advance_parked_option_skips_delays_on_a_real_server(
     handled: list[Any], settings: Settings, default_server: Server, default_client: redis.Redis
 ) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": default_server.url}}
@@ -1054,7 +1056,7 @@ def test_advance_parked_works_on_a_real_server(
     assert (result.processed, result.failed, handled) == (3, 3, [2, 3, 4])
 
 
-def test_message_that_becomes_due_just_before_the_clock_is_advanced_is_handled(
+def test_message_is_handled_even_if_it_becomes_due_just_before_the_clock_advances(
     handled: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     message_id = send(1, delay=60)
@@ -1239,7 +1241,7 @@ class RunInTestCaseTests(TestCase):
 
         assert run_until_empty().processed == 3
 
-    def test_commit_hook_error_is_raised_unless_robust(self) -> None:
+    def test_commit_hook_error_is_raised_unless_the_hook_is_registered_as_robust(self) -> None:
         def fail() -> None:
             raise ZeroDivisionError
 
@@ -1338,7 +1340,9 @@ def test_preflight_warns_when_server_info_is_unavailable() -> None:
     assert (finding.id, finding.level) == ("not-known", "warning")
 
 
-def test_missing_dependency_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_dependency_error_says_which_extra_to_install(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     find_spec = importlib.util.find_spec
     for missing in ("fakeredis", "lupa"):
         fake_server._fake_server.cache_clear()
@@ -1354,12 +1358,12 @@ def test_missing_dependency_error_names_the_extra(monkeypatch: pytest.MonkeyPatc
                 get_transport("default")
 
 
-def test_unknown_criterion_is_rejected() -> None:
+def test_assertion_rejects_unknown_keyword_argument() -> None:
     with capture_published() as published, pytest.raises(TypeError, match=r"'prio'.*priority"):
         published.assert_published("orders.paid", prio=1, count=0)
 
 
-def test_every_message_field_except_topic_can_be_a_criterion() -> None:
+def test_assertions_can_match_on_every_message_field_besides_the_topic() -> None:
     names = {field.name for field in dataclasses.fields(PublishedMessage)}
 
     assert set(MessageCriteria.__annotations__) == names - {"topic"}

@@ -97,7 +97,7 @@ class Model:
     def turn(
         self, settlements: Iterable[Settlement], result: Turned, promoted_ids: Iterable[str]
     ) -> None:
-        """Apply a fetch: settle, promote scheduled messages, then claim."""
+        """Apply a fetch: settle leases, add due scheduled messages to their groups, then claim."""
         for settlement, settled in zip(settlements, result.settled, strict=True):
             self.settle(settlement, settled.word)
         self.promote(promoted_ids)

@@ -43,7 +43,7 @@ async def failed(shard: Shard) -> None:
 
 
 async def dead_lettering(shard: Shard) -> None:
-    """Like `waiting`, but message 1 is a dead letter and message 2 is about to be dead-lettered."""
+    """Like `waiting`, but with message 1 dead-lettered and message 2 about to follow it."""
     await waiting(shard)
     lease = await shard.transport.claim("worker", 60)
     await shard.transport.settle(Settlement.dead_group(lease, "why"))

@@ -41,7 +41,7 @@ class Proxy:
         self._server_port = server_port
 
     def lose_reply(self, *, times: int = 1, command: str = "EVALSHA") -> None:
-        """Forward the next matching commands, then disconnect instead of replying."""
+        """Forward the next `times` matching commands, but disconnect instead of replying."""
         self._planned += [_PlannedFault("lose reply", command.encode())] * times
 
     def lose_request(self, *, times: int = 1, command: str = "EVALSHA") -> None:

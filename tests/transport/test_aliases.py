@@ -27,7 +27,7 @@ async def test_free_threads_argument_accepts_its_old_name(proxied_shard: Shard):
         await shard.transport.turn("worker", [], 1, visibility=30, hands=0, free_threads=0)
 
 
-async def test_wait_with_min_priority_ignores_lower_tiers_and_consumes_no_wakeup_signal(
+async def test_wait_with_min_priority_is_not_woken_by_lower_priority_messages(
     proxied_shard: Shard,
 ):
     wait = proxied_shard.transport.wait_for_hint

@@ -148,7 +148,7 @@ def test_lost_reply_is_not_retried(proxy: Proxy, queue_prefix: str):
     transport.close()
 
 
-def test_deferred_call_works_without_direct_connections():
+def test_deferred_call_works_with_fakeredis():
     client: Any = fakeredis.FakeRedis()
     transport = RedisTransport(client, "gq:{default:0}")
     transport.publish("a", b"1")

@@ -210,7 +210,7 @@ def test_fork_is_safe_while_transport_cache_lock_is_held():
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_fork_is_safe_while_signal_lock_is_held():
     def receiver(**_arguments: object) -> None:
-        """Do nothing. This receiver exists because the signal is only sent if it has one."""
+        """Do nothing. The signal is only sent if it has at least one receiver."""
 
     message_published.connect(receiver)
     try:

@@ -30,7 +30,7 @@ def test_shared_section_is_included_once():
     assert assemble(f"{SCRIPT}--@include b\n", library) == "#!lua\nC\nA\nB\n"
 
 
-def test_lazy_section_has_its_own_include_scope():
+def test_lazy_section_gets_its_own_copy_of_included_sections():
     library = "--@define a\n--@include b\nA\n--@define b\nB\n"
 
     assert assemble("-- FLAGS\n--@lazy a\n--@include b\nX\n", library) == (

@@ -530,7 +530,7 @@ def test_every_script_has_a_builder():
     assert sorted(CALLS) == SCRIPTS
 
 
-def test_builder_arguments_match_header():
+def test_script_calls_pass_the_arguments_listed_in_the_script_header():
     with collect_failures() as row:
         for name, (call, fixed, items) in CALLS.items():
             with row(name):
@@ -558,7 +558,7 @@ def test_scripts_use_only_declared_keys_and_arguments():
                 assert numbers <= set(range(1, len(header.fixed) + 1))
 
 
-def test_only_scripts_that_add_messages_are_denied_when_out_of_memory():
+def test_only_scripts_that_add_messages_are_rejected_when_redis_is_out_of_memory():
     flags = {name: lua_files.header(name).flags for name in SCRIPTS}
     denied = {"publish", "publish_with", "redrive", "tick", "unpack"}
     read_only = {
@@ -641,7 +641,7 @@ def test_scripts_use_only_commands_with_bounded_cost():
 
 
 @pytest.mark.failure_mode(row=3)
-def test_only_expected_sections_modify_locks():
+def test_only_expected_lua_code_modifies_locks():
     touched = {
         (command, part)
         for part in PARTS
@@ -678,7 +678,7 @@ def test_every_lazy_section_defines_a_function_of_the_same_name():
         assert f"local function {name}(" in lua_files.read_code(f"@{name}")
 
 
-def test_included_sections_match_called_functions():
+def test_lua_scripts_include_exactly_the_sections_they_call():
     all_included = set()
     with collect_failures() as row:
         for part in PARTS:

@@ -111,7 +111,7 @@ def application(environ, start_response):
 
 
 @pytest.mark.usefixtures("redis_client")
-def test_child_gets_its_own_ids_connections_and_locks(server: Server):
+def test_forked_process_gets_its_own_ids_connections_and_locks(server: Server):
     result = subprocess.run(
         [sys.executable, "-c", SETUP % server.url + FORKS],
         capture_output=True,

@@ -93,7 +93,7 @@ def test_wait_raises_if_server_is_unresponsive_or_killed(
     spare_server.start()
 
 
-def test_wait_is_not_interruptible_without_direct_connections(transport: RedisTransport):
+def test_wait_cannot_be_interrupted_with_fakeredis(transport: RedisTransport):
     faked = RedisTransport(fakeredis.FakeRedis(), "gq:{q:0}")
 
     assert transport.breaks_off

@@ -70,7 +70,9 @@ def test_messages_claimed_by_a_crashed_process_count_towards_max_messages(
     assert "exclude 1 process" in worker.printed
 
 
-def test_process_is_not_restarted_after_max_messages(harness: WorkerHarness) -> None:
+def test_crashed_process_is_not_restarted_once_max_messages_is_reached(
+    harness: WorkerHarness,
+) -> None:
     harness.publish("crash.once")
     worker = harness.start_worker("--max-messages", 1)
 
@@ -130,7 +132,7 @@ def test_first_claim_takes_highest_priority(
     assert [trace.group for trace in harness.traces.all("ended")] == ["urgent"]
 
 
-def test_priority_share_carries_over_between_fetches() -> None:
+def test_priority_share_is_maintained_across_fetches() -> None:
     shares = ClaimShares(WorkerOptions(queues=(), priority_share=0.3), get_config())
     ratio = WorkerOptions(queues=(), high_ratio=1.0, priority_threshold=2, min_priority=1)
     preferred = []

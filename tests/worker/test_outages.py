@@ -301,7 +301,7 @@ def test_hung_server_does_not_block_other_queue(harness: WorkerHarness, valkey: 
     ]
 
 
-def test_message_that_must_run_alone_is_released_while_another_server_is_unresponsive(
+def test_message_suspected_of_crashing_is_released_while_another_server_is_unresponsive(
     harness: WorkerHarness, valkey: Server
 ) -> None:
     harness.configure(MAX_CRASHES=2)

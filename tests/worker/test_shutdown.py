@@ -29,7 +29,7 @@ def assert_drains_then_exits(
 ) -> None:
     """Assert that the first signal drains the worker and the second releases its leases.
 
-    The worker must be newly started, with a concurrency of 2 in total across all its processes.
+    The worker must be newly started. Its processes must have a combined concurrency of 2.
     """
     harness.publish("gate", "finished", gate="first")
     harness.publish("note", "finished", n=1)
@@ -249,7 +249,7 @@ def test_second_signal_releases_leases_claimed_by_pending_fetch(
     assert harness.traces.all("started") == []
 
 
-def test_handler_timeout_releases_leases_claimed_by_pending_fetch(
+def test_leases_from_a_pending_fetch_are_released_when_a_handler_times_out(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(VISIBILITY_TIMEOUT=3600)

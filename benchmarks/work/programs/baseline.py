@@ -1,4 +1,4 @@
-"""Baseline program that calls the handler directly, with separate accounts for each thread."""
+"""A baseline that calls the handler without a queue. Each thread has its own accounts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Benchmark program for django-tasks-db, without groups, locks or in-process concurrency."""
+"""Benchmark program for django-tasks-db, run without groups, locks or in-process concurrency."""
 
 from __future__ import annotations
 

@@ -65,8 +65,8 @@ def get_blocks(context: PageContext) -> list[Block]:
             )
         if not is_complete:
             notice = _(
-                "No matches were found, but the search was incomplete. The selected queue is"
-                " searched most thoroughly, so try selecting the queue you want to search."
+                "No matches were found, but the search was incomplete. To search a queue more"
+                " thoroughly, select it and search again."
             )
         blocks.insert(0, Notice(text=notice))
     return blocks

@@ -150,7 +150,8 @@ def chunked(items: Sequence[T], size: int) -> Iterable[Sequence[T]]:
 def encode_name(text: str) -> str | bytes:
     """Encode a name that came from a reply so that it can be sent back to Redis.
 
-    Another client may have stored a name that isn't valid UTF-8, and hiredis rejects surrogates.
+    Another client may have stored a name that isn't valid UTF-8. Decoding such a name produces
+    surrogates, which hiredis refuses to send.
     """
     return text if text.isascii() else text.encode(errors="surrogateescape")
 
@@ -167,7 +168,7 @@ def decode_count(reply: Reply) -> int:
 
 
 def decode_success(reply: Reply) -> bool:
-    """Return whether a call succeeded. A retry of a call that already succeeded also counts."""
+    """Return whether a reply reports success, either of this call or of an earlier attempt."""
     return decode_status(reply) == "ok"
 
 

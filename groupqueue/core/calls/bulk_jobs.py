@@ -18,7 +18,7 @@ MAX_TRACKED_PER_CALL = 200
 
 
 def submit(prefix: str, job_id: str, definition: str, upto: str = "") -> ScriptCall[bool]:
-    """Submit a bulk job. The result is False if too many jobs are open."""
+    """Submit a bulk job. The result is False if there are too many unfinished jobs."""
     return ScriptCall(
         "submit",
         prefix,

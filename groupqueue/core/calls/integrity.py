@@ -55,7 +55,10 @@ class CheckResult(NamedTuple):
 
 
 def survey(prefix: str, source: str, cursor: str = "0", limit: int = 500) -> ScriptCall[SurveyPage]:
-    """Scan one page of a shard's data for faulty keys and for names that `audit` should check."""
+    """Scan one page of a shard's data.
+
+    The result lists the faulty keys, and the names to pass to `audit` for further checks.
+    """
 
     def decode(reply: Reply) -> SurveyPage:
         fields = pairs_to_dict(reply)

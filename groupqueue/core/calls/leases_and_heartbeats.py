@@ -330,9 +330,10 @@ def recover(
 ) -> ScriptCall[RecoveryPage]:
     """Release leases that a worker never received because a reply was lost.
 
-    A delayed fetch whose sequence number is `upto_turn` or lower claims nothing if it reaches Redis
-    after this call. If `is_dead` is true, the leases are treated as expired, so their deliveries
-    count as crashes.
+    `upto_turn` is the sequence number of the last fetch to invalidate. If that fetch or an earlier
+    one reaches Redis after this call, it claims nothing.
+
+    If `is_dead` is true, the leases are treated as expired, so their deliveries count as crashes.
     """
     return ScriptCall(
         "recover",
@@ -420,7 +421,7 @@ def decode_token(row: LeaseRow) -> int:
 
 
 def is_last_message(row: LeaseRow) -> bool:
-    """Return whether a raw lease is marked as covering the only message in its group."""
+    """Return whether a lease's reply row says that its message is the only one in the group."""
     return isinstance(row[-1], int)
 
 

@@ -19,7 +19,7 @@ from groupqueue.core.rate_limits import NO_RATES, Rates
 
 
 class Survivor(NamedTuple):
-    """A message that is kept during coalescing, and replaces the earlier messages in its group."""
+    """The message that coalescing keeps. It replaces the earlier messages in its group."""
 
     lease: Lease
     """The lease as it will be once this message is the head."""
@@ -84,10 +84,10 @@ def open_windows(
 
 
 def sweep_windows(prefix: str, window: Window, *, interval_ms: int = 0) -> ScriptCall[int]:
-    """Close a topic's batching windows whose batches are full, checking one page per call.
+    """Check one page of a topic's batching windows, and close those that have a full batch.
 
-    The result is the number of windows that are still open. If the duration of `window` is 0, the
-    windows are closed even if their batches aren't full.
+    If the duration of `window` is 0, close the windows even if their batches aren't full. The
+    result is the number of windows that are still open.
     """
     arguments = [*_encode_window(window), interval_ms]
     return ScriptCall("sweep_windows", prefix, arguments, decode_count, repeatable=True)

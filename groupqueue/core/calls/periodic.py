@@ -45,7 +45,7 @@ def tick(
     arrival: str = "fair",
     max_group_depth: int = 0,
 ) -> ScriptCall[TickResult]:
-    """Publish a tick's message, unless the tick was already published or skipped.
+    """Publish the message for a scheduled run, unless that run was already published or skipped.
 
     If `tick_ms` is None, publish immediately regardless of the schedule.
     """

@@ -142,7 +142,10 @@ def unpack(
 
 
 def lagging(prefix: str, shards: int) -> ScriptCall[list[str]]:
-    """List live workers that serve fewer than `shards` shards or don't support sharding."""
+    """List the live workers that can't serve the number of shards given in `shards`.
+
+    This includes workers that don't support sharding.
+    """
 
     def decode(reply: Reply) -> list[str]:
         return [worker.decode(errors="replace") for worker in reply]

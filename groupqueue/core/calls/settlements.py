@@ -150,7 +150,7 @@ class Settlement(NamedTuple):
 
     @property
     def span(self) -> str:
-        """`done` and the number of leased messages, encoded as a script argument.
+        """A script argument that encodes `done` and the number of leased messages.
 
         Raises:
             InvalidArgument: If `done` is out of range for the outcome.

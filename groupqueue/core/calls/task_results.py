@@ -44,7 +44,7 @@ def record(
 
 
 def result(prefix: str, message_id: str) -> ScriptCall[TaskRecord | None]:
-    """Read a task's record. The result is None if it doesn't exist."""
+    """Read a task's record. The result is None if the task has no record."""
     validate_string("task id", message_id)
 
     def decode(reply: Reply) -> TaskRecord | None:

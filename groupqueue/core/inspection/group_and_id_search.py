@@ -244,7 +244,7 @@ def _has_prefix(group: str, query: str) -> bool:
 def _prefix_pattern(query: str) -> bytes:
     """Return a case-insensitive glob pattern for names that start with `query`.
 
-    The pattern may also match some other names.
+    The pattern is approximate, so it may also match names that don't start with `query`.
     """
     parts: list[bytes] = []
     for character in query:

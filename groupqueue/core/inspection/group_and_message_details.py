@@ -163,7 +163,7 @@ class Letters(NamedTuple):
 
     @property
     def until(self) -> datetime.datetime | None:
-        """A cutoff for `LetterFilter.until` that excludes dead letters newer than these."""
+        """A value for `LetterFilter.until` that excludes anything newer than this page."""
         newest = max((letter.entered_at for letter in self.letters), default=None)
         return newest and newest + MILLISECOND
 
@@ -257,7 +257,10 @@ class LetterFilter:
     def lets_through(
         self, dead_letter: DeadLetter | None = None, *, letter: DeadLetter | None = None
     ) -> bool:
-        """Return whether a dead letter matches. `letter` is an alias of `dead_letter`."""
+        """Return whether a dead letter matches this filter.
+
+        The `letter` argument is an alias of `dead_letter`.
+        """
         if dead_letter is None:
             dead_letter, letter = letter, None
         if dead_letter is None or letter is not None:
@@ -281,7 +284,7 @@ class LetterFilter:
 
     @property
     def is_about_time(self) -> bool:
-        """Whether the filter has no criteria other than time."""
+        """Whether the filter selects dead letters by time alone."""
         return not self.entries and {self.group, self.topic, self.reason, self.error} == {None}
 
     def stretches(self, *, newest_first: bool) -> list[tuple[str, str]]:
@@ -394,7 +397,9 @@ def decode_explanation(reply: Any, shard: int | None = None, registry: Any = Non
     reason = describe_state(view)
     if fields["doomed"]:
         count, _, head_id = decode_text(fields["doomed"]).partition(" ")
-        reason += f"; {count} of its messages will be dead-lettered along with message {head_id}"
+        reason += (
+            f"; {count} of the group's messages will be dead-lettered along with message {head_id}"
+        )
     if stopped_since is not None:
         suffix = f": {stopped_reason}" if stopped_reason else ""
         scope = "the queue" if shard is None else "its shard"
@@ -518,7 +523,10 @@ def _decode_dead_letter(entry: bytes, pairs: list[bytes], codec: Codec) -> DeadL
 
 
 def _exclusive_end(until: datetime.datetime) -> str:
-    """Return an XRANGE bound that excludes `until`. Redis rejects an exclusive end of 0-0."""
+    """Return an XRANGE end bound that excludes `until`.
+
+    0-0 needs special handling, because Redis rejects it as an exclusive end.
+    """
     milliseconds = _to_epoch_ms(until)
     return f"({milliseconds}-0" if milliseconds else "0-0"
 

@@ -15,7 +15,7 @@ _BLOCKED_REASONS = {
 
 
 def describe_state(view: GroupView) -> str:
-    """Return the reason for a group's state."""
+    """Return a human-readable explanation of a group's state."""
     if view.started:
         return _describe_concurrent_group(view)
     if view.depth == 0:
@@ -36,7 +36,7 @@ def describe_state(view: GroupView) -> str:
         if view.failures
         else "postponed, for example to collect a batch or because the handler raised Snooze",
         "unhandled": (
-            "none of the workers that claimed the group has a handler for topic"
+            "the workers that have claimed the group so far have no handler for topic"
             f" {view.unhandled_topic!r}"
         ),
         "scheduled": "the group is blocked until its first message is due",

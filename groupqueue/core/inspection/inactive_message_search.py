@@ -77,8 +77,8 @@ def look_up(
 ) -> Flow[Matches]:
     """Find the messages that match a query.
 
-    If `query.is_search` is false, the query names a group, and only that group's shard is read. For
-    a search, or during resharding, all shards are read.
+    If `query.is_search` is false, the query is a group name, and only that group's shard is read.
+    All shards are read for a search, and for any query during resharding.
     """
     query = query._replace(sources=[name for name in query.sources if limits or name != "history"])
 

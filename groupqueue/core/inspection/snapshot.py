@@ -229,7 +229,10 @@ class Snapshot:
 
     @property
     def has_worker_registry(self) -> bool:
-        """Whether the worker data is current. Only shard 0 receives every heartbeat."""
+        """Whether the worker data is current.
+
+        This is False if shard 0 is unavailable, because no other shard receives every heartbeat.
+        """
         return 0 not in self.unavailable_shards
 
     @property

@@ -1,6 +1,7 @@
 """Divide a bulk resume, redrive or drop into steps.
 
-`bulk_foreground` runs the steps in the calling process, and `bulk_runner` runs them in a worker.
+`foreground_bulk_runner` runs the steps in the calling process, and `bulk_runner` runs them in a
+worker.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ def plan_dead_letters(
         refs: The dead letters, oldest first.
         isolate_groups: Whether to redrive each group in a separate step, to isolate failures.
         pause_reason: The reason to store if a group has to be paused.
-        interrupted: Groups that an earlier attempt left paused with that reason.
+        interrupted: Groups that an interrupted attempt left paused with `pause_reason`.
     """
     size = calls.MAX_DROPPED_PER_CALL if job.kind == "drop" else calls.MAX_REDRIVEN_PER_CALL
     if job.per_second:
@@ -135,7 +136,7 @@ def _redrive(refs: Sequence[DeadLetterRef], prefix: str, *, to_tail: bool = Fals
 def _redrive_paused(
     refs: Sequence[DeadLetterRef], prefix: str, *, group: str, reason: str
 ) -> Flow[int]:
-    """Redrive more dead letters than fit in one call, keeping their group paused meanwhile."""
+    """Redrive a group's dead letters in several calls, pausing the group until all are done."""
     if not group:
         return 0  # Entries without a group are malformed.
     owns_pause = yield calls.pause(prefix, group, reason)

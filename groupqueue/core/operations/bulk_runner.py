@@ -46,7 +46,7 @@ MAX_TRACKING_SECONDS = 3600.0
 
 
 class _JobLost(Exception):
-    """This worker must stop running the job, because it has ended or passed to another worker."""
+    """This worker must give up the job, because it has ended or another worker has taken over."""
 
 
 class _LayoutChanged(GroupQueueError):
@@ -237,7 +237,7 @@ class _JobRunner:
     def _plan_shard(
         self, job: JobView, definition: BulkJob, prefix: str
     ) -> Flow[list[tuple[Step, Flow[int]]]]:
-        """Return the steps for one shard, each with the flow that runs it.
+        """Return a (step, flow) pair for each of the job's steps on one shard.
 
         The steps only cover groups that were already halted, or dead letters that already existed,
         when the job was submitted.
@@ -309,7 +309,7 @@ class _JobRunner:
             self._tracked.pop(message_id, None)
 
     def _throttle(self, seconds: float) -> Flow[None]:
-        """Sleep to respect the rate limit, polling periodically for the messages' outcomes."""
+        """Sleep to respect the rate limit, and periodically poll the tracked messages."""
         while seconds > 0:
             delay = min(seconds, POLL_INTERVAL_SECONDS)
             yield delay

@@ -66,7 +66,7 @@ def read_newest(
 ) -> Flow[Letters]:
     """Like `read_dead_letters()`, but across all shards.
 
-    Each page is read from the shard whose unread entries are the newest.
+    Each page is read from the shard that has the newest unread entries.
     """
     readers: dict[int, DeadLetterReader] = {}
     # A heap of (-timestamp, is_match) for entries that may be older than unread ones on other
@@ -162,7 +162,10 @@ class DeadLetterReader:
         return bool(self._ranges)
 
     def read_refs(self, *, single_page: bool = False) -> Flow[list[DeadLetterRef]]:
-        """Return references to all remaining matches, or only to those on the next page."""
+        """Return references to the remaining matches.
+
+        If `single_page` is true, only the next page is read.
+        """
         refs: list[DeadLetterRef] = []
         while self.has_more:
             page = yield from self.next_page()

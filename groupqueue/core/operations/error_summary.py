@@ -100,7 +100,7 @@ class ErrorOverview(NamedTuple):
 
 
 class ErrorPage(NamedTuple):
-    """A page of the kinds of error that match a filter."""
+    """A page of the error summary, limited to the errors that match a filter."""
 
     overview: ErrorOverview
     total: int

@@ -12,7 +12,7 @@ MAX_IN_PROGRESS_PER_CALL = 1000
 
 
 def count_purgeable(group: GroupView) -> int:
-    """Return how many messages would be deleted by purging a group up to its current cutoff."""
+    """Return how many messages a purge would delete, ignoring any that are published later."""
     return group.depth + min(group.started, MAX_IN_PROGRESS_PER_CALL)
 
 

@@ -34,7 +34,7 @@ FAULT_KINDS = {
     ),
     "several-tiers": FaultKind("error", "is in several tiers: {detail}"),
     "no-tier": FaultKind("error", "has no valid recorded tier: {detail}"),
-    "wrong-tier": FaultKind("error", "is not in the tier that is recorded for it: {detail}"),
+    "wrong-tier": FaultKind("error", "is not in its recorded tier: {detail}"),
     "bad-token": FaultKind("error", "lease has an invalid fencing token: {detail}"),
     "lock-without-expiry": FaultKind("error", "lease never expires"),
     "lock-too-long": FaultKind("error", "lease expires in {detail} ms, which exceeds the maximum"),
@@ -47,19 +47,19 @@ FAULT_KINDS = {
     "paused-but-due": FaultKind("error", "is paused or halted, but can be claimed"),
     "too-early": FaultKind(
         "error",
-        "can be claimed before its first message (published with hold=True) is due: {detail}",
+        "can be claimed too early; its first message has hold=True and is not due yet: {detail}",
     ),
     "bad-counters": FaultKind("error", "has non-numeric delivery counters: {detail}"),
     "bad-pause": FaultKind("error", "has a malformed pause, halt or stop record: {detail}"),
     "bad-rate": FaultKind("error", "has an invalid rate limit: {detail}"),
     "bad-doom": FaultKind(
         "error",
-        "is set to dead-letter more messages than it has (count and failed message; group"
-        " size): {detail}",
+        "has more messages marked for dead-lettering than it contains (number marked and failed"
+        " message id; group size): {detail}",
     ),
     "no-place": FaultKind(
         "error",
-        "is an in-progress message of a concurrent group, but its slot is missing or wrong:"
+        "is in progress in a concurrent group, but its concurrency slot is missing or wrong:"
         " {detail}",
     ),
     "stray-place": FaultKind(
@@ -80,7 +80,7 @@ FAULT_KINDS = {
     "bad-letter": FaultKind("warning", "is malformed or has an invalid tier", is_mendable=False),
     "late-letter": FaultKind(
         "error",
-        "has a future timestamp in its entry id, which also affects all later dead letters",
+        "has a future timestamp in its entry id, so later dead letters get future timestamps too",
         is_mendable=False,
     ),
     "never-due": FaultKind("error", "is scheduled without a due time"),
@@ -355,7 +355,7 @@ class _Auditor:
             )
 
     def _survey(self, kind: str, source: str) -> Flow[_TierCount]:
-        """Check all groups, messages or workers listed in the key `source`."""
+        """Check every group, message or worker that is listed in the Redis key named `source`."""
         cursor, count = "", _TierCount(0, set())
         while cursor != "0" and not self._limit_reached:
             page: SurveyPage = yield calls.survey(self._prefix, source, cursor or "0")

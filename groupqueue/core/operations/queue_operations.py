@@ -114,7 +114,7 @@ class Operations:
         return any(stopped)
 
     def start(self) -> Flow[bool]:
-        """Start each shard."""
+        """Resume delivery on every shard. Return whether any of them was stopped."""
         started = yield from self._broadcast(calls.start)
         return any(started)
 
@@ -225,7 +225,7 @@ class Operations:
         return job_id
 
     def audit(self, limit: int) -> Flow[Audit]:
-        """Check each shard."""
+        """Check the integrity of each shard's data and merge the results."""
 
         def check(prefix: str) -> Flow[Audit]:
             layout, shard = self._shards.layout, self._shards.number(prefix)

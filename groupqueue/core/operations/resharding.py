@@ -80,7 +80,7 @@ class Resharding:
         If the queue already has the requested number of shards, resharding still moves any groups
         that older publishers wrote to shard 0.
 
-        If an earlier resharding left data on a shard that it retired, that shard is only reused if
+        If a retired shard still has data from before an earlier resharding, it is only reused if
         `leftovers` says what to do with the data.
         """
         statuses = yield from self._read_shards()
@@ -220,7 +220,11 @@ class Resharding:
                 )
 
     def _broadcast_layout(self, layout: Layout, shards: int) -> Flow[Layout]:
-        """Send a layout to all shards. Shard 0 resolves conflicts between concurrent runs."""
+        """Send a layout to all shards.
+
+        Shard 0 is updated first. If two resharding runs conflict, its layout decides which one
+        continues.
+        """
         layout = yield self._with_replication(calls.layout(self._shards.prefix(0), layout.stored))
         self._reject_other_change(layout)
         for shard in range(1, shards):
@@ -314,7 +318,7 @@ class Resharding:
             yield from migrate_history(self._call_shard, shard, self._target)
 
     def _migrate_from(self, shard: int, *, pause_busy: bool) -> Flow[int]:
-        """Send a shard's migration batches and return the number of leased groups that remain."""
+        """Migrate a shard's groups in batches. Return how many remain because they are leased."""
         delivered = offset = 0
         pack = partial(calls.pack, pause_busy=pause_busy, replicated=shard in self._replicated)
         while True:

@@ -111,7 +111,7 @@ def _redrive(context: ActionContext, options: Options) -> ActionResult:
         if cutoff := result.data.get(option):
             hint = (
                 f"To delete the remaining dead letters, run `drop --{option} {cutoff}`."
-                " That command keeps any redriven messages that fail again."
+                " If a redriven message fails again, that command will not delete it."
             )
             return replace(result, text=f"{result.text}\n{hint}")
     return result

@@ -145,8 +145,8 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--leftovers",
         choices=get_args(Leftovers),
-        help="Whether to discard or keep any messages that are left in a previously removed shard"
-        " when that shard is used again.",
+        help="A shard that was removed earlier may still hold messages when it is added back."
+        " Choose whether to discard or keep those messages.",
     )
 
 

@@ -74,7 +74,7 @@ def _add_limits(parser: CommandParser) -> None:
         "--max-lag",
         type=arguments.seconds,
         metavar="SECONDS",
-        help="Exit with status 4 if a due group has waited longer than this.",
+        help="Exit with status 4 if a due group has waited longer than SECONDS.",
     )
     parser.add_argument(
         "--max-dead",

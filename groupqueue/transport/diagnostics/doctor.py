@@ -57,7 +57,7 @@ def _check_server(
     client = transport.client_of(prefixes[0])
 
     def first_finding(check: Callable[[redis.Redis, str], Finding | None]) -> Finding | None:
-        """Run a check on each shard, stopping at the first finding to avoid repeating it."""
+        """Run a check on each shard and return only the first finding, to avoid duplicates."""
         for prefix in prefixes:
             if finding := check(client, prefix):
                 label = f"shard {prefix}: " if show_shard else ""

@@ -259,6 +259,7 @@ def _check_role(info: Info) -> Finding | None:
     return Finding(
         "replica",
         "error",
-        f"the server is a {info.get('role')}, but groupqueue must connect to the primary",
+        f"the server is not a primary (its role is {info.get('role')!r}); groupqueue must connect"
+        " to the primary",
         "Point CONNECTION at the primary, or use a Sentinel connection.",
     )

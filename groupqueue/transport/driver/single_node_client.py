@@ -78,7 +78,8 @@ class Node:
     def begin(self, command: Command) -> Callable[[], Any]:
         """Send a command now if possible, and return a function that returns its reply.
 
-        Without direct connections, the command is only sent when that function is called.
+        If this node doesn't use `DirectConnections`, the command isn't sent until that function is
+        called.
         """
         if not self.direct:
             return partial(self.execute, command)

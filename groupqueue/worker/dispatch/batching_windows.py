@@ -34,7 +34,10 @@ def open_windows(
     prefix: str,
     max_batch: int | None,
 ) -> None:
-    """Release the leases whose groups must wait for a batching window, and set `is_released`."""
+    """Release the leases of groups that must wait for their batching window to end.
+
+    `is_released` is set on each released item.
+    """
     by_handler: dict[Handler[Any], list[InFlight]] = {}
     for item in items:
         lease = item.lease
@@ -59,7 +62,11 @@ def skip_windows(transport: RedisTransport, prefix: str) -> None:
 
 
 class WindowSweeper:
-    """Closes a batching window early if the batch is full or a new message would expire first."""
+    """Closes batching windows early.
+
+    A window is closed when its batch is full, or when a new message would expire before the window
+    ends.
+    """
 
     def __init__(self, options: WorkerOptions) -> None:
         self._options = options

@@ -93,7 +93,7 @@ class CrossGroupBatcher:
         return self.room > 0 and self.room_bytes > 0 and len(self.waiting) < MAX_WAITING_CALLS
 
     def next_claim(self) -> int:
-        """Return how many groups to claim next, or 0 to stop filling the waiting batches."""
+        """Return how many more groups to claim for the waiting batches, or 0 to stop claiming."""
         gained, self._gained = self._gained, 0
         return min(self.room, CLAIM_GROWTH * gained, MAX_WAITING_CALLS) if self.has_room else 0
 

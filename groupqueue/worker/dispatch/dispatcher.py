@@ -121,7 +121,7 @@ class Dispatcher:
         self.wake()
 
     def wake(self, client: ShardClient | None = None) -> None:
-        """Wake the dispatcher, optionally to poll a shard. Thread-safe."""
+        """Wake the dispatcher. If `client` is given, its shard is polled. Thread-safe."""
         self._events.put(client or Wake.NOW)
 
     @property
@@ -327,7 +327,7 @@ class Dispatcher:
         batcher.stop_gathering()
 
     def _start_waiting(self) -> None:
-        """Start the waiting handler calls, or release their leases if they have timed out."""
+        """Start the waiting handler calls, and release the leases that have waited too long."""
         batcher = self._batcher
         if self.stop_reason:
             self._release(batcher.take_all(keep_splits=self._finishes_splits), to_front=True)
@@ -376,10 +376,12 @@ class Dispatcher:
     def _collect_handled(self) -> None:
         """Collect finished leases while a fetch is in progress, until a thread becomes idle.
 
-        Other events are deferred until the fetch's reply has been processed. That reply doesn't
-        reflect messages published in the meantime, so processing it after a wake-up signal would
-        cancel the signal's effect. In burst mode, finished leases are deferred too, because their
-        handlers may have published messages.
+        Other events are deferred until the fetch's reply has been processed. The reply doesn't
+        reflect messages published during the fetch, so it would cancel the effect of a wake-up
+        signal that was processed before it.
+
+        In burst mode, finished leases are deferred too, because their handlers may have published
+        messages.
         """
         deadline = time.monotonic() + PREFETCH_WINDOW_SECONDS
         deferred: list[Event] = []
@@ -481,9 +483,9 @@ class Dispatcher:
         return self._listeners[client]
 
     def _listen(self, client: ShardClient, seconds: float) -> None:
-        """Wait for a wake-up signal directly, avoiding the latency of a listener thread.
+        """Wait for a wake-up signal in this thread, which is faster than using a listener thread.
 
-        Only used when nothing but a wake-up signal or a stop request can end the wait.
+        This is only used when a wake-up signal and a stop request are the only possible events.
         """
         try:
             has_wakeup = client.wait_for_wakeup(seconds, should_continue=self._events.empty)

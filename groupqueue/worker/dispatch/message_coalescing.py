@@ -31,7 +31,7 @@ def coalesce(
     *,
     settle: Callable[[InFlight], None],
 ) -> None:
-    """Coalesce the messages of each lease, and set a settlement on any that mustn't be handled.
+    """Coalesce each lease's messages. Set a settlement on leases that must not be handled.
 
     Args:
         items: The prepared leases of one shard. Leases are ignored if the handler doesn't coalesce

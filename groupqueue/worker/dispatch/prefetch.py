@@ -55,7 +55,7 @@ class PrefetchQueue:
     def is_backlogged(self) -> bool:
         """Whether so many leases are waiting that the next fetch should be delayed.
 
-        A delayed fetch settles and claims more leases at once.
+        Delaying the fetch lets it settle and claim more leases in one call.
         """
         return len(self._waiting) > self.spare // 2
 

@@ -26,7 +26,10 @@ class ShardAssignment:
         self._cursor = 0
 
     def rebalance(self, peers: int) -> None:
-        """Adjust how many shards this worker watches. The peer count includes this worker."""
+        """Adjust how many shards this worker watches.
+
+        `peers` is the number of workers that share the shards, including this one.
+        """
         self.watched = frozenset(
             self.order[: math.ceil(WATCHERS_PER_SHARD * self.shards / max(peers, 1))]
         )
@@ -34,7 +37,8 @@ class ShardAssignment:
     def poll_seconds(self, shard: int, base_seconds: float) -> float:
         """Return how many seconds to wait before polling an empty shard again.
 
-        All unwatched shards together are polled as often as a single watched shard.
+        The delay is longer for shards that the worker doesn't watch. Together, those shards get
+        about as many polls as one watched shard.
         """
         if shard in self.watched:
             return base_seconds
@@ -44,7 +48,7 @@ class ShardAssignment:
     def next_heartbeat_shards(self) -> set[int]:
         """Return the next shards to send a heartbeat to, in round-robin order.
 
-        Each call returns as many shards as the worker watches.
+        The number of shards returned equals the number that the worker watches.
         """
         first, self._cursor = self._cursor, self._cursor + len(self.watched)
         return {self.order[index % self.shards] for index in range(first, self._cursor)}

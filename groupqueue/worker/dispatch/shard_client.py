@@ -267,7 +267,7 @@ class ShardClient:
     def coalesce_or_park(self, items: Sequence[InFlight], *, use_windows: bool) -> None:
         """Apply the handlers' `window` and `coalesce` options to the leases.
 
-        Set a settlement on any lease that must not be handled.
+        If a lease must not be passed to its handler, set its settlement.
         """
         try:
             if use_windows:
@@ -313,8 +313,8 @@ class ShardClient:
         )
         if released:
             log.info(
-                "Released groups that this worker had claimed but never received, because the"
-                " server's reply was lost",
+                "The server's reply to a claim request was lost; released the groups that the"
+                " request had claimed",
                 extra={
                     "action": "recovered",
                     "queue": self.config.name,
@@ -421,7 +421,10 @@ class ShardRecovery(threading.Thread):
         self._on_recovered = on_recovered
 
     def run(self) -> None:
-        """Retry until Redis responds, then tell the dispatcher that the shard is available."""
+        """Release any leases from a fetch whose reply was lost, retrying until Redis responds.
+
+        Then tell the dispatcher that the shard is available again.
+        """
         client = self._client
         time.sleep(max(0.0, client.paused_until - time.monotonic()))
         while True:

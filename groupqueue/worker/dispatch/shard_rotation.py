@@ -25,7 +25,10 @@ _REQUESTED_AT = attrgetter("requested_at")
 
 
 class ShardRotation:
-    """The shards of one queue. Used by the dispatcher thread, except for the heartbeat methods."""
+    """Chooses which of a queue's shards to fetch from next.
+
+    Only the dispatcher thread uses this class, except for the methods that serve heartbeats.
+    """
 
     def __init__(self, first: ShardClient) -> None:
         self.config = first.config

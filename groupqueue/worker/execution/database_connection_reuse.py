@@ -60,8 +60,8 @@ class ReconnectDetector:
         if connection.settings_dict["CONN_MAX_AGE"] != 0:
             self._count(
                 connection,
-                "AUTOCOMMIT is False, so even a read opens a transaction, and connections with an"
-                " open transaction are not reused. Call transaction.commit() after reads too",
+                "AUTOCOMMIT is False, so even a read opens a transaction. Connections with an"
+                " open transaction are not reused, so call transaction.commit() after reads too",
             )
 
     def _count(self, connection: BaseDatabaseWrapper, fix: str) -> None:

@@ -96,7 +96,8 @@ def check_transactions() -> None:
 def with_commit_check(middleware: Sequence[Any]) -> Sequence[Any]:
     """Return `middleware` with a commit check added if a database has AUTOCOMMIT = False.
 
-    The check gives the middleware a chance to commit the handler's transaction.
+    The check wraps the project's middleware, so that a middleware can commit the handler's
+    transaction before the check runs.
     """
     if _Usage.has_manual_commits:
         for index, instance in enumerate(middleware):
@@ -136,7 +137,10 @@ def _uncommitted_error(connection: BaseDatabaseWrapper) -> TransactionManagement
 
 
 class _Usage:
-    """Process-wide flags that let a worker skip connection checks if it never uses a database."""
+    """Process-wide flags that record how databases are used.
+
+    They let a worker skip the connection checks if it never uses a database.
+    """
 
     has_connected = False
     has_manual_commits = False

@@ -85,7 +85,7 @@ class EventLoop:
         task.add_done_callback(self._release_thread, context=self._context)
 
     def _release_thread(self, task: asyncio.Task[None]) -> None:
-        """Release a finished task's thread for sync calls, then finish the handler call.
+        """Release the thread that a finished task used for sync calls, and finish the handler call.
 
         This runs outside the task, so that it also runs if the task is cancelled.
         """

@@ -107,8 +107,8 @@ def prepare_again(in_flight: InFlight) -> bool:
 def advance(in_flight: InFlight) -> bool:
     """Move on to the lease's next messages after a successful handler call.
 
-    Return False if no more messages should be handled. Any that remain are released when the lease
-    is settled, as if they had never been delivered.
+    Return False if no more messages should be handled. The remaining messages are then released
+    when the lease is settled, as if they had never been delivered.
     """
     if not (in_flight.handles_all and in_flight.has_succeeded):
         if isinstance(in_flight, CrossGroupBatch):
@@ -174,9 +174,9 @@ def _fill_batch(in_flight: InFlight, handler: Handler[Any], max_size: int) -> No
 
 
 def _next_delivery(in_flight: InFlight) -> Delivery | None:
-    """Return the next message of the lease, or None if there is none or it can't be decoded.
+    """Return the lease's next message, or None if there is none or it can't be decoded.
 
-    A decoding error is reported when the message becomes the head.
+    A decoding error is only reported later, when that message is first in its group.
     """
     index = len(in_flight.deliveries) - 1
     if index >= len(in_flight.lease.rest):
@@ -379,8 +379,8 @@ def _record_return(in_flight: InFlight) -> Sequence[dict[str, Any]]:
 def _mark_done(in_flight: InFlight, count: int) -> Sequence[dict[str, Any]]:
     """Mark the next `count` messages as done.
 
-    Return one dict of `message_succeeded` arguments per message. The result is empty if that signal
-    has no receivers.
+    Return the keyword arguments for the `message_succeeded` signal, as one dict per message. If the
+    signal has no receivers, return an empty sequence.
     """
     finished = in_flight.current_batch[:count] if signals.message_succeeded.receivers else ()
     in_flight.done += count

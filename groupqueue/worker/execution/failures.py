@@ -47,9 +47,10 @@ def _get_handler_and_delivery(in_flight: InFlight) -> tuple[Handler[Any], Delive
 
 
 def record_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] | None:
-    """Set the settlement for a failed message and return the arguments for message_failed.
+    """Set the settlement for a failed message and return the arguments for `message_failed`.
 
-    Return None if the message was snoozed or already has a settlement, or if its batch is split.
+    Return None if the message was snoozed, if it already has a settlement, or if it is in a
+    cross-group batch that will be split.
     """
     handler, delivery = _get_handler_and_delivery(in_flight)
     database_failover.record_error(error)  # COMMIT and COPY bypass execute wrappers.
@@ -110,7 +111,7 @@ def _record_split(batch: CrossGroupBatch, handler: Handler[Any], error: BaseExce
     batch.settlement = Settlement.retry(batch.lease, 0)  # Only shown to middleware.
     log.log(
         logging.DEBUG if isinstance(error, Retry | Snooze | Reject) else logging.WARNING,
-        "A batch of %d groups failed; retrying it in smaller batches: %s",
+        "A batch of messages from %d groups failed; retrying it in smaller batches: %s",
         len(batch.members),
         format_error(error),
         extra={"action": "batch_split", "topic": handler.topic, "queue": batch.queue.name},
@@ -179,8 +180,8 @@ _unknown_topics: dict[str, _UnknownTopic] = {}
 def record_unknown_topic(topic: str, group: str, queue: str) -> float:
     """Return the number of seconds to park a group whose topic has no handler.
 
-    The delay is proportional to how long the topic has been unknown. The topic is also logged
-    periodically.
+    The longer the topic has been unknown, the longer the delay. An error about the missing handler
+    is also logged periodically.
     """
     now = time.monotonic()
     # Bound memory use in case topics contain ids by mistake. Extra topics share one entry.

@@ -71,7 +71,7 @@ class CallExecutor(Executor):
     def release(self) -> Future[None] | None:
         """Clean up and release the thread once its pending calls finish.
 
-        Return None if no thread was used.
+        Return a future for the cleanup, or None if no thread was used.
         """
         with self._threads.lock:
             self._is_released = True

@@ -80,7 +80,7 @@ class TransactionTracker:
         return result
 
     def has_uncommitted_work(self) -> bool:
-        """Return whether a rollback would discard writes, or messages waiting for a commit."""
+        """Return whether a rollback would discard any writes or any unsent messages."""
         self._sync_with_driver()
         connection = self._connection
         hooks, session = connection.run_on_commit, connection.connection

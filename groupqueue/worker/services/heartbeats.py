@@ -216,7 +216,7 @@ class HeartbeatSender:
             self._trim(name, shard)
 
     def _report_added_shards(self, name: str) -> None:
-        """Report new shards, so that the supervisor can expire leases on them after a crash."""
+        """Tell the supervisor about new shards, so it can expire leases on them after a crash."""
         shards = self._dispatcher.rotations[name].config.shards
         if shards.layout.in_use > self._peak_shard_counts.get(name, shards.setting):
             self._peak_shard_counts[name] = shards.layout.in_use
@@ -243,7 +243,7 @@ class HeartbeatSender:
             transport.perform(calls.report(transport.prefix, chunk))
 
     def _adopt(self, transport: RedisTransport, prefix: str) -> None:
-        """Make groups due again if they were parked for lack of a handler that this worker has."""
+        """Unpark the groups that are waiting for a handler, if this worker has that handler."""
         topics, cursor = list(registered()), ""
         while topics and cursor != "0":
             step = transport.perform(calls.adopt(prefix, topics, cursor or "0"))

@@ -266,5 +266,5 @@ def _build_message(handler: Handler[Any], schedule: Schedule, tick: datetime.dat
 
 
 def _do_not_wait(_seconds: float) -> None:
-    """Raise an error instead of sleeping, because sleeping could delay lease renewals."""
+    """Fail instead of waiting for a migrating group, since waiting could delay lease renewals."""
     raise GroupQueueError("the group is being moved to another shard")

@@ -29,8 +29,8 @@ class Reaper:
     def reap(self, worker_id: str, shards: Mapping[str, int]) -> None:
         """Expire the leases of a dead process, using one thread per shard.
 
-        `shards` maps queue names to the shard counts that the process reported. It only lists
-        queues that have more shards than their SHARDS setting.
+        `shards` maps queue names to the shard counts that the process reported. A queue is only
+        listed if it has more shards than its SHARDS setting specifies.
         """
         for queue in self._queues:
             for shard in range(shards.get(queue) or conf.get_config(queue).shards.setting):

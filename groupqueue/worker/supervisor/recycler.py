@@ -11,7 +11,10 @@ log = logging.getLogger("groupqueue.worker")
 
 
 class Recycler:
-    """Handles recycling requests, adding a slot to `slots` for each replacement process."""
+    """Replaces worker processes that ask to be recycled.
+
+    Each replacement process gets a new slot in `slots`.
+    """
 
     def __init__(
         self,
@@ -28,7 +31,7 @@ class Recycler:
     def step(self) -> None:
         """Recycle the oldest process that has reached a limit, if possible.
 
-        Other recycling requests are deferred.
+        Any other process that has reached a limit has to wait until it can be replaced.
         """
         self._slots[:] = [slot for slot in self._slots if not (slot.is_retiring and slot.is_done)]
         for slot in list(self._slots):
@@ -45,8 +48,8 @@ class Recycler:
                 self._send(slot, "defer")
                 log.log(
                     logging.WARNING if has_predecessor else logging.DEBUG,
-                    "Worker process %s %s; it will be replaced once an earlier process replacement"
-                    " has finished",
+                    "Worker process %s %s; it will be replaced as soon as the replacement that is"
+                    " already in progress has finished",
                     slot.process.pid,
                     slot.status["recycle"],
                     extra={"action": "recycling_deferred", "pid": slot.process.pid},
@@ -64,8 +67,8 @@ class Recycler:
         if not self._has_warned:
             self._has_warned = True
             log.warning(
-                "Ignoring --max-memory-per-child because a newly started worker process already"
-                " uses %.0fM of memory, which exceeds it; raise the limit",
+                "Ignoring --max-memory-per-child because the limit is too low: a newly started"
+                " worker process already uses %.0fM of memory. Raise the limit",
                 used_bytes / 2**20,
                 extra={"action": "memory_limit_too_low"},
             )

@@ -153,7 +153,7 @@ def test_workers_and_counters_are_decoded():
     assert (second.silent_seconds, second.fields) == (0, {})
 
 
-def test_lease_count_is_incomplete_at_scan_limit():
+def test_lease_count_is_marked_incomplete_when_the_scan_limit_is_reached():
     for seen, expected in [(0, True), (1999, True), (2000, False), (2300, False)]:
         assert decode_snapshot(leases_seen=seen).leases_counted_fully is expected
 

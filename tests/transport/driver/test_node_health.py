@@ -130,7 +130,7 @@ async def test_calls_stop_waiting_for_a_failing_node_until_it_recovers(
     assert not transport._health.outages
 
 
-async def test_transports_using_the_same_sentinel_share_the_failover_wait(
+async def test_transports_using_the_same_sentinel_share_one_failover_timeout(
     spare_server: Server, connect: Connect, tmp_path: Path
 ):
     with sentinel(spare_server, tmp_path / "sentinel") as port:
@@ -148,7 +148,7 @@ async def test_transports_using_the_same_sentinel_share_the_failover_wait(
         await send(transport)
 
 
-def test_total_failover_wait_excludes_overlaps_and_old_outages(
+def test_failover_wait_time_counts_overlapping_waits_once_and_ignores_old_outages(
     monkeypatch: pytest.MonkeyPatch,
 ):
     nodes, now = node_health.Health(), 10
@@ -178,7 +178,7 @@ async def test_outbox_calls_are_retried_only_once_when_server_is_down(
     assert len(attempts) == 2
 
 
-async def test_calls_to_other_shards_fail_immediately_after_a_server_times_out(
+async def test_calls_to_all_shards_on_a_server_fail_immediately_after_it_times_out(
     spare_server: Server, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(client_cloning, "SOCKET_TIMEOUT_SECONDS", 0.2)
@@ -241,7 +241,7 @@ def test_discovery_tries_short_timeout_before_normal_timeout():
 
 
 @pytest.mark.long
-async def test_cluster_node_may_omit_its_endpoint_but_not_a_required_hostname(
+async def test_cluster_redirect_works_with_unknown_endpoint_but_fails_if_hostname_is_missing(
     cluster: Cluster, connect: Connect
 ):
     def prefer(endpoint_type: str) -> None:
@@ -315,7 +315,7 @@ def test_syncing_replica_does_not_count_as_confirmation(
 
 @pytest.mark.usefixtures("default_client")
 @pytest.mark.parametrize("publish", [publish_many, apublish_many])
-async def test_publish_many_waits_for_missing_replicas_once(
+async def test_publish_many_waits_only_once_for_missing_replicas(
     publish: Any, default_server: Server, settings: Any, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(write_confirmation, "WAIT_MS", 1)

@@ -85,7 +85,7 @@ async def test_publish_waits_for_replica_or_raises_not_confirmed(
     assert pickle.loads(pickle.dumps(duplicate.value)).ids == [first]
 
 
-def test_retried_publish_waits_for_replica_but_ack_does_not(
+def test_resent_publish_waits_for_replica_confirmation_but_ack_does_not(
     spare_server: Server, replica: Server, queue_prefix: str
 ):
     call = calls.publish(queue_prefix, [raw_envelope("group", b"1", 0)], publisher="p", sequence=1)

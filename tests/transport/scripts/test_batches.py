@@ -65,7 +65,7 @@ async def test_batch_lease_contains_messages_in_publish_order(shard: Shard):
 # Settling part of a batch -----------------------------------------------------------------
 
 
-async def test_partial_settlement_releases_rest_of_batch(shard: Shard):
+async def test_settling_part_of_a_batch_releases_the_remaining_messages(shard: Shard):
     for name, make_settlement, remaining, expected_next, expected_stats in (
         ("ack all", lambda lease: Settlement.ack(lease, 5), 3, (b"5", 1, 0), (5, 0)),
         ("ack some", lambda lease: Settlement.ack(lease, 2), 6, (b"2", 1, 0), (2, 3)),
@@ -209,7 +209,7 @@ async def test_only_poison_message_of_batch_exhausts_its_attempts(shard: Shard):
     assert get_batch_record(shard) is None
 
 
-async def test_redelivery_after_a_batch_crash_counts_as_one_message_in_stats_and_rate_limit(
+async def test_redelivering_one_message_of_a_crashed_batch_counts_as_one_delivery(
     shard: Shard,
 ):
     await publish_numbers(shard, 3)
@@ -252,7 +252,7 @@ async def test_renewal_extends_batch_record_ttl(shard: Shard):
 # Batch limits -----------------------------------------------------------------------------
 
 
-async def test_batch_stops_before_expired_message(shard: Shard):
+async def test_batch_contains_only_the_messages_ahead_of_an_expired_message(shard: Shard):
     await shard.publish("group", b"0", b"1")
     [expired] = await send_expired(shard, expiring("group"))
     await shard.publish("group", b"3")
@@ -265,7 +265,7 @@ async def test_batch_stops_before_expired_message(shard: Shard):
     assert [payloads(lease) for lease in result.leases] == [[b"3"]]
 
 
-async def test_batch_stops_before_held_message(shard: Shard):
+async def test_batch_contains_only_the_messages_ahead_of_a_held_message(shard: Shard):
     await shard.publish("group", b"0", b"1")
     await send(shard, held("group"))
     await shard.publish("group", b"3")
@@ -321,7 +321,9 @@ async def test_redriven_message_is_queued_behind_a_leased_batch(shard: Shard):
     assert payloads(next_lease) == [b"dead", b"3", b"4"]
 
 
-async def test_redriven_message_is_queued_behind_a_message_leased_in_isolation(shard: Shard):
+async def test_redriven_message_does_not_overtake_a_message_being_redelivered_after_a_crash(
+    shard: Shard,
+):
     await create_dead_letter(shard)
     await publish_numbers(shard)
     await fetch(shard, batch=3)
@@ -335,7 +337,7 @@ async def test_redriven_message_is_queued_behind_a_message_leased_in_isolation(s
     assert payloads(next_lease) == [b"dead"]
 
 
-async def test_stale_batch_record_does_not_affect_new_lease(shard: Shard):
+async def test_batch_size_of_an_expired_lease_does_not_affect_the_next_lease(shard: Shard):
     await create_dead_letter(shard)
     await publish_numbers(shard)
     await fetch(shard, batch=3)

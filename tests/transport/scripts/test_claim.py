@@ -239,7 +239,7 @@ async def test_fetch_returns_wait_time_until_next_lease_expiry_or_retry(shard: S
     assert 39_000 < result.wait_ms <= 40_000
 
 
-async def test_fetch_returns_wait_time_of_minus_one_if_no_group_is_claimable(shard: Shard):
+async def test_fetch_returns_a_negative_wait_time_if_no_group_is_claimable(shard: Shard):
     await shard.publish("halted")
     result = await shard.turn(Settlement.halt(await shard.claim(), "max_attempts"))
     assert result.wait_ms == -1

@@ -18,7 +18,7 @@ HOUR_MS = 60 * MINUTE_MS
 
 
 async def lease_one(shard: Shard, group: str, visibility: float = 30, worker: str = "dead") -> None:
-    """Publish and lease the queue's only due group, which records a fencing token."""
+    """Publish to a group and lease it, which records a fencing token. No other group may be due."""
     await shard.publish(group)
     assert (await shard.transport.claim(worker, visibility)).group == group
 
@@ -83,7 +83,7 @@ async def test_lease_renewed_after_clock_jump_is_not_shortened(shard: Shard):
     assert shard.redis.pttl(shard.keys.lock("group")) > 500_000
 
 
-async def test_pauses_holds_and_long_backoffs_are_preserved(shard: Shard):
+async def test_clock_jump_does_not_end_pauses_holds_or_long_backoffs(shard: Shard):
     await lease_one(shard, "leased")
     for group, delay in (("short backoff", 300), ("long backoff", 7200)):
         await shard.publish(group)
@@ -101,7 +101,7 @@ async def test_pauses_holds_and_long_backoffs_are_preserved(shard: Shard):
     assert shard.place("long backoff")[1] > shard.now_ms() + 2 * HOUR_MS
 
 
-async def test_group_without_a_handler_is_claimable_once_one_is_added_after_a_clock_jump(
+async def test_clock_jump_does_not_keep_a_group_parked_after_its_handler_is_added(
     shard: Shard,
 ):
     await shard.publish("unhandled")

@@ -373,7 +373,7 @@ class Simulation:
         assert model.published == kept + len(model.scheduled) + len(model.dead) + model.ended
 
     def check_progress(self, dump: KeyDump, group: Group, awaiting_slot: set[str]) -> None:
-        """Fail if the group has a free slot and an eligible message that won't be claimed soon."""
+        """Check that an eligible message will be claimed soon if the group has a free slot."""
         free, name = group.width - len(group.in_flight), group.name.encode()
         if free <= 0 or group.paused or name in dump.named("tat:"):
             return

@@ -83,7 +83,7 @@ class CommandRecorder:
 
 @pytest.fixture
 async def recorder(server: Server, queue_prefix: str) -> AsyncIterator[CommandRecorder]:
-    """A command recorder for each server type."""
+    """A command recorder. Tests that use it run on each server type."""
     with open_client(server.url) as raw_client:
         async with open_transport("sync", server.url, queue_prefix) as transport:
             yield CommandRecorder(Shard(transport, raw_client, queue_prefix), server.url)

@@ -182,7 +182,9 @@ async def test_purge_cancels_dead_lettering(shard: Shard):
     assert not shard.redis.exists(shard.named("doomed"))
 
 
-async def test_skip_reduces_number_of_messages_left_to_dead_letter(shard: Shard):
+async def test_skipping_a_message_while_its_group_is_being_dead_lettered_spares_later_messages(
+    shard: Shard,
+):
     for skipped in (1, 2):
         with shard.row(skipped):
             ids = await fail_group(shard, 3)
@@ -292,7 +294,7 @@ async def test_dead_letter_marker_is_cleared_when_group_is_empty(shard: Shard):
     assert shard.places("group") == []
 
 
-async def test_fetch_writes_nothing_if_a_dead_lettering_or_rate_key_has_the_wrong_type(
+async def test_fetch_changes_nothing_if_a_key_it_needs_has_the_wrong_type(
     sync_shard: Shard,
 ):
     shard = sync_shard

@@ -63,7 +63,7 @@ async def test_trim_applies_both_limits(shard: Shard):
     assert get_entry_ids(shard) == entries[4:]
 
 
-async def test_trim_keeps_entries_within_limits(shard: Shard):
+async def test_trim_deletes_nothing_if_no_limit_is_exceeded(shard: Shard):
     add_aged_entries(shard, 5, 4, 3, 2, 1)
     before = shard.dump()
 

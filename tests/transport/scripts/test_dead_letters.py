@@ -491,7 +491,7 @@ async def test_redrive_keeps_position_of_group_in_ready_set(shard: Shard):
     assert await drain(shard) == [1, 2, 3]
 
 
-async def test_redrive_restores_tier_of_drained_group(shard: Shard):
+async def test_redrive_restores_the_tier_of_an_empty_group(shard: Shard):
     await publish_dead_letters(shard, "group", 1, 2, tier=3)
     assert shard.places("group") == []
     shard.redis.delete(shard.named("wake"))
@@ -640,7 +640,7 @@ async def test_drop_by_filter_spans_pages(shard: Shard):
     assert page.total == len(page.letters) == 160
 
 
-async def test_drop_does_not_affect_groups(shard: Shard):
+async def test_dropping_dead_letters_does_not_affect_groups(shard: Shard):
     await publish_dead_letters(shard, "group", 1)
     await shard.publish("group", body(2))
     before = shard.dump()
@@ -660,7 +660,7 @@ async def test_drop_does_not_affect_groups(shard: Shard):
 LAST_ENTRY = f"{2**64 - 1}-{2**64 - 1}"
 
 
-async def test_skip_fails_when_stream_ids_run_out(real_shard: Shard):
+async def test_skip_fails_when_the_dead_letter_stream_runs_out_of_ids(real_shard: Shard):
     shard = real_shard
     [identifier] = await shard.publish("group")
     shard.redis.xadd(shard.named("dead"), {"a": "b"}, LAST_ENTRY)
@@ -672,7 +672,7 @@ async def test_skip_fails_when_stream_ids_run_out(real_shard: Shard):
     assert shard.dump() == before
 
 
-async def test_group_halts_when_stream_ids_run_out(real_shard: Shard):
+async def test_group_halts_when_the_dead_letter_stream_runs_out_of_ids(real_shard: Shard):
     shard = real_shard
     for make_settlement in (Settlement.dead, Settlement.dead_group):
         shard.redis.flushdb()
@@ -706,7 +706,9 @@ async def test_group_halts_when_stream_ids_run_out(real_shard: Shard):
         assert (await shard.transport.claim("worker", 60)).id == first.id
 
 
-async def test_dead_lettering_a_group_is_postponed_when_stream_ids_run_out(real_shard: Shard):
+async def test_dead_lettering_is_postponed_when_the_dead_letter_stream_runs_out_of_ids(
+    real_shard: Shard,
+):
     shard = real_shard
     await shard.publish("group", b"1", b"2")
     lease = await shard.transport.claim("worker", 60)

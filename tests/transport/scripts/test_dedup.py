@@ -154,7 +154,7 @@ async def test_key_only_dedup_ignores_content_and_group(shard: Shard):
     assert bodies(await handle_all(shard, want=1)) == [b"first", b"1"]
 
 
-async def test_message_deduplicated_by_key_only_still_has_its_content_digest_stored(shard: Shard):
+async def test_content_digest_is_stored_even_when_deduplicating_by_key_only(shard: Shard):
     # Older publishers and those that compare content need the digest.
     await send(shard, keyed("compared"), by_key("alone"))
     stored = [shard.redis.get(shard.named(f"dedup:{key}"))[32:] for key in ("compared", "alone")]
@@ -231,7 +231,7 @@ async def test_retried_publish_reports_the_same_duplicates(proxied_shard: Shard,
     assert stat(proxied_shard, "duplicates") == 2
 
 
-async def test_retried_publish_reports_duplicates_matched_by_key_only(
+async def test_resent_publish_reports_duplicates_when_deduplicating_by_key_only(
     proxied_shard: Shard, proxy: Proxy
 ):
     first = keyed("key")

@@ -49,7 +49,7 @@ async def test_unexpired_message_is_delivered_with_expiry_time(shard: Shard):
     assert (await shard.claim()).expires_ms == lease.expires_ms
 
 
-async def test_expired_head_is_dropped_on_claim(shard: Shard):
+async def test_expired_first_message_is_dropped_when_its_group_is_claimed(shard: Shard):
     for method in ("claim", "turn"):
         with shard.row(method):
             [old] = await send_expired(shard, expiring("group", b"old"))

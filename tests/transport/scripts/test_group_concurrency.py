@@ -226,7 +226,7 @@ async def test_width_is_reset_when_group_drains(shard: Shard):
     assert bodies(await fetch(shard)) == [b"1"]
 
 
-async def test_no_keys_remain_if_last_message_is_removed_before_delivery(shard: Shard):
+async def test_removing_the_last_message_of_a_concurrent_group_leaves_no_group_keys(shard: Shard):
     with shard.row("expired"):
         brief = EnvelopeOptions(width=2, expires_ms=1)
         await send_expired(shard, concurrent("group")._replace(options=brief))
@@ -260,7 +260,7 @@ async def test_no_keys_remain_if_last_message_is_removed_before_delivery(shard: 
 # Widths -------------------------------------------------------------------------------------
 
 
-async def test_concurrency_starts_after_existing_lease_ends(shard: Shard):
+async def test_group_becomes_concurrent_only_after_its_current_lease_ends(shard: Shard):
     await shard.publish("group", b"plain", b"more")
     [lease] = await fetch(shard)
     await publish_concurrent(shard, 1)
@@ -306,7 +306,7 @@ async def test_increased_width_applies_immediately(shard: Shard):
     audit(shard)
 
 
-async def test_waiting_subgroups_get_slots_first_when_width_increases(shard: Shard):
+async def test_raising_the_width_runs_pending_retries_before_new_messages(shard: Shard):
     await publish_concurrent(shard, 6, width=3)
     leases = await fetch(shard)
     await settle(shard, *(Settlement.retry(lease, 3600, "boom") for lease in leases))
@@ -340,7 +340,9 @@ async def test_width_one_does_not_make_group_concurrent(shard: Shard):
     assert not shard.redis.exists(shard.named("wide"), shard.named("paused"))
 
 
-async def test_held_message_waits_until_due_even_if_it_increases_the_width(shard: Shard):
+async def test_held_message_waits_until_due_even_if_it_raises_the_group_concurrency_limit(
+    shard: Shard,
+):
     await publish_concurrent(shard, 1, width=2)
     await fetch(shard)
     options = EnvelopeOptions(width=4, hold=True, due=LATER)
@@ -354,7 +356,7 @@ async def test_held_message_waits_until_due_even_if_it_increases_the_width(shard
 # Dead letters, halts and pauses -----------------------------------------------------------------
 
 
-async def test_redrive_restores_width_of_drained_group(shard: Shard):
+async def test_redrive_restores_the_concurrency_limit_of_an_empty_group(shard: Shard):
     await publish_concurrent(shard, 3, width=4)
     await dead_letter_all(shard)
     dead_letters = [dead_letter for _, dead_letter in shard.redis.xrange(shard.named("dead"))]
@@ -372,7 +374,7 @@ async def test_redrive_restores_width_of_drained_group(shard: Shard):
     assert bodies(await fetch(shard)) == [b"0", b"1", b"2", b"plain"]
 
 
-async def test_redrive_keeps_width_of_non_empty_group(shard: Shard):
+async def test_redrive_keeps_the_concurrency_limit_of_a_non_empty_group(shard: Shard):
     for width in (None, b"5"):
         with shard.row(width):
             await publish_concurrent(shard, 2, width=2)
@@ -432,7 +434,9 @@ async def test_paused_group_delivers_no_messages(shard: Shard):
     assert sorted(bodies(await fetch(shard))) == [b"1", b"2"]
 
 
-async def test_resume_offers_slots_to_waiting_subgroups(shard: Shard):
+async def test_resuming_a_concurrent_group_delivers_messages_that_are_waiting_for_a_retry(
+    shard: Shard,
+):
     await publish_concurrent(shard, 3, width=2)
     first, second = await fetch(shard)
     await shard.perform(calls.pause, "group", "why")
@@ -479,7 +483,9 @@ async def test_set_tier_applies_to_subgroups(shard: Shard):
     audit(shard)
 
 
-async def test_set_tier_and_resume_handle_over_1000_subgroups(sync_shard: Shard):
+async def test_set_tier_and_resume_work_on_a_concurrent_group_with_over_1000_started_messages(
+    sync_shard: Shard,
+):
     shard = sync_shard
     await publish_concurrent(shard, 1001, width=350)
     for _ in range(4):
@@ -598,7 +604,7 @@ async def test_corrupt_in_progress_message_can_be_skipped(shard: Shard):
     assert shard.redis.zcard(shard.named("places:group")) == 1
 
 
-async def test_corrupt_slot_record_does_not_let_operations_affect_another_group(shard: Shard):
+async def test_operations_on_a_corrupt_concurrent_group_do_not_affect_other_groups(shard: Shard):
     for build, *arguments in (
         (calls.purge, ["group"]),
         (calls.release, "group"),
@@ -638,7 +644,7 @@ async def test_missing_message_list_does_not_cause_busy_loop(shard: Shard):
             assert shard.redis.exists(shard.named("wide")) == has_wrong_type
 
 
-async def test_wrong_subgroup_key_type_loses_no_message(shard: Shard):
+async def test_no_message_is_lost_if_a_subgroup_key_has_the_wrong_type(shard: Shard):
     [identifier] = await publish_concurrent(shard, 1)
     key = b"%s\xff%s" % (shard.keys.fifo("group").encode(), identifier.encode())
     shard.redis.sadd(key, "foreign")

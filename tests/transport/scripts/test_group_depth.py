@@ -112,7 +112,7 @@ async def test_publisher_keeps_its_id_after_a_rejected_publish(proxied_shard: Sh
     assert len([name for name in proxied_shard.names() if name.startswith("publisher:")]) == 1
 
 
-async def test_rejected_publish_is_not_stored_later_by_a_delayed_request(
+async def test_message_rejected_by_a_full_group_is_not_stored_if_a_delayed_copy_arrives(
     proxied_shard: Shard, proxy: Proxy
 ):
     set_max_depth(proxied_shard, 1)
@@ -129,7 +129,7 @@ async def test_rejected_publish_is_not_stored_later_by_a_delayed_request(
     assert bodies(await handle_all(proxied_shard)) == [b"after"]
 
 
-async def test_publish_succeeds_if_its_delayed_request_is_stored_once_the_group_has_room(
+async def test_publish_succeeds_if_a_delayed_request_arrives_when_the_group_is_no_longer_full(
     proxied_shard: Shard, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ):
     set_max_depth(proxied_shard, 1)

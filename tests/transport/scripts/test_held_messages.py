@@ -56,7 +56,7 @@ async def assert_held_until_due(shard: Shard, identifier: str) -> None:
 # Held message at the head -----------------------------------------------------------------
 
 
-async def test_held_message_blocks_new_group(shard: Shard):
+async def test_held_message_blocks_its_own_group_but_not_other_groups(shard: Shard):
     for arrival in ("front", "fair"):
         with shard.row(arrival):
             shard.unwrapped._arrival = arrival
@@ -258,7 +258,7 @@ async def test_redriven_message_is_no_longer_held(shard: Shard):
 # Cancelling ------------------------------------------------------------------------------------
 
 
-async def test_cancelling_held_head_unblocks_group(shard: Shard):
+async def test_cancelling_a_held_first_message_unblocks_its_group(shard: Shard):
     first, _ = await send(shard, held("group"), envelope("group", b"behind"))
     shard.redis.delete(shard.named("wake"))
 

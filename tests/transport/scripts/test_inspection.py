@@ -46,7 +46,9 @@ async def test_empty_shard_lists_all_tiers(shard: Shard):
     assert snapshot.leases_counted_fully
 
 
-async def test_wait_time_of_group_added_at_front_is_measured_from_publish_time(sync_shard: Shard):
+async def test_wait_time_is_measured_from_publish_time_even_if_new_groups_are_served_first(
+    sync_shard: Shard,
+):
     shard = sync_shard
     for number in range(3):
         call = calls.publish(
@@ -72,7 +74,7 @@ async def test_wait_time_of_group_added_at_front_is_measured_from_publish_time(s
     assert explanation.group.wait_seconds == pytest.approx(3600, abs=60)
 
 
-async def test_longest_wait_of_tier_includes_groups_overtaken_by_new_groups(sync_shard: Shard):
+async def test_longest_wait_is_correct_when_new_groups_are_queued_at_the_front(sync_shard: Shard):
     shard = sync_shard
     await shard.publish("waiting")
     shard.redis.zadd(shard.keys.ready(0), {"waiting": shard.now_ms() - 7_200_000})

@@ -147,7 +147,7 @@ async def test_corruption_does_not_cause_busy_loop(
 
 
 @pytest.mark.parametrize("operation", ["skip", "purge", "resume"])
-async def test_repair_marks_in_progress_message_as_halted_if_its_pause_record_is_malformed(
+async def test_repair_replaces_a_malformed_halt_record_of_a_concurrent_message(
     sync_shard: Shard, operation: str
 ):
     shard = sync_shard
@@ -287,7 +287,7 @@ async def test_message_both_queued_and_dead_lettered_is_reported(sync_shard: Sha
     await assert_reported_only(shard, (entry.decode(), "dead-and-alive"))
 
 
-async def test_malformed_and_future_dead_letters_are_reported(sync_shard: Shard):
+async def test_malformed_and_future_dated_dead_letters_are_reported(sync_shard: Shard):
     shard = sync_shard
     good = {"tier": "1", "group": "group", "element": ELEMENT}
     invalid_entries = [{"some": "thing"}, good | {"tier": ""}, good | {"group": ""}]
@@ -336,7 +336,9 @@ async def test_unknown_key_is_reported(sync_shard: Shard):
     await assert_reported_only(sync_shard, *((name, "unknown-key") for name in names))
 
 
-async def test_repaired_in_progress_message_gets_the_next_free_slot(sync_shard: Shard):
+async def test_message_of_a_concurrent_group_is_redelivered_after_its_tier_is_repaired(
+    sync_shard: Shard,
+):
     shard = sync_shard
     await send(shard, *(concurrent("group", b"%d" % number, width=2) for number in range(3)))
     first, second = (await shard.transport.turn("worker", [], 2, visibility=60)).leases

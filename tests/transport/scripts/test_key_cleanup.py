@@ -115,7 +115,7 @@ async def test_resuming_a_group_and_deregistering_a_worker_leave_no_keys(shard: 
 
 
 @pytest.mark.failure_mode(row=39)
-async def test_stats_contain_only_known_counters_and_per_minute_stats_expire(shard: Shard):
+async def test_stats_use_only_known_counters_and_per_minute_keys_have_a_ttl(shard: Shard):
     for prepare in OPERATIONS.values():
         operation = await prepare(shard)
         await operation(shard)

@@ -59,7 +59,9 @@ async def test_large_renewal_is_split_into_calls(shard: Shard):
 # Recovering ----------------------------------------------------------------------------------
 
 
-async def test_recover_releases_only_newer_leases_of_the_given_worker(shard: Shard):
+async def test_recover_releases_only_leases_that_the_worker_acquired_after_the_given_token(
+    shard: Shard,
+):
     await shard.publish_many([(group, b"1", 0) for group in "abcde"])
     await shard.transport.nack(await shard.claim(), error="boom")
     b, c = await shard.claim(), await shard.claim()
@@ -144,7 +146,9 @@ async def test_leases_recovered_from_dead_worker_count_as_crashes(shard: Shard):
 # Late fetches -----------------------------------------------------------------------------
 
 
-async def test_abandoned_fetch_applies_its_settlements_but_claims_no_groups(shard: Shard):
+async def test_fetch_that_arrives_after_the_worker_gave_up_settles_leases_but_claims_nothing(
+    shard: Shard,
+):
     await shard.publish("group", b"1", b"2")
     lease = await shard.claim()
     await shard.publish("other")
@@ -166,7 +170,7 @@ async def test_abandoned_fetch_applies_its_settlements_but_claims_no_groups(shar
     ]
 
 
-async def test_corrupt_abandoned_fetch_record_is_ignored(shard: Shard):
+async def test_fetch_ignores_a_corrupt_record_of_abandoned_fetches(shard: Shard):
     await shard.publish("group")
     shard.redis.set(shard.named("turn:worker"), "junk", px=60_000)
 

@@ -139,7 +139,7 @@ async def test_lease_survives_tier_change(shard: Shard):
     check(shard)
 
 
-async def test_expired_lease_is_redelivered_in_new_tier(shard: Shard):
+async def test_message_is_redelivered_in_the_new_tier_after_its_lease_expires(shard: Shard):
     await shard.publish("group", b"1", b"2")
     first = await shard.transport.claim("dead", 30)
     await set_tier(shard, 3)
@@ -165,7 +165,7 @@ async def test_tier_persists_until_group_drains(shard: Shard):
     check(shard)
 
 
-async def test_dead_letter_and_backlog_use_new_tier(shard: Shard):
+async def test_tier_change_during_a_lease_applies_to_dead_letters_and_backlog_counts(shard: Shard):
     await shard.publish("group", b"1", b"2")
     lease = await shard.transport.claim("worker", 30)
     await set_tier(shard, 4)
@@ -278,7 +278,7 @@ async def test_release_wakes_worker(shard: Shard):
 # Purging ---------------------------------------------------------------------------------
 
 
-async def test_purge_deletes_all_state_except_pause(shard: Shard):
+async def test_purge_deletes_group_state_but_keeps_a_paused_group_paused(shard: Shard):
     with collect_failures() as row:
         for state in STATES:
             with row(state):

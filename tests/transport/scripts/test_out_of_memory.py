@@ -56,7 +56,7 @@ async def test_publish_and_redrive_are_rejected_when_server_is_out_of_memory(spa
 
 
 @pytest.mark.parametrize("mode", MODES)
-async def test_publish_outcome_is_unknown_if_server_runs_out_of_memory_after_a_lost_reply(
+async def test_out_of_memory_error_after_a_lost_reply_says_the_message_may_have_been_stored(
     mode: str, spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ):
     with Proxy(spare_server.port) as proxy:
@@ -108,7 +108,7 @@ async def test_worker_and_operator_calls_succeed_when_server_is_out_of_memory(sp
     assert await shard.transport.wait_for_hint(2) is True
 
 
-async def test_scheduled_messages_can_be_delivered_cancelled_and_rescheduled_when_out_of_memory(
+async def test_scheduled_messages_still_work_when_redis_is_out_of_memory(
     spare_shard: Shard,
 ):
     shard = spare_shard

@@ -210,7 +210,7 @@ async def test_skip_with_wrong_id_is_noop(shard: Shard):
     assert shard.dump() == before
 
 
-async def test_earlier_pause_is_restored_when_halt_ends(shard: Shard):
+async def test_group_paused_before_it_halted_stays_paused_after_skip_or_purge(shard: Shard):
     for is_paused in (False, True):
         for operation in ("skip", "purge"):
             with shard.row((is_paused, operation)):

@@ -103,7 +103,7 @@ async def test_new_groups_are_ordered_by_first_message(shard: Shard):
     assert [lease.group for lease in await shard.claim_all()] == ["b", "a", "c", "d", *one_by_one]
 
 
-async def test_new_groups_are_claimed_first_if_arrival_is_front(shard: Shard):
+async def test_new_groups_are_claimed_first_if_the_arrival_setting_is_front(shard: Shard):
     await shard.publish("old", b"1", b"2")
     shard.unwrapped._arrival = "front"
     await shard.publish("fresh", b"1", b"2")
@@ -153,7 +153,7 @@ async def test_settlement_restores_a_group_that_is_missing_from_the_ready_set(sh
     assert (next_lease.payload, next_lease.priority) == (b"2", 0)
 
 
-async def test_concurrent_publishers_keep_their_order(shard: Shard):
+async def test_messages_of_each_concurrent_publisher_stay_in_order(shard: Shard):
     async def publisher(number: int) -> None:
         for step in range(10):
             await shard.publish("shared", f"{number}:{step}".encode())

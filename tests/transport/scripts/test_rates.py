@@ -387,7 +387,7 @@ async def test_fetch_runs_no_extra_commands_after_rate_override_is_cleared(real_
     assert sum(during.values()) > sum(before.values())
 
 
-async def test_rate_change_makes_all_deferred_subgroups_due(real_shard: Shard):
+async def test_removing_a_rate_limit_makes_all_rate_limited_subgroups_due(real_shard: Shard):
     shard = real_shard
     await defer_subgroups(shard, 700)
     flow = set_group_rate(shard.prefix, "group", "none")

@@ -61,7 +61,7 @@ async def test_overdue_message_is_queued_immediately(shard: Shard):
             assert bodies(await handle_all(shard)) == [b"1", b"2"]
 
 
-async def test_call_can_mix_immediate_and_scheduled_messages(shard: Shard):
+async def test_one_publish_call_can_mix_immediate_and_scheduled_messages(shard: Shard):
     later = scheduled("group", b"later")
 
     await send(shard, envelope("group", b"now"), later, envelope("other", b"now"))
@@ -81,7 +81,7 @@ async def test_fetch_reports_next_due_time(shard: Shard):
     assert 900_000 < (await promote(shard)).wait_ms <= 1_000_000
 
 
-async def test_scheduled_message_wakes_worker_only_if_it_is_the_next_one_due(shard: Shard):
+async def test_scheduling_a_message_wakes_a_worker_only_if_that_message_is_due_next(shard: Shard):
     wakeups = []
     for due in ("+5000000", "+6000000", "+4000000", "+4500000"):
         await send(shard, scheduled("group", due=due))
@@ -161,7 +161,7 @@ async def test_fetch_enqueues_due_messages_even_if_it_requests_no_groups(shard: 
     assert shard.redis.llen(shard.named("wake")) == 1
 
 
-async def test_enqueuing_a_scheduled_message_does_not_change_the_group_state(shard: Shard):
+async def test_group_keeps_its_state_when_a_scheduled_message_becomes_due(shard: Shard):
     for state in STATES:
         with shard.row(state):
             await create_group_in_state(shard, state, tier=1)

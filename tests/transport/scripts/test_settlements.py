@@ -115,7 +115,9 @@ async def test_ending_lease_deletes_lock_and_holder(shard: Shard):
                 assert (await shard.follow(audit_queue(shard.prefix, limit=1000))).faults == ()
 
 
-async def test_ack_removes_head_and_returns_depth(shard: Shard):
+async def test_ack_removes_the_first_message_and_returns_the_number_of_remaining_messages(
+    shard: Shard,
+):
     await shard.publish("group", b"1", b"2", b"3")
     first = await shard.claim()
     assert await shard.transport.ack(first) == 2
@@ -144,7 +146,7 @@ async def test_nack_delay_uses_server_clock(shard: Shard):
 
 
 @pytest.mark.failure_mode(row=11)
-async def test_retried_message_remains_head(shard: Shard):
+async def test_retried_message_stays_first_in_its_group(shard: Shard):
     await shard.publish("group", b"1", b"2")
     for attempt in range(1, 6):
         lease = await shard.claim()
@@ -155,7 +157,7 @@ async def test_retried_message_remains_head(shard: Shard):
     assert (await shard.claim()).payload == b"2"
 
 
-async def test_last_error_is_kept_until_head_is_removed(shard: Shard):
+async def test_last_error_is_kept_until_the_failed_message_is_removed(shard: Shard):
     await shard.publish("group", b"1", b"2")
     for error, stored in (
         ("first", "first"),

@@ -132,7 +132,7 @@ async def test_stopping_and_starting_queue_does_not_change_group_states(shard: S
                 check(shard)
 
 
-async def test_pause_and_resume_work_while_stopped(shard: Shard):
+async def test_groups_can_be_paused_and_resumed_while_the_queue_is_stopped(shard: Shard):
     await shard.publish_many([("paused", b"1", 0), ("live", b"1", 0)])
     await pause(shard, "paused")
     await stop(shard)
@@ -145,7 +145,7 @@ async def test_pause_and_resume_work_while_stopped(shard: Shard):
     assert [lease.group for lease in await shard.claim_all()] == ["paused"]
 
 
-async def test_stop_suspends_group_dead_lettering(shard: Shard):
+async def test_group_is_not_dead_lettered_while_the_queue_is_stopped(shard: Shard):
     await fail_group(shard, 3)
     await stop(shard)
     assert (await shard.transport.turn("worker", [], 5, visibility=30)).dead_lettered == []
@@ -208,7 +208,7 @@ async def test_stop_and_rate_flags_are_not_listed_as_paused_groups(shard: Shard)
     assert (snapshot.halted, sum(tier.held for tier in snapshot.tiers)) == (0, 1)
 
 
-async def test_stop_and_start_leave_no_keys(shard: Shard):
+async def test_stopping_and_starting_a_queue_leaves_no_keys(shard: Shard):
     await stop(shard)
     await start(shard)
 

@@ -60,7 +60,9 @@ async def test_groups_regain_original_order_once_their_topic_has_a_handler(sync_
     assert {topic.topic for topic in (await get_snapshot(shard)).unhandled} == {"unknown"}
 
 
-async def test_ack_deletes_the_records_of_missing_handlers_and_transient_errors(sync_shard: Shard):
+async def test_ack_clears_the_missing_handler_record_and_the_transient_error_count(
+    sync_shard: Shard,
+):
     shard = sync_shard
     await shard.publish("a", b"1", b"2")
     await park(shard, a="gone")
@@ -77,7 +79,7 @@ async def test_ack_deletes_the_records_of_missing_handlers_and_transient_errors(
     assert (await shard.turn()).leases[0].outages == 0
 
 
-async def test_leftover_count_of_transient_errors_is_ignored(sync_shard: Shard):
+async def test_ordinary_failure_does_not_inherit_a_stale_transient_error_count(sync_shard: Shard):
     shard = sync_shard
     await shard.publish("a")
     shard.redis.hset(shard.named("outages"), "a", "17 1")

@@ -72,7 +72,7 @@ def test_small_groups_are_leased_in_one_call(scripts):
     assert scripts.count("extend") == 1
 
 
-def test_batches_of_same_size_are_leased_in_one_call(leased, scripts):
+def test_consecutive_batches_of_the_same_size_need_only_one_extend_call(leased, scripts):
     send("g", ["small"] * 10 + ["large"] * 5)
 
     drain_queue()
@@ -81,7 +81,7 @@ def test_batches_of_same_size_are_leased_in_one_call(leased, scripts):
     assert scripts.count("extend") == 2  # The first batch of each size.
 
 
-def test_read_ahead_is_minimal_if_a_group_alternates_between_topics(leased):
+def test_few_messages_are_leased_in_advance_if_a_group_alternates_between_topics(leased):
     send("g", ["plain", "large"] * 30)
 
     drain_queue()
@@ -127,7 +127,7 @@ def test_leases_are_extended_in_several_calls_if_needed(monkeypatch):
         ({"rates": Rates(group=Rate(10**10, 3))}, [3, 3]),
     ],
 )
-def test_extend_respects_limits(options, added):
+def test_adding_messages_to_a_lease_respects_limits(options, added):
     for group in "ab":
         send(group, ["large"] * 6)
 
@@ -135,7 +135,7 @@ def test_extend_respects_limits(options, added):
 
 
 @pytest.mark.parametrize("change", ["released", "paused", "stopped", "widened", "extended"])
-def test_extend_is_noop_if_group_or_lease_has_changed(change):
+def test_no_messages_are_added_to_a_lease_if_the_group_or_lease_has_changed(change):
     send("g", ["large"] * 6)
     lease = claim().lease
     {

@@ -83,7 +83,7 @@ class EmptyClient(FakeClient):
 
 
 def make_dispatcher(*clients: ShardClient, **options: Any) -> tuple[Dispatcher, PrefetchQueue]:
-    """Return an unstarted dispatcher that treats handlers as fast, and its prefetch queue."""
+    """Return an unstarted dispatcher and its prefetch queue, primed to expect fast handlers."""
     dispatcher = Dispatcher(
         clients,
         SimpleNamespace(track=lambda _: None),  # type: ignore[arg-type]
@@ -109,7 +109,7 @@ def record_fetches(count: int, **options: Any) -> list[str]:
     return events
 
 
-def test_next_fetch_is_sent_before_leases_of_previous_fetch_are_dispatched() -> None:
+def test_next_fetch_is_sent_before_fetched_messages_are_dispatched() -> None:
     expected = ["a1 begins", "a1 ends", "a2 begins", "a1 dispatched", "a2 ends"]
     assert record_fetches(1, concurrency=2) == expected
 

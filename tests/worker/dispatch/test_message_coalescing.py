@@ -202,7 +202,7 @@ def test_superseded_messages_are_not_redelivered_after_crash(harness):
     assert (heads([item]), item.lease.crashes, harness.group("g").depth) == ([5], 1, 1)
 
 
-def test_superseding_failed_message_resets_attempts(harness):
+def test_attempt_count_is_reset_when_a_failed_message_is_superseded(harness):
     harness.publish("edit", n=1)
     client = make_client(harness)
     client.transport.settle(Settlement.retry(fetch(client)[0].lease, 0, "boom"))
@@ -334,7 +334,7 @@ def test_full_batch_is_delivered_before_window_ends(harness, count, max_batch):
     assert heads(fetch(make_client(harness, max_batch))) == [0]
 
 
-def test_periodic_check_of_batching_windows_is_throttled_and_covers_all_groups(harness):
+def test_sweep_of_batching_windows_is_throttled_and_covers_all_groups(harness):
     client, window = make_client(harness), Window("batch", HOUR_MS, 3)
     harness.publish_numbered("batch", [f"g{n:04}" for n in range(1100)], 1)
     assert fetch(client) + fetch(client) + fetch(client) == []
@@ -346,7 +346,7 @@ def test_periodic_check_of_batching_windows_is_throttled_and_covers_all_groups(h
 
 
 @pytest.mark.parametrize("last_group", ["a", "c"])
-def test_groups_of_a_cross_group_batch_share_a_batching_window(harness, last_group):
+def test_groups_that_are_batched_together_share_a_batching_window(harness, last_group):
     client = make_client(harness)
     for group in "ab":
         harness.publish("mixed", group, n=0)
@@ -409,7 +409,7 @@ def batch(deliveries):
 
 
 @pytest.mark.long
-def test_workers_wait_for_windows_except_in_burst_mode(harness):
+def test_worker_waits_for_batching_windows_except_in_burst_mode(harness):
     def wait_for_call(number: int) -> list[int]:
         return harness.traces.wait_for("called", number)[number - 1].numbers
 

@@ -119,7 +119,7 @@ def test_leases_on_all_shards_are_released_after_crash_or_shutdown(
     assert f"Recovered 1 group in shard 3 of queue {harness.queue!r}" in worker.log
 
 
-def test_worker_adapts_during_resharding_and_then_exits_if_its_settings_are_outdated(
+def test_worker_with_outdated_shards_setting_runs_until_resharding_finishes(
     harness: WorkerHarness,
 ) -> None:
     harness.config.constants |= FAST_HEARTBEATS | NO_POLLING
@@ -280,7 +280,7 @@ def test_worker_polls_unwatched_shard_when_another_worker_reports_a_backlog(
     )
 
 
-def test_lease_holder_counts_as_alive_before_its_first_heartbeat_on_the_shard(
+def test_worker_that_holds_a_lease_counts_as_alive_before_its_first_heartbeat_on_that_shard(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(SHARDS=4)

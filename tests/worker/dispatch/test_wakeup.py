@@ -48,7 +48,9 @@ def test_publish_wakes_partly_busy_worker(idle: WorkerHarness, group: str) -> No
     idle.open_gate(group)
 
 
-def test_resume_start_and_rate_change_wake_worker(idle: WorkerHarness, group: str) -> None:
+def test_worker_wakes_when_a_group_is_resumed_the_queue_is_started_or_a_rate_changes(
+    idle: WorkerHarness, group: str
+) -> None:
     queue = get_queue(idle.queue)
     for n, (block, unblock) in enumerate(
         (

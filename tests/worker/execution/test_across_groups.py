@@ -215,7 +215,7 @@ class Reading(TypedDict):
     value: int
 
 
-def test_retries_of_a_split_batch_get_unmodified_payloads_and_omit_invalid_ones(drain):
+def test_splitting_a_batch_restores_modified_payloads_and_skips_invalid_ones(drain):
     pytest.importorskip("msgspec")
     stored = []
 
@@ -235,7 +235,7 @@ def test_retries_of_a_split_batch_get_unmodified_payloads_and_omit_invalid_ones(
     assert remaining("abc") == {"b": ("halted", 1)}
 
 
-def test_groups_are_retried_separately_after_transient_error(drain, default_client):
+def test_groups_in_a_batch_are_retried_separately_after_a_transient_error(drain, default_client):
     def process(delivery):
         if delivery.deliveries == 1:
             raise ConnectionError
@@ -259,7 +259,7 @@ def test_max_crashes_of_one_disables_cross_group_batches(drain):
     assert calls == ["a", "b"]
 
 
-def test_message_with_max_crashes_of_one_is_not_leased_while_a_batch_runs():
+def test_message_that_must_run_alone_is_not_leased_while_a_batch_runs():
     states = []
     calls = declare(lambda _: states.append(remaining("b")), batch=3)
     handler("fragile", max_crashes=1)(lambda delivery: calls.append(delivery.payload))
@@ -282,7 +282,7 @@ def test_message_with_max_crashes_of_one_is_not_leased_while_a_batch_runs():
         (["recycling", "SIGTERM"], dict.fromkeys("abcde", ("due", 0))),
     ],
 )
-def test_failed_batch_is_still_split_during_recycling_but_not_after_sigterm(reasons, expected):
+def test_failed_batch_is_split_during_process_recycling_but_not_after_sigterm(reasons, expected):
     dispatchers = []
 
     def stop_and_fail(delivery):

@@ -399,7 +399,7 @@ def test_process_is_restarted_and_batch_is_split_if_the_batch_times_out(
 # Lost leases -----------------------------------------------------------------------------------
 
 
-def test_lost_lease_stops_batch_and_sends_signal_for_each_started_message(
+def test_losing_a_lease_stops_the_batch_and_sends_lease_lost_for_each_started_message(
     batching: WorkerHarness,
 ) -> None:
     for topic in ("batch", "batch.async"):
@@ -472,7 +472,7 @@ def test_no_group_is_acked_if_batch_handler_returns_early_after_losing_one_lease
     assert sorted(delivery_counts(batching.wait_for_ended(3))) == [(n, 1, 1, 0) for n in range(3)]
 
 
-def test_leases_of_other_topics_are_released_while_a_cross_group_batch_is_slow(
+def test_slow_cross_group_batch_causes_leases_for_other_topics_to_be_released(
     batching: WorkerHarness,
 ) -> None:
     batching.publish("mixed", "a", n=0)
@@ -531,7 +531,7 @@ def test_timeout_resets_between_messages(in_flight: InFlight) -> None:
     )
 
 
-def test_next_delivery_has_lease_lost_set_if_the_lease_is_lost_between_messages(
+def test_lease_lost_between_two_messages_is_reported_to_the_second_handler_call(
     in_flight: InFlight,
 ) -> None:
     seen: list[Delivery] = []

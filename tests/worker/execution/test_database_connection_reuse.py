@@ -46,7 +46,7 @@ def test_invalid_conn_max_age_is_rejected(value: str) -> None:
         pytest.param(["--conn-max-age", 0], "", MESSAGES * 2, 0, marks=pytest.mark.long),
     ],
 )
-def test_worker_reuses_connections_with_conn_max_age_and_warns_once_without_it(
+def test_worker_reuses_connections_if_conn_max_age_is_set_and_warns_otherwise(
     postgresql: PostgreSQL,
     harness: WorkerHarness,
     *,
@@ -66,7 +66,7 @@ def test_worker_reuses_connections_with_conn_max_age_and_warns_once_without_it(
     assert worker.log.count("--conn-max-age") == warnings
 
 
-def test_conn_max_age_applies_to_open_connections_but_not_pools(
+def test_conn_max_age_applies_to_open_connections_unless_they_are_pooled(
     tmp_path: Path, django_db_blocker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for settings in connections.settings.values():
@@ -103,7 +103,7 @@ def get_fixes(database: Database, role: str = "handler", **settings: Any) -> lis
 
 
 @requires_postgresql
-def test_reconnect_warning_is_omitted_for_sqlite_and_pools_and_for_the_outbox_relay(
+def test_reconnect_warning_is_not_given_for_sqlite_pooled_connections_or_the_relay(
     postgresql: PostgreSQL, tmp_path: Path, django_db_blocker
 ) -> None:
     with django_db_blocker.unblock():

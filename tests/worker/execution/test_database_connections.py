@@ -26,7 +26,7 @@ PERSISTENT = {"CONN_MAX_AGE": None}
 
 @pytest.fixture(params=DATABASE_PARAMS)
 def database(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Database]:
-    """Each available database backend."""
+    """Run the test on each available database backend."""
     database: Database = SQLite(tmp_path) if request.param == "sqlite" else PostgreSQL()
     try:
         yield database

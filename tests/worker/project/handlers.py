@@ -504,7 +504,7 @@ def leave_open(delivery: Delivery) -> None:
 
 
 def autocommit_off(delivery: Delivery) -> None:
-    """Leave autocommit off, with a row that was never committed."""
+    """Turn autocommit off, write a row and return without committing."""
     transaction.set_autocommit(False)
     write_note()
     traces.record("ended", delivery)

@@ -162,7 +162,7 @@ def test_processes_shut_down_gracefully_when_supervisor_dies(
 # Misbehaving handlers ---------------------------------------------------------------------
 
 
-def test_process_is_restarted_and_a_crash_is_counted_if_the_event_loop_stops(
+def test_stopped_event_loop_counts_as_a_crash_and_restarts_the_process(
     harness: WorkerHarness,
 ) -> None:
     worker = harness.start_worker()
@@ -197,7 +197,7 @@ def test_forked_child_exits_after_handler(harness: WorkerHarness) -> None:
 
 
 @pytest.mark.failure_mode(row=7)
-def test_process_is_restarted_and_a_crash_is_counted_if_a_handler_times_out(
+def test_handler_timeout_counts_as_a_crash_and_restarts_the_process(
     harness: WorkerHarness,
 ) -> None:
     harness.publish("gate", "neighbour")
@@ -269,7 +269,7 @@ def test_result_from_stale_lease_does_not_affect_new_lease_holder(
 
 
 @pytest.mark.failure_mode(row=2)
-def test_result_from_stale_lease_does_not_ack_next_message(
+def test_late_ack_from_an_expired_lease_does_not_affect_the_next_message(
     harness: WorkerHarness,
 ) -> None:
     harness.publish("gate", n=0)

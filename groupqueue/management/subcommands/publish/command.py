@@ -249,7 +249,10 @@ class _GroupFormatter(string.Formatter):
     """Formats group name templates, accepting only non-empty strings and integers."""
 
     def format_field(self, value: Any, format_spec: str) -> str:
-        """Reject values such as None, which would put unrelated payloads in the same group."""
+        """Format a field, which must be a non-empty string or an integer.
+
+        Values such as None are rejected because they would put unrelated payloads in one group.
+        """
         if type(value) not in (str, int) or value == "":
             raise InvalidMessage(
                 "a field used in the group name must be a non-empty string or an integer, got"
@@ -420,8 +423,8 @@ def _dedup_window(text: str) -> float:
     seconds = arguments.duration(text)
     if seconds < 1:
         raise argparse.ArgumentTypeError(
-            f"must be at least 1 second, got {text!r}. Duplicate detection cannot be turned off;"
-            " to publish the same file again, use --run with a new name"
+            f"must be at least 1 second, got {text!r}. If you are trying to turn off duplicate"
+            " detection to publish a file again, use --run with a new name"
         )
     return seconds
 

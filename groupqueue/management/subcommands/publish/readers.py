@@ -322,7 +322,7 @@ def _width(row: Sequence[str]) -> int:
 
 
 def _most_common_width(sample: Sequence[str], delimiter: str) -> tuple[int, int]:
-    """Return (row count, width) for the most common row width."""
+    """Return the most common number of cells per row, as (number of rows, number of cells)."""
     widths = Counter(_width(row) for _, row, _ in _read_rows(sample, delimiter))
     widths.pop(0, None)
     return max(((count, width) for width, count in widths.items()), default=(0, 0))

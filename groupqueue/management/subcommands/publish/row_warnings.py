@@ -18,10 +18,10 @@ _MISSING_VALUE = re.compile(r"(?i:#?n/a|nan|null)|None|<NA>|\\N|#[A-Z/0]+[!?]")
 def find_suspicious_rows(
     records: Iterator[InputRecord], group_columns: Collection[str], *, is_table: bool, limit: int
 ) -> tuple[list[tuple[int, str]], int]:
-    """Return (line number, warning) pairs, and the number of warnings that were omitted.
+    """Return a list of (line number, warning) pairs, and the number of omitted warnings.
 
-    At most `limit` warnings about the fields that form the group name are returned. Other warnings
-    are always returned.
+    `limit` only applies to warnings about the fields used in the group name. Other warnings are
+    never omitted.
     """
     sample = list(itertools.islice(records, SAMPLE_ROWS))
     units = sample[0] if is_table and sample and _is_units_row(sample[0], sample[1:]) else None
