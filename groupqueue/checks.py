@@ -182,7 +182,7 @@ def get_retry_warnings(owner: str, policies: list[RetryPolicy]) -> Messages:
             id=f"{TAG}.W013",
         )
         for policy in policies
-        if policy.gives_up_early()
+        if policy.exhausts_attempts_before_max_block()
     ]
 
 

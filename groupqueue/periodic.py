@@ -17,7 +17,7 @@ from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.partial_reads import read_shards
 from groupqueue.core.inspection.snapshot import GroupView, decode_group
 from groupqueue.core.messages import Envelope, Outgoing, from_epoch_ms
-from groupqueue.core.periodic_schedules import Schedule, ScheduleState, Upcoming, tick_payload
+from groupqueue.core.periodic_schedules import Schedule, ScheduleState, ScheduleStatus, tick_payload
 from groupqueue.core.shard_router import Shards
 from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import GroupFull, GroupQueueError, InvalidArgument, ServerUnavailable
@@ -46,7 +46,7 @@ def scheduled_handlers(queue: str) -> list[ScheduledHandler]:
     ]
 
 
-def upcoming(queue: Queue) -> list[Upcoming]:
+def upcoming(queue: Queue) -> list[ScheduleStatus]:
     """Return the status of a queue's schedules, ordered by next run."""
     layout = queue.shards.layout
     by_route = defaultdict(list)
@@ -125,13 +125,15 @@ def tick_flow(
         arrival=config.arrival,
         max_group_depth=config.max_group_depth or 0,
     )
-    return config.shards.of_group(schedule.group, tick)
+    return config.shards.run_for_group(schedule.group, tick)
 
 
-def status_flow(shards: Shards, scheduled: Sequence[ScheduledHandler]) -> Flow[list[Upcoming]]:
+def status_flow(
+    shards: Shards, scheduled: Sequence[ScheduledHandler]
+) -> Flow[list[ScheduleStatus]]:
     """Read the last tick of up to 200 schedules, and the state of each schedule's group."""
 
-    def read(prefix: str, indexes: list[int]) -> Flow[list[Upcoming]]:
+    def read(prefix: str, indexes: list[int]) -> Flow[list[ScheduleStatus]]:
         local = [scheduled[index] for index in indexes]
         last = yield calls.ticks(prefix, [handler.topic for handler, _ in local])
         now_ms, rows = yield calls.describe(prefix, [schedule.group for _, schedule in local])
@@ -147,7 +149,7 @@ def status_flow(shards: Shards, scheduled: Sequence[ScheduledHandler]) -> Flow[l
             for (handler, schedule), tick, group in zip(local, last.ticks, groups, strict=True)
         ]
 
-    return shards.of_groups([schedule.group for _, schedule in scheduled], read)
+    return shards.run_for_groups([schedule.group for _, schedule in scheduled], read)
 
 
 def log_halted(handler: Handler[Any], schedule: Schedule) -> None:
@@ -166,7 +168,7 @@ def log_halted(handler: Handler[Any], schedule: Schedule) -> None:
     )
 
 
-def _read_statuses(queue: Queue, scheduled: Sequence[ScheduledHandler]) -> list[Upcoming]:
+def _read_statuses(queue: Queue, scheduled: Sequence[ScheduledHandler]) -> list[ScheduleStatus]:
     try:
         return queue.run(status_flow(queue.shards, scheduled))
     except ServerUnavailable:
@@ -180,8 +182,10 @@ def _read_statuses(queue: Queue, scheduled: Sequence[ScheduledHandler]) -> list[
     return [_unknown_status(handler, schedule, now) for handler, schedule in scheduled]
 
 
-def _unknown_status(handler: Handler[Any], schedule: Schedule, now: datetime.datetime) -> Upcoming:
-    return Upcoming(
+def _unknown_status(
+    handler: Handler[Any], schedule: Schedule, now: datetime.datetime
+) -> ScheduleStatus:
+    return ScheduleStatus(
         topic=handler.topic,
         group=schedule.group,
         times=str(schedule.times),

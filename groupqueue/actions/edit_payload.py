@@ -65,7 +65,7 @@ class EditableMessage:
 def read(queue: Queue, group: str, message_id: str = "") -> EditableMessage | ActionResult:
     """Return a group's halted message, or a result that explains why it can't be edited."""
     config, halted_id = conf.get_config(queue.name), queue.explain(group).halted_id
-    flow = queue.shards.of_group(
+    flow = queue.shards.run_for_group(
         group, lambda prefix: read_halted_head(prefix, group, message_id or halted_id)
     )
     if not halted_id or not (lease := queue.run(flow)):
@@ -106,7 +106,7 @@ def edit(
         return _reject("changed", group)
     lease, body = message.lease, _encode(message, text, conf.get_config(queue.name))
     has_successor = _has_successor(queue, message)
-    flow = queue.shards.of_group(
+    flow = queue.shards.run_for_group(
         group, lambda prefix: calls.edit(prefix, group, lease.id, lease.payload, body)
     )
     if (outcome := queue.run(flow)) != "ok":

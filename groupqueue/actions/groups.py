@@ -79,7 +79,7 @@ def release(
     `max_token`.
     """
     holder = context.queue.explain(group).group.holder
-    flow = context.queue.shards.of_group(
+    flow = context.queue.shards.run_for_group(
         group, lambda prefix: calls.release(prefix, group, token, max_token=max_token)
     )
     if not context.queue.run(flow):

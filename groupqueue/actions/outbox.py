@@ -117,7 +117,7 @@ def _delete_row(queue: Queue, row: OutboxRow) -> bool:
         return bool(stored.exclude(refused="")._raw_delete(using))
     # Rows are relayed without locking. Withdraw the message in Redis first to avoid a race.
     database = queries.get_database_name(using)
-    flow = queue.shards.of_group(
+    flow = queue.shards.run_for_group(
         row.group, lambda prefix: calls.withdraw(prefix, row.group, row.id, database)
     )
     if is_withdrawn := queue.run(flow):

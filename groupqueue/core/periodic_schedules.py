@@ -122,7 +122,7 @@ def tick_payload(tick: datetime.datetime) -> dict[str, str]:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Upcoming:
+class ScheduleStatus:
     """The status of a periodic handler's schedule.
 
     Attributes:

@@ -52,7 +52,7 @@ class RetryPolicy:
             return float("inf")
         return self.max_block_seconds - blocked_seconds
 
-    def gives_up_early(self) -> bool:
+    def exhausts_attempts_before_max_block(self) -> bool:
         """Return whether the attempts run out before `max_block` is reached.
 
         This is always False if the attempt limit was set explicitly.
@@ -60,14 +60,18 @@ class RetryPolicy:
         # An explicit attempt limit clears outage_seconds.
         if self.max_block_seconds is None or self.outage_seconds is None:
             return False
-        growing = min(self.max_attempts, 60)
-        total = sum(self.backoff_seconds(failures, 1) for failures in range(1, growing))
-        total += (self.max_attempts - growing) * self.backoff_cap_seconds
+        exponential_attempts = min(self.max_attempts, 60)
+        total = sum(
+            self.backoff_seconds(failures, 1) for failures in range(1, exponential_attempts)
+        )
+        total += (self.max_attempts - exponential_attempts) * self.backoff_cap_seconds
         return total < self.max_block_seconds
 
-    def outage_left_seconds(self, lasted_seconds: float) -> float:
+    def outage_left_seconds(self, elapsed_seconds: float) -> float:
         """Return the time left in the retry window for transient errors."""
-        return float("inf") if self.outage_seconds is None else self.outage_seconds - lasted_seconds
+        return (
+            float("inf") if self.outage_seconds is None else self.outage_seconds - elapsed_seconds
+        )
 
     def is_outage(self, error: BaseException) -> bool:
         """Return whether an error is transient.

@@ -92,13 +92,15 @@ class Shards:
             results.append((yield from self.at(len(results), make)))
         return results
 
-    def of_group(self, group: str, make: ShardOperation[T], *, adds: bool = False) -> Flow[T]:
+    def run_for_group(
+        self, group: str, make: ShardOperation[T], *, append_only: bool = False
+    ) -> Flow[T]:
         """Run an operation on a group's shard, waiting if the group is being migrated.
 
-        Pass `adds=True` if the operation only appends to the group. Like a publish, it then spends
-        less time waiting for a migration than other operations do.
+        Pass `append_only=True` if the operation only appends to the group. Like a publish, it then
+        spends less time waiting for a migration than other operations do.
         """
-        subject = f"+{group}" if adds else f"#{group}"
+        subject = f"+{group}" if append_only else f"#{group}"
 
         def attempt(layout: Layout) -> Flow[T]:
             has_left = False
@@ -114,7 +116,7 @@ class Shards:
 
         return self._retry_on_layout_change(attempt)
 
-    def of_groups(
+    def run_for_groups(
         self, groups: Sequence[str], make: Callable[[str, list[int]], Flow[Sequence[T]]]
     ) -> Flow[list[T]]:
         """Return one result per group, in order, batching the calls by shard.
@@ -135,7 +137,7 @@ class Shards:
                     return make(prefix, indexes)
 
                 if layout.is_changing:
-                    shard_results = yield from self.of_group(groups[key], operation)
+                    shard_results = yield from self.run_for_group(groups[key], operation)
                 else:
                     shard_results = yield from self._run_routed(key, operation, layout)
                 results.update(zip(indexes, shard_results, strict=True))
@@ -143,7 +145,7 @@ class Shards:
 
         return self._retry_on_layout_change(attempt)
 
-    def of_message(
+    def run_for_message(
         self, message_id: str, make: ShardOperation[T], is_found: Callable[[T], bool]
     ) -> Flow[T]:
         """Run an operation on each shard in turn until the message is found.
@@ -202,7 +204,7 @@ class Shards:
 
         return self._retry_on_layout_change(attempt)
 
-    def learn(self, refusal: WrongShards | None = None) -> Flow[Layout]:
+    def refresh_layout(self, rejection: WrongShards | None = None) -> Flow[Layout]:
         """Refresh the shard layout. An unused queue is initialized from the SHARDS setting.
 
         If a shard has rejected a call, its layout is compared with that of shard 0, and the newer
@@ -211,20 +213,20 @@ class Shards:
         If shard 0 is unavailable, the rejecting shard's layout is used if it is newer than the one
         this process has. That is safe because shards reject calls routed with the wrong layout.
         """
-        reported = refusal.stored if refusal else ""
+        reported = rejection.stored if rejection else ""
         initial = Layout(self.setting, version=1).stored if self.setting > 1 else ""
-        offered = Layout.read(reported)
-        is_newer = offered.version > self.layout.version
-        is_usable = is_newer and self.setting in (offered.shards, offered.former)
+        reported_layout = Layout.read(reported)
+        is_newer = reported_layout.version > self.layout.version
+        is_usable = is_newer and self.setting in (reported_layout.shards, reported_layout.former)
         call = _unconfirmed(calls.layout(self.prefix(0), reported, if_unused=initial))
         try:
             layout = yield dataclasses.replace(call, patient=not is_usable)
         except ServerUnavailable:
             if not is_usable:
                 raise
-            layout = offered
-        if refusal and refusal.shard and layout.stored != reported:
-            yield _unconfirmed(calls.layout(self.prefix(refusal.shard), layout.stored))
+            layout = reported_layout
+        if rejection and rejection.shard and layout.stored != reported:
+            yield _unconfirmed(calls.layout(self.prefix(rejection.shard), layout.stored))
         if self.setting not in (layout.shards, layout.former):
             raise WrongShards(
                 f"GROUPQUEUE[{self.queue!r}]['SHARDS'] is {self.setting} in this process, but the"
@@ -234,7 +236,7 @@ class Shards:
         self.layout = layout
         return self.layout
 
-    def refuse_while_changing(self, what: str) -> None:
+    def check_not_resharding(self, what: str) -> None:
         """Raise ServerUnavailable during resharding. Call this inside a `ShardOperation`."""
         if self.layout.is_changing:
             raise self._resharding_error(
@@ -246,7 +248,7 @@ class Shards:
             try:
                 return (yield from attempt(self.layout))
             except WrongShards as error:
-                yield from self.learn(error)
+                yield from self.refresh_layout(error)
         return (yield from attempt(self.layout))
 
     def _run_routed(

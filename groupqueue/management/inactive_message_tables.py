@@ -64,9 +64,9 @@ def format_history(history: History) -> str:
         for entry in history.entries
     ]
     columns = ("finished", *_COLUMNS, "outcome", "attempts", "duration", "worker")
-    reach = f"goes back to {format_time(history.since)}" if history.since else "is empty"
+    coverage = f"goes back to {format_time(history.since)}" if history.since else "is empty"
     table = output.table(columns, rows, empty="no record of finished messages")
-    return f"{table}\nthe history {reach}"
+    return f"{table}\nthe history {coverage}"
 
 
 def _names(*names: str) -> tuple[str, ...]:

@@ -160,7 +160,7 @@ def _check_fences(deliveries: list[Delivery], state: inbox_queries.State) -> Non
 def _owns_lock(delivery: Delivery) -> bool:
     """Ask Redis whether a delivery's lease is the current one."""
     name = delivery.place.decode(errors="surrogateescape")
-    flow = conf.get_config(delivery.queue).shards.of_group(
+    flow = conf.get_config(delivery.queue).shards.run_for_group(
         name, lambda prefix: calls.explain(prefix, name, decode_explanation)
     )
     return get_queue(delivery.queue).run(flow).group.token == delivery.fencing_token

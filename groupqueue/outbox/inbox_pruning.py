@@ -109,7 +109,7 @@ class InboxPruner:
                     unread = Q((f"{time_field}__gte", last_ms))
                     unread &= ~Q((time_field, last_ms), pk__lte=last_pk)
                 yield 0.0
-            if not batch or (yield from self._config.shards.learn()).is_changing:
+            if not batch or (yield from self._config.shards.refresh_layout()).is_changing:
                 return
             scan_size = min(4 * scan_size, MESSAGES_PER_SCAN)
             is_stored = yield from self._check(batch)
@@ -139,7 +139,7 @@ class InboxPruner:
             local = [batch[index] for index in indexes]
             messages = [(row.group, message_id) for row in local for message_id in row.message_ids]
             try:
-                shards.refuse_while_changing("pruning the inbox")
+                shards.check_not_resharding("pruning the inbox")
                 stored_ids = yield from find_stored(prefix, messages, include_dead=True)
             except ServerUnavailable:
                 stored_ids = None
@@ -148,7 +148,7 @@ class InboxPruner:
             stored_ids |= in_outbox
             return [not stored_ids.isdisjoint(row.message_ids) for row in local]
 
-        results = yield from shards.of_groups([row.group for row in batch], check_shard)
+        results = yield from shards.run_for_groups([row.group for row in batch], check_shard)
         return {row.pk: result for row, result in zip(batch, results, strict=True)}
 
 

@@ -187,7 +187,7 @@ class Attempt:
             return
         lease = self._delivery.lease
         kept_ms = self._options.get_retention_ms(is_finished=state in ("FAILED", "SUCCESSFUL"))
-        flow = self._config.shards.of_group(
+        flow = self._config.shards.run_for_group(
             lease.group,
             lambda prefix: calls.record(
                 prefix, lease, state, detail, kept_ms=kept_ms, unrecorded=unrecorded

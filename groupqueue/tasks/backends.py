@@ -212,7 +212,9 @@ class GroupQueueBackend(_BaseGroupBackend):
             return replace(call, patient=not config.outbox)
 
         try:
-            publishing.run(config.name, config.shards.of_group(group, record, adds=True))
+            publishing.run(
+                config.name, config.shards.run_for_group(group, record, append_only=True)
+            )
         except GroupQueueError as error:
             # The task is already queued. Raising could make the caller enqueue it twice.
             log.warning(
@@ -337,7 +339,7 @@ def _may_be_waiting(queue: str, record: TaskRecord, message_id: str) -> bool:
     search = partial(find_stored, messages=[(record.group, message_id)], include_dead=False)
     shards = conf.get_config(queue).shards
     for _ in range(MAX_SEARCHES):
-        found = publishing.run(queue, shards.of_group(record.group, search))
+        found = publishing.run(queue, shards.run_for_group(record.group, search))
         if found is not None:
             return bool(found)
     # Redrives kept invalidating the search. Only report a failure that was recorded.
@@ -347,5 +349,5 @@ def _may_be_waiting(queue: str, record: TaskRecord, message_id: str) -> bool:
 def _read_record(queue: str, message_id: str) -> TaskRecord | None:
     make_call = partial(calls.result, message_id=message_id)
     return publishing.run(
-        queue, conf.get_config(queue).shards.of_message(message_id, make_call, bool)
+        queue, conf.get_config(queue).shards.run_for_message(message_id, make_call, bool)
     )

@@ -171,7 +171,7 @@ class _InlineWorker:
         self._config = get_config(queue)
         self._transport = get_transport(queue)
         self._shares = ClaimShares(WorkerOptions(queues=(queue,)), self._config)
-        get_queue(queue).run(self._config.shards.learn())
+        get_queue(queue).run(self._config.shards.refresh_layout())
         self._prefixes = deque(self._config.shards.prefixes)
         """The shards in round-robin order."""
         for prefix in self._prefixes:

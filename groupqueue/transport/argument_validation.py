@@ -23,10 +23,12 @@ def check_shard(prefix: object, arrival: object, max_group_depth: object) -> Non
     validate_integer("max_group_depth", max_group_depth, 0)
 
 
-def check_failover(patience: object, confirm: object) -> None:
+def check_failover(failover_patience: object, confirm: object) -> None:
     """Raise InvalidArgument if a failover option is invalid."""
     expected = f"from 0 to {MAX_FAILOVER_SECONDS} seconds"
-    validate_number("failover_patience", patience, 0, MAX_FAILOVER_SECONDS, expected=expected)
+    validate_number(
+        "failover_patience", failover_patience, 0, MAX_FAILOVER_SECONDS, expected=expected
+    )
     validate_integer("confirm", confirm, 0)
 
 

@@ -121,20 +121,21 @@ class Transport(ABC, Generic[N]):
     def _new_node(self, client: Any) -> N:
         """Return a node with its own connection pool for the client's server."""
 
-    def _node(self, cluster: Cluster, address: Address, *, quick: bool = False) -> N:
+    def _node(self, cluster: Cluster, address: Address, *, short_timeout: bool = False) -> N:
         """Return the client for a cluster node.
 
-        If `quick` is true, the client uses the short timeout that is meant for cluster discovery.
+        If `short_timeout` is true, the client uses the short timeout that is meant for cluster
+        discovery.
         """
-        if node := self._nodes.get((address, quick)):
+        if node := self._nodes.get((address, short_timeout)):
             return node
         node = self._new_node(cluster.client_at(address))
-        if quick:
+        if short_timeout:
             node.client.connection_pool.connection_kwargs.update(
                 socket_timeout=DISCOVERY_TIMEOUT_SECONDS,
                 socket_connect_timeout=DISCOVERY_TIMEOUT_SECONDS,
             )
-        return self._nodes.setdefault((address, quick), node)
+        return self._nodes.setdefault((address, short_timeout), node)
 
     def _discovery_flow(self, cluster: Cluster, prefix: str) -> Generator[Any, Any, Address]:
         """Refresh the slot map and return a shard's primary.
@@ -142,12 +143,12 @@ class Transport(ABC, Generic[N]):
         The steps of this flow are node methods rather than script calls. Run it with `call_step`.
         """
         search = PrimarySearch(cluster, prefix, self._health.is_frozen)
-        for address, quick in search:
+        for address, short_timeout in search:
             started_at = time.monotonic()
-            reply = yield self._node(cluster, address, quick=quick).read_slots
+            reply = yield self._node(cluster, address, short_timeout=short_timeout).read_slots
             with search.track_query(address):
                 if isinstance(reply, Exception):
-                    if not quick:  # A node that exceeds the short timeout may only be slow.
+                    if not short_timeout:  # A node that exceeds the short timeout may only be slow.
                         self._record_error(address, self.prefix, reply, started_at)
                     raise reply
                 cluster.update_slots(address, reply)

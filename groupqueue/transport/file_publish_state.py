@@ -22,8 +22,8 @@ _NO_MESSAGE = "0" * 32
 def count_duplicates(queue: str, messages: Sequence[Outgoing]) -> int:
     """Return how many of these messages have a dedup key that is in use."""
     shards = get_config(queue).shards
-    layout = run_flow(shards.learn(), get_transport(queue).perform, time.sleep)
-    shards.refuse_while_changing("checking for duplicates")
+    layout = run_flow(shards.refresh_layout(), get_transport(queue).perform, time.sleep)
+    shards.check_not_resharding("checking for duplicates")
     names: dict[int, list[str]] = {}
     for message in messages:
         if key := message.dedup_key:

@@ -29,7 +29,7 @@ class RecyclingLimits:
         self._max_bytes = options.max_memory_per_child
         self._threads = options.concurrency
         self._report = report
-        self._has_asked = False
+        self._has_requested_recycle = False
         self._next_check_at = 0.0
         if self._max_bytes and (used_bytes := get_resident_bytes()) > self._max_bytes:
             report({"initial_bytes": used_bytes})
@@ -37,14 +37,14 @@ class RecyclingLimits:
 
     def check(self) -> None:
         """Request a replacement process if a limit has been reached."""
-        if self._has_asked or not self.messages:
+        if self._has_requested_recycle or not self.messages:
             return
         if self.messages >= self._max_messages:
-            self._ask("reached --max-messages-per-child")
+            self._request_recycle("reached --max-messages-per-child")
         elif self._max_bytes and (now := time.monotonic()) >= self._next_check_at:
             self._next_check_at = now + MEMORY_CHECK_SECONDS
             if (used_bytes := get_resident_bytes()) > self._max_bytes:
-                self._ask(
+                self._request_recycle(
                     f"uses {used_bytes / 2**20:.0f}M of memory, which exceeds"
                     " --max-memory-per-child"
                 )
@@ -53,12 +53,12 @@ class RecyclingLimits:
         """Return `capacity`, reduced so that prefetching doesn't exceed the message limit."""
         if self.is_deferred:
             return capacity
-        if self._has_asked or self.messages >= self._max_messages:
+        if self._has_requested_recycle or self.messages >= self._max_messages:
             return 0
         return min(capacity, max(self._threads, self._max_messages - self.messages))
 
-    def _ask(self, reason: str) -> None:
-        self._has_asked = True
+    def _request_recycle(self, reason: str) -> None:
+        self._has_requested_recycle = True
         self._report({"recycle": f"{reason} (messages: {self.messages:,})"})
 
 

@@ -68,7 +68,7 @@ class Simulation:
             yield 0.0
             if len(self.scheduled) > 10:
                 message_id = self.scheduled.pop(self.random.randrange(10))
-                flow = shards.of_message(
+                flow = shards.run_for_message(
                     message_id, lambda p, i=message_id: calls.cancel(p, i), "ok".__eq__
                 )
                 assert (yield from flow) == "ok"

@@ -339,6 +339,6 @@ def test_new_process_discovers_shard_layout_while_shard_zero_is_unavailable() ->
             raise ServerUnavailable("down")
         return get_transport().perform(call)
 
-    flow = shard_router.Shards("default", 2).of_group(MIGRATING, calls.move_status)
+    flow = shard_router.Shards("default", 2).run_for_group(MIGRATING, calls.move_status)
 
     assert calls.run_flow(flow, perform, print).layout.phase == "moved"

@@ -125,7 +125,7 @@ def _explain_halted_message(explanation: Explanation, context: PageContext) -> E
     group, queue = context.params["group"], context.queue
     subgroup = group + SLOT_SEPARATOR.decode(errors="surrogateescape") + explanation.halted_id
     return queue.run(
-        queue.shards.of_group(
+        queue.shards.run_for_group(
             group, lambda prefix: calls.explain(prefix, subgroup, decode_explanation)
         )
     )
@@ -141,7 +141,7 @@ def _read_status(group: str, message_id: str, context: PageContext) -> MessageSt
 
     `Queue.follow` isn't used, because it may scan the whole group.
     """
-    flow = context.queue.shards.of_group(
+    flow = context.queue.shards.run_for_group(
         group, lambda prefix: read_queued_statuses(prefix, [(group, message_id)])
     )
     return context.queue.run(flow)[0]

@@ -69,9 +69,9 @@ def _outbox_table(rows: Sequence[OutboxRow], context: PageContext) -> Table:
 
 
 def _history_table(history: History, context: PageContext) -> Table:
-    reach = _("The history is empty.")
+    coverage_note = _("The history is empty.")
     if history.since:
-        reach = _("The history goes back to %s.") % formatting.timestamp(history.since).text
+        coverage_note = _("The history goes back to %s.") % formatting.timestamp(history.since).text
     missing = (
         _("No record of finished messages.")
         if history.is_complete
@@ -87,8 +87,8 @@ def _history_table(history: History, context: PageContext) -> Table:
             Column(_("Worker")),
         ),
         rows=[_history_row(entry, context) for entry in history.entries],
-        note=reach if history.entries else "",
-        empty=f"{missing} {reach}",
+        note=coverage_note if history.entries else "",
+        empty=f"{missing} {coverage_note}",
     )
 
 

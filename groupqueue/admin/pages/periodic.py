@@ -8,7 +8,7 @@ from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Button, Column, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
-from groupqueue.core.periodic_schedules import Upcoming
+from groupqueue.core.periodic_schedules import ScheduleStatus
 from groupqueue.periodic import upcoming
 
 
@@ -34,7 +34,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     return [*(_halted_notice(status) for status in statuses if status.state == "halted"), table]
 
 
-def _halted_notice(status: Upcoming) -> Notice:
+def _halted_notice(status: ScheduleStatus) -> Notice:
     topic = formatting.identifier(status.topic).text
     hint = _(
         "Resume the group or skip its first message. To keep a schedule running after a failed run,"
@@ -44,7 +44,7 @@ def _halted_notice(status: Upcoming) -> Notice:
     return Notice(text=text, details=[hint], style="error")
 
 
-def _row(status: Upcoming, context: PageContext) -> Row:
+def _row(status: ScheduleStatus, context: PageContext) -> Row:
     outcomes = {
         "published": _("published"),
         "new": _("not run yet"),

@@ -362,7 +362,7 @@ class Heartbeat(NamedTuple):
     """The number of registered workers."""
     unhandled: int
     """The number of groups parked because of a missing handler. See `adopt()`."""
-    clock_back_ms: int = 0
+    clock_rollback_ms: int = 0
     """How far the server's clock is behind the start of the latest lease, if it was set back."""
     jobs: Sequence[str] = ()
     """The ids of bulk jobs that no live worker is running."""
@@ -383,11 +383,11 @@ def heartbeat(
         arguments += (name, value)
 
     def decode(reply: Reply) -> Heartbeat:
-        _, stored_schema, workers, unhandled, clock_back_ms, unclaimed_jobs, *fleet = reply
+        _, stored_schema, workers, unhandled, clock_rollback_ms, unclaimed_jobs, *fleet = reply
         is_number = stored_schema.isdigit() and len(stored_schema) <= MAX_DIGITS
         schema = int(stored_schema) if is_number else stored_schema.decode(errors="replace")
         jobs = [job_id.decode(errors="replace") for job_id in unclaimed_jobs]
-        return Heartbeat(schema, workers, unhandled, clock_back_ms, jobs, *fleet)
+        return Heartbeat(schema, workers, unhandled, clock_rollback_ms, jobs, *fleet)
 
     return ScriptCall("heartbeat", prefix, arguments, decode, repeatable=True)
 

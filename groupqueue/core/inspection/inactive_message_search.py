@@ -85,7 +85,7 @@ def look_up(
     def scan(prefix: str) -> Flow[_Scan]:
         return _scan_shard(shards, prefix, query, limits)
 
-    scans = [] if query.is_search else [(yield from shards.of_group(query.text, scan))]
+    scans = [] if query.is_search else [(yield from shards.run_for_group(query.text, scan))]
     incomplete: set[LookupSource] = set()
     if query.is_search or shards.layout.is_changing:
         scans = list((yield from read_shards(shards, scan, skipped)).values())

@@ -73,11 +73,13 @@ def read_statuses(
         batch = messages[watched : watched + calls.MAX_FOLLOWED_PER_CALL]
         watched += yield calls.watch(prefix, batch)
     statuses = dict(zip(messages, (yield from read_queued_statuses(prefix, messages)), strict=True))
-    if deep := [message for message, status in statuses.items() if status.state == "unknown"]:
-        stored = yield from find_stored(prefix, deep, include_dead=False)
+    if unresolved := [message for message, status in statuses.items() if status.state == "unknown"]:
+        stored = yield from find_stored(prefix, unresolved, include_dead=False)
         # The messages may have been delivered during the scan.
-        statuses.update(zip(deep, (yield from read_queued_statuses(prefix, deep)), strict=True))
-        for message in deep:
+        statuses.update(
+            zip(unresolved, (yield from read_queued_statuses(prefix, unresolved)), strict=True)
+        )
+        for message in unresolved:
             if stored is not None and statuses[message].state == "unknown":
                 statuses[message] = parse_status("waiting" if message[1] in stored else "gone")
     left = [key for key, status in statuses.items() if status.is_missing or status.state == "dead"]

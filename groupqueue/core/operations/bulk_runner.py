@@ -248,7 +248,7 @@ class _JobRunner:
             upto = self._upto.get(shard) if shard else None
             since = from_epoch_ms(entry_sort_key(upto)[0]) if upto else job.since
             return [
-                (step := plan_resume(group), self._shards.of_group(group.group, step.run))
+                (step := plan_resume(group), self._shards.run_for_group(group.group, step.run))
                 for group in (yield from find_halted(prefix, self._codec, definition.wanted))
                 if group.held_since and group.held_since <= since
             ]
@@ -336,7 +336,7 @@ class _JobRunner:
     def _poll_outcomes(self) -> Flow[None]:
         """Update the counters with the outcomes since the last poll."""
         messages = [(group, message_id) for message_id, group in self._tracked.items()]
-        statuses = yield from self._shards.of_groups(
+        statuses = yield from self._shards.run_for_groups(
             [group for group, _ in messages],
             lambda prefix, indexes: read_queued_statuses(
                 prefix, [messages[index] for index in indexes]

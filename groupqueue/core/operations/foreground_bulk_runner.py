@@ -27,7 +27,7 @@ def resume_halted(
     for index, group in enumerate(groups):
         if index and per_second:
             yield 1 / per_second
-        resumed += yield from shards.of_group(group.group, plan_resume(group).run)
+        resumed += yield from shards.run_for_group(group.group, plan_resume(group).run)
     return resumed
 
 

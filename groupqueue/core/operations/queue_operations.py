@@ -69,7 +69,9 @@ class Operations:
     ) -> Flow[T]:
         """Run `operation(prefix, group, ...)` on a group's shard."""
         name = validate_group(group)
-        return self._shards.of_group(name, lambda prefix: operation(prefix, name, *args, **kwargs))
+        return self._shards.run_for_group(
+            name, lambda prefix: operation(prefix, name, *args, **kwargs)
+        )
 
     def on_first_shard(
         self,
@@ -129,7 +131,7 @@ class Operations:
 
     def cancel(self, message_id: str) -> Flow[bool]:
         """Cancel a scheduled message on whichever shard stores it."""
-        status = yield from self._shards.of_message(
+        status = yield from self._shards.run_for_message(
             message_id,
             lambda prefix: calls.cancel(prefix, message_id),
             lambda status: status in ("ok", "too deep"),
@@ -142,7 +144,7 @@ class Operations:
 
     def reschedule(self, message_id: str, due: str) -> Flow[bool]:
         """Change a message's due time on whichever shard stores it."""
-        return self._shards.of_message(
+        return self._shards.run_for_message(
             message_id, lambda prefix: calls.reschedule(prefix, message_id, due), bool
         )
 
@@ -176,7 +178,7 @@ class Operations:
 
     def follow_many(self, messages: Sequence[tuple[str, str]]) -> Flow[list[MessageStatus]]:
         """Read the status of each message from its group's shard."""
-        return self._shards.of_groups(
+        return self._shards.run_for_groups(
             [group for group, _ in messages],
             lambda prefix, indexes: read_statuses(prefix, [messages[index] for index in indexes]),
         )
@@ -209,7 +211,7 @@ class Operations:
             yield from self._validate_filter(job.wanted)
 
         def store(prefix: str, upto: str, count: int) -> Flow[str]:
-            shards.refuse_while_changing("a job")
+            shards.check_not_resharding("a job")
             return (
                 (yield from submit_job(prefix, job, upto)) if count == shards.layout.in_use else ""
             )
@@ -278,7 +280,7 @@ class Operations:
         try:
             selection.refuse_bare_entries(self._shards.layout.in_use)
         except InvalidArgument:  # The queue may since have been reduced to one shard.
-            selection.refuse_bare_entries((yield from self._shards.learn()).in_use)
+            selection.refuse_bare_entries((yield from self._shards.refresh_layout()).in_use)
 
     def _broadcast(self, operation: ShardOperation[T]) -> Flow[list[T]]:
         """Apply a change to all shards.
@@ -310,16 +312,17 @@ class Operations:
         """Run an operation on every shard. Raise ServerUnavailable during resharding."""
 
         def guarded(prefix: str) -> ScriptCall[T] | Flow[T]:
-            self._shards.refuse_while_changing(description)
+            self._shards.check_not_resharding(description)
             return operation(prefix)
 
         if self._shards.layout.is_changing:
-            yield from self._shards.learn()  # Resharding may have finished since the last call.
+            # Resharding may have finished since the last call.
+            yield from self._shards.refresh_layout()
         # A rejection during resharding must not be recorded as an unavailable shard.
         failed = None if skipped is None else dict(skipped)
         results = yield from read_shards(self._shards, guarded, failed)
         if failed and skipped is not None:
-            self._shards.refuse_while_changing(description)
+            self._shards.check_not_resharding(description)
             skipped.update(failed)
         return results
 

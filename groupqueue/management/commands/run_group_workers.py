@@ -200,7 +200,7 @@ class Command(BaseCommand):
         except GroupQueueError as error:
             raise CommandError(str(error)) from error
         self._write(options, format_summary(summary), self.stdout)
-        if summary.gave_up:
+        if summary.has_permanent_failure:
             raise CommandError(
                 "A worker process crashed and was not restarted. See the worker log for details."
             )

@@ -6,7 +6,7 @@ from django.core.management.base import CommandParser
 
 from groupqueue.actions import scheduled_messages
 from groupqueue.core import json_output
-from groupqueue.core.periodic_schedules import Upcoming
+from groupqueue.core.periodic_schedules import ScheduleStatus
 from groupqueue.management import output
 from groupqueue.management.base import (
     Options,
@@ -46,7 +46,7 @@ def _list_schedules(queue: Queue, _: Options) -> Output:
     )
 
 
-def _row(status: Upcoming) -> tuple[str, ...]:
+def _row(status: ScheduleStatus) -> tuple[str, ...]:
     return (
         identifier(status.topic),
         identifier(status.group),

@@ -183,13 +183,13 @@ class PrimarySearch:
         nodes = [node for node in self._cluster.discovery_order() if not self._is_frozen(node)]
         if not nodes:
             self._error = redis.TimeoutError("no cluster node is responding")
-        deadline, is_quick = time.monotonic() + SEARCH_TIMEOUT_SECONDS, len(nodes) > 1
+        deadline, use_short_timeout = time.monotonic() + SEARCH_TIMEOUT_SECONDS, len(nodes) > 1
         slow_node = None
         for address in nodes:
-            yield address, is_quick
+            yield address, use_short_timeout
             if self._error is None and self._cluster.primary(self._prefix):
                 return
-            if is_quick and is_timeout(self._error):
+            if use_short_timeout and is_timeout(self._error):
                 slow_node = slow_node or address
             if time.monotonic() >= deadline:
                 break

@@ -62,7 +62,7 @@ class _InterruptSafeMixin(_Connection):  # type: ignore[misc]
         self._unfinished += 1
         super().send_command(*stringify_integers(args), **kwargs)
 
-    def make_ready(self) -> None:
+    def ensure_connected(self) -> None:
         """Prepare an idle connection for use, reconnecting if the server has closed it."""
         self.connect()
         try:

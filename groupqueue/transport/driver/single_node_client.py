@@ -305,7 +305,7 @@ class DirectConnections:
         except IndexError:
             return self._pool.get_connection()
         try:
-            connection.make_ready()
+            connection.ensure_connected()
         except BaseException:
             self._free.append(connection)
             raise

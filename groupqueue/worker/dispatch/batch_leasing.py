@@ -97,10 +97,10 @@ class LeaseExtender:
                     prepare_again(item)
             added_bytes = sum(map(len, added))
             messages, size_bytes = messages + len(added), size_bytes + added_bytes
-            is_cut = (
+            is_truncated = (
                 len(added) >= calls.MAX_LEASED_MESSAGES or added_bytes >= calls.MAX_LEASED_BYTES
             )
-            del pending[: reached if is_cut else len(chunk)]
+            del pending[: reached if is_truncated else len(chunk)]
         self._update_read_ahead(batches)
         return messages
 

@@ -42,7 +42,7 @@ class CrossGroupBatcher:
         self.waiting: deque[_Call] = deque()
         self.queue = ""
         """The queue to gather more leases from, or an empty string when not gathering."""
-        self.room = self.room_bytes = 0
+        self.room = self.remaining_bytes = 0
         """The remaining capacity of the batch, in messages and in bytes."""
         self.running = 0
         """The number of cross-group batches in progress."""
@@ -52,7 +52,7 @@ class CrossGroupBatcher:
         These leases are either waiting or sharing a handler call with another lease.
         """
         self._open: dict[Hashable, _Call] = {}
-        self._gained = 0
+        self._added_count = 0
 
     def add(self, in_flight: InFlight) -> None:
         """Queue a prepared lease, adding it to a cross-group batch if possible."""
@@ -68,7 +68,7 @@ class CrossGroupBatcher:
         config, lease, messages = in_flight.queue, in_flight.lease, len(in_flight.deliveries)
         if not self.queue:
             self.queue = config.name
-            self.room, self.room_bytes = in_flight.batch_size, MAX_LEASED_BYTES
+            self.room, self.remaining_bytes = in_flight.batch_size, MAX_LEASED_BYTES
         size_bytes = len(lease.payload) + sum(map(len, lease.rest))
         headers = in_flight.deliveries[0].headers
         partition = partition_key(config.middleware, headers) if config.middleware else ()
@@ -84,22 +84,22 @@ class CrossGroupBatcher:
         call.messages += messages
         call.size_bytes += size_bytes
         self.room -= messages
-        self.room_bytes -= size_bytes
-        self._gained += 1
+        self.remaining_bytes -= size_bytes
+        self._added_count += 1
 
     @property
     def has_room(self) -> bool:
         """Whether more leases may be claimed to fill the waiting batches."""
-        return self.room > 0 and self.room_bytes > 0 and len(self.waiting) < MAX_WAITING_CALLS
+        return self.room > 0 and self.remaining_bytes > 0 and len(self.waiting) < MAX_WAITING_CALLS
 
     def next_claim(self) -> int:
         """Return how many more groups to claim for the waiting batches, or 0 to stop claiming."""
-        gained, self._gained = self._gained, 0
-        return min(self.room, CLAIM_GROWTH * gained, MAX_WAITING_CALLS) if self.has_room else 0
+        added_count, self._added_count = self._added_count, 0
+        return min(self.room, CLAIM_GROWTH * added_count, MAX_WAITING_CALLS) if self.has_room else 0
 
     def stop_gathering(self) -> None:
         """Stop adding leases to the waiting batches."""
-        self.queue, self._gained = "", 0
+        self.queue, self._added_count = "", 0
         if self._open:
             # Restart the timeout, so that slow fetches don't cause the batch to be released.
             for call in self.waiting:

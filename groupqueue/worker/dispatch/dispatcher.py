@@ -34,13 +34,13 @@ FAILURE_OUTCOMES = ("retry", "dead", "dead_group", "halt")
 ROUTINE_STOP_REASONS = (RECYCLING, "max_seconds")
 
 
-class Wake(enum.Enum):
+class WakeupEvent(enum.Enum):
     """An event that makes the dispatcher recheck its state, for example after a stop request."""
 
     NOW = enum.auto()
 
 
-Event = InFlight | ShardClient | Wake
+Event = InFlight | ShardClient | WakeupEvent
 """A lease to settle, a shard that may have a due group, or a state change."""
 
 
@@ -122,7 +122,7 @@ class Dispatcher:
 
     def wake(self, client: ShardClient | None = None) -> None:
         """Wake the dispatcher. If `client` is given, its shard is polled. Thread-safe."""
-        self._events.put(client or Wake.NOW)
+        self._events.put(client or WakeupEvent.NOW)
 
     @property
     def clients(self) -> list[ShardClient]:
@@ -294,7 +294,7 @@ class Dispatcher:
             joining = [in_flight for in_flight in batches if in_flight.is_mixable]
             batches = [in_flight for in_flight in batches if not in_flight.is_mixable]
             room = limits.clamp(batcher.room - sum(len(item.deliveries) for item in joining))
-            limits.count(client.extender.extend(joining, room, batcher.room_bytes))
+            limits.count(client.extender.extend(joining, room, batcher.remaining_bytes))
         limits.count(client.extender.extend(batches, limits.messages_left))
 
     def _start(self, in_flight: InFlight) -> None:

@@ -85,13 +85,13 @@ class HeartbeatSender:
             for name, transport in transports.items()
         }
         self._report = report
-        self._clocks_back_ms: dict[tuple[str, int], int] = {}
+        self._clock_rollbacks_ms: dict[tuple[str, int], int] = {}
         self._threads = ShardThreads("heartbeat")
         self._shard_counts = dict.fromkeys(transports, 0)
         """The number of active shards of each queue at the last heartbeat."""
         self._peak_shard_counts: dict[str, int] = {}
         """The highest shard count seen for each queue that has exceeded its SHARDS setting."""
-        self._next_beat_at = 0.0
+        self._next_heartbeat_at = 0.0
 
     def send_heartbeat_if_due(self) -> None:
         """Send heartbeats if they are due. Must be called at least once a second."""
@@ -101,8 +101,8 @@ class HeartbeatSender:
         has_changed = any(
             len(rotations[name].active) != count for name, count in self._shard_counts.items()
         )
-        if has_changed or time.monotonic() >= self._next_beat_at:
-            self._beat()
+        if has_changed or time.monotonic() >= self._next_heartbeat_at:
+            self._send_heartbeats()
         self.tick(wait=False)
 
     def tick(self, *, wait: bool = True) -> None:
@@ -112,7 +112,7 @@ class HeartbeatSender:
 
     def register(self) -> None:
         """Send the first heartbeats and wait for the replies."""
-        self._beat()
+        self._send_heartbeats()
         self._threads.join()
 
     def deregister(self) -> None:
@@ -124,9 +124,9 @@ class HeartbeatSender:
                 threads.run(name, shard, partial(self._deregister_from, name, shard))
         threads.join()
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         """Register this worker in Redis, or refresh its registration."""
-        self._next_beat_at = time.monotonic() + HEARTBEAT_SECONDS
+        self._next_heartbeat_at = time.monotonic() + HEARTBEAT_SECONDS
         leased = self._renewer.by_shard()
         for name, rotation in self._dispatcher.rotations.items():
             previous, self._shard_counts[name] = self._shard_counts[name], len(rotation.active)
@@ -185,7 +185,7 @@ class HeartbeatSender:
 
     def _process_reply(self, reply: calls.Heartbeat, name: str, shard: int) -> None:
         rotation = self._dispatcher.rotations[name]
-        self._check_clock(name, shard, reply.clock_back_ms)
+        self._check_clock(name, shard, reply.clock_rollback_ms)
         if snoozes := decode_snoozes(reply.snoozes):
             log.warning(
                 "Group %r in %s has been snoozing for %s (snoozing groups: %s)",
@@ -249,21 +249,21 @@ class HeartbeatSender:
             step = transport.perform(calls.adopt(prefix, topics, cursor or "0"))
             cursor = step.cursor
 
-    def _check_clock(self, name: str, shard: int, back_ms: int) -> None:
+    def _check_clock(self, name: str, shard: int, rollback_ms: int) -> None:
         """Log one warning each time a server's clock moves backwards."""
-        if back_ms and back_ms != self._clocks_back_ms.get((name, shard)):
+        if rollback_ms and rollback_ms != self._clock_rollbacks_ms.get((name, shard)):
             log.warning(
                 "The server clock for %s moved backwards by %.0f seconds",
                 describe_shard(name, shard),
-                back_ms / 1000,
+                rollback_ms / 1000,
                 extra={
                     "action": "clock_went_back",
                     "queue": name,
                     "shard": shard,
-                    "seconds": back_ms / 1000,
+                    "seconds": rollback_ms / 1000,
                 },
             )
-        self._clocks_back_ms[name, shard] = back_ms
+        self._clock_rollbacks_ms[name, shard] = rollback_ms
 
     def _trim(self, name: str, shard: int) -> None:
         """Delete the dead letters that exceed DEAD_RETENTION, and log how many."""

@@ -183,7 +183,7 @@ class Scheduler:
             log_halted(cursor.handler, cursor.schedule)
 
     def _run(self, flow: calls.Flow[T]) -> T:
-        return calls.run_flow(flow, self._transport.perform, _do_not_wait)
+        return calls.run_flow(flow, self._transport.perform, _raise_instead_of_sleeping)
 
     def _fields(self, action: str, handler: Handler[Any]) -> dict[str, str]:
         return {"action": action, "topic": handler.topic, "queue": self._queue}
@@ -265,6 +265,6 @@ def _build_message(handler: Handler[Any], schedule: Schedule, tick: datetime.dat
         clean_connections()
 
 
-def _do_not_wait(_seconds: float) -> None:
+def _raise_instead_of_sleeping(_seconds: float) -> None:
     """Fail instead of waiting for a migrating group, since waiting could delay lease renewals."""
     raise GroupQueueError("the group is being moved to another shard")

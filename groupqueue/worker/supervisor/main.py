@@ -51,7 +51,7 @@ class Summary:
     seconds: float = 0.0
     unreported: int = 0
     """The number of processes that exited without reporting their totals."""
-    gave_up: bool = False
+    has_permanent_failure: bool = False
     """Whether a process failed permanently."""
     should_reload: bool = False
     """Whether the worker stopped because its code changed."""
@@ -315,7 +315,7 @@ class Supervisor:
                 extra={"action": "process_not_replaced", "exit_code": code},
             )
         elif code == EXIT_CONFIGURATION and slot.entry_point is self._entry_point:
-            self._give_up(slot, code)
+            self._handle_permanent_failure(slot, code)
         else:
             self._schedule_restart(slot, code)
 
@@ -325,7 +325,7 @@ class Supervisor:
             slot.consecutive_crashes = 0
         slot.consecutive_crashes += 1
         if slot.consecutive_failed_starts > MAX_FAILED_STARTS:
-            self._give_up(slot, code)
+            self._handle_permanent_failure(slot, code)
             return
         delay = _restart_delay_seconds(slot.consecutive_crashes)
         slot.restart_at = time.monotonic() + delay
@@ -338,14 +338,14 @@ class Supervisor:
         cause = _describe_exit(slot, code)
         log.error("Worker process died (%s); restarting it", cause, extra=fields)
 
-    def _give_up(self, slot: ProcessSlot, code: int) -> None:
+    def _handle_permanent_failure(self, slot: ProcessSlot, code: int) -> None:
         log.error(
             "Worker process failed permanently (%s); shutting down",
             _describe_exit(slot, code),
             extra={"action": "process_given_up", "exit_code": code},
         )
         slot.is_done = True
-        self._summary.gave_up = True
+        self._summary.has_permanent_failure = True
         if not self._commands_sent:
             self.broadcast("drain")
 

@@ -101,7 +101,9 @@ def format_summary(summary: Summary) -> str:
 def _check_shards(queue: str) -> None:
     with contextlib.closing(new_transport(queue, patient=False)) as transport:
         try:
-            calls.run_flow(conf.get_config(queue).shards.learn(), transport.perform, time.sleep)
+            calls.run_flow(
+                conf.get_config(queue).shards.refresh_layout(), transport.perform, time.sleep
+            )
         except WrongShards:
             raise
         except GroupQueueError:

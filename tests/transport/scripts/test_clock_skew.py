@@ -183,11 +183,11 @@ async def test_heartbeat_reports_clock_jump_and_removes_stale_workers(shard: Sha
 
     await lease_one(shard, "leased")
     await heartbeat("dead")
-    assert (await heartbeat("alive")).clock_back_ms == 0
+    assert (await heartbeat("alive")).clock_rollback_ms == 0
     rewind_clock(shard)
     await claim_groups(shard)
 
     reply = await heartbeat("alive")
 
-    assert HOUR_MS - MINUTE_MS < reply.clock_back_ms <= HOUR_MS
+    assert HOUR_MS - MINUTE_MS < reply.clock_rollback_ms <= HOUR_MS
     assert shard.redis.zrange(shard.named("workers"), 0, -1) == [b"alive"]

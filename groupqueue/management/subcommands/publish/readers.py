@@ -133,11 +133,11 @@ def match_columns(columns: Sequence[str], names: Collection[str]) -> list[str]:
     """Rename columns to their case-insensitive matches in `names`, skipping ambiguous matches."""
     counts = Counter(map(str.casefold, columns))
 
-    def respell(column: str) -> str:
+    def normalize_case(column: str) -> str:
         matches = [name for name in names if name.casefold() == column.casefold()]
         return matches[0] if len(matches) == counts[column.casefold()] == 1 else column
 
-    return list(map(respell, columns))
+    return list(map(normalize_case, columns))
 
 
 def read_records(
