@@ -391,4 +391,4 @@ def test_lease_is_released_if_reply_to_its_claim_is_lost(
     assert (ended.deliveries, ended.crashes) == (1, 0)
     counters = harness.snapshot().counters
     assert (counters["delivered"], counters["released"]) == (2, 1)
-    worker.wait_for_logged("reply was lost")
+    worker.wait_for_logged("claim request was lost")
