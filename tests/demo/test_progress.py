@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from types import SimpleNamespace
 
 import pytest
 
@@ -22,7 +23,7 @@ def test_progress_updates_are_throttled_except_for_the_final_one(
     stderr = io.StringIO()
     monkeypatch.setattr(stderr, "isatty", lambda: is_terminal)
     monkeypatch.setattr("sys.stderr", stderr)
-    monkeypatch.setattr("time.monotonic", lambda: 100.0)
+    monkeypatch.setattr("demo.flights.progress.time", SimpleNamespace(monotonic=lambda: 100.0))
     progress = Progress(8)
     progress.show(0)
     progress.show(4)  # Skipped, because no time has passed.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -172,7 +173,7 @@ def test_interrupted_resume_logs_number_of_resumed_groups(
     helper.halt("a")
     helper.halt("b")
     with monkeypatch.context() as patch:
-        patch.setattr("time.sleep", interrupt)
+        patch.setattr("groupqueue.actions.bulk.time", SimpleNamespace(sleep=interrupt))
         assert run_cli("resume", "--all", "--per-second", 1, "--yes").code == 1
 
     assert helper.queue.actions()[0].count == 1

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections import Counter
 from collections.abc import Sequence
+from types import SimpleNamespace
 
 import pytest
 
@@ -33,11 +35,17 @@ def occupy_slot(queue: PrefetchQueue) -> InFlight:
     return in_flight
 
 
+def set_clock(monkeypatch, now: float) -> None:
+    """Stop the clock that the prefetch module sees, without affecting other modules."""
+    monkeypatch.setattr(prefetch, "time", SimpleNamespace(monotonic=lambda: now, sleep=time.sleep))
+
+
 def handle(queue: PrefetchQueue, monkeypatch, seconds: float) -> None:
     """Simulate a handler call that takes `seconds`."""
-    times = iter((0.0, seconds))
-    monkeypatch.setattr(prefetch.time, "monotonic", lambda: next(times))
-    queue.finish(occupy_slot(queue))
+    set_clock(monkeypatch, 0.0)
+    in_flight = occupy_slot(queue)
+    set_clock(monkeypatch, seconds)
+    queue.finish(in_flight)
     monkeypatch.undo()
 
 
@@ -68,12 +76,11 @@ def test_prefetching_stops_while_all_threads_are_stalled(monkeypatch, busy, spar
     queue = PrefetchQueue(fail_on_release, slots=2)
     for _ in range(30):
         handle(queue, monkeypatch, 0.0001)
-    now = 0.0
-    monkeypatch.setattr(prefetch.time, "monotonic", lambda: now)
+    set_clock(monkeypatch, 0.0)
 
     running = [occupy_slot(queue) for _ in range(busy)]
     assert queue.spare == MAX_PREFETCH
-    now = prefetch.PREFETCH_TIMEOUT_SECONDS
+    set_clock(monkeypatch, prefetch.PREFETCH_TIMEOUT_SECONDS)
     assert queue.spare == spare
 
     for in_flight in running:
