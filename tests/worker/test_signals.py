@@ -122,7 +122,7 @@ def test_publish_in_handler_sends_published_signal(live_harness: WorkerHarness, 
     live_harness.publish("relay", group, n=7, to=live_harness.queue)
     [note] = live_harness.wait_for_ended(topic="note", group="relayed")
 
-    [published] = live_harness.traces.all("message_published")
+    [published] = live_harness.traces.wait_for("message_published")
 
     assert arguments(published) == ["group", "message_id", "queue", "topic"]
     assert (published.message_id, published.topic) == (note.id, "note")
