@@ -29,11 +29,11 @@ async def publish() -> None:
     await queue.connect()
     if base_program.job().batch_size == 1:
         for _, payload in base_program.iter_messages():
-            await queue.enqueue("nothing", payload=payload, ttl=-1)
+            await queue.enqueue("noop", payload=payload, ttl=-1)
         return
     for messages in base_program.iter_batches():
         await asyncio.gather(
-            *(queue.enqueue("nothing", payload=payload, ttl=-1) for _, payload in messages)
+            *(queue.enqueue("noop", payload=payload, ttl=-1) for _, payload in messages)
         )
 
 
