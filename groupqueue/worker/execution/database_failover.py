@@ -38,7 +38,7 @@ def record_error(error: BaseException) -> None:
 
 
 def watch_query(execute: Callable[..., Any], *arguments: Any) -> Any:
-    """Run a query and record any error, even if the handler goes on to catch it.
+    """Run a query and record any error, even if the handler later catches it.
 
     This function is installed as a database execute wrapper.
     """

@@ -333,7 +333,7 @@ def _get_callable(in_flight: InFlight, handler: Handler[Any]) -> Callable[[Any],
 def exit_fork(error: BaseException | None) -> NoReturn:
     """Exit a process forked by a handler, without running the parent's cleanup.
 
-    Otherwise, a forked process that returned from the handler would go on to settle and claim
+    Otherwise, a forked process that returned from the handler would settle and claim
     messages under the worker's id.
     """
     code: object = 0
