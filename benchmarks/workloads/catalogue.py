@@ -53,7 +53,7 @@ def _deep(name: str, title: str) -> Workload:
 
 
 def _insert(name: str, title: str, topic: str = "insert", groups: int = 6000) -> Workload:
-    return Workload(name, title, topic, groups, depth=1, baseline="insert")
+    return Workload(name, title, topic, groups, depth=1, concurrency=4, baseline="insert")
 
 
 WORKLOADS = (
@@ -94,6 +94,7 @@ WORKLOADS = (
     ),
     _insert("insert", "One insert per message")._replace(baseline=None),
     _insert("insert_across", "`across_groups=True`", "insert.across", 30_000)._replace(min_ratio=6),
+    _insert("insert_minimal_inbox", "Minimal hand-written inbox", "insert.minimal_inbox"),
     _insert("insert_once", "`once=True`", "insert.once")._replace(min_ratio=0.45),
     _insert(
         "insert_once_across", "`once=True`, `across_groups=True`", "insert.once.across", 30_000

@@ -23,6 +23,8 @@ class CountedWorkload(NamedTuple):
 
 def _counted(name: str, *counts: str, groups: int = 30, depth: int = 4) -> CountedWorkload:
     [workload] = [workload for workload in WORKLOADS if workload.name == name]
+    if workload.uses_database:  # Otherwise, a call's statements are mixed with those of others.
+        workload = workload._replace(concurrency=1)
     return CountedWorkload(workload._replace(groups=groups, depth=depth, is_counted=True), counts)
 
 

@@ -56,18 +56,29 @@ if get_workload().has_batch_handlers:
 
 
 if get_workload().uses_database:
-    from benchmarks.commits.models import Note
+    from django.db import connection, transaction
+
+    from benchmarks.workloads.models import Flight, SeenMessage
+
+    _RECORD_ID = f"INSERT INTO {SeenMessage._meta.db_table} VALUES (%s)"  # noqa: S608
 
     def insert(delivery: Delivery) -> None:
-        Note.objects.create(number=delivery.payload["flight"])
+        Flight.objects.create(number=delivery.payload["flight"])
         count()
 
     def insert_batch(deliveries: list[Delivery]) -> None:
-        Note.objects.bulk_create(Note(number=delivery.payload["flight"]) for delivery in deliveries)
+        flights = [Flight(number=delivery.payload["flight"]) for delivery in deliveries]
+        Flight.objects.bulk_create(flights)
         count(len(deliveries))
+
+    @handler("insert.minimal_inbox")
+    def insert_with_id(delivery: Delivery) -> None:
+        with transaction.atomic(), connection.cursor() as cursor:
+            insert(delivery)
+            cursor.execute(_RECORD_ID, [delivery.id])
 
     _topic = get_workload().topic
     if "across" in _topic:
         handler(_topic, once="once" in _topic, batch=BATCH_SIZE, across_groups=True)(insert_batch)
-    else:
+    elif "inbox" not in _topic:
         handler(_topic, once="once" in _topic)(insert)

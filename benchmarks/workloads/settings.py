@@ -21,7 +21,7 @@ DATABASES: dict[str, Any] = {
 GROUPQUEUE = {"default": _queue}
 
 if _workload.uses_database:
-    INSTALLED_APPS += ["groupqueue.outbox", "benchmarks.commits"]
+    INSTALLED_APPS += ["groupqueue.outbox"]
     DATABASES["default"] = get_database() | {
         "CONN_MAX_AGE": None if _workload.has_persistent_connections else 0
     }
