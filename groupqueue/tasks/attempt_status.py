@@ -187,13 +187,22 @@ class Attempt:
             return
         lease = self._delivery.lease
         kept_ms = self._options.get_retention_ms(is_finished=state in ("FAILED", "SUCCESSFUL"))
+        # After a success, only the receivers of `task_finished` read the entries.
+        read_back = state != "SUCCESSFUL" or self.has_finish_receivers
         flow = self._config.shards.run_for_group(
             lease.group,
             lambda prefix: calls.record(
-                prefix, lease, state, detail, kept_ms=kept_ms, unrecorded=unrecorded
+                prefix,
+                lease,
+                state,
+                detail,
+                kept_ms=kept_ms,
+                unrecorded=unrecorded,
+                read_back=read_back,
             ),
         )
-        self._entries = get_queue(self._config.name).run(flow).entries
+        if record := get_queue(self._config.name).run(flow):
+            self._entries = record.entries
 
     def _send(self, signal: Signal, sender: type, task: Task[..., Any]) -> TaskResult[..., Any]:
         delivery = self._delivery

@@ -482,6 +482,16 @@ def test_storing_a_result_adds_one_round_trip(
         finished[2].refresh()
 
 
+def test_record_is_not_read_back_after_a_success_without_receivers(monkeypatch) -> None:
+    result = shop.charge.enqueue(17)
+    with monkeypatch.context() as patch:
+        patch.delattr("groupqueue.core.calls.task_results.decode_record")
+        run_until_empty()
+
+    result.refresh()
+    assert (result.status, result.return_value) == ("SUCCESSFUL", {"charged": 100})
+
+
 def test_attempts_and_errors_are_reported_when_results_are_disabled(
     settings: Settings, client: redis.Redis, finished: list[Any]
 ) -> None:

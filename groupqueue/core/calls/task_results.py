@@ -13,7 +13,7 @@ def record_published(
     prefix: str, message_id: str, group: str, body: bytes, *, kept_ms: int
 ) -> ScriptCall[TaskRecord]:
     """Create the record of a newly published task, unless a worker has already done so."""
-    arguments = (message_id, group, body, kept_ms, 0, "", "", "")
+    arguments = (message_id, group, body, kept_ms, 0, "", "", "", 1)
     return ScriptCall(
         "record", prefix, arguments, lambda reply: decode_record(reply[1:]), repeatable=True
     )
@@ -27,19 +27,20 @@ def record(
     *,
     kept_ms: int,
     unrecorded: Unrecorded = "",
-) -> ScriptCall[TaskRecord]:
-    """Record a task's state.
+    read_back: bool = True,
+) -> ScriptCall[TaskRecord | None]:
+    """Record a task's state. The result is the updated record, or None if `read_back` is false.
 
     If the record has been updated under a newer lease, performing the call raises StaleLease.
     """
 
-    def decode(reply: Reply) -> TaskRecord:
+    def decode(reply: Reply) -> TaskRecord | None:
         if reply[0] == b"stale":
             raise StaleLease(lease)
-        return decode_record(reply[1:])
+        return decode_record(reply[1:]) if read_back else None
 
     message = (lease.id, encode_name(lease.group), lease.payload)
-    arguments = (*message, kept_ms, lease.token, state, detail, unrecorded)
+    arguments = (*message, kept_ms, lease.token, state, detail, unrecorded, int(read_back))
     return ScriptCall("record", prefix, arguments, decode, repeatable=True)
 
 

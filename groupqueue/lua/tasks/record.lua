@@ -10,6 +10,7 @@
 -- ARGV[7] detail  bytes    encoded error or return value; "" stores the worker id
 -- ARGV[8] missing string   an attempt to add first if it has no entry: "start" for this lease's, "crash" for a
 --                          first attempt that crashed, or ""
+-- ARGV[9] read    0 | 1    whether the reply includes the record
 -- Reply {"ok" | "stale", group, body, entry, …}
 --   entry  "<token> <status> <ms> <detail>"
 -- Invariants: a lease cannot write after a later lease has. Retries are idempotent. The last 100 entries are
@@ -24,7 +25,7 @@ local MAX_RECORD_LENGTH = 102
 
 local id, group, body = ARGV[1], ARGV[2], ARGV[3]
 local ttl_ms, token, status = ARGV[4], ARGV[5], ARGV[6]
-local detail, missing = ARGV[7], ARGV[8]
+local detail, missing, should_read = ARGV[7], ARGV[8], ARGV[9] == "1"
 local shard = open_shard(KEYS[1], { "paused", "holders" })
 local result_key, record = shard.prefix .. ":result:" .. id, read_task_record(shard, id)
 if shard.move then mark_for_migration(shard, group, "key result:" .. id) end
@@ -57,4 +58,4 @@ if not (is_stale or (latest_token == token and latest_status == status)) then
   end
   redis.call("PEXPIRE", result_key, ttl_ms)
 end
-return { is_stale and "stale" or "ok", unpack(record) }
+return { is_stale and "stale" or "ok", unpack(should_read and record or {}) }
