@@ -17,7 +17,7 @@ from groupqueue.worker.dispatch.crash_isolation import Quarantine
 from groupqueue.worker.dispatch.cross_group_batching import CrossGroupBatcher
 from groupqueue.worker.dispatch.fetcher import Fetcher
 from groupqueue.worker.dispatch.handler_pool import HandlerPool
-from groupqueue.worker.dispatch.prefetch import PREFETCH_WINDOW_SECONDS, PrefetchQueue
+from groupqueue.worker.dispatch.prefetch import PrefetchQueue
 from groupqueue.worker.dispatch.shard_client import FetchLimits, ShardClient
 from groupqueue.worker.dispatch.shard_rotation import ShardRotation
 from groupqueue.worker.dispatch.wakeup import ERROR_DELAY_SECONDS, WakeupListener
@@ -28,6 +28,8 @@ from groupqueue.worker.lease_renewal import LeaseRenewer
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.recycling import RecyclingLimits
 
+# How long sending a fetch, or reading its reply, may be postponed while handlers have enough work.
+MAX_FETCH_DELAY_SECONDS = 0.01
 FAILURE_OUTCOMES = ("retry", "dead", "dead_group", "halt")
 # Processes stop for these reasons again and again. If such a stop interrupted the splitting of a
 # failed batch, every new process could build the same batch and fail again.
@@ -93,7 +95,7 @@ class Dispatcher:
         )
         self._batcher = CrossGroupBatcher()
         self._deferred: list[InFlight] = []
-        """The current fetch's first deferred lease and all later leases, in claim order."""
+        """The current fetch's deferred leases, and the leases that must not start before them."""
         self._listeners: dict[ShardClient, WakeupListener] = {}
         self._on_stopping = on_stopping
         self._has_reported_stop = False
@@ -240,7 +242,7 @@ class Dispatcher:
         """
         if self._prefetched is None or not self._prefetched.is_backlogged or self.stop_reason:
             return 0.0
-        return self._fetcher.fetched_at + PREFETCH_WINDOW_SECONDS
+        return self._fetcher.fetched_at + MAX_FETCH_DELAY_SECONDS
 
     def _record_claimed(self, leases: int) -> None:
         self._in_flight += leases
@@ -252,10 +254,15 @@ class Dispatcher:
         if time.monotonic() >= in_flight.expires_at:
             # The reply arrived after the lease expired, so another worker may hold the group.
             in_flight.settlement = Settlement.release(in_flight.lease)
-        elif prepare(in_flight) and (in_flight.is_deferred or self._deferred):
+        elif prepare(in_flight) and (
+            in_flight.is_deferred or (self._deferred and self._is_outranked(in_flight))
+        ):
             self._deferred.append(in_flight)
             return
         self._start(in_flight)
+
+    def _is_outranked(self, in_flight: InFlight) -> bool:
+        return any(item.lease.priority > in_flight.lease.priority for item in self._deferred)
 
     def _start_deferred(self, client: ShardClient, claimed: int) -> None:
         """Start the leases that were deferred, after filling their batches in one round trip."""
@@ -315,15 +322,17 @@ class Dispatcher:
 
     def _gather(self) -> None:
         """Claim due groups until the current cross-group batch is full."""
-        batcher = self._batcher
-        self._fetcher.dispatch_claimed()
+        batcher, fetcher = self._batcher, self._fetcher
         while not self.stop_reason and self._quarantine.is_empty:
-            if not (groups := self._limits.clamp(batcher.next_claim())):
+            pending = fetcher.pending_count
+            if groups := self._limits.clamp(batcher.next_claim(pending)):
+                room = self._limits.clamp(batcher.room - pending)
+                demand = FetchLimits(groups, groups, room, self._is_stopping)
+                if not fetcher.claim_more(self.rotations[batcher.queue], demand):
+                    break
+            elif not fetcher.dispatch_claimed():
                 break
-            demand = FetchLimits(
-                groups, groups, self._limits.clamp(batcher.room), self._is_stopping
-            )
-            self._fetcher.claim_more(self.rotations[batcher.queue], demand)
+        fetcher.dispatch_claimed()
         batcher.stop_gathering()
 
     def _start_waiting(self) -> None:
@@ -383,23 +392,15 @@ class Dispatcher:
         In burst mode, finished leases are deferred too, because their handlers may have published
         messages.
         """
-        deadline = time.monotonic() + PREFETCH_WINDOW_SECONDS
-        deferred: list[Event] = []
-        while (
-            self._prefetched
-            and not self._prefetched.is_empty
-            and (remaining := deadline - time.monotonic()) > 0
-        ):
-            try:
-                event = self._events.get(timeout=remaining)
-            except Empty:
-                break
+        if self._prefetched is None or self._prefetched.is_empty:
+            return
+        self._prefetched.wait_until_at_most(0, MAX_FETCH_DELAY_SECONDS)
+        for _ in range(self._events.qsize()):
+            event = self._events.get_nowait()
             if isinstance(event, InFlight) and not self._limits.is_burst:
                 self._process_event(event)
             else:
-                deferred.append(event)
-        for event in deferred:
-            self._events.put(event)
+                self._events.put(event)
 
     def _process_event(self, event: Event) -> None:
         if isinstance(event, ShardClient):
@@ -455,8 +456,8 @@ class Dispatcher:
     def _wait(self) -> None:
         """Block until the next event, listening for wake-up signals if there is spare capacity."""
         now = time.monotonic()
-        if (fetch_at := self._next_fetch_at()) > now:
-            self._collect(fetch_at - now)
+        if self._prefetched and (fetch_at := self._next_fetch_at()) > now:
+            self._prefetched.wait_until_at_most(self._prefetched.backlog_limit, fetch_at - now)
             return
         deadlines = [] if self._limits.deadline is None else [self._limits.deadline]
         clients, has_capacity = self.clients, self._groups_wanted()

@@ -87,8 +87,13 @@ class Fetcher:
                 has_fetched |= self._fetch_if_needed(rotation, client, now, may_claim=may_claim)
         return has_fetched
 
-    def claim_more(self, rotation: ShardRotation, demand: FetchLimits) -> None:
-        """Claim and dispatch more leases from one of a queue's shards, if any shard has work."""
+    @property
+    def pending_count(self) -> int:
+        """The number of leases that have been claimed but not dispatched."""
+        return len(self._pending_claims)
+
+    def claim_more(self, rotation: ShardRotation, demand: FetchLimits) -> bool:
+        """Claim more leases from one of a queue's shards. Return whether any shard had work."""
         for client in sorted(rotation.active, key=lambda client: client.requested_at):
             now = time.monotonic()
             if client.next_due <= now and client.is_ready(now):
@@ -96,8 +101,10 @@ class Fetcher:
                 if client.is_unavailable:
                     self._start_recovery(rotation, client, now)
                 if self._pending_claims:
-                    self.dispatch_claimed()
-                    return
+                    if not self._while_waiting:
+                        self.dispatch_claimed()
+                    return True
+        return False
 
     def dispatch_claimed(self) -> bool:
         """Dispatch the leases from the last fetch. Return whether there were any."""

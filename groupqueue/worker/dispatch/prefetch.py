@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from groupqueue.worker.in_flight import InFlight
 
 # Prefetch only as much as can be handled in this time, based on recent handler durations.
-PREFETCH_WINDOW_SECONDS = 0.01
+PREFETCH_WINDOW_SECONDS = 0.025
 MAX_PREFETCH = 63
 # Waiting leases are released once all slots have been busy for this long.
 PREFETCH_TIMEOUT_SECONDS = 0.05
@@ -34,6 +34,9 @@ class PrefetchQueue:
         self.slots = slots
         self._waiting: deque[InFlight] = deque()
         self._not_empty = threading.Event()
+        self._is_low = threading.Event()
+        self._low_count = -1
+        """The number of waiting leases at which to set `_is_low`, or -1 if nobody is waiting."""
         self._watcher: threading.Thread | None = None
         self._lock = threading.Lock()
         self._started_at: dict[InFlight, float] = {}
@@ -46,7 +49,7 @@ class PrefetchQueue:
     @property
     def spare(self) -> int:
         """The number of leases that may be prefetched beyond the concurrency limit."""
-        if self._average_seconds > PREFETCH_WINDOW_SECONDS or self._is_stalled:
+        if self._average_seconds >= PREFETCH_WINDOW_SECONDS or self._is_stalled:
             return 0
         per_slot = int(PREFETCH_WINDOW_SECONDS / max(self._average_seconds, 1e-6))
         return min(MAX_PREFETCH, self.slots * per_slot)
@@ -57,7 +60,12 @@ class PrefetchQueue:
 
         Delaying the fetch lets it settle and claim more leases in one call.
         """
-        return len(self._waiting) > self.spare // 2
+        return len(self._waiting) > self.backlog_limit
+
+    @property
+    def backlog_limit(self) -> int:
+        """The largest number of waiting leases that doesn't delay a fetch."""
+        return self.spare // 2
 
     @property
     def _is_stalled(self) -> bool:
@@ -85,9 +93,26 @@ class PrefetchQueue:
     def take(self) -> InFlight | None:
         """Remove and return the oldest waiting lease, if any, without assigning it a slot."""
         try:
-            return self._waiting.popleft()
+            in_flight = self._waiting.popleft()
         except IndexError:
             return None
+        if len(self._waiting) <= self._low_count and not self._is_low.is_set():
+            self._is_low.set()
+        return in_flight
+
+    def wait_until_at_most(self, count: int, seconds: float) -> None:
+        """Block for up to `seconds`, until at most `count` leases are waiting.
+
+        The dispatcher calls this instead of waking up for each finished lease, which would cost
+        more than a fast handler. Only one thread may wait at a time.
+        """
+        if len(self._waiting) <= count:
+            return
+        self._is_low.clear()
+        self._low_count = count
+        if len(self._waiting) > count:  # A lease may have been taken after the first check.
+            self._is_low.wait(seconds)
+        self._low_count = -1
 
     def start_next(self) -> InFlight | None:
         """Assign a free slot to the oldest waiting lease and return the lease.

@@ -11,6 +11,8 @@ from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.dispatch import batch_leasing
+from groupqueue.worker.dispatch.dispatcher import Dispatcher
+from groupqueue.worker.dispatch.handler_pool import HandlerPool
 from groupqueue.worker.execution.executor import prepare
 from tests.fuzz.inline_worker import drain_queue
 from tests.outbox.test_exactly_once import claim
@@ -70,6 +72,28 @@ def test_small_groups_are_leased_in_one_call(scripts):
 
     assert drain_queue().processed == 10
     assert scripts.count("extend") == 1
+
+
+@pytest.mark.parametrize(
+    ("batch_priority", "expected"), [(2, ["plain", "large"]), (3, ["large", "plain"])]
+)
+def test_other_handlers_wait_for_an_extend_call_only_if_it_has_higher_priority(
+    monkeypatch, batch_priority, expected
+):
+    started, start = [], HandlerPool.start
+
+    def record(pool, in_flight):
+        started.append(in_flight.lease.group)
+        start(pool, in_flight)
+
+    monkeypatch.setattr(HandlerPool, "start", record)
+    monkeypatch.setattr(Dispatcher, "_groups_wanted", lambda self: 0 if self._in_flight else 2)
+    publish_many([Outgoing("large", None, group="large", priority=batch_priority)] * 3)
+    publish_many([Outgoing("plain", None, group="plain", priority=2)])
+
+    drain_queue()
+
+    assert started == expected
 
 
 def test_consecutive_batches_of_the_same_size_need_only_one_extend_call(leased, scripts):

@@ -16,8 +16,8 @@ import pytest
 from groupqueue import conf
 from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import Lease
-from groupqueue.worker.dispatch.dispatcher import Dispatcher
-from groupqueue.worker.dispatch.prefetch import MAX_PREFETCH, PREFETCH_WINDOW_SECONDS, PrefetchQueue
+from groupqueue.worker.dispatch.dispatcher import MAX_FETCH_DELAY_SECONDS, Dispatcher
+from groupqueue.worker.dispatch.prefetch import MAX_PREFETCH, PrefetchQueue
 from groupqueue.worker.dispatch.shard_assignment import ShardAssignment
 from groupqueue.worker.dispatch.shard_client import Claim, FetchLimits, ShardClient
 from groupqueue.worker.in_flight import InFlight
@@ -147,13 +147,13 @@ def test_next_fetch_is_delayed_while_prefetch_queue_is_over_half_full() -> None:
         prefetched.add(dummy_lease())
 
     dispatcher._fetcher.fetched_at = now = time.monotonic()
-    assert dispatcher._next_fetch_at() == now + PREFETCH_WINDOW_SECONDS
+    assert dispatcher._next_fetch_at() == now + MAX_FETCH_DELAY_SECONDS
     prefetched.take()
     assert dispatcher._next_fetch_at() == 0
 
 
 def test_fetch_reply_is_read_when_prefetch_queue_empties(monkeypatch) -> None:
-    monkeypatch.setattr("groupqueue.worker.dispatch.dispatcher.PREFETCH_WINDOW_SECONDS", 3600)
+    monkeypatch.setattr("groupqueue.worker.dispatch.dispatcher.MAX_FETCH_DELAY_SECONDS", 3600)
     client = FakeClient("a", [])
     dispatcher, prefetched = make_dispatcher(client, concurrency=1)
     in_flight = client.in_flight(1)
@@ -170,7 +170,7 @@ def test_fetch_reply_is_read_when_prefetch_queue_empties(monkeypatch) -> None:
     assert client.finished == [in_flight]
 
 
-def test_fetch_reply_is_read_when_prefetch_window_ends() -> None:
+def test_fetch_reply_is_read_when_the_delay_limit_is_reached() -> None:
     dispatcher, prefetched = make_dispatcher(FakeClient("a", events := []), concurrency=1)
     prefetched.add(dummy_lease())
 

@@ -93,7 +93,22 @@ def test_number_of_prefetched_leases_depends_on_handler_duration(monkeypatch):
     for _ in range(60):
         handle(queue, monkeypatch, 0.002)
 
-    assert queue.spare == 12  # Four leases of just over 2 ms per thread fit in 10 ms.
+    assert queue.spare == 36  # Twelve leases of just over 2 ms per thread fit in 25 ms.
+
+
+def test_waiting_thread_wakes_up_when_enough_leases_have_been_taken():
+    queue = PrefetchQueue(fail_on_release, slots=1)
+    queue._waiting.extend(dummy_lease() for _ in range(3))
+    waiter = threading.Thread(target=queue.wait_until_at_most, args=(1, 3600), daemon=True)
+    waiter.start()
+    wait_until(lambda: queue._low_count == 1, "the thread to wait")
+
+    queue.take()
+    assert not queue._is_low.is_set()
+    queue.take()
+
+    waiter.join(TIMEOUT_SECONDS)
+    assert not waiter.is_alive()
 
 
 def test_prefetched_leases_that_wait_too_long_are_released_in_order():

@@ -13,6 +13,7 @@ from groupqueue.exceptions import HandlerError, Reject, Retry, Snooze
 from groupqueue.testing import NotEmpty, run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch import cross_group_batching
+from groupqueue.worker.dispatch.fetcher import Fetcher
 from tests.fuzz.inline_worker import drain_queue, run_dispatcher
 
 pytestmark = pytest.mark.usefixtures("default_client")
@@ -70,6 +71,10 @@ def fail_on(name: str, error: Exception) -> Callable[[Delivery], None]:
     return process
 
 
+def count_leases() -> int:
+    return len(get_transport().client.keys("*:lock:*"))
+
+
 def remaining(groups: str) -> dict[str, tuple[str, int]]:
     """Return the state and delivery count of the groups that have messages."""
     views = {group: get_queue().explain(group).group for group in groups}
@@ -106,6 +111,72 @@ def test_batch_is_filled_from_all_shards(drain, configure):
     drain()
 
     assert [len(call.split()) for call in calls] == [150, 20]
+
+
+@pytest.fixture
+def undecoded(monkeypatch) -> list[int]:
+    """For each fetch that fills a batch, the number of leases that were still to be decoded."""
+    counts, claim_more = [], Fetcher.claim_more
+
+    def record(fetcher, *args):
+        counts.append(fetcher.pending_count)
+        return claim_more(fetcher, *args)
+
+    monkeypatch.setattr(Fetcher, "claim_more", record)
+    return counts
+
+
+def test_next_groups_are_claimed_while_a_fetch_of_shallow_groups_is_decoded(undecoded):
+    calls = declare(batch=300)
+    publish_many([Outgoing("mixed", f"{number}", group=f"{number:03}") for number in range(350)])
+
+    drain_queue()
+
+    assert any(undecoded)
+    assert [len(call.split()) for call in calls] == [300, 50]
+    assert " ".join(calls).split() == [f"{number}" for number in range(350)]
+
+
+@pytest.mark.parametrize(("depth", "padding"), [(2, 0), (1, 30_000)])
+def test_groups_are_not_claimed_ahead_if_a_fetch_may_fill_the_batch(undecoded, depth, padding):
+    declare(batch=300)
+    headers = {"padding": "x" * padding}
+    groups = [f"{number:03}" for number in range(160)] * depth
+    publish_many([Outgoing("mixed", "x", group=group, headers=headers) for group in groups])
+
+    drain_queue()
+
+    assert undecoded
+    assert max(undecoded) < cross_group_batching.MAX_WAITING_CALLS
+
+
+def test_claiming_ahead_leases_a_limited_number_of_other_groups():
+    leased = []
+    declare(lambda _: leased.append(count_leases()), batch=1000)
+    handler("plain")(id)
+    publish_many([Outgoing("mixed", "x", group=f"a{number:03}") for number in range(137)])
+    publish_many([Outgoing("plain", "x", group=f"b{number:03}") for number in range(400)])
+
+    drain_queue()
+
+    assert 137 < leased[0] <= 137 + 2 * cross_group_batching.MAX_WAITING_CALLS
+
+
+def test_groups_that_were_claimed_ahead_are_released_on_shutdown(undecoded, monkeypatch):
+    calls, dispatchers, claim_more = declare(batch=1000), [], Fetcher.claim_more
+
+    def claim_and_stop(fetcher, *args):
+        if fetcher.pending_count:
+            dispatchers[0].stop("SIGTERM")
+        return claim_more(fetcher, *args)
+
+    monkeypatch.setattr(Fetcher, "claim_more", claim_and_stop)
+    publish_many([Outgoing("mixed", "x", group=None) for _ in range(400)])
+
+    run_dispatcher(before_run=dispatchers.append)
+
+    assert any(undecoded)
+    assert (calls, count_leases()) == ([], 0)
 
 
 def test_batch_contains_only_one_group_if_that_group_can_fill_it(drain):
