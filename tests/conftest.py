@@ -6,6 +6,7 @@ injection, and `default_server` is the one configured in the test settings.
 
 from __future__ import annotations
 
+import gc
 import shutil
 import signal
 import uuid
@@ -96,6 +97,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items.sort(
         key=lambda item: (item.path not in with_long_tests, not item.nodeid.startswith(SLOW))
     )
+
+
+def pytest_collection_finish() -> None:
+    """Exclude the collected tests from garbage collection, which makes it much cheaper."""
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")

@@ -168,6 +168,7 @@ def test_cleanup_ignores_unreachable_servers(
 PLUGINS = ("-p", "xdist.plugin", "-p", "pytest_django.plugin", "-p", "groupqueue.pytest_plugin")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "command",
     [

@@ -319,6 +319,7 @@ def test_structlog_fields_are_bound_during_the_call(settings: Settings) -> None:
 # Lazy imports ------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_unused_integrations_are_not_imported() -> None:
     program = """
 import sys

@@ -94,6 +94,7 @@ def test_library_comparison_benchmark_reports_groupqueue_throughput(tmp_path: Pa
     assert output.with_suffix(".svg").read_text().startswith("<svg")
 
 
+@pytest.mark.long
 def test_fleet_benchmark_starts_without_django_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
 

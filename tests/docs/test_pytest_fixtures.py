@@ -57,6 +57,7 @@ def test_settings_are_restored():
 """
 
 
+@pytest.mark.long
 def test_pytest_fixtures_work_in_a_project_without_a_redis_server(project: Project) -> None:
     project.create(
         CONNECTION="unix:///nonexistent/redis.sock", MAX_ATTEMPTS=1, TEST={"PREFIX": "gq"}

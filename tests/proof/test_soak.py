@@ -108,6 +108,7 @@ def test_only_last_log_line_may_be_truncated(tmp_path: Path):
         read_records(tmp_path)
 
 
+@pytest.mark.long
 def test_soak_checks_report_remaining_groups_lost_messages_and_inactive_processes(system: System):
     assert verify.drain(system, seconds=0.1) == []
     with closing(system.transport()) as transport, system.client() as client:

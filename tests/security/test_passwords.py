@@ -119,6 +119,7 @@ def assert_no_password(text: str) -> None:
         assert word not in text
 
 
+@pytest.mark.long
 @pytest.mark.django_db
 @pytest.mark.parametrize(
     ("failure", "form"),

@@ -274,6 +274,7 @@ def test_lock_timeout_error_names_the_lock_file(directory, monkeypatch):
             os.close(descriptor)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("directory", ["server", "d" * 100], ids=["short", "deep"], indirect=True)
 def test_deleted_socket_is_restored_without_data_loss(directory):
     path = embedded.ensure_running(directory)

@@ -34,6 +34,7 @@ def test_leases_are_renewed_past_visibility_timeout(harness: WorkerHarness) -> N
     assert harness.snapshot().counters["delivered"] == 4
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=6)
 def test_lease_survives_handler_holding_gil(
     harness: WorkerHarness,
@@ -53,6 +54,7 @@ def test_lease_survives_handler_holding_gil(
     assert (counters["delivered"], counters["acked"]) == (2, 2)
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=18)
 def test_renewal_survives_exhausted_connection_pool(
     harness: WorkerHarness,
@@ -69,6 +71,7 @@ def test_renewal_survives_exhausted_connection_pool(
     assert not ended.lease_lost
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=5)
 def test_renewal_survives_short_outage(valkey_harness: WorkerHarness, valkey: Server) -> None:
     valkey_harness.configure(VISIBILITY_TIMEOUT=9)
@@ -88,6 +91,7 @@ def test_renewal_survives_short_outage(valkey_harness: WorkerHarness, valkey: Se
     assert valkey_harness.traces.all("lease_lost") == []
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=5)
 def test_handler_sees_lease_lost_during_outage(
     valkey_harness: WorkerHarness, valkey: Server
@@ -109,6 +113,7 @@ def test_handler_sees_lease_lost_during_outage(
     worker.wait_for_logged("Lease lost")
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=5)
 def test_renewal_survives_unexpected_error(
     harness: WorkerHarness,

@@ -65,6 +65,7 @@ def test_worker_survives_server_restarts(own_harness: WorkerHarness, own_server:
     assert own_harness.snapshot().counters["published"] == 600
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=17)
 def test_idle_worker_reconnects_and_logs_outage_once(
     valkey_harness: WorkerHarness, valkey: Server
@@ -277,6 +278,7 @@ def test_settlement_succeeds_when_server_is_out_of_memory(
 # Queues on separate servers ---------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_hung_server_does_not_block_other_queue(harness: WorkerHarness, valkey: Server) -> None:
     worker = start_on_two_servers(harness, valkey)
 
@@ -301,6 +303,7 @@ def test_hung_server_does_not_block_other_queue(harness: WorkerHarness, valkey: 
     ]
 
 
+@pytest.mark.long
 def test_message_suspected_of_crashing_is_released_while_another_server_is_unresponsive(
     harness: WorkerHarness, valkey: Server
 ) -> None:

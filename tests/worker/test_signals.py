@@ -205,6 +205,7 @@ signals.SIGNAL.connect(exit_process)
 """
 
 
+@pytest.mark.long
 def test_hung_receiver_does_not_block_renewal(harness: WorkerHarness) -> None:
     harness.add_app("hanging", HANGING_RECEIVER)
     harness.publish("gate", "neighbour")

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.servers import Server
 
 # Rename the methods in redis-py's source at import time.
@@ -60,6 +62,7 @@ work(embedded_client(Path(directory)))
 """
 
 
+@pytest.mark.long
 def test_transport_works_without_undocumented_redis_py_methods(
     server: Server, queue_prefix: str, tmp_path: Path
 ) -> None:

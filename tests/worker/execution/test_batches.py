@@ -342,6 +342,7 @@ def test_shutdown_acks_finished_messages_and_releases_the_rest(
 # Crashes -------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("topic", ["note", "batch"])
 @pytest.mark.failure_mode(row=8)
 def test_crash_splits_batch_to_find_poison_message(batching: WorkerHarness, topic: str) -> None:

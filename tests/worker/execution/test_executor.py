@@ -52,6 +52,7 @@ for group in ("returns", "terminated"):
 """
 
 
+@pytest.mark.long
 def test_child_forked_from_c_code_settles_nothing_and_exits_on_sigterm() -> None:
     environment = os.environ | {"DJANGO_SETTINGS_MODULE": "tests.settings"}
 

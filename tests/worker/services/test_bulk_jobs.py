@@ -68,6 +68,7 @@ def test_progress_of_a_bulk_job_is_recorded_in_the_audit_log_when_the_worker_sto
     assert [(job.state, job.done) for job in queue.jobs()] == [("running", 1)]
 
 
+@pytest.mark.long
 def test_job_is_resumed_after_worker_is_killed(
     harness: WorkerHarness,
 ) -> None:

@@ -7,6 +7,8 @@ import signal
 import socket
 import time
 
+import pytest
+
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.queues import get_queue
 from tests.worker.harness import WorkerHarness
@@ -109,6 +111,7 @@ def get_status(snapshot: Snapshot) -> tuple[str, str, str] | None:
     return fields["processed"], fields["failed"], fields["state"]
 
 
+@pytest.mark.long
 def test_killed_worker_expires_from_registry(
     harness: WorkerHarness,
 ) -> None:

@@ -327,6 +327,7 @@ def test_only_crashing_message_is_marked_poison(harness: WorkerHarness, on_exhau
 # Quarantine -------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_crash_is_not_counted_against_message_waiting_to_run_in_isolation(
     harness: WorkerHarness,
 ) -> None:
@@ -351,6 +352,7 @@ def test_crash_is_not_counted_against_message_waiting_to_run_in_isolation(
     assert (started.deliveries, started.crashes) == (2, 1)
 
 
+@pytest.mark.long
 def test_message_near_crash_limit_is_parked_until_it_can_run_alone(
     harness: WorkerHarness,
 ) -> None:

@@ -123,6 +123,7 @@ CASES = (
 )
 
 
+@pytest.mark.long
 def test_worker_processes_rerun_entry_point(harness: WorkerHarness, project: Project) -> None:
     for case in CASES:
         harness.add_queue(f"{harness.queue}-{case.queue}")
@@ -146,6 +147,7 @@ def test_worker_processes_rerun_entry_point(harness: WorkerHarness, project: Pro
             assert report == expected | case.expected
 
 
+@pytest.mark.long
 def test_worker_uses_django_setup_when_entry_script_cannot_be_rerun(
     harness: WorkerHarness, project: Project
 ) -> None:

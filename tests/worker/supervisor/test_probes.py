@@ -9,6 +9,8 @@ import urllib.error
 import urllib.request
 from typing import NamedTuple
 
+import pytest
+
 from tests.servers import Server, free_port
 from tests.worker.harness import WorkerHarness
 from tests.worker.traces import wait_until
@@ -47,6 +49,7 @@ class HttpWorker:
         wait_until(matches, f"{status} {text!r} at {path}")
 
 
+@pytest.mark.long
 def test_redis_outage_fails_readiness_probe_but_not_liveness_probe(
     valkey_harness: WorkerHarness, valkey: Server
 ) -> None:

@@ -147,6 +147,7 @@ def test_configuration_error_is_not_retried(
 # Autoreload -------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_reload_waits_for_running_handlers_and_loads_new_code(
     harness: WorkerHarness,
 ) -> None:
