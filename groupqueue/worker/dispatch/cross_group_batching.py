@@ -92,25 +92,22 @@ class CrossGroupBatcher:
         """Whether more leases may be claimed to fill the waiting batches."""
         return self.room > 0 and self.remaining_bytes > 0 and len(self.waiting) < MAX_WAITING_CALLS
 
-    def next_claim(self, pending: int) -> int:
+    def next_claim(self, pending: int, pending_bytes: float) -> int:
         """Return how many more groups to claim for the waiting batches.
 
-        `pending` is the number of claimed leases that haven't been added yet. Claiming before they
-        are added lets Redis work while they are decoded. If the result is 0, add them and ask
-        again. If there are none, stop claiming.
+        `pending` is the number of claimed leases that haven't been added yet, and `pending_bytes`
+        is their size. If the result is 0, add them and ask again, or stop if there are none.
         """
-        if not self.has_room or (pending and not self._expects_to_fit(pending)):
+        if not self.has_room or (pending and not self._may_claim_ahead(pending, pending_bytes)):
             return 0
         added_count, self._added_count = self._added_count or pending, 0
         return min(self.room - pending, CLAIM_GROWTH * added_count, MAX_WAITING_CALLS)
 
-    def _expects_to_fit(self, pending: int) -> bool:
-        """Return whether the leases so far suggest that the pending ones won't fill the batch."""
-        if not self.queue or len(self.waiting) != 1 or pending >= self.room:
+    def _may_claim_ahead(self, pending: int, pending_bytes: float) -> bool:
+        """Return whether the pending leases can't fill the batch, and are likely to join it."""
+        if not self.queue or pending >= self.room or pending_bytes >= self.remaining_bytes:
             return False
-        call = self.waiting[0]
-        is_shallow = call.messages == len(call.leases) >= pending // 2
-        return is_shallow and 2 * pending * call.size_bytes < self.remaining_bytes * call.messages
+        return len(self.waiting) == 1 and len(self.waiting[0].leases) >= pending // 2
 
     def stop_gathering(self) -> None:
         """Stop adding leases to the waiting batches."""

@@ -95,7 +95,7 @@ class Dispatcher:
         )
         self._batcher = CrossGroupBatcher()
         self._deferred: list[InFlight] = []
-        """The current fetch's deferred leases, and the leases that must not start before them."""
+        """The current fetch's first deferred lease and all later leases, in claim order."""
         self._listeners: dict[ShardClient, WakeupListener] = {}
         self._on_stopping = on_stopping
         self._has_reported_stop = False
@@ -254,15 +254,10 @@ class Dispatcher:
         if time.monotonic() >= in_flight.expires_at:
             # The reply arrived after the lease expired, so another worker may hold the group.
             in_flight.settlement = Settlement.release(in_flight.lease)
-        elif prepare(in_flight) and (
-            in_flight.is_deferred or (self._deferred and self._is_outranked(in_flight))
-        ):
+        elif prepare(in_flight) and (in_flight.is_deferred or self._deferred):
             self._deferred.append(in_flight)
             return
         self._start(in_flight)
-
-    def _is_outranked(self, in_flight: InFlight) -> bool:
-        return any(item.lease.priority > in_flight.lease.priority for item in self._deferred)
 
     def _start_deferred(self, client: ShardClient, claimed: int) -> None:
         """Start the leases that were deferred, after filling their batches in one round trip."""
@@ -324,8 +319,9 @@ class Dispatcher:
         """Claim due groups until the current cross-group batch is full."""
         batcher, fetcher = self._batcher, self._fetcher
         while not self.stop_reason and self._quarantine.is_empty:
-            pending = fetcher.pending_count
-            if groups := self._limits.clamp(batcher.next_claim(pending)):
+            # Claim again before decoding the last fetch, if its size is already known.
+            pending, pending_bytes = fetcher.pending_count, fetcher.measure_pending()
+            if groups := self._limits.clamp(batcher.next_claim(pending, pending_bytes)):
                 room = self._limits.clamp(batcher.room - pending)
                 demand = FetchLimits(groups, groups, room, self._is_stopping)
                 if not fetcher.claim_more(self.rotations[batcher.queue], demand):

@@ -92,6 +92,11 @@ class Fetcher:
         """The number of leases that have been claimed but not dispatched."""
         return len(self._pending_claims)
 
+    def measure_pending(self) -> float:
+        """Return the size of the undispatched leases. See `ShardClient.measure_last_claim`."""
+        client = self._claimed_from
+        return client.measure_last_claim() if client and self._pending_claims else 0
+
     def claim_more(self, rotation: ShardRotation, demand: FetchLimits) -> bool:
         """Claim more leases from one of a queue's shards. Return whether any shard had work."""
         for client in sorted(rotation.active, key=lambda client: client.requested_at):

@@ -118,6 +118,8 @@ class ShardClient:
             self._visibility_ms,
         )
         self._last_token = 0
+        self._last_rows: Sequence[calls.LeaseRow] = ()
+        self._last_lease_size = 1
         self._fetch_number = 0
         self._consecutive_errors = 0
         self._outage = OutageLogger(config.name, shard)
@@ -191,6 +193,7 @@ class ShardClient:
         signals.send_expired(self.config.name, reply.expired)
         signals.send_dead_lettered(self.config.name, reply.dead_lettered)
         self._shares.charge(fetch.preference, len(reply.rows))
+        self._last_rows, self._last_lease_size = reply.rows, fetch.lease_size
         if reply.rows:
             self._last_token = max(map(calls.decode_token, reply.rows))
         wants_more = len(reply.rows) < fetch.demand.groups
@@ -198,6 +201,15 @@ class ShardClient:
         self.has_backlog = reply.wait_ms == 0
         self.next_due = (
             0.0 if self.has_backlog else time.monotonic() + self._poll_delay_seconds(reply.wait_ms)
+        )
+
+    def measure_last_claim(self) -> float:
+        """Return the size in bytes of the last fetch's leases, without decoding them.
+
+        Return infinity if any of them has several messages or could be extended.
+        """
+        return sum(
+            calls.measure_single_message(row, self._last_lease_size) for row in self._last_rows
         )
 
     def _poll_delay_seconds(self, wait_ms: int) -> float:

@@ -74,12 +74,7 @@ def test_small_groups_are_leased_in_one_call(scripts):
     assert scripts.count("extend") == 1
 
 
-@pytest.mark.parametrize(
-    ("batch_priority", "expected"), [(2, ["plain", "large"]), (3, ["large", "plain"])]
-)
-def test_other_handlers_wait_for_an_extend_call_only_if_it_has_higher_priority(
-    monkeypatch, batch_priority, expected
-):
+def test_later_leases_do_not_overtake_a_lease_that_is_being_extended(monkeypatch):
     started, start = [], HandlerPool.start
 
     def record(pool, in_flight):
@@ -88,12 +83,12 @@ def test_other_handlers_wait_for_an_extend_call_only_if_it_has_higher_priority(
 
     monkeypatch.setattr(HandlerPool, "start", record)
     monkeypatch.setattr(Dispatcher, "_groups_wanted", lambda self: 0 if self._in_flight else 2)
-    publish_many([Outgoing("large", None, group="large", priority=batch_priority)] * 3)
-    publish_many([Outgoing("plain", None, group="plain", priority=2)])
+    send("large", ["large"] * 3)
+    send("plain", ["plain"])
 
     drain_queue()
 
-    assert started == expected
+    assert started == ["large", "plain"]
 
 
 def test_consecutive_batches_of_the_same_size_need_only_one_extend_call(leased, scripts):

@@ -137,22 +137,23 @@ def test_next_groups_are_claimed_while_a_fetch_of_shallow_groups_is_decoded(unde
     assert " ".join(calls).split() == [f"{number}" for number in range(350)]
 
 
-@pytest.mark.parametrize(("depth", "padding"), [(2, 0), (1, 30_000)])
-def test_groups_are_not_claimed_ahead_if_a_fetch_may_fill_the_batch(undecoded, depth, padding):
-    declare(batch=300)
+@pytest.mark.parametrize(("depth", "padding"), [(5, 0), (1, 70_000)])
+def test_groups_are_not_claimed_ahead_if_the_last_fetch_may_fill_the_batch(depth, padding):
+    leased = []
+    declare(lambda _: leased or leased.append(count_leases()), batch=200)
     headers = {"padding": "x" * padding}
-    groups = [f"{number:03}" for number in range(160)] * depth
+    publish_many([Outgoing("mixed", "x", group=f"a{number:03}") for number in range(73)])
+    groups = [f"b{number:03}" for number in range(130) for _ in range(depth)]
     publish_many([Outgoing("mixed", "x", group=group, headers=headers) for group in groups])
 
     drain_queue()
 
-    assert undecoded
-    assert max(undecoded) < cross_group_batching.MAX_WAITING_CALLS
+    assert 73 < leased[0] <= 73 + cross_group_batching.MAX_WAITING_CALLS
 
 
 def test_claiming_ahead_leases_a_limited_number_of_other_groups():
     leased = []
-    declare(lambda _: leased.append(count_leases()), batch=1000)
+    declare(lambda _: leased or leased.append(count_leases()), batch=1000)
     handler("plain")(id)
     publish_many([Outgoing("mixed", "x", group=f"a{number:03}") for number in range(137)])
     publish_many([Outgoing("plain", "x", group=f"b{number:03}") for number in range(400)])
