@@ -103,7 +103,7 @@ class BaseRules(RuleBasedStateMachine):
         # Hypothesis disables a random subset of rules in each example, so use only one rule.
         steps = [spec for spec in self.steps if spec.when is None or spec.when(self)]
         spec = data.draw(st.sampled_from([spec for spec in steps for _ in range(spec.weight)]))
-        getattr(self, spec.name)(**data.draw(spec.strategies, spec.name))
+        getattr(self, spec.name)(**data.draw(spec.strategies, label=spec.name))
 
     @invariant()
     def check_state(self) -> None:
