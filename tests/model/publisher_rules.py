@@ -191,6 +191,10 @@ class PublisherRules(BaseRules):
             arrival=arrival,
             max_group_depth=self.max_depth,
         )
+        if call.script == "publish":  # The fast path sends only the first tier of each group.
+            first_tiers: dict[str, int] = {}
+            for message in messages:
+                message.tier = first_tiers.setdefault(message.group, message.tier)
         expected = self._result_or_error(
             lambda: self.model.publish(messages, max_depth=self.max_depth, arrival=arrival)
         )

@@ -15,9 +15,10 @@ import redis
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
+from groupqueue.core import calls
 from groupqueue.transport import scripts
-from tests.model.base_rules import GROUPS, WORKERS
-from tests.model.lossy_transport import LIMIT_PATCHES, LossyTransport, lower_limits
+from tests.model.base_rules import GROUPS, NO_TIER, WORKERS
+from tests.model.lossy_transport import LIMIT_PATCHES, MAX_PROMOTED, LossyTransport, lower_limits
 from tests.model.state import FUTURE
 from tests.model.state_machine import QueueMachine
 from tests.servers import ALL, Server
@@ -141,6 +142,29 @@ def test_model_steps_call_every_script_except_sharding_scripts(
 
     missing = set(scripts.names()) - set(machine.transport.call_counts) - SHARDING_SCRIPTS
     assert not missing, f"add steps that call these scripts: {sorted(missing)}"
+
+
+def test_deferred_messages_keep_the_tier_of_their_groups_first_message(
+    machine_class: Callable[[], QueueMachine],
+):
+    machine = machine_class()
+    machine.transport.use_low_limits, machine.model.max_promoted = True, MAX_PROMOTED
+    backlog = [machine._make_message(GROUPS[0], due=FUTURE) for _ in range(2)]
+    machine._publish(backlog)
+    machine._make_all_due(backlog)
+    machine.min_wakeup_tier = NO_TIER
+
+    machine.publish(names=[(GROUPS[1], 4), (GROUPS[1], 1)], lose_reply=False, arrival="fair")
+    machine.check_state()
+    # Promote the first deferred message and purge it, so that the second one recreates the group.
+    for _ in range(3):
+        machine.transport.perform(calls.purge(machine.prefix, [GROUPS[1]]))
+        machine.model.purge([GROUPS[1]])
+        machine.publish(names=[(GROUPS[0], 0)], lose_reply=False, arrival="fair")
+        machine.check_state()
+
+    assert machine.model.groups[GROUPS[1]].tier == 4
+    machine.teardown()
 
 
 def test_patches_that_lower_script_limits_still_apply():
