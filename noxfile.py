@@ -4,7 +4,7 @@
 `corners` session, as CI does. Arguments after `--` replace the test selection; pass "smoke" for
 the selection that `corners` uses.
 
-GROUPQUEUE_TEST_SERVERS selects the Redis servers (see tests/servers.py). Tests start their own
+GROUPQUEUE_TEST_SERVERS selects the Redis servers (see support/servers.py). Tests start their own
 database servers (see tests/worker/databases.py).
 """
 

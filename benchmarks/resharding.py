@@ -15,7 +15,7 @@ from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope
 from groupqueue.core.operations.resharding import Resharding
 from groupqueue.core.shard_router import Batch, Shards
-from tests.servers import start_server
+from support.servers import start_server
 
 GROUPS, GROUP_DEPTH, BODY = 100_000, 10, b"x" * 200
 

@@ -22,7 +22,7 @@ from django.db import connections
 
 from groupqueue import conf
 from groupqueue.transport import redaction
-from tests.servers import (
+from support.servers import (
     ALL,
     DEADLINE_SECONDS,
     Kind,

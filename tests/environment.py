@@ -9,7 +9,7 @@ import sys
 import django
 import redis
 
-from tests.servers import KINDS, server_program
+from support.servers import KINDS, server_program
 
 MISSING = "missing: "
 

@@ -12,7 +12,7 @@ import uuid
 from importlib.util import find_spec
 from pathlib import Path
 
-from tests.servers import free_port
+from support.servers import free_port
 
 # Each pytest-xdist worker has its own server and directory.
 PART = os.environ.get("PYTEST_XDIST_WORKER", "").upper()

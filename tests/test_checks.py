@@ -17,7 +17,7 @@ from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport import embedded
 from groupqueue.transport.diagnostics import preflight
 from groupqueue.transport.diagnostics.preflight import Finding
-from tests.servers import Server, free_port
+from support.servers import Server, free_port
 
 if TYPE_CHECKING:
     from pytest_django import Settings

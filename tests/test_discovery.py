@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from support.servers import Server
 from tests.docs.project import Project
-from tests.servers import Server
 from tests.worker.harness import Worker
 from tests.worker.traces import wait_until
 

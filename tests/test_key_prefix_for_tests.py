@@ -15,8 +15,8 @@ import redis
 
 from groupqueue import conf, get_queue, key_prefix_for_tests, publish
 from groupqueue.transport import cleanup_after_tests, connections
+from support.servers import Server, free_port
 from tests.markdown import ROOT
-from tests.servers import Server, free_port
 
 SETTINGS = """
 SECRET_KEY = "insecure-test-key"

@@ -26,8 +26,8 @@ from groupqueue.integrations.prometheus import worker_metrics
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.supervisor.health import Health
+from support.servers import free_port
 from tests.markdown import DOCS
-from tests.servers import free_port
 
 TOKEN = {"headers": {"Authorization": "Bearer moonlight"}}
 

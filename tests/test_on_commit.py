@@ -32,8 +32,8 @@ from groupqueue.exceptions import (
 )
 from groupqueue.signals import message_published
 from groupqueue.transport.connections import get_async_transport
+from support.servers import ALL, Server
 from tests.recording_transport import Recorder, recording
-from tests.servers import ALL, Server
 from tests.worker.databases import DATABASE_PARAMS, PostgreSQL, as_default
 
 if TYPE_CHECKING:

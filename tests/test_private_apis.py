@@ -25,9 +25,9 @@ from groupqueue.transport.driver.single_node_client import direct_connections
 from groupqueue.transport.driver.sync_async_conversion import to_async_client, to_node_client
 from groupqueue.transport.embedded import server_binary
 from groupqueue.worker.execution.sync_to_async_threads import CallExecutor, SyncThreads
+from support.servers import free_port
 from tests import settings as suite
 from tests.markdown import DOCS, ROOT, coded, rows
-from tests.servers import free_port
 
 PAGE = DOCS / "internals/private-apis.md"
 

@@ -22,8 +22,8 @@ from groupqueue.exceptions import (
 )
 from groupqueue.signals import message_published
 from groupqueue.transport.connections import get_async_transport
+from support.servers import free_port
 from tests.recording_transport import Recorder, recording
-from tests.servers import free_port
 from tests.table_rows import row
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from urllib.parse import quote
 
 import trustme
 
-from tests.servers import Kind, available_kinds, free_port, server_program, start_server
+from support.servers import Kind, available_kinds, free_port, server_program, start_server
 
 TUNNEL = "tunnel"
 USER, PASSWORD = "app", "sesame&open/the:door@once"

@@ -27,7 +27,7 @@ from django.test.utils import CaptureQueriesContext
 from benchmarks.commits.servers import running_project
 from benchmarks.report import format_markdown
 from groupqueue import Outgoing, conf, get_queue, publish, publish_many
-from tests.servers import guardian
+from support.servers import guardian
 
 QUEUES = ("outbox", "durable")
 GROUPS = 1000

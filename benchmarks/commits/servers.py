@@ -14,8 +14,8 @@ import django
 from django.core.management import call_command
 from django.db import connections
 
-from proof.commits.database import PostgreSQL
-from tests.servers import available_kinds, start_server
+from support.databases import PostgreSQL
+from support.servers import available_kinds, start_server
 
 
 @contextlib.contextmanager

@@ -19,8 +19,8 @@ from benchmarks.report import format_markdown
 from benchmarks.work.catalogue import CONTENDERS
 from benchmarks.work.measurement import Figures, measure
 from benchmarks.work.workload import Job
-from proof.commits.database import PostgreSQL
-from tests.servers import available_kinds, start_server
+from support.databases import PostgreSQL
+from support.servers import available_kinds, start_server
 
 # The heading and number format of each column.
 COLUMNS = {

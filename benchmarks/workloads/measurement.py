@@ -15,7 +15,7 @@ from benchmarks.peers.processes import running
 from benchmarks.workloads import latency
 from benchmarks.workloads.catalogue import BATCH_SIZE, WORKLOADS, Workload
 from benchmarks.workloads.project import get_environment
-from proof.commits.database import PostgreSQL
+from support.databases import PostgreSQL
 
 TIMEOUT_SECONDS = 120.0
 # Measure between these fractions of the backlog, to exclude worker startup and idle time.

@@ -28,7 +28,7 @@ from proof.soak import settings, verify
 from proof.soak.config import RunConfig
 from proof.soak.processes import PUBLISHERS, Processes
 from proof.soak.run import MAX_REPORTED_FINDINGS, RATE
-from tests.servers import KINDS, guardian, wait_until
+from support.servers import KINDS, guardian, wait_until
 
 TOPOLOGIES = {"cluster": cluster_topology, "sentinel": sentinel_topology}
 WORKERS = (("--processes=1", "--concurrency=4"), ("--processes=1", "--concurrency=8", "--batch=20"))

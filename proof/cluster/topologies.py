@@ -14,9 +14,9 @@ from redis.sentinel import Sentinel
 
 from groupqueue.transport.driver.url_parsing import cluster_from_url
 from proof.soak.config import get_run_config
-from tests.clusters import HOST, Cluster, is_in_sync, running_cluster, send_command
-from tests.sentinel import NAME, sentinel
-from tests.servers import Kind, Server, start_server, wait_until
+from support.clusters import HOST, Cluster, is_in_sync, running_cluster, send_command
+from support.sentinel import NAME, sentinel
+from support.servers import Kind, Server, start_server, wait_until
 
 # A primary is considered down after this long without a response.
 TIMEOUT_MS = 3000

@@ -18,7 +18,6 @@ from django.db import connection
 
 from groupqueue import get_queue
 from groupqueue.outbox.models import OutgoingMessage
-from proof.commits.database import PostgreSQL
 from proof.commits.handler_faults import CRASH_REQUESTED
 from proof.commits.middleware import SLOW_EXIT_REQUESTED, SLOW_EXIT_SECONDS, SLOW_EXITS
 from proof.commits.resharder import MAX_SHARDS, Resharder
@@ -31,8 +30,9 @@ from proof.commits.state import (
 )
 from proof.commits.workload import count_backlog
 from proof.soak.processes import Actor, Child, Processes, get_child_pids
-from tests.clusters import HOST, Cluster, send_command
-from tests.servers import Server, wait_until
+from support.clusters import HOST, Cluster, send_command
+from support.databases import PostgreSQL
+from support.servers import Server, wait_until
 
 try:
     from groupqueue.core.shard_layout import Layout

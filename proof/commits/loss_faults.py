@@ -24,8 +24,8 @@ from proof.commits.resharder import Resharder
 from proof.commits.state import record, record_stall
 from proof.commits.workload import set_rates
 from proof.soak.processes import Processes
-from tests.clusters import Cluster, send_command
-from tests.servers import Server, wait_until
+from support.clusters import Cluster, send_command
+from support.servers import Server, wait_until
 
 DROP_ALL_PACKETS = -2  # Only Valkey supports this value.
 

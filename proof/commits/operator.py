@@ -10,9 +10,7 @@ from functools import partial
 
 import django
 
-from groupqueue import DeadLetter, get_queue
-from groupqueue.core.snapshot import GroupView
-from groupqueue.core.views import LetterFilter
+from groupqueue import DeadLetter, DeadLetterFilter, GroupView, get_queue
 from groupqueue.exceptions import GroupQueueError
 from proof.commits.middleware import SLOW_EXITS
 from proof.commits.oracle import (
@@ -72,16 +70,16 @@ class Operator:
             record("verdict", message_id=letter.message.id, reason=letter.reason, at=at)
         letters = [letter for letter in letters if not _must_stay(letter)]
         if entries := [letter.entry for letter in letters if _is_final(letter)]:
-            self._perform("drop", partial(self._queue.drop, LetterFilter(entries=entries)))
+            self._perform("drop", partial(self._queue.drop, DeadLetterFilter(entries=entries)))
         for group in sorted({letter.group for letter in letters if not _is_final(letter)}):
             # Let later messages be handled first.
             if not self._chance(0.75):
                 to_tail = self._chance(0.5)
-                selection = LetterFilter(group=group)
+                selection = DeadLetterFilter(group=group)
                 if group.startswith(WITHDRAWN):  # The skipped message must not come back with them.
                     own = [letter for letter in letters if letter.group == group]
                     entries = [letter.entry for letter in own if not _is_final(letter)]
-                    selection = LetterFilter(entries=entries)
+                    selection = DeadLetterFilter(entries=entries)
                 redrive = partial(self._queue.redrive, selection, to_tail=to_tail)
                 self._perform("redrive_to_tail" if to_tail else "redrive", redrive)
 

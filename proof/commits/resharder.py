@@ -10,7 +10,7 @@ from pathlib import Path
 
 from proof.commits.state import CONFIG, record, record_crash, seeded_random
 from proof.soak.processes import REPOSITORY, environment
-from tests.servers import guardian
+from support.servers import guardian
 
 MAX_SHARDS = 8
 TIMEOUT_SECONDS = 300.0

@@ -15,10 +15,10 @@ from typing import Any
 import django
 from django.core.management import call_command
 
-from proof.commits.database import PostgreSQL
 from proof.soak.config import CONFIG_ENV_VAR, RunConfig
-from tests.clusters import HOST, running_cluster
-from tests.servers import available_kinds
+from support.clusters import HOST, running_cluster
+from support.databases import PostgreSQL
+from support.servers import available_kinds
 
 SHARDS = 4
 MESSAGES_PER_SECOND = 60

@@ -15,7 +15,6 @@ from django.db import Error, connection
 from groupqueue import get_queue
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.models import OutgoingMessage
-from proof.commits.database import PostgreSQL
 from proof.commits.defect_faults import DefectFaults
 from proof.commits.faults import ClusterFaults, FaultFunction, ProcessFaults, process_fault_lock
 from proof.commits.loss_faults import LossFaults
@@ -27,8 +26,9 @@ from proof.commits.state import CONFIG, DRAINING, record, record_crash, seeded_r
 from proof.commits.task_results import ResultWatcher
 from proof.commits.workload import MAX_BACKLOG, count_backlog, set_rates, shuffle_forever
 from proof.soak.processes import Processes
-from tests.clusters import Cluster
-from tests.servers import wait_until
+from support.clusters import Cluster
+from support.databases import PostgreSQL
+from support.servers import wait_until
 
 WORKERS = (
     ("--processes=1", "--concurrency=6"),

@@ -21,7 +21,7 @@ import redis
 from proof.event_log import Recorder
 from proof.soak.proxy import Direction
 from proof.soak.system import System
-from tests.servers import guardian
+from support.servers import guardian
 
 # Time between faults. It is reduced for short runs.
 INTERVAL_SECONDS = 2.0

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Literal
 
 from proof.soak.config import CONFIG_ENV_VAR, RunConfig
-from tests.servers import guardian
+from support.servers import guardian
 
 Role = Literal["worker", "publisher", "operator"]
 

@@ -25,7 +25,7 @@ from proof.soak.faults import LOSSLESS_FAULTS, FaultInjector, schedule_faults
 from proof.soak.processes import PUBLISHERS
 from proof.soak.system import System
 from proof.soak.workload import HANDLER_FAULTS
-from tests.servers import guardian
+from support.servers import guardian
 
 EXIT_FAILED = 1
 EXIT_INTERRUPTED = 128 + signal.SIGINT

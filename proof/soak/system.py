@@ -16,7 +16,7 @@ from proof.event_log import has_succeeded
 from proof.soak.config import RunConfig
 from proof.soak.processes import Processes
 from proof.soak.proxy import Proxy
-from tests.servers import Kind, Server, start_server, wait_until
+from support.servers import Kind, Server, start_server, wait_until
 
 SERVER_OPTIONS = (
     "--appendfsync",

@@ -17,8 +17,8 @@ from groupqueue.core.messages import Lease
 from groupqueue.queues import get_queue
 from groupqueue.transport import connections
 from groupqueue.transport.redis import RedisTransport
+from support.servers import Server
 from tests.admin.html_parser import Page
-from tests.servers import Server
 
 SignIn = Callable[..., Client]
 Configure = Callable[[object], None]

@@ -16,6 +16,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.text_formatting import printable
 from groupqueue.queues import get_queue
 from groupqueue.transport.redis import RedisTransport
+from support.servers import Server, free_port
 from tests.admin.conftest import (
     Configure,
     act_url,
@@ -24,7 +25,6 @@ from tests.admin.conftest import (
     get_page,
     publish_and_claim,
 )
-from tests.servers import Server, free_port
 
 pytestmark = pytest.mark.django_db
 

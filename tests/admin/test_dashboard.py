@@ -20,8 +20,8 @@ from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.queues import get_queue
 from groupqueue.transport import connections
 from groupqueue.transport.redis import RedisTransport, raw_envelope
+from support.servers import Server
 from tests.admin.conftest import Configure, admin_url, get_page, publish_and_claim
-from tests.servers import Server
 from tests.transport import lua_files
 
 pytestmark = pytest.mark.django_db

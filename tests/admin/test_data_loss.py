@@ -11,9 +11,9 @@ from groupqueue.core import calls
 from groupqueue.integrations import prometheus
 from groupqueue.queues import get_queue
 from groupqueue.transport.redis import RedisTransport
+from support.servers import Server
 from tests.admin.conftest import admin_url
 from tests.management.conftest import run_cli
-from tests.servers import Server
 
 TEXT = "Redis lost data"
 

@@ -14,10 +14,10 @@ from groupqueue.integrations import prometheus
 from groupqueue.outbox.backlog import Backlog, get_backlog
 from groupqueue.outbox.models import KeptMessage
 from groupqueue.queues import get_queue
+from support.servers import Server
 from tests.admin.conftest import admin_url
 from tests.durable.conftest import relay
 from tests.management.conftest import run_cli
-from tests.servers import Server
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -15,8 +15,8 @@ import redis
 from django.test import Client
 
 from groupqueue.transport.redis import RedisTransport
+from support.servers import Server, free_port
 from tests.admin.conftest import Configure, get_page
-from tests.servers import Server, free_port
 
 pytestmark = pytest.mark.django_db
 

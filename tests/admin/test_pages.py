@@ -16,8 +16,8 @@ from groupqueue.core.operations.bulk_jobs import BulkJob
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.queues import get_queue
 from groupqueue.transport.redis import RedisTransport
+from support.servers import Server
 from tests.admin.conftest import Configure, SignIn, admin_url, get_page
-from tests.servers import Server
 
 pytestmark = pytest.mark.django_db
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
+from support.servers import ALL
 from tests.browser.site import Site, running_site
-from tests.servers import ALL
 
 SCALE = 1.0 if ALL else 0.1
 # Use the system's Chromium, with background networking disabled.

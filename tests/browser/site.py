@@ -16,7 +16,7 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.servers import available_kinds, free_port, guardian, start_server, wait_until
+from support.servers import available_kinds, free_port, guardian, start_server, wait_until
 
 REPOSITORY = Path(__file__).parents[2]
 

@@ -52,7 +52,7 @@ from django.test import Client
 from demo.airport import sample_data
 from demo.flights.workers import fresh_workers
 from tests.admin.html_parser import Page
-from tests.servers import wait_until
+from support.servers import wait_until
 
 TABLES = {
     "errors/": ["errors"], "groups/?order=held": ["held"], "dead/": ["dead"],

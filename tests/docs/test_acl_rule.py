@@ -11,8 +11,8 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.transport.diagnostics import doctor, preflight
+from support.servers import Server
 from tests.markdown import DOCS, blocks
-from tests.servers import Server
 
 
 def test_acl_rule_permits_all_scripts(redis_client: redis.Redis, server: Server):

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 import redis
 
+from support.servers import Server
 from tests.docs.project import TASKS_PACKAGE, Project
 from tests.markdown import DOCS, Block, blocks
-from tests.servers import Server
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -18,8 +18,8 @@ from django.core.checks import run_checks
 from groupqueue import conf
 from groupqueue.management.commands.run_group_workers import Command
 from groupqueue.worker.supervisor.main import EXIT_GRACE_SECONDS
+from support.servers import Server
 from tests.markdown import DOCS, blocks
-from tests.servers import Server
 
 if TYPE_CHECKING:
     from pytest_django import Settings

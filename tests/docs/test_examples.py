@@ -16,9 +16,9 @@ import redis
 
 from groupqueue import AsyncRedisTransport, RedisTransport, get_queue, handlers, signals
 from groupqueue.core.calls import Settlement
+from support.servers import Server, start_server
 from tests.docs.project import Project
 from tests.markdown import DOCS, README, ROOT, Block, blocks, coded, rows, run_examples, section
-from tests.servers import Server, start_server
 
 # The timeout allows for a heavily loaded machine.
 pytestmark = pytest.mark.timeout(600)

@@ -13,8 +13,8 @@ import redis
 
 from groupqueue.queues import get_queue
 from groupqueue.transport.scripts import exported
+from support.servers import Server
 from tests.markdown import DOCS, ROOT, blocks
-from tests.servers import Server
 from tests.table_rows import row
 
 

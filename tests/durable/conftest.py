@@ -19,7 +19,7 @@ from groupqueue.outbox.models import KeptCheckpoint, KeptMessage, OutgoingMessag
 from groupqueue.outbox.relay import TableRelay
 from groupqueue.queues import get_queue
 from groupqueue.transport.connections import get_transport
-from tests.servers import Server
+from support.servers import Server
 from tests.worker.databases import (
     MariaDB,
     PostgreSQL,

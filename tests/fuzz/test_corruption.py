@@ -20,10 +20,10 @@ from groupqueue.core.messages import Outgoing
 from groupqueue.management.base import EXIT_EXCEEDED
 from groupqueue.publishing import publish_many
 from groupqueue.queues import MAX_PAGE_SIZE, get_queue
+from support.servers import Server
 from tests.fuzz.inline_worker import drain_queue
 from tests.fuzz.strategies import FUZZ_TIMES, fuzz_timeout, fuzzed
 from tests.management.conftest import run_cli
-from tests.servers import Server
 
 pytestmark = fuzz_timeout
 

@@ -21,10 +21,10 @@ from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import InvalidMessage
 from groupqueue.queues import get_queue
 from groupqueue.transport.connections import get_transport
+from support.servers import Server
 from tests.admin.conftest import get_page
 from tests.fuzz.strategies import FUZZ_TIMES, GROUPS, fuzz_timeout, fuzzed
 from tests.management.conftest import run_cli
-from tests.servers import Server
 
 pytestmark = fuzz_timeout
 

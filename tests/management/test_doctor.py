@@ -10,9 +10,9 @@ import pytest
 from groupqueue.core.calls import Settlement
 from groupqueue.core.keys import ShardKeys
 from groupqueue.core.operations.integrity import FAULT_KINDS
+from support.servers import free_port
 from tests.management.conftest import QueueHelper, dump_keys, run_cli, type_input
 from tests.markdown import DOCS, coded, rows
-from tests.servers import free_port
 
 KEYS = ShardKeys("gq:{default:0}")
 

@@ -9,8 +9,8 @@ from groupqueue import publish
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.snapshot import encode_running
+from support.servers import wait_for_next_ms
 from tests.management.conftest import QueueHelper, dump_keys, run_cli
-from tests.servers import wait_for_next_ms
 from tests.table_rows import row
 
 # These JSON fields are part of the public interface.

@@ -12,8 +12,8 @@ from groupqueue.core.inspection.group_ranking import Order, RankedGroups
 from groupqueue.core.operations import error_summary
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.exceptions import InvalidArgument
+from support.servers import wait_for_next_ms
 from tests.management.conftest import QueueHelper, run_cli
-from tests.servers import wait_for_next_ms
 from tests.table_rows import row
 
 IDS = (

@@ -18,10 +18,10 @@ from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.services.periodic_scheduler import Scheduler
+from support.clusters import HOST, SLOTS, running_cluster
+from support.servers import available_kinds
 from tests.admin.conftest import admin_url, get_page
-from tests.clusters import HOST, SLOTS, running_cluster
 from tests.management.conftest import run_cli
-from tests.servers import available_kinds
 
 pytestmark = [pytest.mark.long, pytest.mark.django_db]
 

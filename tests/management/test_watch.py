@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from groupqueue.management.commands import group_queues
+from support.servers import Server, guardian, start_server
 from tests.management.conftest import QueueHelper, run_cli
-from tests.servers import Server, guardian, start_server
 
 ROOT = Path(__file__).parents[2]
 

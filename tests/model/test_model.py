@@ -17,11 +17,11 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from groupqueue.core import calls
 from groupqueue.transport import scripts
+from support.servers import ALL, Server
 from tests.model.base_rules import GROUPS, NO_TIER, WORKERS
 from tests.model.lossy_transport import LIMIT_PATCHES, MAX_PROMOTED, LossyTransport, lower_limits
 from tests.model.state import FUTURE
 from tests.model.state_machine import QueueMachine
-from tests.servers import ALL, Server
 
 REQUESTED_EXAMPLES = os.environ.get("MODEL_EXAMPLES")
 QUICK_EXAMPLES, FULL_EXAMPLES = 14, 200

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import redis
 
-from tests.servers import Server
+from support.servers import Server
 
 Configure = Callable[..., None]
 

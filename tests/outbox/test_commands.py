@@ -11,10 +11,10 @@ from groupqueue import publish
 from groupqueue.outbox import backlog
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.queues import get_queue
+from support.servers import Server
 from tests.admin.conftest import admin_url, get_page
 from tests.management.conftest import run_cli
 from tests.outbox.conftest import Configure
-from tests.servers import Server
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

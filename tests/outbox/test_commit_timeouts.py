@@ -17,13 +17,13 @@ from groupqueue.outbox import sender
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.driver import client_cloning, write_confirmation
-from tests.clusters import HOST
+from support.clusters import HOST
+from support.proxy import Proxy
+from support.sentinel import NAME, sentinel
+from support.servers import Server
 from tests.outbox.conftest import Configure
 from tests.outbox.test_sender import payloads, relay
-from tests.sentinel import NAME, sentinel
-from tests.servers import Server
 from tests.transport.driver.test_node_health import count_waits, frozen
-from tests.transport.proxy import Proxy
 from tests.transport.shards import ONE_HOUR
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -24,7 +24,7 @@ from groupqueue.queues import get_queue
 from groupqueue.testing import run_until_empty
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.execution.event_loop import EventLoop
-from tests.database_servers import find_program
+from support.databases import find_program
 from tests.outbox.conftest import Configure
 from tests.worker.databases import (
     Database,

@@ -13,10 +13,10 @@ from django.test.utils import CaptureQueriesContext
 from groupqueue import get_queue, middleware, publish
 from groupqueue.outbox import queries
 from groupqueue.outbox.models import OutgoingMessage
+from support.servers import Server
 from tests.outbox.conftest import Configure
 from tests.outbox.test_durations import HOUR, age_rows, unsent
 from tests.outbox.test_sender import payloads, relay
-from tests.servers import Server
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

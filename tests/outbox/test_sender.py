@@ -18,8 +18,8 @@ from groupqueue.outbox.sender import Sender
 from groupqueue.queues import get_queue
 from groupqueue.testing import capture_published
 from groupqueue.transport.connections import get_transport
+from support.servers import Server
 from tests.outbox.conftest import Configure
-from tests.servers import Server
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

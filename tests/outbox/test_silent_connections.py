@@ -21,13 +21,13 @@ from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.execution import database_connections, executor
 from proof.soak.proxy import Proxy
+from support.servers import wait_until
 from tests.outbox.test_durations import unsent
 from tests.outbox.test_exactly_once import claim, work
 from tests.outbox.test_inbox import SERVERS, database, declare, effects  # noqa: F401 - a fixture
 from tests.outbox.test_inbox_pruning import prune
 from tests.outbox.test_recovery import worker
 from tests.outbox.test_sender import payloads
-from tests.servers import wait_until
 from tests.worker.databases import Database
 
 pytestmark = pytest.mark.usefixtures("configure", "database", "django_db_setup")

@@ -18,10 +18,10 @@ from groupqueue.outbox.relay import TableRelay
 from groupqueue.outbox.sender import Sender
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.driver import write_confirmation
-from tests.clusters import HOST, is_in_sync, send_command
+from support.clusters import HOST, is_in_sync, send_command
+from support.servers import DEADLINE_SECONDS, Server, start_server, wait_until
 from tests.outbox.conftest import Configure
 from tests.outbox.test_sender import payloads
-from tests.servers import DEADLINE_SECONDS, Server, start_server, wait_until
 from tests.transport.driver.test_node_health import rejecting_writes
 
 pytestmark = pytest.mark.django_db(transaction=True)

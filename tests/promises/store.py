@@ -28,7 +28,7 @@ from groupqueue import RedisTransport, get_queue, publish
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import Lease
-from tests.servers import start_server
+from support.servers import start_server
 
 PREFIX = "gq:{default:0}"
 HOUR = 3600

@@ -21,9 +21,9 @@ from django.core.management import call_command
 from groupqueue import Settlement, get_queue
 from groupqueue.core.messages import Lease
 from groupqueue.transport.connections import get_transport
+from support.servers import start_server
 from tests.promises.store import HOUR, dumped
 from tests.promises.store_rows import publish_numbers
-from tests.servers import start_server
 
 
 def store_kept() -> None:

@@ -33,9 +33,9 @@ from groupqueue import (
 from groupqueue.core import calls
 from groupqueue.core.operations import bulk_runner
 from groupqueue.transport.connections import get_transport
+from support.servers import start_server
 from tests.promises.store import HOUR, dumped
 from tests.promises.store_rows import publish_numbers
-from tests.servers import start_server
 
 
 def store_inbox() -> None:

@@ -27,8 +27,8 @@ from django.utils import timezone
 from groupqueue import Delivery, get_queue, handler, publish
 from groupqueue.core.calls import Settlement
 from groupqueue.transport.connections import get_transport
+from support.servers import start_server
 from tests.promises.store import HOUR, dumped
-from tests.servers import start_server
 
 
 def store_tasks() -> dict[str, str]:

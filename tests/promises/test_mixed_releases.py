@@ -25,8 +25,8 @@ from django.db import connection
 from groupqueue import get_queue
 from groupqueue.outbox import queries
 from groupqueue.outbox.models import KeptMessage, OutgoingMessage
+from support.servers import DEADLINE_SECONDS, Server, guardian, wait_until
 from tests.promises.mixed.publisher import GROUPS
-from tests.servers import DEADLINE_SECONDS, Server, guardian, wait_until
 from tests.worker.databases import PostgreSQL, as_default, requires_postgresql
 
 ROOT = Path(__file__).parents[2]

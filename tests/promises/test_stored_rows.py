@@ -26,8 +26,8 @@ from groupqueue.outbox.models import KeptMessage, OutgoingMessage
 from groupqueue.outbox.relay import TableRelay
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
+from support.servers import Server
 from tests.promises.stored import restore
-from tests.servers import Server
 from tests.tasks import shop
 from tests.worker.databases import (
     MariaDB,

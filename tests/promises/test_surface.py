@@ -49,9 +49,9 @@ from groupqueue.core.jobs import BulkJob
 from groupqueue.exceptions import DedupConflict, PartlyPublished, StaleLease
 from groupqueue.testing import capture_published, run_until_empty
 from groupqueue.worker import child
+from support.servers import Server
 from tests.markdown import DOCS, ROOT, coded, rows
 from tests.promises.stored import SCHEMA_1, handled, record_delivery, restore
-from tests.servers import Server
 
 if TYPE_CHECKING:
     from pytest_django import Settings

@@ -11,7 +11,7 @@ import pytest
 from proof.cluster.replication_loss import exclude_losses
 from proof.event_log import LogEvent
 from proof.soak.processes import REPOSITORY
-from tests.servers import available_kinds
+from support.servers import available_kinds
 
 
 def test_checker_allows_failover_to_lose_messages_only_if_writes_are_unconfirmed():

@@ -22,8 +22,8 @@ from proof.commits.oracle import (
 )
 from proof.commits.verdict import summarize
 from proof.soak.processes import REPOSITORY
-from tests.database_servers import find_program
-from tests.servers import is_available
+from support.databases import find_program
+from support.servers import is_available
 
 
 def message(number, **fields):

@@ -19,7 +19,7 @@ from proof import history
 from proof.checker import Limits, Verdict, check
 from proof.event_log import Recorder, read_records
 from proof.script_tracing import tracing
-from tests.servers import wait_until
+from support.servers import wait_until
 
 GROUPS = ("a", "b", "c", "wide")
 LONG_SECONDS, SHORT_SECONDS = 60.0, 0.02

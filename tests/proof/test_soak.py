@@ -28,7 +28,7 @@ from proof.soak.processes import REPOSITORY
 from proof.soak.run import MUST_BE_ZERO, Outcome, split_into_phases
 from proof.soak.system import System
 from proof.soak.workload import HANDLER_FAULTS, generate_calls
-from tests.servers import wait_until
+from support.servers import wait_until
 
 HANDLER_FAULT_NAMES = tuple(f"handler_{fault.name}" for fault in HANDLER_FAULTS)
 

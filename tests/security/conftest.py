@@ -9,8 +9,8 @@ import pytest
 import redis
 from pytest_django import Settings
 
+from support.servers import Server
 from tests.management.conftest import QueueHelper
-from tests.servers import Server
 from tests.tls import Certificates, Endpoint, endpoint, endpoint_kinds
 from tests.worker.harness import WorkerHarness
 

@@ -10,9 +10,9 @@ import redis
 
 from groupqueue import apublish, get_queue
 from groupqueue.transport.connections import get_async_transport, get_transport, reset_transports
+from support.servers import Server
 from tests.management.conftest import run_cli
 from tests.markdown import DOCS, blocks
-from tests.servers import Server
 from tests.worker.harness import WorkerHarness
 
 QUEUE = "minimal"

@@ -26,8 +26,8 @@ from groupqueue.exceptions import ConfigurationError, GroupQueueError, InvalidAr
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.connections import get_transport, location, reset_transports
 from groupqueue.transport.redis import RedisTransport
+from support.servers import Server, free_port, start_server
 from tests.management.conftest import run_cli
-from tests.servers import Server, free_port, start_server
 from tests.table_rows import row
 from tests.worker.harness import WorkerHarness
 

@@ -14,7 +14,7 @@ from groupqueue.core import calls
 from groupqueue.core.operations.resharding import Resharding
 from groupqueue.core.shard_layout import shard_hash
 from groupqueue.transport.connections import get_transport
-from tests.servers import Server
+from support.servers import Server
 
 Configure = Callable[..., None]
 

@@ -21,7 +21,7 @@ from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.core.operations.resharding import Resharding
 from groupqueue.core.shard_router import Batch, Shards
 from groupqueue.transport.driver.url_parsing import from_url
-from tests.servers import Server, available_kinds, start_server
+from support.servers import Server, available_kinds, start_server
 from tests.shards.conftest import group_in_shard
 
 STAYING, BACKLOGGED, EMPTY = (

@@ -18,12 +18,12 @@ from groupqueue.exceptions import NotConfirmed
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.driver import write_confirmation
 from groupqueue.transport.resharding_replicas import ReplicaWaiter
-from tests.clusters import HOST, running_cluster, send_command
+from support.clusters import HOST, running_cluster, send_command
+from support.proxy import Proxy
+from support.sentinel import NAME, sentinel
+from support.servers import Server, available_kinds, start_server, wait_until
 from tests.management.conftest import CommandResult, run_cli
-from tests.sentinel import NAME, sentinel
-from tests.servers import Server, available_kinds, start_server, wait_until
 from tests.shards.conftest import Configure, group_in_shard, payloads
-from tests.transport.proxy import Proxy
 
 MIGRATING = group_in_shard(1, 2)
 SOURCE = "gq:{default:0}"

@@ -61,7 +61,7 @@ from groupqueue.testing import (
 from groupqueue.testing.capture import MessageCriteria, PublishedMessage
 from groupqueue.transport.connections import get_async_transport, get_transport
 from groupqueue.transport.diagnostics import preflight
-from tests.servers import Server
+from support.servers import Server
 from tests.table_rows import row
 
 if TYPE_CHECKING:

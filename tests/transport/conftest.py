@@ -17,9 +17,9 @@ from contextlib import asynccontextmanager
 import pytest
 import redis
 
+from support.proxy import Proxy
+from support.servers import ALL, Server, available_kinds, start_server
 from tests.conftest import Servers
-from tests.servers import ALL, Server, available_kinds, start_server
-from tests.transport.proxy import Proxy
 from tests.transport.shards import (
     ONE_HOUR,
     Shard,

@@ -13,7 +13,7 @@ from groupqueue.core.messages import Lease
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.redis import RedisTransport
-from tests.transport.proxy import Proxy
+from support.proxy import Proxy
 from tests.transport.shards import row
 
 LEASE = Lease("group", 7, "0" * 32, b"secret", 0, 1, 0, 0, 0)

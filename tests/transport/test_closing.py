@@ -15,7 +15,7 @@ from asgiref.sync import async_to_sync
 
 import groupqueue
 from groupqueue.transport.async_redis import AsyncRedisTransport
-from tests.servers import Server, wait_until
+from support.servers import Server, wait_until
 
 CLIENT_NAME = "closing"
 

@@ -21,7 +21,7 @@ from groupqueue.transport.connections import (
     new_transport,
 )
 from groupqueue.transport.diagnostics.acl import acl_rule
-from tests.servers import Server, wait_until
+from support.servers import Server, wait_until
 from tests.transport.shards import row
 
 

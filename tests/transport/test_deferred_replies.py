@@ -14,8 +14,8 @@ from groupqueue.core import calls
 from groupqueue.exceptions import ServerUnavailable, WrongKeyType
 from groupqueue.transport.embedded.autostart_connections import embedded_client
 from groupqueue.transport.redis import RedisTransport
-from tests.servers import Server, free_port, wait_until
-from tests.transport.proxy import Proxy
+from support.proxy import Proxy
+from support.servers import Server, free_port, wait_until
 from tests.transport.shards import ONE_HOUR
 
 

@@ -21,7 +21,7 @@ from groupqueue.exceptions import ConfigurationError, ServerUnavailable
 from groupqueue.transport import embedded
 from groupqueue.transport.connections import get_async_transport, get_transport, location
 from groupqueue.transport.embedded import daemon
-from tests.servers import available_kinds, server_program, wait_until
+from support.servers import available_kinds, server_program, wait_until
 from tests.table_rows import row
 
 USER = """

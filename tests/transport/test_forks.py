@@ -23,7 +23,7 @@ from groupqueue.signals import message_published
 from groupqueue.transport import connections
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.redis import RedisTransport
-from tests.servers import Server
+from support.servers import Server
 from tests.transport.shards import ThreadedTransport
 
 DEADLINE_SECONDS = 60

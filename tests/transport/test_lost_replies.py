@@ -12,8 +12,8 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id
 from groupqueue.exceptions import OutcomeUnknown, ServerUnavailable
 from groupqueue.transport.base import RETRY_DELAYS_SECONDS
+from support.proxy import Proxy
 from tests.transport.envelopes import scheduled, send, stat
-from tests.transport.proxy import Proxy
 from tests.transport.shards import ONE_HOUR, Shard
 
 TRIES = len(RETRY_DELAYS_SECONDS) + 1

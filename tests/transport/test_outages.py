@@ -12,11 +12,11 @@ import pytest
 import redis
 
 from groupqueue.exceptions import ServerRefused, ServerUnavailable
-from tests.servers import Kind, Server, available_kinds, free_port, start_server, wait_until
+from support.proxy import Proxy
+from support.servers import Kind, Server, available_kinds, free_port, start_server, wait_until
 from tests.transport.conftest import MODES
 from tests.transport.lua_files import permissions
 from tests.transport.operations import OPERATIONS
-from tests.transport.proxy import Proxy
 from tests.transport.shards import ONE_HOUR, Shard, open_client, open_transport, row, until
 
 both_modes = pytest.mark.parametrize("mode", MODES)

@@ -13,7 +13,7 @@ from groupqueue import get_queue
 from groupqueue.exceptions import InvalidMessage, UnknownQueue
 from groupqueue.queues import Queue
 from groupqueue.transport.connections import get_async_transport, get_transport
-from tests.servers import wait_until
+from support.servers import wait_until
 from tests.transport.shards import envelope
 from tests.transport.table_cases import collect_failures
 

@@ -14,8 +14,8 @@ from groupqueue import RedisTransport
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable, WrongShards
 from groupqueue.transport import redaction
 from groupqueue.transport.error_translation import translate_error
-from tests.clusters import HOST
-from tests.servers import Server, available_kinds, free_port, start_server
+from support.clusters import HOST
+from support.servers import Server, available_kinds, free_port, start_server
 
 SECRET = "hunter2, it's-s3cret"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from groupqueue.transport import scripts
+from support.proxy import Proxy
 from tests.transport.operations import OPERATIONS
-from tests.transport.proxy import Proxy
 from tests.transport.shards import ONE_HOUR, Shard
 from tests.transport.table_cases import collect_failures
 

@@ -16,7 +16,7 @@ import pytest
 import redis
 
 from groupqueue.transport import embedded
-from tests.servers import DEADLINE_SECONDS, Server, guardian
+from support.servers import DEADLINE_SECONDS, Server, guardian
 
 SETUP = """
 import django, gc, redis

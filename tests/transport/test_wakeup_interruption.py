@@ -12,7 +12,7 @@ import redis
 
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.redis import RedisTransport
-from tests.servers import Server, wait_until
+from support.servers import Server, wait_until
 from tests.transport.shards import ONE_HOUR
 
 pytestmark = pytest.mark.usefixtures("long_waits")

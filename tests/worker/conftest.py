@@ -12,9 +12,9 @@ import pytest
 from django.test import override_settings
 from pytest_django import Settings
 
+from support.servers import Server, start_server
 from tests import settings as suite
 from tests.conftest import Servers
-from tests.servers import Server, start_server
 from tests.worker.harness import WorkerHarness
 
 

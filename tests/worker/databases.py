@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from django.db import connections
 
-from tests.database_servers import find_program, start_mysql, start_pgbouncer, start_postgresql
+from support.databases import find_program, start_mysql, start_pgbouncer, start_postgresql
 
 TABLE = "CREATE TABLE notes (n INTEGER)"
 URL = os.environ.get("GROUPQUEUE_TEST_POSTGRESQL")

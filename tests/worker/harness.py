@@ -21,8 +21,8 @@ from groupqueue.core.inspection.snapshot import GroupView, Snapshot
 from groupqueue.core.keys import ShardKeys, shard_prefix
 from groupqueue.queues import get_queue
 from groupqueue.transport.connections import get_transport
+from support.servers import ALL, guardian
 from tests import settings as suite
-from tests.servers import ALL, guardian
 from tests.worker.fork_server import WarmProcess
 from tests.worker.process_config import CONFIG_ENV_VAR, ProcessConfig
 from tests.worker.traces import TIMEOUT_SECONDS, Trace, Traces, wait_until

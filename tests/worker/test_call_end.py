@@ -8,8 +8,8 @@ import pytest
 
 from groupqueue import get_queue, handler, handlers
 from groupqueue.core import calls
+from support.servers import Server
 from tests.fuzz.inline_worker import drain_queue
-from tests.servers import Server
 from tests.worker.harness import WorkerHarness
 from tests.worker.lifecycle.scenario import (
     APP,

@@ -7,8 +7,8 @@ import time
 import pytest
 
 from groupqueue import get_queue
-from tests.servers import Server, wait_until
-from tests.transport.proxy import Proxy
+from support.proxy import Proxy
+from support.servers import Server, wait_until
 from tests.worker.harness import WorkerHarness
 
 

@@ -34,7 +34,7 @@ from groupqueue.worker.dispatch.planner import Planner
 from groupqueue.worker.execution import failures
 from groupqueue.worker.lease_table import Claims, LeaseTable
 from groupqueue.worker.leases import TRANSITIONS, HeldLease, Source, State
-from tests.servers import Server
+from support.servers import Server
 from tests.worker.simulation import CLOCK_KEY, HANDLER_OPTIONS, Broken, Clock, Simulation
 
 REQUESTED_EXAMPLES = os.environ.get("MODEL_EXAMPLES")

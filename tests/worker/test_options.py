@@ -12,7 +12,7 @@ from groupqueue import Outgoing, publish_many
 from groupqueue.conf import get_config
 from groupqueue.core.calls import Preference
 from groupqueue.worker.options import ClaimShares, WorkerOptions
-from tests.servers import Server
+from support.servers import Server
 from tests.worker.harness import WorkerHarness
 
 

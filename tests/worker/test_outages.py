@@ -15,8 +15,8 @@ import redis
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport import scripts
 from groupqueue.worker.logs import OutageLogger
-from tests.servers import Server, start_server
-from tests.transport.proxy import Proxy
+from support.proxy import Proxy
+from support.servers import Server, start_server
 from tests.worker.harness import NO_POLLING, Worker, WorkerHarness
 from tests.worker.traces import by_group, collapse_repeats, wait_until
 

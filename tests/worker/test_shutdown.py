@@ -16,8 +16,8 @@ import pytest
 
 from groupqueue import Delivery
 from groupqueue.worker.logs import log_interrupted
+from support.servers import Server
 from tests.core.test_delivery import CONTENT, LEASE
-from tests.servers import Server
 from tests.worker.harness import Worker, WorkerHarness
 from tests.worker.traces import wait_until
 

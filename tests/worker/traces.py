@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from groupqueue import Delivery
-from tests import servers
+from support import servers
 
 TIMEOUT_SECONDS = 80.0
 """The timeout for waits, with enough margin for a machine that is eight times slower."""

@@ -20,7 +20,7 @@ from shop import bank, handlers, orders, tasks  # noqa: E402
 from shop.models import Export, SavedResult, Schedule  # noqa: E402
 
 from groupqueue import get_queue  # noqa: E402
-from tests.servers import wait_until  # noqa: E402
+from support.servers import wait_until  # noqa: E402
 
 LOG, FINISHED = Path("worker.log"), Path("finished.jsonl")
 TIMEOUT_SECONDS = 120

@@ -14,9 +14,9 @@ from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.diagnostics.doctor import check_queue, check_transport
 from groupqueue.transport.diagnostics.preflight import Finding
 from groupqueue.transport.redis import RedisTransport
-from tests.clusters import HOST
-from tests.sentinel import NAME, sentinel
-from tests.servers import Server, free_port, start_server, wait_until
+from support.clusters import HOST
+from support.sentinel import NAME, sentinel
+from support.servers import Server, free_port, start_server, wait_until
 from tests.transport.shards import row
 
 META = "gq:{default:0}:meta"

@@ -15,7 +15,7 @@ from groupqueue.transport.diagnostics import doctor, preflight
 from groupqueue.transport.diagnostics.acl import COMMANDS, EXAMPLES, denied_commands
 from groupqueue.transport.diagnostics.preflight import Finding, check_queue, check_transport
 from groupqueue.transport.redis import RedisTransport
-from tests.servers import Kind, Server, available_kinds, free_port, start_server
+from support.servers import Kind, Server, available_kinds, free_port, start_server
 from tests.transport import lua_files
 from tests.transport.shards import row
 

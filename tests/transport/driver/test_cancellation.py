@@ -11,7 +11,7 @@ import redis.asyncio
 
 from groupqueue.core.messages import Lease
 from groupqueue.transport.async_redis import AsyncRedisTransport
-from tests.servers import Server
+from support.servers import Server
 
 ROUNDS = 90
 

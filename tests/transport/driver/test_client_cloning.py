@@ -17,7 +17,7 @@ from groupqueue.transport.driver import client_cloning
 from groupqueue.transport.driver.client_cloning import clone_client
 from groupqueue.transport.driver.sync_async_conversion import to_async_client
 from groupqueue.transport.redis import RedisTransport
-from tests.servers import Server
+from support.servers import Server
 from tests.transport.conftest import MODES
 from tests.transport.shards import ThreadedTransport, open_transport, row
 

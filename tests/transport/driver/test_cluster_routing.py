@@ -33,10 +33,10 @@ from groupqueue.transport.base import raw_envelope
 from groupqueue.transport.diagnostics import doctor, preflight
 from groupqueue.transport.diagnostics.acl import COMMANDS
 from groupqueue.transport.driver.url_parsing import cluster_from_url
+from support.clusters import HOST, Cluster, running_cluster, send_command
+from support.proxy import Proxy
+from support.servers import Server, available_kinds, free_port, wait_until
 from tests import tls
-from tests.clusters import HOST, Cluster, running_cluster, send_command
-from tests.servers import Server, available_kinds, free_port, wait_until
-from tests.transport.proxy import Proxy
 from tests.transport.shards import ONE_HOUR, row
 
 TransportFactory = Callable[..., Any]

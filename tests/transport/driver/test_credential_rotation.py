@@ -17,7 +17,7 @@ from groupqueue.transport.driver import credential_rotation
 from groupqueue.transport.driver.client_cloning import clone_async_client, clone_client
 from groupqueue.transport.driver.credential_rotation import SharedCredentials, ThreadedProvider
 from groupqueue.transport.redis import RedisTransport
-from tests.servers import Server
+from support.servers import Server
 from tests.transport.conftest import MODES
 from tests.transport.shards import ThreadedTransport, row
 

@@ -9,7 +9,7 @@ import sys
 import pytest
 import redis
 
-from tests.servers import Server
+from support.servers import Server
 
 # Replies vary in length, so that reading another call's reply is detected.
 PROGRAM = """

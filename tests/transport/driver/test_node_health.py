@@ -23,9 +23,9 @@ from groupqueue.transport.diagnostics import preflight
 from groupqueue.transport.driver import client_cloning, node_health, write_confirmation
 from groupqueue.transport.driver.cluster_routing import PrimarySearch
 from groupqueue.transport.driver.url_parsing import cluster_from_url
-from tests.clusters import HOST, Cluster, running_cluster, send_command
-from tests.sentinel import NAME, sentinel
-from tests.servers import (
+from support.clusters import HOST, Cluster, running_cluster, send_command
+from support.sentinel import NAME, sentinel
+from support.servers import (
     DEADLINE_SECONDS,
     Server,
     available_kinds,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.servers import Server
+from support.servers import Server
 
 # Rename the methods in redis-py's source at import time.
 PROGRAM = r"""

@@ -19,9 +19,10 @@ from groupqueue import AsyncRedisTransport, RedisTransport
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport import connections
 from groupqueue.transport.driver import client_cloning, sentinel_monitor
-from tests.clusters import HOST, send_command
-from tests.sentinel import NAME, sentinel
-from tests.servers import (
+from support.clusters import HOST, send_command
+from support.proxy import Proxy
+from support.sentinel import NAME, sentinel
+from support.servers import (
     DEADLINE_SECONDS,
     Server,
     available_kinds,
@@ -30,7 +31,6 @@ from tests.servers import (
     wait_until,
 )
 from tests.transport.driver.test_cluster_routing import call_async, on_retry
-from tests.transport.proxy import Proxy
 from tests.transport.shards import ONE_HOUR
 
 Connect = Callable[..., Any]

@@ -25,8 +25,8 @@ from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.connections import get_async_transport, get_transport, location
 from groupqueue.transport.driver.sync_async_conversion import to_async_client, to_sync_client
 from groupqueue.transport.redis import RedisTransport
-from tests.sentinel import NAME, sentinel
-from tests.servers import Server
+from support.sentinel import NAME, sentinel
+from support.servers import Server
 from tests.table_rows import row
 from tests.tls import PASSWORD, TUNNEL, USER, Certificates, endpoint
 

@@ -23,8 +23,8 @@ from groupqueue import (
 from groupqueue.core import calls
 from groupqueue.exceptions import DedupConflict, NotConfirmed, ServerUnavailable
 from groupqueue.transport.base import raw_envelope
-from tests.clusters import HOST, is_in_sync, send_command
-from tests.servers import Server, free_port, start_server, wait_until
+from support.clusters import HOST, is_in_sync, send_command
+from support.servers import Server, free_port, start_server, wait_until
 from tests.transport.shards import ONE_HOUR
 
 WAIT_MS = "groupqueue.transport.driver.write_confirmation.WAIT_MS"

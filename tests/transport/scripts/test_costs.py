@@ -19,7 +19,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.inspection.group_and_message_details import decode_explanation, peek_decoder
 from groupqueue.core.inspection.snapshot import snapshot_decoder
-from tests.servers import Server
+from support.servers import Server
 from tests.transport.shards import Shard, open_client, open_transport
 
 FEW, MANY = 500, 12_000  # MANY exceeds every script's scan limit.

@@ -7,6 +7,7 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import DedupConflict, WrongKeyType
+from support.proxy import Proxy
 from tests.transport.envelopes import (
     SOON_MS,
     agenda,
@@ -22,7 +23,6 @@ from tests.transport.envelopes import (
     set_due,
     stat,
 )
-from tests.transport.proxy import Proxy
 from tests.transport.shards import Shard, envelope
 
 KEYS = ("a:b", "*", "{x}", "ключ", "k" * 512, "a b\n\0")

@@ -9,6 +9,7 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import ScriptCall, Settlement
 from groupqueue.exceptions import DedupConflict, GroupFull, InvalidArgument, ServerUnavailable
+from support.proxy import Proxy
 from tests.transport.envelopes import (
     audit,
     bodies,
@@ -20,7 +21,6 @@ from tests.transport.envelopes import (
     send,
     set_due,
 )
-from tests.transport.proxy import Proxy
 from tests.transport.shards import Shard, envelope
 
 

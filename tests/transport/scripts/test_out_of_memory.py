@@ -9,7 +9,8 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.snapshot import snapshot_decoder
 from groupqueue.exceptions import ServerOutOfMemory, ServerUnavailable
-from tests.servers import Server
+from support.proxy import Proxy
+from support.servers import Server
 from tests.transport.conftest import MODES
 from tests.transport.envelopes import (
     bodies,
@@ -20,7 +21,6 @@ from tests.transport.envelopes import (
     send,
     set_due,
 )
-from tests.transport.proxy import Proxy
 from tests.transport.shards import Shard, envelope, open_transport
 
 

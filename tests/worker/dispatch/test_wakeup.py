@@ -7,7 +7,7 @@ import time
 import pytest
 
 from groupqueue import Outgoing, get_queue, publish_many
-from tests.servers import Server
+from support.servers import Server
 from tests.worker.harness import NO_POLLING, WorkerHarness
 from tests.worker.traces import wait_until
 

@@ -20,8 +20,8 @@ from groupqueue.core.transient_errors import is_outage
 from groupqueue.outbox import queries
 from groupqueue.testing import run_until_empty
 from groupqueue.worker.execution import pending_migrations
+from support.servers import wait_until
 from tests.outbox.test_inbox import SERVERS, database  # noqa: F401 - a fixture
-from tests.servers import wait_until
 from tests.table_rows import row
 from tests.worker.databases import Database, SQLite
 

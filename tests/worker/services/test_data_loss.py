@@ -11,9 +11,9 @@ from groupqueue import key_prefix_for_tests
 from groupqueue.core.keys import shard_prefix
 from groupqueue.queues import get_queue
 from groupqueue.worker.services.data_loss import DataLossMonitor
-from tests.clusters import running_cluster, send_command
+from support.clusters import running_cluster, send_command
+from support.servers import Server
 from tests.management.conftest import run_cli
-from tests.servers import Server
 from tests.worker.harness import Worker, WorkerHarness
 from tests.worker.traces import wait_until
 

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from tests.servers import wait_until
+from support.servers import wait_until
 from tests.worker.harness import WorkerHarness
 
 HANDLERS = """

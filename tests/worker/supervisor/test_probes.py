@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from proof.soak.proxy import Proxy
-from tests.servers import Server, free_port
+from support.servers import Server, free_port
 from tests.worker.harness import WorkerHarness
 from tests.worker.traces import wait_until
 

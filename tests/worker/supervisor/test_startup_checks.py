@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.servers import Server
+from support.servers import Server
 from tests.worker.harness import REPOSITORY, WorkerHarness
 from tests.worker.traces import wait_until
 

@@ -11,7 +11,7 @@ from typing import Any
 import redis
 from redis.crc import key_slot
 
-from tests.servers import DEADLINE_SECONDS, Kind, Server, free_port, start_server, wait_until
+from support.servers import DEADLINE_SECONDS, Kind, Server, free_port, start_server, wait_until
 
 SLOTS = 16384
 HOST = "127.0.0.1"

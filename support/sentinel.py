@@ -9,7 +9,7 @@ from pathlib import Path
 
 import redis
 
-from tests.servers import Server, free_port, guardian, server_program, wait_until
+from support.servers import Server, free_port, guardian, server_program, wait_until
 
 NAME = "primary"
 

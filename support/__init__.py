@@ -1,0 +1,1 @@
+"""Temporary servers and a TCP proxy, shared by tests/, proof/ and benchmarks/."""
