@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from groupqueue import compat
+from groupqueue.common import compat
 
 if TYPE_CHECKING:
     from groupqueue import exceptions as exceptions

@@ -16,10 +16,10 @@ class GroupQueueConfig(AppConfig):
         from groupqueue import (  # noqa: PLC0415
             checks,  # noqa: F401
             conf,
-            django_test_hooks,
             handlers,
             publishing,  # noqa: F401
         )
+        from groupqueue.integrations import django_test_hooks  # noqa: PLC0415
 
         django_test_hooks.install()
         if conf.task_backends():

@@ -15,12 +15,13 @@ from django.core import checks
 from django.core.cache import DEFAULT_CACHE_ALIAS
 from django.utils.module_loading import import_string
 
-from groupqueue import conf, django_test_hooks, handlers
+from groupqueue import conf, handlers
 from groupqueue.core.payload_types import PayloadMismatch
 from groupqueue.core.periodic_schedules import tick_payload
 from groupqueue.core.retries import RetryPolicy
 from groupqueue.core.validators import format_duration
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
+from groupqueue.integrations import django_test_hooks
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.transport import embedded
 

@@ -6,8 +6,8 @@ import datetime
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from groupqueue.compat import accept_old_names
-from groupqueue.durations import DURATION_HINT, Duration, to_seconds
+from groupqueue.common.compat import accept_old_names
+from groupqueue.common.durations import DURATION_HINT, Duration, to_seconds
 
 if TYPE_CHECKING:
     from groupqueue.core.messages import Lease

@@ -36,9 +36,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from asgiref.sync import sync_to_async
 
 from groupqueue import integrations
+from groupqueue.common.sync_calls import call_sync
 from groupqueue.core.exception_chains import get_exc_info
-from groupqueue.handler_call import Call as Call  # noqa: PLC0414 - the public import path
-from groupqueue.sync_calls import call_sync
+from groupqueue.handlers.call import Call as Call  # noqa: PLC0414 - the public import path
 
 if TYPE_CHECKING:
     from groupqueue.conf import QueueConfig

@@ -19,12 +19,12 @@ from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 
 from groupqueue import conf
+from groupqueue.common.trace_suppression import suppress_tracing
 from groupqueue.core import json_output
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management.subcommands.stats import stats as get_stats
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.queues import Queue, get_queue
-from groupqueue.trace_suppression import suppress_tracing
 
 T = TypeVar("T")
 View = Callable[[HttpRequest], HttpResponse]

@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from groupqueue.common.trace_suppression import resume_tracing
 from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, TickResult
@@ -24,7 +25,6 @@ from groupqueue.exceptions import GroupFull, GroupQueueError, InvalidArgument, S
 from groupqueue.handlers import Handler, registered, send_published_signals
 from groupqueue.middleware import installed, with_headers
 from groupqueue.queues import PartialQueue, Queue
-from groupqueue.trace_suppression import resume_tracing
 
 log = logging.getLogger("groupqueue.worker")
 

@@ -16,6 +16,8 @@ from django.db.transaction import TransactionManagementError
 from django.utils.connection import ConnectionDoesNotExist
 
 from groupqueue import handlers, signals, transport
+from groupqueue.common.durations import Duration
+from groupqueue.common.sync_calls import call_sync, is_under_async_to_sync
 from groupqueue.conf import QueueConfig, get_config, is_aware
 from groupqueue.core.calls import Duplicates, Flow, ScriptCall, arun_flow, run_flow
 from groupqueue.core.display_names import get_name
@@ -27,7 +29,6 @@ from groupqueue.core.shard_layout import colocate_id
 from groupqueue.core.shard_router import Batch, Shards
 from groupqueue.core.shared_timeouts import SharedWaits, shared_waits
 from groupqueue.core.unknown_options import hide_unknown, reject_keywords
-from groupqueue.durations import Duration
 from groupqueue.exceptions import (
     GroupQueueError,
     InvalidMessage,
@@ -36,9 +37,8 @@ from groupqueue.exceptions import (
     PayloadTooLarge,
     WrongShards,
 )
-from groupqueue.handler_call import check_scope
+from groupqueue.handlers.call import check_scope
 from groupqueue.middleware import aprepare, installed, trace_send, with_headers
-from groupqueue.sync_calls import call_sync, is_under_async_to_sync
 
 if TYPE_CHECKING:  # These import redis-py, which is loaded lazily.
     from groupqueue.transport.async_redis import AsyncRedisTransport

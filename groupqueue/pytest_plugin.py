@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from groupqueue import key_prefix_for_tests
+from groupqueue.common import key_prefix_for_tests
 
 if TYPE_CHECKING:
     from fakeredis import FakeRedis

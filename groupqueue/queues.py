@@ -11,7 +11,9 @@ from contextlib import AbstractContextManager, closing, nullcontext
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from groupqueue import conf, transport
-from groupqueue.compat import accept_old_names
+from groupqueue.common.compat import accept_old_names
+from groupqueue.common.durations import Duration
+from groupqueue.common.sync_calls import call_sync
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
@@ -49,8 +51,6 @@ from groupqueue.core.operations.halted_group_search import ALL_HALTED, HaltFilte
 from groupqueue.core.operations.integrity import IntegrityReport
 from groupqueue.core.operations.queue_operations import Operations
 from groupqueue.core.shard_router import Shards
-from groupqueue.durations import Duration
-from groupqueue.sync_calls import call_sync
 
 if TYPE_CHECKING:
     from groupqueue.transport.redis import RedisTransport

@@ -28,10 +28,10 @@ from typing import Any
 
 from django.dispatch import Signal
 
-from groupqueue import fork_safety
+from groupqueue.common import fork_safety
+from groupqueue.common.trace_suppression import resume_tracing
 from groupqueue.core.calls import RemovedMessage
 from groupqueue.core.exception_chains import get_exc_info
-from groupqueue.trace_suppression import resume_tracing
 
 log = logging.getLogger("groupqueue")
 

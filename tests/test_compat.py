@@ -15,7 +15,7 @@ from django.core.management import CommandError, call_command
 
 import groupqueue
 from groupqueue import Action, BulkJob, Fault, Queue, conf, exceptions, get_queue, testing
-from groupqueue.compat import RENAMES
+from groupqueue.common.compat import RENAMES
 from groupqueue.exceptions import ConfigurationError
 from tests.management.conftest import QueueHelper, run_cli
 from tests.markdown import DOCS, PAGES, coded, rows

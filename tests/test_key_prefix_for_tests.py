@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 import redis
 
-from groupqueue import conf, get_queue, key_prefix_for_tests, publish
+from groupqueue import conf, get_queue, publish
+from groupqueue.common import key_prefix_for_tests
 from groupqueue.transport import cleanup_after_tests, connections
 from support.servers import Server, free_port
 from tests.markdown import ROOT

@@ -18,7 +18,7 @@ import redis
 from asgiref.sync import sync_to_async
 from django.db import connection, transaction
 
-from groupqueue import key_prefix_for_tests
+from groupqueue.common import key_prefix_for_tests
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.transport.driver.client_cloning import clone_client
 from groupqueue.transport.driver.single_node_client import direct_connections

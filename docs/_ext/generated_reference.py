@@ -12,7 +12,7 @@ from sphinx.util.docutils import SphinxDirective
 
 import groupqueue
 from groupqueue import exceptions, testing
-from groupqueue.compat import RENAMES
+from groupqueue.common.compat import RENAMES
 
 DJANGO_OPTIONS = {action.dest for action in BaseCommand().create_parser("", "")._actions}
 
@@ -65,7 +65,7 @@ def remove_placeholder_docstring(*event_arguments: Any) -> None:
 
 
 def hide_old_names() -> None:
-    """Remove the exports and signature parameters that `groupqueue.compat` adds."""
+    """Remove the exports and signature parameters that `groupqueue.common.compat` adds."""
     for module in (groupqueue, testing):
         module.__all__ = [name for name in module.__all__ if name not in RENAMES[module.__name__]]
     for module in (groupqueue, testing, exceptions):

@@ -12,9 +12,9 @@ from dataclasses import dataclass, replace
 from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 
-from groupqueue import time_formats
+from groupqueue.common import time_formats
+from groupqueue.common.time_formats import format_exact_time, format_time
 from groupqueue.core.text_formatting import printable, truncate
-from groupqueue.time_formats import format_exact_time, format_time
 
 MAX_ID_LENGTH = 48
 MAX_TEXT_LENGTH = 120

@@ -22,8 +22,8 @@ from groupqueue.admin.components import (
 )
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
+from groupqueue.common.time_formats import format_exact_time
 from groupqueue.core.inspection.trends import DAY_STEP_MINUTES, Minute, Trend, read_day
-from groupqueue.time_formats import format_exact_time
 
 
 def trend_graph(trend: Trend, context: PageContext, page: str, *, index: int = 0) -> Graph:

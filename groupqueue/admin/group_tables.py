@@ -14,9 +14,9 @@ from groupqueue.admin import formatting
 from groupqueue.admin.components import Button, Column, Field, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
+from groupqueue.common.time_formats import format_exact_time
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.text_formatting import printable
-from groupqueue.time_formats import format_exact_time
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple
 from django.conf import settings
 from django.core.signals import setting_changed
 
-from groupqueue import compat, key_prefix_for_tests
+from groupqueue.common import compat, key_prefix_for_tests
 from groupqueue.conf import schema
 from groupqueue.conf.schema import (
     MAX_DURABLE_RELAY_INTERVAL_SECONDS,

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, cast
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.utils.module_loading import import_string
 
+from groupqueue.common.durations import to_seconds
 from groupqueue.core import validators
 from groupqueue.core.codec import Codec
 from groupqueue.core.keys import DEFAULT_PREFIX, NAME_PATTERN, NAME_RULE
@@ -21,7 +22,6 @@ from groupqueue.core.messages import HIGHEST_TIER, LOWEST_TIER
 from groupqueue.core.rate_limits import Rate, Rates, parse_rate
 from groupqueue.core.retries import EXHAUSTED_POLICIES, FAILOVER_SECONDS, MAX_FAILOVER_SECONDS
 from groupqueue.core.shard_layout import MAX_SHARDS
-from groupqueue.durations import to_seconds
 from groupqueue.exceptions import ConfigurationError, InvalidArgument
 
 Connection = str | Callable[..., Any]

@@ -8,7 +8,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from groupqueue.compat import with_old_keys
+from groupqueue.common.compat import with_old_keys
 from groupqueue.core.inspection.group_and_message_details import (
     DeadLetter,
     Explanation,

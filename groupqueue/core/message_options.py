@@ -6,6 +6,7 @@ import datetime
 import hashlib
 from typing import get_args
 
+from groupqueue.common.durations import Duration
 from groupqueue.core.messages import MAX_TIMESTAMP_MS, DedupBy, EnvelopeOptions, Outgoing
 from groupqueue.core.validators import (
     validate_choice,
@@ -13,7 +14,6 @@ from groupqueue.core.validators import (
     validate_integer,
     validate_utf8,
 )
-from groupqueue.durations import Duration
 from groupqueue.exceptions import InvalidMessage
 
 MAX_DEDUP_KEY_BYTES = 512

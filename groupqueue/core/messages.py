@@ -11,8 +11,8 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
 
-from groupqueue.compat import accept_old_names
-from groupqueue.durations import Duration
+from groupqueue.common.compat import accept_old_names
+from groupqueue.common.durations import Duration
 
 LOWEST_TIER, HIGHEST_TIER = 0, 4
 TIERS = range(LOWEST_TIER, HIGHEST_TIER + 1)

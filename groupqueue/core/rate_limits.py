@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from groupqueue.durations import UNIT_PATTERN, UNIT_SECONDS
+from groupqueue.common.durations import UNIT_PATTERN, UNIT_SECONDS
 from groupqueue.exceptions import InvalidArgument
 
 _MAX_DISPLAY_PERIODS = 100

@@ -14,8 +14,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Any, TypeGuard
 
+from groupqueue.common.durations import DURATION_HINT, UNIT_SECONDS, to_seconds
 from groupqueue.core.unknown_options import suggest_option
-from groupqueue.durations import DURATION_HINT, UNIT_SECONDS, to_seconds
 from groupqueue.exceptions import ConfigurationError, InvalidArgument
 
 Validator = Callable[[str, object], Any]

@@ -23,7 +23,7 @@ from groupqueue.exceptions import InvalidMessage
 if TYPE_CHECKING:
     from groupqueue.core.delivery import Delivery
     from groupqueue.core.messages import Envelope, Outgoing
-    from groupqueue.handler_call import Call
+    from groupqueue.handlers.call import Call
 
 Attributes = dict[str, str | int]
 

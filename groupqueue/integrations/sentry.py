@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from groupqueue.core.delivery import Delivery
     from groupqueue.core.messages import Envelope, Outgoing
-    from groupqueue.handler_call import Call
+    from groupqueue.handlers.call import Call
 
 # A larger batch gets one span per topic, because a transaction only holds 1,000 spans.
 MAX_PUBLISH_SPANS = 100

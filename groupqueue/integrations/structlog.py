@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from structlog.contextvars import bound_contextvars
 
 if TYPE_CHECKING:
-    from groupqueue.handler_call import Call
+    from groupqueue.handlers.call import Call
 
 
 class StructlogMiddleware:

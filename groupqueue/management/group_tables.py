@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 from collections.abc import Iterable
 
+from groupqueue.common.time_formats import format_duration
 from groupqueue.core.inspection.group_status import STALE_HEARTBEAT_SECONDS
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.management import output
@@ -14,7 +15,6 @@ from groupqueue.management.output import (
     identifier,
     relative_time,
 )
-from groupqueue.time_formats import format_duration
 
 _COLUMNS = ("group", "tier", "state", "messages", "time", "deliveries", "worker", "reason")
 

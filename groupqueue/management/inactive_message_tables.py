@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from groupqueue.actions.inactive_messages import RelatedMessages
+from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.core.message_history import History
-from groupqueue.inactive_messages import RelatedMessages
 from groupqueue.management import output
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
-from groupqueue.time_formats import format_duration, format_time
 
 MAX_LOOKUP_CALLS = 50
 """The maximum number of Redis calls per shard for `find` and `explain`.

@@ -11,10 +11,10 @@ import unicodedata
 from collections.abc import Sequence
 from typing import Any
 
+from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic
 from groupqueue.core.inspection.snoozes import SnoozeSummary
 from groupqueue.core.text_formatting import printable, truncate
-from groupqueue.time_formats import format_duration, format_time
 
 Cell = str | int
 

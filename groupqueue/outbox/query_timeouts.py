@@ -20,8 +20,8 @@ from typing import Any
 from django.db import OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from groupqueue import fork_safety
-from groupqueue.service_threads import mark_progress
+from groupqueue.common import fork_safety
+from groupqueue.common.service_threads import mark_progress
 
 TIMEOUT_SECONDS = 15.0
 TICK_SECONDS = 0.5

@@ -16,6 +16,7 @@ from django.db import Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from groupqueue import conf
+from groupqueue.common.service_threads import ServiceThread, mark_busy, mark_idle
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError, NotConfirmed, ServerUnavailable
 from groupqueue.handlers import once_database_finders
@@ -28,7 +29,6 @@ from groupqueue.outbox.inbox_transaction import autocommit
 from groupqueue.outbox.query_timeouts import query_timeout
 from groupqueue.outbox.sender import Sender
 from groupqueue.outbox.unconfirmed_rows import UnconfirmedRows
-from groupqueue.service_threads import ServiceThread, mark_busy, mark_idle
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
 

@@ -15,15 +15,15 @@ from django.utils import timezone
 
 from groupqueue import conf, publishing, signals
 from groupqueue.checks import get_backend_errors
+from groupqueue.common.durations import to_seconds
+from groupqueue.common.sync_calls import call_sync
 from groupqueue.core import calls
 from groupqueue.core.inspection.message_existence import find_stored
 from groupqueue.core.messages import Outgoing
 from groupqueue.core.task_results import TaskRecord
-from groupqueue.durations import to_seconds
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, UnknownTask
 from groupqueue.handlers import once_database
 from groupqueue.outbox import backlog
-from groupqueue.sync_calls import call_sync
 from groupqueue.tasks import (
     compat,
     running,  # noqa: F401 - registers handlers

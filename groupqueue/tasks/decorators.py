@@ -11,9 +11,9 @@ from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
 from typing import Any, Concatenate, Generic, Literal, Never, ParamSpec, TypeVar, overload
 
+from groupqueue.common.durations import Duration
 from groupqueue.core.retries import OnExhausted
 from groupqueue.core.unknown_options import hide_unknown, reject_keywords, reject_options
-from groupqueue.durations import Duration
 from groupqueue.handlers import Backoff, ErrorPolicy
 from groupqueue.tasks import compat
 from groupqueue.tasks.backport_interop import shared_exceptions

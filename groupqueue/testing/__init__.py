@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from groupqueue.compat import RENAMES
+from groupqueue.common.compat import RENAMES
 from groupqueue.testing.capture import PublishedMessage, PublishedMessages, capture_published
 from groupqueue.testing.fake_server import fake_redis, reset_fake_redis
 from groupqueue.testing.inline_worker import (

@@ -10,11 +10,11 @@ from typing import Any, TypedDict, Unpack, overload
 from unittest import mock
 
 from groupqueue import publishing
+from groupqueue.common.durations import Duration, to_seconds
 from groupqueue.conf import get_config
 from groupqueue.core.calls import Duplicates, ScriptCall
 from groupqueue.core.message_options import encode_due_time
 from groupqueue.core.messages import DedupBy, Envelope, Outgoing, from_epoch_ms
-from groupqueue.durations import Duration, to_seconds
 from groupqueue.testing import simulated_commits
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.connections import get_async_transport, get_transport

@@ -13,7 +13,8 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connections
 from django.utils.asyncio import async_unsafe
 
-from groupqueue.compat import accept_old_names
+from groupqueue.common.compat import accept_old_names
+from groupqueue.common.sync_calls import call_sync
 from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.calls import Settled, Settlement
@@ -27,7 +28,6 @@ from groupqueue.exceptions import (
 )
 from groupqueue.handlers import discover
 from groupqueue.queues import get_queue
-from groupqueue.sync_calls import call_sync
 from groupqueue.testing import simulated_commits
 from groupqueue.testing.clock import ShardTimers
 from groupqueue.transport.connections import get_transport

@@ -11,7 +11,8 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 
-from groupqueue import fork_safety
+from groupqueue.common import fork_safety
+from groupqueue.common.durations import Duration
 from groupqueue.core import calls
 from groupqueue.core.calls import FetchResult, Flow, ScriptCall, Settlement
 from groupqueue.core.calls.leases_and_heartbeats import RecoveryPage
@@ -21,7 +22,6 @@ from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rate_limits import Rates
 from groupqueue.core.retries import FAILOVER_SECONDS
 from groupqueue.core.validators import validate_integer, validate_string
-from groupqueue.durations import Duration
 from groupqueue.exceptions import InvalidArgument, InvalidMessage, ServerUnavailable
 from groupqueue.transport import argument_validation, scripts
 from groupqueue.transport.deadlines import is_past_deadline

@@ -10,7 +10,8 @@ from typing import Any
 
 import redis
 
-from groupqueue import conf, key_prefix_for_tests
+from groupqueue import conf
+from groupqueue.common import key_prefix_for_tests
 from groupqueue.transport import connections
 from groupqueue.transport.driver.client_cloning import clone_client
 from groupqueue.transport.driver.cluster_routing import Cluster

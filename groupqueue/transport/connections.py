@@ -12,7 +12,8 @@ from django.core.cache import InvalidCacheBackendError
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from groupqueue import conf, fork_safety, key_prefix_for_tests
+from groupqueue import conf
+from groupqueue.common import fork_safety, key_prefix_for_tests
 from groupqueue.exceptions import ConfigurationError
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.driver.client_cloning import is_fake

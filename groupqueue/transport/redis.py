@@ -10,14 +10,14 @@ from typing import Any, TypeVar
 import redis
 import redis.asyncio
 
-from groupqueue import fork_safety
-from groupqueue.compat import accept_old_names
+from groupqueue.common import fork_safety
+from groupqueue.common.compat import accept_old_names
+from groupqueue.common.durations import Duration
 from groupqueue.core import calls
 from groupqueue.core.calls import FetchResult, Preference, ScriptCall, Settlement
 from groupqueue.core.calls.base import run_flow
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rate_limits import NO_RATES, Rates
-from groupqueue.durations import Duration
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport.base import Transport, call_step, eval_arguments, raw_envelope
 from groupqueue.transport.deadlines import is_past_deadline

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any, TypeVar, cast
 
+from groupqueue.common.service_threads import mark_progress
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.shard_layout import MessagesMigrating
@@ -19,7 +20,6 @@ from groupqueue.exceptions import (
     StaleLease,
     WrongShards,
 )
-from groupqueue.service_threads import mark_progress
 from groupqueue.transport.error_translation import (
     SERVER_REJECTIONS,
     CommandNotExecuted,

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Hashable
 
-from groupqueue.service_threads import ServiceThread
+from groupqueue.common.service_threads import ServiceThread
 
 
 class ThreadGroup:

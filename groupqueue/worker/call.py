@@ -11,8 +11,8 @@ from groupqueue.core.delivery import Delivery
 
 if TYPE_CHECKING:
     from groupqueue.exceptions import HandlerTimeout
-    from groupqueue.handler_call import Scope
     from groupqueue.handlers import Handler
+    from groupqueue.handlers.call import Scope
     from groupqueue.outbox.inbox_queries import State
     from groupqueue.worker.leases import HeldLease
 

@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
 from groupqueue import signals
+from groupqueue.common.service_threads import ServiceThread, mark_busy
+from groupqueue.common.trace_suppression import suppress_tracing
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import get_handler
-from groupqueue.service_threads import ServiceThread, mark_busy
-from groupqueue.trace_suppression import suppress_tracing
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import FINISHED, HeldLease, Source

@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, NoReturn
 from django.apps import apps
 
 from groupqueue import conf, handlers, integrations, signals
+from groupqueue.common.service_threads import ServiceThread
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError, WrongShards
-from groupqueue.service_threads import ServiceThread
 from groupqueue.transport.connections import new_transport
 from groupqueue.worker import subprocesses, timeouts
 from groupqueue.worker.board import Board

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from groupqueue import conf
-from groupqueue.service_threads import mark_busy
+from groupqueue.common.service_threads import mark_busy
 from groupqueue.worker.background_threads import ThreadGroup
 
 log = logging.getLogger("groupqueue.worker")

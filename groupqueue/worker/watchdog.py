@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from groupqueue.service_threads import ServiceThread, mark_busy
+from groupqueue.common.service_threads import ServiceThread, mark_busy
 from groupqueue.worker import timeouts
 
 if TYPE_CHECKING:  # The supervisor imports this module, and doesn't need these.

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.core.signals import setting_changed
 
-from groupqueue import Outgoing, conf, key_prefix_for_tests
+from groupqueue import Outgoing, conf
+from groupqueue.common import key_prefix_for_tests
 from groupqueue.conf import get_config
 from groupqueue.core.codec import Content, JSONCodec
 from groupqueue.core.rate_limits import Rate, Rates

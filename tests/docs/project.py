@@ -12,7 +12,7 @@ from pathlib import Path
 
 import django
 
-from groupqueue import key_prefix_for_tests
+from groupqueue.common import key_prefix_for_tests
 from tests.markdown import ROOT, Block
 
 PROGRAMS = {"python": [sys.executable], "django-admin": [sys.executable, "-m", "django"]}

@@ -23,13 +23,13 @@ from groupqueue import (
     publish_many,
     signals,
 )
+from groupqueue.common.trace_suppression import suppress_tracing
 from groupqueue.conf import get_config
 from groupqueue.core.codec import Content
 from groupqueue.exceptions import GroupFull
 from groupqueue.integrations import sentry as integration
 from groupqueue.middleware import Call, MiddlewareStack, with_headers
 from groupqueue.periodic import build_tick_envelope
-from groupqueue.trace_suppression import suppress_tracing
 from tests.integrations.conftest import TRACING_MODES, MemoryTransport
 
 PUBLISHED_MS = 1_000_000

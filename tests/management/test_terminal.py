@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from groupqueue import publish
+from groupqueue.common.time_formats import format_duration
 from groupqueue.core import calls
 from groupqueue.management.commands.group_queues import Command
 from groupqueue.management.output import printable, table
-from groupqueue.time_formats import format_duration
 from tests.management.conftest import QueueHelper, dump_keys, run_cli, type_input
 
 HOSTILE = "evil\x1b[2J\x1b]0;title\x07\x9b31m\r\nall  0\u202e\u2066\u200b\u2028\x00\x08\x7f"

@@ -43,7 +43,7 @@ from groupqueue import (
     publish,
     publish_many,
 )
-from groupqueue.compat import RENAMES
+from groupqueue.common.compat import RENAMES
 from groupqueue.core.halts import HaltFilter
 from groupqueue.core.jobs import BulkJob
 from groupqueue.exceptions import DedupConflict, PartlyPublished, StaleLease

@@ -8,8 +8,8 @@ from unittest import mock
 
 import pytest
 
-from groupqueue import service_threads
-from groupqueue.service_threads import (
+from groupqueue.common import service_threads
+from groupqueue.common.service_threads import (
     ServiceThread,
     describe_failures,
     mark_busy,

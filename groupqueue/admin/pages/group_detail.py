@@ -11,6 +11,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
 
 from groupqueue import conf
+from groupqueue.actions.inactive_messages import RelatedMessages, find_related
 from groupqueue.admin import formatting, payload_display
 from groupqueue.admin.components import (
     Block,
@@ -49,7 +50,6 @@ from groupqueue.core.messages import SLOT_SEPARATOR
 from groupqueue.core.operations.groups import count_purgeable
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.inactive_messages import RelatedMessages, find_related
 
 MESSAGES_PER_PAGE = 20
 MAX_ACTIONS = 10

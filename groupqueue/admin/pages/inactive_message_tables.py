@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from django.utils.translation import gettext as _
 
+from groupqueue.actions.inactive_messages import RelatedMessages
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Column, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
@@ -13,7 +14,6 @@ from groupqueue.admin.pages.dead_letters import dead_letters_table
 from groupqueue.admin.pages.scheduled import scheduled_table
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.message_history import History, HistoryEntry
-from groupqueue.inactive_messages import RelatedMessages
 from groupqueue.outbox.listing import OutboxRow
 
 

@@ -8,6 +8,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
 
 from groupqueue import conf
+from groupqueue.actions.inactive_messages import find_related
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
@@ -18,7 +19,6 @@ from groupqueue.core.inspection.group_and_id_search import MessageLocation, Sear
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
-from groupqueue.inactive_messages import find_related
 
 MAX_RESULTS = 20
 # Limit the Redis calls per shard to keep the page fast. Up to a third of the calls are used to

@@ -8,10 +8,10 @@ from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
+from groupqueue.common.time_formats import format_exact_time
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.core.inspection.worker_status import is_unresponsive
 from groupqueue.core.text_formatting import printable
-from groupqueue.time_formats import format_exact_time
 
 
 def get_blocks(context: PageContext) -> list[Block]:

@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, cast
 
+from groupqueue.common.durations import Duration
 from groupqueue.core.validators import (
     validate_duration,
     validate_integer,
     validate_number,
     validate_string,
 )
-from groupqueue.durations import Duration
 from groupqueue.exceptions import GroupQueueError
 
 T = TypeVar("T")

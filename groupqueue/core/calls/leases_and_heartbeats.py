@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from groupqueue.compat import accept_old_names
+from groupqueue.common.compat import accept_old_names
 from groupqueue.core.calls.base import (
     Argument,
     Reply,

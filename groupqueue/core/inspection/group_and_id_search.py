@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from itertools import starmap
 from typing import Literal, NamedTuple, cast
 
-from groupqueue.compat import accept_old_names
+from groupqueue.common.compat import accept_old_names
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.dead_letter_ids import with_shard

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
-from groupqueue.compat import accept_old_names
+from groupqueue.common.compat import accept_old_names
 from groupqueue.core.calls import pairs_to_dict
 from groupqueue.core.codec import Codec, Content
 from groupqueue.core.display_names import get_name

@@ -6,7 +6,7 @@ import datetime
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from groupqueue.compat import accept_old_names
+from groupqueue.common.compat import accept_old_names
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.snapshot import decode_int, decode_text

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, get_args
 
-from groupqueue.compat import accept_old_names, with_old_keys
+from groupqueue.common.compat import accept_old_names, with_old_keys
 from groupqueue.core import calls
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.group_and_message_details import DeadLetterFilter

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
-from groupqueue.compat import accept_old_names
+from groupqueue.common.compat import accept_old_names
 from groupqueue.core import calls
 from groupqueue.core.calls import CheckResult, FaultRow, Flow, SurveyPage
 from groupqueue.core.inspection.dead_letter_ids import with_shard

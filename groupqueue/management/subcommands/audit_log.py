@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from django.core.management.base import CommandParser
 
+from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
 from groupqueue.core.operations.audit_log import Action
 from groupqueue.management import arguments, output
 from groupqueue.management.base import Options, Output, Subcommand
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.queues import Queue
-from groupqueue.time_formats import format_time
 
 _COLUMNS = ("time", "user", "action", "target", "count", "details", "reason", "source")
 

@@ -6,6 +6,7 @@ from django.core.management.base import CommandParser
 
 from groupqueue.actions import bulk
 from groupqueue.actions.base import ActionContext, ActionResult
+from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
 from groupqueue.core.operations.bulk_jobs import JobView
 from groupqueue.management import output
@@ -17,7 +18,6 @@ from groupqueue.management.base import (
 )
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.queues import Queue
-from groupqueue.time_formats import format_time
 
 _COLUMNS = (
     *("job", "submitted", "user", "action", "state", "done", "total", "failed"),

@@ -9,6 +9,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from groupqueue.actions.base import ActionResult
+from groupqueue.common.time_formats import format_duration
 from groupqueue.conf import get_config
 from groupqueue.core import json_output
 from groupqueue.core.inspection.group_status import STALE_HEARTBEAT_SECONDS
@@ -29,7 +30,6 @@ from groupqueue.management.base import (
 from groupqueue.outbox.backlog import get_backlog
 from groupqueue.periodic import HALTED_HINT, upcoming
 from groupqueue.queues import Queue
-from groupqueue.time_formats import format_duration
 from groupqueue.transport.diagnostics import doctor
 from groupqueue.transport.diagnostics.preflight import Finding
 from groupqueue.transport.shard_placement import Placement, get_placement

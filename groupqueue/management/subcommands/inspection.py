@@ -8,6 +8,8 @@ from typing import get_args
 
 from django.core.management.base import CommandError, CommandParser
 
+from groupqueue.actions.inactive_messages import find_related
+from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.core import json_output
 from groupqueue.core.inspection.group_and_message_details import (
     DeadLetter,
@@ -19,7 +21,6 @@ from groupqueue.core.inspection.group_ranking import Order
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.text_formatting import printable, truncate
-from groupqueue.inactive_messages import find_related
 from groupqueue.management import arguments, output
 from groupqueue.management.base import (
     EXIT_NOT_DONE,
@@ -40,7 +41,6 @@ from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, get_effective_rates, status_lines
 from groupqueue.management.subcommands.topics import TOPICS
 from groupqueue.queues import MAX_PAGE_SIZE, Queue
-from groupqueue.time_formats import format_duration, format_time
 
 STATES = {"due": "waiting", "leased": "leased", "parked": "parked", "held": "held"}
 MAX_PAYLOAD_LENGTH = 200

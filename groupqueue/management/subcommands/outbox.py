@@ -5,13 +5,13 @@ from __future__ import annotations
 from django.core.management.base import CommandParser
 
 from groupqueue.actions import outbox
+from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
 from groupqueue.management import arguments, output
 from groupqueue.management.base import Options, Output, Subcommand, action_handler
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier, pluralize
 from groupqueue.outbox.listing import STATES, list_rows
 from groupqueue.queues import Queue
-from groupqueue.time_formats import format_time
 
 _COLUMNS = ("id", "group", "topic", "published", "state", "reason")
 

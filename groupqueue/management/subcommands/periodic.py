@@ -5,6 +5,7 @@ from __future__ import annotations
 from django.core.management.base import CommandParser
 
 from groupqueue.actions import scheduled_messages
+from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
 from groupqueue.core.periodic_schedules import ScheduleStatus
 from groupqueue.management import output
@@ -19,7 +20,6 @@ from groupqueue.management.base import (
 from groupqueue.management.output import EMPTY_VALUE, identifier
 from groupqueue.periodic import HALTED_HINT, upcoming
 from groupqueue.queues import Queue
-from groupqueue.time_formats import format_time
 
 _COLUMNS = ("topic", "group", "schedule", "next", "last", "outcome", "state", "backlog")
 

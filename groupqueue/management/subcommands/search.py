@@ -6,21 +6,21 @@ import datetime
 
 from django.core.management.base import CommandParser
 
-from groupqueue.compat import with_old_keys
+from groupqueue.actions.inactive_messages import find_related
+from groupqueue.common.compat import with_old_keys
+from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
 from groupqueue.core.inspection.group_and_id_search import MessageLocation
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.operations.error_summary import ErrorKind, ErrorOverview, read_errors
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.text_formatting import printable
-from groupqueue.inactive_messages import find_related
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
 from groupqueue.management.group_tables import group_table
 from groupqueue.management.inactive_message_tables import MAX_LOOKUP_CALLS, format_related
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.queues import Queue
-from groupqueue.time_formats import format_time
 
 _MESSAGE_COLUMNS = ("message", "group", "state", "position")
 _ERROR_COLUMNS = ("topic", "error", "retrying", "halted", "first seen", "last seen", "example")

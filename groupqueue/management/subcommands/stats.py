@@ -7,6 +7,7 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
+from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
 from groupqueue.core import json_output
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
@@ -16,7 +17,6 @@ from groupqueue.management.base import EXIT_EXCEEDED, Options, Output, Subcomman
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.outbox.backlog import Backlog, get_backlog
 from groupqueue.queues import Queue
-from groupqueue.time_formats import format_duration, format_time
 
 _TIER_COLUMNS = ("tier", "groups", "due", "leased", "parked", "held", "messages", "longest wait")
 _WORKER_FIELDS = ("name", "host", "pid", "state", "processed", "failed")

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from groupqueue.trace_suppression import suppress_tracing
+from groupqueue.common.trace_suppression import suppress_tracing
 from groupqueue.transport.driver.client_cloning import clone_client, pools
 from groupqueue.transport.driver.cluster_routing import Address
 from groupqueue.transport.driver.sync_async_conversion import to_sync_client

@@ -23,8 +23,8 @@ from typing import Any, NamedTuple
 import redis.asyncio
 from redis.sentinel import MasterNotFoundError
 
-from groupqueue import fork_safety
-from groupqueue.trace_suppression import suppress_tracing
+from groupqueue.common import fork_safety
+from groupqueue.common.trace_suppression import suppress_tracing
 from groupqueue.transport.deadlines import limit_timeout
 from groupqueue.transport.error_translation import CommandNotExecuted
 from groupqueue.transport.redaction import redact_error

@@ -24,7 +24,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from groupqueue import fork_safety
+from groupqueue.common import fork_safety
 from groupqueue.exceptions import ConfigurationError, ServerUnavailable
 
 if sys.platform != "win32":

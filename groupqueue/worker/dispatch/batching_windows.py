@@ -10,11 +10,11 @@ from functools import partial
 from typing import Any
 
 from groupqueue import conf
+from groupqueue.common.service_threads import ServiceThread, mark_busy
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import Handler, registered
-from groupqueue.service_threads import ServiceThread, mark_busy
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.execution.preparation import is_within_window

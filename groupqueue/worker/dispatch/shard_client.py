@@ -11,10 +11,10 @@ from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
 from groupqueue import signals
+from groupqueue.common.service_threads import ServiceThread, mark_busy
 from groupqueue.core import calls
 from groupqueue.core.calls import FetchResult, Flow, Preference, Settled
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
-from groupqueue.service_threads import ServiceThread, mark_busy
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
 from groupqueue.worker.dispatch.shard_assignment import ShardAssignment

@@ -6,8 +6,8 @@ import threading
 import time
 from collections.abc import Callable
 
+from groupqueue.common.service_threads import ServiceThread, mark_busy, mark_idle
 from groupqueue.exceptions import GroupQueueError
-from groupqueue.service_threads import ServiceThread, mark_busy, mark_idle
 from groupqueue.worker.dispatch.shard_client import ShardClient
 
 ERROR_DELAY_SECONDS = 0.5

@@ -15,7 +15,7 @@ from typing import Any
 
 from django.core.cache import caches
 
-from groupqueue import service_threads
+from groupqueue.common import service_threads
 from groupqueue.worker.execution.thread_state import ThreadState, activate_startup_state
 
 _startup_context: Context | None = None

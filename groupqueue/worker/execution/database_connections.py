@@ -18,7 +18,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.transaction import TransactionManagementError
 
-from groupqueue.handler_call import check_scope
+from groupqueue.handlers.call import check_scope
 from groupqueue.middleware import Call
 from groupqueue.outbox import query_timeouts
 from groupqueue.worker.execution import database_failover

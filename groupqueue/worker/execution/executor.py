@@ -19,7 +19,7 @@ from groupqueue import signals
 from groupqueue.core.calls import Settlement
 from groupqueue.core.exception_chains import get_exc_info, unmask
 from groupqueue.core.text_formatting import format_traceback
-from groupqueue.handler_call import Scope, current_scope
+from groupqueue.handlers.call import Scope, current_scope
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.execution import pending_migrations
 from groupqueue.worker.execution.database_connections import (

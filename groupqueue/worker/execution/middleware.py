@@ -9,7 +9,7 @@ from typing import Any, cast
 from groupqueue import signals
 from groupqueue.core.calls import Outcome
 from groupqueue.core.exception_chains import get_exc_info
-from groupqueue.handler_call import CallOutcome
+from groupqueue.handlers.call import CallOutcome
 from groupqueue.middleware import Call, MiddlewareStack, installed
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.execution.database_connections import with_commit_check

@@ -20,11 +20,11 @@ from django.db.models import Max
 from django.db.utils import DatabaseErrorWrapper
 from django.utils import timezone
 
+from groupqueue.common.service_threads import ServiceThread, mark_busy
 from groupqueue.core.database_errors import ErrorKind, classify
 from groupqueue.core.exception_chains import get_traceback, walk
 from groupqueue.core.transient_errors import is_outage
 from groupqueue.outbox.query_timeouts import query_timeout
-from groupqueue.service_threads import ServiceThread, mark_busy
 
 log = logging.getLogger("groupqueue.worker")
 

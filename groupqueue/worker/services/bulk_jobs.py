@@ -14,10 +14,10 @@ from typing import Any
 from django.db import connections
 
 from groupqueue import conf
+from groupqueue.common.service_threads import mark_busy, mark_idle
 from groupqueue.core import calls
 from groupqueue.core.operations.bulk_runner import TRANSIENT_ERRORS, run_job
 from groupqueue.queues import perform_call
-from groupqueue.service_threads import mark_busy, mark_idle
 from groupqueue.transport.connections import new_transport
 from groupqueue.worker.background_threads import ThreadGroup
 

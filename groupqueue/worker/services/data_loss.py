@@ -8,7 +8,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from groupqueue import conf, key_prefix_for_tests, signals
+from groupqueue import conf, signals
+from groupqueue.common import key_prefix_for_tests
 from groupqueue.core import calls
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.worker.logs import describe_shard

@@ -10,7 +10,7 @@ from typing import Any
 from django.dispatch import Signal
 
 from groupqueue import signals
-from groupqueue.service_threads import ServiceThread, mark_busy, mark_idle
+from groupqueue.common.service_threads import ServiceThread, mark_busy, mark_idle
 from groupqueue.worker.execution.database_connections import clean_connections
 
 log = logging.getLogger("groupqueue.worker")

@@ -6,8 +6,8 @@ import threading
 import time
 from collections.abc import Callable
 
+from groupqueue.common.service_threads import describe_failures
 from groupqueue.core.display_names import to_label
-from groupqueue.service_threads import describe_failures
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.logs import OutageLoggers, describe_stop_reason
 

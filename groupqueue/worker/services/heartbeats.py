@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
+from groupqueue.common.time_formats import format_duration
 from groupqueue.conf.schema import Retention
 from groupqueue.core import calls
 from groupqueue.core.display_names import to_label
@@ -25,7 +26,6 @@ from groupqueue.core.inspection.snoozes import decode_snoozes
 from groupqueue.core.topic_statistics import encode_stats
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.handlers import registered
-from groupqueue.time_formats import format_duration
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.handler_metrics import HandlerMetrics
 from groupqueue.worker.logs import OutageLogger, describe_shard

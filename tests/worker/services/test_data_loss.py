@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from groupqueue import key_prefix_for_tests
+from groupqueue.common import key_prefix_for_tests
 from groupqueue.core.keys import shard_prefix
 from groupqueue.queues import get_queue
 from groupqueue.worker.services.data_loss import DataLossMonitor

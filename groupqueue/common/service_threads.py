@@ -9,7 +9,7 @@ from collections.abc import Callable
 from types import MethodType
 from typing import Protocol
 
-from groupqueue.trace_suppression import suppress_tracing
+from groupqueue.common.trace_suppression import suppress_tracing
 
 _PREFIX = "groupqueue-"
 

@@ -19,7 +19,8 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.utils.module_loading import autodiscover_modules
 from django.utils.timezone import get_default_timezone_name
 
-from groupqueue import conf, discovery, signals
+from groupqueue import conf, signals
+from groupqueue.common.durations import Duration
 from groupqueue.core.calls import MAX_BATCH, TaskSuccess
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import name_readers, to_label
@@ -30,7 +31,6 @@ from groupqueue.core.payload_types import PayloadConverter, PayloadType, get_pay
 from groupqueue.core.periodic_schedules import Missed, Overlap, Schedule, build_schedule
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS, OnExhausted, RetryPolicy
 from groupqueue.core.unknown_options import hide_unknown, reject_keywords
-from groupqueue.durations import Duration
 from groupqueue.exceptions import (
     ConfigurationError,
     HandlerError,
@@ -39,6 +39,7 @@ from groupqueue.exceptions import (
     Reject,
     Retry,
 )
+from groupqueue.handlers import discovery
 
 log = logging.getLogger("groupqueue")
 

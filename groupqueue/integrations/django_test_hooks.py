@@ -11,7 +11,8 @@ import atexit
 import importlib
 from typing import Any
 
-from groupqueue import conf, key_prefix_for_tests
+from groupqueue import conf
+from groupqueue.common import key_prefix_for_tests
 
 
 def install() -> None:

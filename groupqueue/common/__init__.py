@@ -1,0 +1,1 @@
+"""Helpers that the other packages share. They import nothing else from groupqueue."""
