@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar, NamedTuple
 
 from groupqueue.admin.formatting import Cell
+from groupqueue.admin.glossary import get_legend
 
 GRAPH_WIDTH, GRAPH_HEIGHT = 720, 120
 
@@ -42,6 +44,10 @@ class Button:
     """Hidden fields to submit in addition to the queue, group and message."""
     is_safe: bool = False
     """Whether the button is harmless, and so isn't styled as dangerous despite its prompt."""
+    dialog_id: str = field(
+        default_factory=lambda: f"dialog-{secrets.token_hex(6)}", init=False, compare=False
+    )
+    """The HTML id of the dialog that shows the confirmation prompt."""
 
     @property
     def url_name(self) -> str:
@@ -54,6 +60,8 @@ class Column(NamedTuple):
 
     text: str
     style: str = ""
+    term: str = ""
+    """The glossary term that the heading uses, if any. It is defined below the table."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +97,12 @@ class Table:
         return any(row.buttons for row in self.rows)
 
     @property
+    def legend(self) -> list[tuple[str, str]]:
+        """The definitions of the terms that the table uses."""
+        cells = (cell for row in self.rows for cell in row.cells)
+        return get_legend(item.term for items in (self.columns, cells) for item in items)
+
+    @property
     def labelled_rows(self) -> list[tuple[Row, list[tuple[str, Cell]]]]:
         """The rows, each with a list of (column heading, cell) pairs.
 
@@ -117,6 +131,11 @@ class DefinitionList:
     caption: str
     rows: Sequence[tuple[str, Cell]]
     empty: str = ""
+
+    @property
+    def legend(self) -> list[tuple[str, str]]:
+        """The definitions of the terms that the list uses."""
+        return get_legend(cell.term for _label, cell in self.rows)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -238,6 +257,6 @@ class BarChart:
 Block = BarChart | Table | DefinitionList | Notice | Text | Controls | Editor | Filter | Graph
 
 
-def numeric(text: str) -> Column:
+def numeric(text: str, term: str = "") -> Column:
     """Return a right-aligned column for numbers."""
-    return Column(text, "number")
+    return Column(text, "number", term)

@@ -16,6 +16,7 @@ from groupqueue.common import time_formats
 from groupqueue.common.time_formats import format_exact_time, format_time
 from groupqueue.core.text_formatting import printable, truncate
 
+MESSAGE_ID_LENGTH = 32
 MAX_ID_LENGTH = 48
 MAX_TEXT_LENGTH = 120
 MAX_UNBROKEN_LENGTH = 18
@@ -35,6 +36,8 @@ class Cell:
     badge: str = ""
     """CSS classes of a badge around the text, if any."""
     link: str = ""
+    term: str = ""
+    """The glossary term that the cell uses, if any. It is defined below the cell's block."""
 
     @property
     def has_long_word(self) -> bool:
@@ -84,6 +87,15 @@ def identifier(text: str, *, link: str = "") -> Cell:
     """Return a cell for a truncated identifier, with the full value as its tooltip."""
     escaped = repr(text) if text.isspace() else printable(text)
     return Cell(truncate(escaped, MAX_ID_LENGTH), escaped, "identifier", link=link)
+
+
+def message_id(text: str, *, link: str = "") -> Cell:
+    """Return a cell that shows the end of a message id. The full id can be copied.
+
+    The start of an id is a timestamp, which is the same for messages published together.
+    """
+    cell = identifier(text, link=link)
+    return replace(cell, style="message-id") if len(text) == MESSAGE_ID_LENGTH else cell
 
 
 def long_text(text: str) -> Cell:

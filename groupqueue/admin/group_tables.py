@@ -13,6 +13,7 @@ from django.utils.translation import pgettext
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Button, Column, Field, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
+from groupqueue.admin.glossary import get_glossary
 from groupqueue.admin.request_state import PageContext
 from groupqueue.common.time_formats import format_exact_time
 from groupqueue.core.inspection.snapshot import GroupView
@@ -112,24 +113,15 @@ def state_cell(group: GroupView) -> Cell:
             _("leased, pause pending"),
             _("The group will be paused when the current delivery finishes."),
             badge="badge paused",
+            term="leased",
         )
-    labels = {
-        "due": pgettext("state of a group", "due"),
-        "leased": pgettext("state of a group", "leased"),
-        "parked": pgettext("state of a group", "parked"),
-        "unhandled": pgettext("state of a group", "unhandled"),
-        "scheduled": pgettext("state of a group", "scheduled"),
-        "rate-limited": pgettext("state of a group", "rate-limited"),
-        "paused": pgettext("state of a group", "paused"),
-        "halted": pgettext("state of a group", "halted"),
-    }
-    text = labels[group.state]
+    text, definition = get_glossary()[group.state]
     if group.rate:
         text = _("%(state)s, rate %(rate)s") % {
             "state": text,
             "rate": printable(group.rate),
         }
-    return Cell(text, badge=f"badge {group.state}")
+    return Cell(text, definition, badge=f"badge {group.state}", term=group.state)
 
 
 def _lease_cells(group: GroupView, _now: datetime.datetime) -> Sequence[Cell]:
@@ -182,14 +174,14 @@ HELD = Listing(
     id="held",
     caption=lambda: _("Halted and paused"),
     empty=lambda: _("No groups are halted or paused."),
-    columns=lambda: (numeric(_("Held for")), Column(_("Reason"))),
+    columns=lambda: (numeric(_("Held for"), "held"), Column(_("Reason"))),
     cells=_held_cells,
 )
 PARKED = Listing(
     id="parked",
     caption=lambda: _("Parked groups, sorted by due time"),
     empty=lambda: _("No groups are parked."),
-    columns=lambda: (numeric(_("Due in")),),
+    columns=lambda: (numeric(_("Due in"), "due"),),
     cells=_parked_cells,
 )
 

@@ -14,9 +14,10 @@ from groupqueue.admin.components import Text
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.group_and_message_details import StoredMessage
 from groupqueue.core.json_output import json_or_repr
-from groupqueue.core.text_formatting import truncate
+from groupqueue.core.text_formatting import printable, truncate
 
 MAX_DISPLAY_LENGTH = 20_000
+MAX_PREVIEW_LENGTH = 500
 
 
 log = logging.getLogger("groupqueue")
@@ -48,6 +49,15 @@ def payload_blocks(message: StoredMessage, context: PageContext) -> list[Text]:
     if data.get("headers"):
         blocks.append(Text(id="headers", caption=_("Headers"), text=_format_json(data["headers"])))
     return blocks
+
+
+def payload_preview(message: StoredMessage, context: PageContext) -> formatting.Cell:
+    """Return a one-line cell with as much of a message's payload as the user may see."""
+    data = get_visible_data(message, context)
+    if "payload" not in data:
+        return formatting.Cell(_("hidden"), style="quiet")
+    text = printable(truncate(json.dumps(data["payload"], ensure_ascii=False), MAX_PREVIEW_LENGTH))
+    return formatting.Cell(truncate(text, formatting.MAX_TEXT_LENGTH), text, "long-text preview")
 
 
 def _format_json(value: object) -> str:

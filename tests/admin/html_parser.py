@@ -139,7 +139,7 @@ class Page(HTMLParser):
             self._text += data
         if self._open and self._open[-1] in ("script", "style") and data.strip():
             self.inline.append(data)
-        if self._open and self._open[-1] == "button" and self.forms:
+        if self._open and self._open[-1] == "button" and "form" in self._open:
             self.forms[-1].button += data.strip()
 
     def _end_row(self, cells: list[Cell]) -> None:

@@ -28,6 +28,11 @@ def search(page: Page, text: str) -> None:
     page.keyboard.press("Enter")
 
 
+def open_dialog(page: Page, label: str) -> None:
+    """Click the button that opens a confirmation dialog."""
+    page.locator(".controls > [popovertarget]", has_text=label).click()
+
+
 def test_find_and_retry_halted_group(root: Page, site: Site) -> None:
     search(root, "order-of-smith")
     root.get_by_role("link", name="order-of-Smith", exact=True).click()
@@ -64,7 +69,7 @@ def test_operator_can_retry_one_group_and_then_resume_all_groups(root: Page, sit
     expect(root.get_by_text("The message was handled.")).to_be_visible()
 
     root.get_by_role("link", name="Errors").click()
-    row.locator("summary").click()
+    row.locator("[popovertarget]").first.click()
     row.get_by_label("Reason").fill("VAT rate added")
     row.get_by_role("button", name=re.compile("^Resume all")).click()
 
@@ -85,13 +90,13 @@ def test_dead_letters_can_be_inspected_redriven_and_deleted(root: Page, site: Si
     root.go_back()
 
     site.fix("mail")
-    root.locator("summary", has_text="Redrive 1").click()
+    open_dialog(root, "Redrive 1")
     root.get_by_role("button", name=re.compile("^Redrive all matching")).click()
     job = root.locator("#jobs").get_by_role("row", name=re.compile("Redrive dead letters"))
     expect(job).to_contain_text("done", timeout=JOB_TIMEOUT_MS)
 
     root.get_by_role("link", name="Dead letters").click()
-    root.locator("summary", has_text="Delete").click()
+    open_dialog(root, "Delete")
     root.get_by_role("button", name=re.compile("^Delete all matching")).click()
     job = root.locator("#jobs").get_by_role("row", name=re.compile("Delete dead letters"))
     expect(job).to_contain_text("done", timeout=JOB_TIMEOUT_MS)
@@ -103,12 +108,12 @@ def test_operator_can_rate_limit_and_pause_a_group(root: Page) -> None:
     search(root, "shelf-12")
     root.get_by_role("link", name="shelf-12", exact=True).first.click()
 
-    root.locator("summary", has_text="Rate").click()
+    open_dialog(root, "Rate")
     root.get_by_label("Rate", exact=True).fill("1/h")
     root.get_by_role("button", name=re.compile("^Set the rate limit")).click()
     expect(root.locator("#details")).to_contain_text("1/h")
-    root.locator("summary", has_text="Pause").click()
-    root.get_by_label("Reason").fill("asked the customer")
+    open_dialog(root, "Pause")
+    root.get_by_role("dialog").get_by_label("Reason").fill("asked the customer")
     root.get_by_role("button", name="Pause group shelf-12").click()
 
     expect(root.locator("#details")).to_contain_text("asked the customer (by root)")

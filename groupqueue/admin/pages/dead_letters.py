@@ -126,7 +126,7 @@ def get_detail_blocks(context: PageContext) -> list[Block]:
     rows = [
         (_("Group"), _group_cell(dead_letter, context)),
         (_("Topic"), formatting.plain(message.name)),
-        (_("Message"), formatting.identifier(message.id)),
+        (_("Message"), formatting.message_id(message.id)),
         (_("Published"), formatting.timestamp(message.published_at)),
         (_("Dead-lettered"), formatting.timestamp(dead_letter.died_at)),
         (_("Reason"), formatting.plain(dead_letter.reason)),

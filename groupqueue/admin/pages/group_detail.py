@@ -257,7 +257,7 @@ def _messages_table(page: MessagePage, start: int, context: PageContext) -> Tabl
             Row(
                 Cell(formatting.format_number(position), style="number"),
                 (
-                    formatting.identifier(message.id),
+                    formatting.message_id(message.id),
                     formatting.plain(message.name),
                     formatting.timestamp(message.published_at),
                     formatting.count(message.size_bytes),

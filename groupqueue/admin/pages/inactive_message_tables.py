@@ -55,7 +55,7 @@ def _outbox_table(rows: Sequence[OutboxRow], context: PageContext) -> Table:
             Row(
                 formatting.timestamp(row.published_at),
                 (
-                    formatting.identifier(row.id),
+                    formatting.message_id(row.id),
                     formatting.plain(row.topic),
                     formatting.identifier(row.group, link=context.url("group", group=row.group)),
                     formatting.long_text(
@@ -101,7 +101,7 @@ def _history_row(entry: HistoryEntry, context: PageContext) -> Row:
         "skipped": _("skipped"),
     }
     cells = (
-        formatting.identifier(entry.id),
+        formatting.message_id(entry.id),
         formatting.plain(entry.name),
         formatting.identifier(entry.group, link=context.url("group", group=entry.group)),
         formatting.plain(outcomes.get(entry.outcome, entry.outcome)),

@@ -71,7 +71,7 @@ def _row(row: OutboxRow, context: PageContext) -> Row:
     ]
     if row.rejection:
         cells.append(formatting.long_text(row.rejection))
-    return Row(formatting.identifier(row.id), cells, list(_buttons([row], context)))
+    return Row(formatting.message_id(row.id), cells, list(_buttons([row], context)))
 
 
 def _buttons(rows: Sequence[OutboxRow], context: PageContext) -> Iterator[Button]:

@@ -42,5 +42,5 @@ def _row(scheduled: Scheduled, context: PageContext) -> Row:
     topic = formatting.plain(scheduled.message.name if scheduled.message else "")
     return Row(
         formatting.timestamp(scheduled.due_at),
-        (formatting.identifier(scheduled.id), topic, group),
+        (formatting.message_id(scheduled.id), topic, group),
     )

@@ -136,7 +136,7 @@ def _message_row(location: MessageLocation, context: PageContext) -> Row:
         Cell(labels[location.kind]),
         formatting.count(location.ahead),
     )
-    return Row(formatting.identifier(location.id, link=link), cells)
+    return Row(formatting.message_id(location.id, link=link), cells)
 
 
 def _group_cell(name: str, context: PageContext) -> Cell:

@@ -93,7 +93,9 @@ if (region && statusLabel && toggle) {
 function isInUse() {
   const selection = document.getSelection();
   const selecting = selection && !selection.isCollapsed && region.contains(selection.anchorNode);
-  const form = region.querySelector("form:hover, form:focus-within, details[open], textarea");
+  const form = region.querySelector(
+    "form:hover, form:focus-within, details[open], :popover-open, textarea",
+  );
   return Boolean(selecting || form);
 }
 
