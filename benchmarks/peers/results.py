@@ -151,7 +151,7 @@ def format_table(result: Report) -> str:
 
 
 def format_payload_table(result: Report, payload: str) -> str:
-    """Format one payload's results as they appear in docs/reference/benchmarks.md."""
+    """Format one payload's results as they appear in docs/reference/performance.md."""
     header = ["Queue", "Acknowledges"]
     for figure in FIGURES:
         header += [HEADINGS[figure], "Ratio"]

@@ -114,7 +114,7 @@ def _summarize(rounds: Sequence[Figures], ours: Sequence[Figures]) -> Figures:
 
 
 def format_table(summaries: Mapping[str, Figures]) -> str:
-    """Format the results as they appear in docs/reference/benchmarks.md."""
+    """Format the results as they appear in docs/reference/performance.md."""
     rows = [["Queue", *(heading for heading, _ in COLUMNS.values())]]
     for name, figures in summaries.items():
         rows.append([name, *(f"{figures[key]:{spec}}" for key, (_, spec) in COLUMNS.items())])

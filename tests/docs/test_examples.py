@@ -118,7 +118,7 @@ def test_idempotency_recipe_survives_snapshot_restore(project: Project, snapshot
 
 
 def test_transport_examples_run_without_django(default_client: redis.Redis, default_server: Server):
-    for example in blocks(TRANSPORTS.read_text(), "python"):
+    for example in blocks(TRANSPORTS.read_text(), "python")[:2]:
         code = re.sub(
             r"(redis\.(?:asyncio\.)?Redis)\(\)",
             rf"\1.from_url('{default_server.url}')",
@@ -142,7 +142,7 @@ def test_transport_examples_run_without_django(default_client: redis.Redis, defa
 
 
 def test_documented_transport_signatures_match_code():
-    example, _ = blocks(TRANSPORTS.read_text(), "python")
+    example, *_ = blocks(TRANSPORTS.read_text(), "python")
     for call, _ in rows(TRANSPORTS, "Methods"):
         name, documented = _parse_signature(coded(call)[0])
         is_class = name == RedisTransport.__name__
@@ -160,7 +160,7 @@ def test_documented_transport_signatures_match_code():
 def test_publishing_examples_store_the_expected_messages(
     transactional_db: None, default_client: redis.Redis
 ):
-    for page in ("publishing", "transactions", "delays", "deduplication", "backlog-limits"):
+    for page in ("publishing", "outbox", "delays"):
         run_examples(DOCS / f"how-to/{page}.md")
     run_examples(DOCS / "concepts/concurrent-groups.md")
 
@@ -175,7 +175,7 @@ def test_publishing_examples_store_the_expected_messages(
 def test_handler_examples_register_the_expected_topics(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(handlers, "_handlers", {})
 
-    for page in ("handlers", "typed-payloads", "retries", "batches", "coalescing", "long-handlers"):
+    for page in ("handlers", "retries", "batches", "coalescing"):
         run_examples(DOCS / f"how-to/{page}.md")
 
     assert set(handlers.registered()) == {
@@ -239,14 +239,7 @@ def test_operations_examples_produce_the_expected_output(
     transport.settle(Settlement.dead(lease, "rejected", "Reject: no"))
     transport.close()
 
-    for page in (
-        "managing-groups",
-        "bulk-jobs",
-        "audit-log",
-        "rate-limits",
-        "dead-letters",
-        "doctor",
-    ):
+    for page in ("managing-groups", "rate-limits", "dead-letters", "doctor"):
         run_examples(DOCS / f"operations/{page}.md")
 
     held, explanation, kind, stopped, job, log_entry, dead_letter, audit = (

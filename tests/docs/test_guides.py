@@ -7,7 +7,9 @@ import pytest
 from tests.docs.project import Project
 from tests.markdown import DOCS, PAGES, Block, blocks
 
-RECIPES = sorted((DOCS / "recipes").glob("*.md"))
+# These recipes need other packages or a view, so tests/tasks and tests/worker run them.
+TESTED_ELSEWHERE = {"task-results", "tenants", "wagtail"}
+RECIPES = sorted(page for page in DOCS.glob("recipes/*.md") if page.stem not in TESTED_ELSEWHERE)
 GUIDES = [
     page
     for page in PAGES

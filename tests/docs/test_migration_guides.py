@@ -8,15 +8,16 @@ from typing import Any
 import pytest
 import redis
 
-from tests.markdown import DOCS, run_examples
+from tests.markdown import DOCS, blocks, section
 
 PAYLOADS = ({"number": 17, "lines": [1, 2.5, None]}, "text", None)
 
 
 @pytest.fixture
 def adapter(default_client: redis.Redis, queue_prefix: str) -> Any:
-    [namespace] = run_examples(DOCS / "how-to/migrate-from-redistransport.md")
-    return namespace["OriginalTransport"](default_client, queue_prefix)
+    text = section(DOCS / "how-to/without-django.md", "Migrating from harel's RedisTransport")
+    [example] = blocks(text, "python")
+    return example.run()["OriginalTransport"](default_client, queue_prefix)
 
 
 def test_adapter_delivers_json_in_order(adapter: Any):

@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.usefixtures("default_client"), pytest.mark.django_db(t
 def test_view_can_wait_for_task_result(
     define: Define, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tasks, views = blocks((DOCS / "how-to/task-results.md").read_text(), "python")
+    tasks, views = blocks((DOCS / "recipes/task-results.md").read_text(), "python")
     define(tasks.text, "shop.tasks")
     urls = define(views.text, "shop.urls")
     settings.ROOT_URLCONF, browser = "shop.urls", Client()
@@ -49,7 +49,7 @@ def test_view_can_wait_for_task_result(
 def test_wagtail_tasks_for_a_deleted_object_are_dead_lettered(
     define: Define, settings: Settings
 ) -> None:
-    [block] = blocks((DOCS / "how-to/wagtail.md").read_text(), "python")
+    [block] = blocks((DOCS / "recipes/wagtail.md").read_text(), "python")
     settings.TASKS = define(block.text).TASKS
     # Stub tasks with the same import paths and signatures as Wagtail's tasks.
     for module, name in (

@@ -3,7 +3,7 @@
 from groupqueue import Outgoing
 from tests.markdown import DOCS, blocks, section
 
-exec(blocks(section(DOCS / "how-to/tenants.md", "The middleware"), "python")[0].text)
+exec(blocks(section(DOCS / "recipes/tenants.md", "The middleware"), "python")[0].text)
 
 
 class BrokenSchedule:
