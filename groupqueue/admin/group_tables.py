@@ -236,5 +236,6 @@ def group_buttons(group: GroupView) -> Sequence[Button]:
             " next message unless it is paused."
         )
         % {"id": printable(group.head_id)},
+        fields=[reason_field()],
     )
     return (resume, skip)

@@ -95,3 +95,15 @@ def test_error_summary_is_paginated(viewer: Client, helper: QueueHelper) -> None
     [kind] = run_cli("errors", "--start", 204, "--json").document["kinds"]
     assert kind["origin"] in run_cli("errors", "--start", 204).stdout
     assert run_cli("resume", "--origin", kind["origin"], "--yes", "--json").document["groups"] == 1
+
+
+@pytest.mark.parametrize("action", ["purge", "skip"])
+def test_reason_reaches_the_audit_log(manager: Client, helper: QueueHelper, action: str) -> None:
+    helper.halt("g")
+    form = get_page(manager, admin_url("group"), group="g").action(action, "g")
+    assert "why" in form.fields
+
+    manager.post(form.action, form.fields | {"why": "Test order"})
+
+    [entry] = helper.queue.audit_log()
+    assert (entry.action, entry.reason) == (action, "Test order")

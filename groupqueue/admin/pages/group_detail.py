@@ -375,4 +375,5 @@ def _buttons(
                 " this page was loaded will be kept."
             )
             % {"count": formatting.format_number(count)},
+            [reason_field()],
         )
