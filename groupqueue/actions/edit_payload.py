@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import copy
 import hashlib
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -21,6 +21,8 @@ from groupqueue.core.operations.halted_group_search import read_halted_head
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, PayloadTooLarge
 from groupqueue.handlers import Handler, registered
+from groupqueue.payloads import changes
+from groupqueue.payloads.visibility import get_visible_data
 from groupqueue.queues import Queue
 from groupqueue.worker.execution.preparation import validate_payload
 
@@ -53,16 +55,37 @@ class EditableMessage:
 
     @property
     def text(self) -> str:
-        """`value` as JSON, with invisible characters escaped."""
-        return "".join(
-            character
-            if character.isprintable() or character == "\n"
-            else json.dumps(character)[1:-1]
-            for character in json.dumps(self.value, indent=2, ensure_ascii=False)
-        )
+        """`value` as JSON."""
+        return changes.format_json(self.value, indent=2)
 
 
-def read(queue: Queue, group: str, message_id: str = "") -> EditableMessage | ActionResult:
+@dataclass(frozen=True, slots=True)
+class Revision:
+    """A valid new body for a message, and how its payload differs from the stored one."""
+
+    body: bytes
+    differences: Sequence[changes.Change]
+
+    @property
+    def diff(self) -> str:
+        """The differences, with one line for each old or new value."""
+        return changes.format_diff(self.differences)
+
+    @property
+    def removed_keys(self) -> list[str]:
+        """The keys that only the stored payload has."""
+        return changes.get_removed_keys(self.differences)
+
+    @property
+    def warning(self) -> str:
+        """A sentence that names the removed keys, or an empty string if there are none."""
+        keys = self.removed_keys
+        return _("This edit removes: %s.") % ", ".join(keys) if keys else ""
+
+
+def read(
+    queue: Queue, group: str, message_id: str = "", digest: str | None = None
+) -> EditableMessage | ActionResult:
     """Return a group's halted message, or a result that explains why it can't be edited."""
     config, halted_id = conf.get_config(queue.name), queue.explain(group).halted_id
     flow = queue.shards.run_for_group(
@@ -77,34 +100,56 @@ def read(queue: Queue, group: str, message_id: str = "") -> EditableMessage | Ac
         is_json = False
     if not is_json:
         return _reject("unsupported", group)
-    if _is_redacted(config, content):
+    visible = get_visible_data(queue.name, content).get("payload", changes.MISSING)
+    if visible != content.payload:  # Saving it would store the placeholders.
         return _reject("redacted", group)
     if not (handler := registered().get(content.topic)):
         return _reject("no handler", group)
     message = EditableMessage(lease, content, handler)
     if outcome := _check_handler(message, queue.name):
         return _reject(outcome, group)
-    return message
+    return message if digest in (None, message.digest) else _reject("changed", group)
+
+
+def revise(queue: Queue, message: EditableMessage, change: str | Sequence[str]) -> Revision:
+    """Validate a change without saving it.
+
+    `change` is either the whole new payload as JSON, or a list of `KEY=VALUE` assignments.
+
+    Raises:
+        InvalidArgument: If `change` is malformed, or the handler would not accept the result.
+        InvalidMessage: If the message is too large or cannot be encoded.
+    """
+    config = conf.get_config(queue.name)
+    if not isinstance(change, str):
+        value = changes.assign(message.value, change)
+    else:
+        try:
+            value = changes.parse_json(change)
+        except ValueError as error:
+            raise InvalidArgument(_("The payload is not valid JSON: %s") % error) from None
+    body = _encode(message, value, config)
+    return Revision(body, list(changes.compare(message.value, value)))
 
 
 def edit(
-    context: ActionContext, group: str, text: str, *, message_id: str = "", digest: str | None
+    context: ActionContext,
+    group: str,
+    change: str | Sequence[str],
+    *,
+    message_id: str = "",
+    digest: str | None,
 ) -> ActionResult:
-    """Replace a halted message's payload with the JSON in `text`, and retry it.
+    """Change a halted message's payload and retry it. See `revise` for `change` and the errors.
 
     Pass the id and digest of the `EditableMessage` that the operator saw.
-
-    Raises:
-        InvalidArgument: If `text` is not JSON, or the handler would not accept it.
-        InvalidMessage: If the message is too large or cannot be encoded.
     """
     queue = context.queue
-    message = read(queue, group, message_id)
+    message = read(queue, group, message_id, digest)
     if isinstance(message, ActionResult):
         return message
-    if digest not in (None, message.digest):
-        return _reject("changed", group)
-    lease, body = message.lease, _encode(message, text, conf.get_config(queue.name))
+    revision = revise(queue, message, change)
+    lease, body = message.lease, revision.body
     has_successor = _has_successor(queue, message)
     flow = queue.shards.run_for_group(
         group, lambda prefix: calls.edit(prefix, group, lease.id, lease.payload, body)
@@ -121,6 +166,7 @@ def edit(
         id=lease.id,
         former=message.digest,
         digest=_get_digest(body),
+        removed_keys=revision.removed_keys,
     )
     if has_successor:
         result = result.with_warning(
@@ -129,7 +175,9 @@ def edit(
                 " the edited one."
             )
         )
-    return context.record(result, group, count=1)
+    result = context.record(result, group, count=1)
+    # Keys are part of the payload, so they stay out of the audit log.
+    return result.with_warning(revision.warning) if revision.warning else result
 
 
 def _has_successor(queue: Queue, message: EditableMessage) -> bool:
@@ -143,18 +191,14 @@ def _has_successor(queue: Queue, message: EditableMessage) -> bool:
     return bool(following) and following[0].name == delivery.name
 
 
-def _encode(message: EditableMessage, text: str, config: conf.QueueConfig) -> bytes:
-    try:
-        payload = json.loads(text, object_pairs_hook=_reject_duplicate_keys)
-    except (ValueError, RecursionError) as error:
-        raise InvalidArgument(_("The payload is not valid JSON: %s") % error) from None
+def _encode(message: EditableMessage, payload: Any, config: conf.QueueConfig) -> bytes:
     if message.is_task:
         types = isinstance(payload, dict) and {name: type(item) for name, item in payload.items()}
         if types != TASK_FIELDS:
             raise InvalidArgument(
                 _(
                     'Only the arguments of a task can be edited. Use the format {"args": […],'
-                    ' "kwargs": {…}}.'
+                    ' "kwargs": {…}}, or keys such as args.0 and kwargs.name.'
                 )
             )
         payload = message.content.payload | payload
@@ -173,26 +217,6 @@ def _encode(message: EditableMessage, text: str, config: conf.QueueConfig) -> by
     if problem:
         raise InvalidArgument(_("The handler would reject this payload: %s") % problem)
     return body
-
-
-def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    values: dict[str, Any] = {}
-    for key, value in pairs:
-        if key in values:
-            raise ValueError(f"duplicate key {key!r}")
-        values[key] = value
-    return values
-
-
-def _is_redacted(config: conf.QueueConfig, content: Content) -> bool:
-    show = config.show_payloads
-    if not callable(show):
-        return not show
-    try:
-        # The SHOW_PAYLOADS function may modify its argument.
-        return bool(show(content.topic, copy.deepcopy(content.payload)) != content.payload)
-    except Exception:  # The admin hides the payload in this case.
-        return True
 
 
 def _check_handler(message: EditableMessage, queue: str) -> str:

@@ -172,7 +172,7 @@ class Controls:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Editor:
-    """An action form that is always expanded. Pages with an editor don't auto-refresh."""
+    """An action form that is always expanded, for pages that don't auto-refresh."""
 
     template: ClassVar = "groupqueue/admin/editor.html"
     button: Button

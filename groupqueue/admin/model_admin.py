@@ -201,6 +201,8 @@ class GroupQueueAdmin(_ModelAdmin):
         if queue not in conf.configured_queues():
             raise Http404(f"Unknown queue {queue!r}.")
         reject_error_filters(queue, permissions, dict(parse_qsl(form.get_text("wanted"))))
+        if action == "edit" and form.get_text("step"):
+            return self._render_draft(request, form, queue)
         context = ActionContext(
             queue=get_queue(queue, fail_fast=True),
             name=action,
@@ -215,12 +217,12 @@ class GroupQueueAdmin(_ModelAdmin):
             self.log_change(request, GroupQueue(name=name), result.text)
             if actions[action].follows_message:
                 message_id = result.data.get("id", form.message_id)
-        elif action == "edit" and result is None:
+        elif action == "edit" and (result is None or result.outcome == "changed"):
             return self._render_draft(request, form, queue)
         return self._redirect_back(form, queue, message_id)
 
     def _render_draft(self, request: HttpRequest, form: ActionForm, queue: str) -> HttpResponse:
-        """Redisplay the editor with the submitted payload so that the user can correct it."""
+        """Show the edit page with the submitted payload, for the user to review or correct."""
         params = {"group": form.group, "message": form.message_id}
         context = replace(self._get_page_context(request, queue), params=params, draft=form.data)
         layout = get_layout_context("edit", context, conf.configured_queues())

@@ -35,7 +35,7 @@ class PageContext:
     queue: PartialQueue
     """The queue, configured to time out quickly and skip unavailable shards."""
     draft: Mapping[str, str] = field(default_factory=dict)
-    """The submitted data, if an invalid form is being redisplayed."""
+    """The submitted data, if a form is being reviewed or redisplayed."""
 
     def get_int(self, name: str, default: int, *, maximum: int) -> int:
         """Return an integer query parameter, or `default` if it is missing or invalid."""

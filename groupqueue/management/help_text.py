@@ -29,7 +29,7 @@ EXAMPLES = {
     "pause": ('order-17 --comment "Refund pending"',),
     "resume": ("--error TimeoutError --per-second 50", "order-17", "--all --background"),
     "retry": ("order-17",),
-    "edit": ("order-17", """order-17 '{"currency": "EUR"}'"""),
+    "edit": ("order-17", "order-17 --set currency=EUR --set items.0.quantity=2"),
     "errors": ("--topic mail.receipt --error timeout",),
     "outbox": ("--state rejected",),
     "set-tier": ("order-17 4",),

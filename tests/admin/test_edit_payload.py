@@ -72,7 +72,12 @@ def test_payload_is_edited_in_place(
 
     page = Page(client.post(form.action, form.fields | {"payload": "my draft"}))
     assert "my draft</textarea>" in page.html
-    response = client.post(form.action, page.actions()[0].fields | {"payload": FIXED})
+    page = Page(client.post(form.action, page.actions()[0].fields | {"payload": FIXED}))
+    assert '- currency: "</textarea>\\u202e"\n+ currency: "EUR"' in page.texts["diff"]
+    assert get_queue().audit_log() == ()
+    save, keep_editing = page.actions()
+    assert "EUR&quot;}</textarea>" in Page(client.post(form.action, keep_editing.fields)).html
+    response = client.post(save.action, save.fields)
     run_until_empty()
 
     assert f"follow={first}" in response["Location"]
@@ -81,6 +86,21 @@ def test_payload_is_edited_in_place(
     [entry] = get_queue().audit_log()
     assert form.fields["digest"] in entry.detail
     assert "EUR" not in entry.detail
+
+
+def test_payload_that_changes_during_the_review_is_reviewed_again(admin_client: Client) -> None:
+    halt()
+    [form] = get_page(admin_client, admin_url("edit"), group="g").actions()
+    save = Page(admin_client.post(form.action, form.fields | {"payload": FIXED})).actions()[0]
+    run_cli("edit", "g", "--set", "note=urgent", "--yes")
+    run_until_empty(raise_errors=False)
+
+    page = Page(admin_client.post(save.action, save.fields))
+
+    assert "This edit removes: note." in page.html
+    assert get_queue().explain("g").state == "halted"
+    assert admin_client.post(save.action, page.actions()[0].fields).status_code == 302
+    assert get_queue().peek("g").messages[0].payload == {"currency": "EUR"}
 
 
 def test_editing_requires_both_payload_permissions(admin_client: Client, sign_in: SignIn) -> None:
@@ -114,8 +134,9 @@ def test_stale_edit_is_rejected() -> None:
     assert queue.perform(calls.edit(queue.prefix, "g", message_id, b"old", b"new")) == "changed"
 
 
-def test_redacted_payload_cannot_be_edited(settings: Any) -> None:
+def test_redacted_payload_cannot_be_edited(settings: Any, admin_client: Client) -> None:
     halt()
+    [form] = get_page(admin_client, admin_url("edit"), group="g").actions()
     for show, outcome in [
         (False, "redacted"),
         (lambda _, payload: payload.update(currency="…") or payload, "redacted"),
@@ -123,4 +144,7 @@ def test_redacted_payload_cannot_be_edited(settings: Any) -> None:
         (lambda _, payload: payload, "ok"),
     ]:
         configure(settings, SHOW_PAYLOADS=show)
-        assert run_cli("edit", "g", FIXED, "--yes", "--json").document["outcome"] == outcome
+        review = Page(admin_client.post(form.action, form.fields | {"payload": FIXED}))
+        assert ("diff" in review.texts) == (outcome == "ok")
+        result = run_cli("edit", "g", "--set", "note=x", "--yes", "--json")
+        assert result.document["outcome"] == outcome

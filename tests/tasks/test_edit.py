@@ -21,11 +21,13 @@ def test_halted_task_arguments_can_be_edited(define: Define) -> None:
     """)
     result = jobs.divide.enqueue(0)
     run_until_empty(raise_errors=False)
-    fix = ("edit", "g", '{"args": [2], "kwargs": {}}', "--yes", "--json")
+    fix = ("edit", "g", "--set", "args.0=2", "--yes", "--json")
 
     assert run_cli("edit", "g", "--json").document["payload"] == {"args": [0], "kwargs": {}}
     for text in ('{"args": [], "kwargs": {}}', '{"args": [2], "kwargs": {}, "task": "a.b"}', "[]"):
         assert run_cli("edit", "g", text, "--yes").code == 2
+    for assignment in ("by=2", "task=a.b", "kwargs.by=2"):
+        assert run_cli("edit", "g", "--set", assignment, "--yes").code == 2
     record = InboxRecord.objects.create(
         message_id=result.id, queue_key=queue_key("default"), seen_ms=0
     )

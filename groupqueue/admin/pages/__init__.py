@@ -40,6 +40,7 @@ class Page(NamedTuple):
     get_json: Callable[[PageContext], dict[str, Any]] | None = None
     """Returns the page's data for `format=json`."""
     refresh_seconds: int = 5
+    """How often the page refreshes itself, or 0 for never."""
 
 
 OVERVIEW, DASHBOARD, SEARCH = "overview", "now", "find"
@@ -57,6 +58,6 @@ PAGES: Mapping[str, Page] = {
     "log": Page(_("Audit log"), audit_log.get_blocks),
     SEARCH: Page(_("Search for"), search.get_blocks, "text"),
     "group": Page(_("Group"), group_detail.get_blocks, "group", group_detail.get_json),
-    "edit": Page(_("Edit payload in group"), edit_payload.get_blocks, "group"),
+    "edit": Page(_("Edit payload in group"), edit_payload.get_blocks, "group", refresh_seconds=0),
     "letter": Page(_("Dead letter"), dead_letters.get_detail_blocks, "entry"),
 }

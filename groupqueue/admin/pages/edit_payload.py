@@ -1,7 +1,8 @@
-"""The page for editing the payload of a halted message."""
+"""The page for editing the payload of a halted message, and for confirming the changes."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from urllib.parse import quote
 
 from django.utils.translation import gettext as _
@@ -12,42 +13,66 @@ from groupqueue.admin.components import Block, Button, Controls, Editor, Field, 
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import reason_field
 from groupqueue.admin.request_state import PageContext
+from groupqueue.core.text_formatting import printable
+from groupqueue.exceptions import InvalidArgument, InvalidMessage
 
 
 def get_blocks(context: PageContext) -> list[Block]:
-    """Return the form, or the reason why the payload can't be edited."""
+    """Return the editor, the diff of a submitted draft, or why the payload can't be edited."""
     if not context.permissions.edit_payloads:
         return [Notice(text=_("You don't have permission to view and edit payloads."))]
     group, draft = context.params["group"], context.draft
     message = edit_payload.read(context.queue, group, context.params.get("message", ""))
     if isinstance(message, ActionResult):
         return [Notice(text=message.text)]
-    label = _("Task arguments (JSON)") if message.is_task else _("Payload (JSON)")
-    button = Button(
-        action="edit",
-        label=_("Save and retry"),
-        description=_("Save and retry this message"),
-        group=quote(group, safe=""),
-        message_id=quote(message.lease.id, safe="", errors="surrogateescape"),
-        confirmation=_(
-            "The message keeps its id and its position in the group. The old payload is discarded."
-        ),
-        fields=[
-            Field(
-                name="payload",
-                label=label,
-                kind="textarea",
-                value=draft.get("payload", message.text),
-            ),
-            reason_field(draft.get("why", "")),
-        ],
-        # Keep the original digest when redisplaying the form, to detect concurrent edits.
-        hidden={"digest": draft.get("digest", message.digest), "back": "group"},
-        is_safe=True,
+    blocks: list[Block] = []
+    if draft and draft.get("digest") != message.digest:
+        text = _("The stored payload changed while you were editing. Saving will overwrite it.")
+        blocks.append(Notice(text=text))
+    if draft and draft.get("step") != "edit":
+        try:
+            return [*blocks, *_review_blocks(message, context)]
+        except (InvalidArgument, InvalidMessage) as error:
+            blocks.append(Notice(text=printable(str(error)), style="error"))
+    field = Field(
+        name="payload",
+        label=_("Task arguments (JSON)") if message.is_task else _("Payload (JSON)"),
+        kind="textarea",
+        value=draft.get("payload", message.text),
     )
-    blocks: list[Block] = [Editor(button=button)]
+    button = _button(message, _("Review changes"), step="review")
     back = Cell(_("Back to the group"), link=context.url("group", group=group))
-    blocks.append(Controls(buttons=(), links=[back]))
+    blocks += (Editor(button=replace(button, fields=[field])), Controls(buttons=(), links=[back]))
     if draft:
         blocks.append(Text(id="payload", caption=_("Stored payload"), text=message.text))
     return blocks
+
+
+def _review_blocks(message: edit_payload.EditableMessage, context: PageContext) -> list[Block]:
+    payload = context.draft.get("payload", "")
+    revision = edit_payload.revise(context.queue, message, payload)
+    save = replace(
+        _button(message, _("Save and retry"), payload=payload, back="group"),
+        confirmation=_(
+            "The message keeps its id and its position in the group. The old payload is discarded."
+        ),
+        fields=[reason_field(context.draft.get("why", ""))],
+    )
+    return [
+        *([Notice(text=revision.warning)] if revision.warning else []),
+        Text(id="diff", caption=_("Changes"), text=revision.diff),
+        Editor(button=save),
+        Controls(buttons=[_button(message, _("Keep editing"), payload=payload, step="edit")]),
+    ]
+
+
+def _button(message: edit_payload.EditableMessage, label: str, **hidden: str) -> Button:
+    return Button(
+        action="edit",
+        label=label,
+        description=label,
+        group=quote(message.lease.group, safe=""),
+        message_id=quote(message.lease.id, safe="", errors="surrogateescape"),
+        hidden={"digest": message.digest, **hidden},
+        is_safe=True,
+    )

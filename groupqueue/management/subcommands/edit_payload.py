@@ -1,4 +1,4 @@
-"""The `edit` subcommand, which shows or replaces the payload of a halted message."""
+"""The `edit` subcommand, which shows or changes the payload of a halted message."""
 
 from __future__ import annotations
 
@@ -28,15 +28,28 @@ from groupqueue.queues import Queue
 
 
 def _edit(queue: Queue, options: Options) -> Output:
-    group, message_id, text = options["group"], options["id"] or "", options["payload"]
-    if text is None:
+    group, message_id = options["group"], options["id"] or ""
+    if not _has_change(options):
         return _show(queue, group, message_id)
-    if text == "-":
-        text = _read_stdin(queue)
     context = get_action_context(queue, "edit", options["comment"])
+    change, digest = _get_change(queue, options), options["digest"]
     return render_result(
-        edit_payload.edit(context, group, text, message_id=message_id, digest=options["digest"])
+        edit_payload.edit(context, group, change, message_id=message_id, digest=digest)
     )
+
+
+def _has_change(options: Options) -> bool:
+    return options["payload"] is not None or bool(options["set"])
+
+
+def _get_change(queue: Queue, options: Options) -> str | list[str]:
+    if options["set"]:
+        if options["payload"] is not None:
+            raise CommandError("--set cannot be combined with PAYLOAD.", returncode=EXIT_USAGE)
+        return list(map(str, options["set"]))
+    if options["payload"] == "-":  # The prompt needs the payload too, and stdin can be read once.
+        options["payload"] = _read_stdin(queue)
+    return str(options["payload"])
 
 
 def _read_stdin(queue: Queue) -> str:
@@ -66,11 +79,14 @@ def _show(queue: Queue, group: str, message_id: str) -> Output:
 
 
 def _prompt(queue: Queue, options: Options) -> str:
-    message = edit_payload.read(queue, options["group"], options["id"] or "")
+    change = _get_change(queue, options)
+    message = edit_payload.read(queue, options["group"], options["id"] or "", options["digest"])
     if isinstance(message, ActionResult):
         raise CommandError(message.text, returncode=EXIT_NOT_DONE)
-    options["id"], options["digest"] = message.lease.id, options["digest"] or message.digest
-    return f"{message.text}\nReplace this payload and retry message {identifier(options['id'])}?"
+    options["id"], options["digest"] = message.lease.id, message.digest
+    revision = edit_payload.revise(queue, message, change)
+    question = f"Save the payload and retry message {identifier(options['id'])}?"
+    return "\n".join(filter(None, (revision.diff, revision.warning, question)))
 
 
 def _add_arguments(parser: CommandParser) -> None:
@@ -79,12 +95,20 @@ def _add_arguments(parser: CommandParser) -> None:
         "payload",
         nargs="?",
         metavar="PAYLOAD",
-        help="The new payload as JSON, or - for stdin. Omit it to print the current payload.",
+        help="JSON that replaces the whole payload, or - for stdin. Without PAYLOAD or --set, the"
+        " current payload is printed.",
+    )
+    parser.add_argument(
+        "--set",
+        action="append",
+        metavar="KEY=VALUE",
+        help="Change one value and keep the rest. Can be repeated. Use dots for nested keys, as in"
+        " items.0.sku or kwargs.user_id. A string stays a string; use KEY:=JSON for another type.",
     )
     parser.add_argument("--id", help="Edit the halted message only if it has this id.")
     parser.add_argument(
         "--digest",
-        help="Replace the payload only if it still has this digest. Use --json to see the digest.",
+        help="Edit the payload only if it still has this digest. Use --json to see the digest.",
     )
 
 
@@ -94,5 +118,5 @@ EDIT = Subcommand(
     handle=_edit,
     add_arguments=_add_arguments,
     get_prompt=_prompt,
-    needs_confirmation=lambda options: options["payload"] is not None,
+    needs_confirmation=_has_change,
 )

@@ -9,7 +9,7 @@ const region = document.getElementById("groupqueue-live");
 const statusLabel = document.getElementById("groupqueue-status");
 const toggle = document.getElementById("groupqueue-toggle");
 
-if (region && statusLabel && toggle) {
+if (region && statusLabel && toggle && Number(region.dataset.seconds)) {
   let timer = 0;
   let running = false;
   let fetching = false;
@@ -94,7 +94,7 @@ function isInUse() {
   const selection = document.getSelection();
   const selecting = selection && !selection.isCollapsed && region.contains(selection.anchorNode);
   const form = region.querySelector(
-    "form:hover, form:focus-within, details[open], :popover-open, textarea",
+    "form:hover, form:focus-within, details[open], :popover-open, input:checked",
   );
   return Boolean(selecting || form);
 }
