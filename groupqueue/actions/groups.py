@@ -10,6 +10,7 @@ from django.utils.translation import ngettext
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.core import calls
+from groupqueue.core.inspection.group_and_message_details import Explanation
 from groupqueue.core.inspection.inactive_message_search import Query, look_up
 from groupqueue.core.message_validation import validate_group
 from groupqueue.outbox.backlog import get_backlog
@@ -41,9 +42,11 @@ def retry(context: ActionContext, group: str) -> ActionResult:
     # In a concurrent group, the head is the next waiting message, not the failed message.
     head_id = explanation.halted_id or ("" if view.started else view.head_id)
     if not context.queue.retry(group):
-        text = _("Group %(group)s is paused or has no message to retry.")
+        text = _describe_not_retryable(context.queue.explain(group))
         return make_result("not retryable", text, group=group)
     result = make_result("ok", _("Queued group %(group)s for a retry."), group=group, id=head_id)
+    if explanation.stopped_since:
+        result = result.with_warning(_("The queue is stopped. Start it to run the retry."))
     return context.record(result, group, count=1)
 
 
@@ -136,6 +139,27 @@ def purge(context: ActionContext, group: str, upto: str | None = None) -> Action
         warning = _("The group's scheduled messages were not deleted. Cancel them separately.")
         result = result.with_warning(warning)
     return context.record(result, group, count=count)
+
+
+def _describe_not_retryable(explanation: Explanation) -> str:
+    """Return the message template for a group in which `retry` found nothing to do."""
+    view = explanation.group
+    if view.held_since and view.state != "halted":
+        return _("Group %(group)s is paused. Resume it instead.")
+    texts = {
+        "empty": _("Group %(group)s has no messages waiting."),
+        "due": _("Group %(group)s is already due, and is waiting for a worker."),
+        "leased": _(
+            "Group %(group)s is leased by a worker, and no message is waiting for a retry."
+        ),
+        "scheduled": _(
+            "Group %(group)s is waiting for a scheduled message. Reschedule it instead."
+        ),
+        "rate-limited": _("Group %(group)s is delayed by its rate limit, which a retry must obey."),
+    }
+    if view.width and explanation.state == "parked":  # It is waiting for a free slot.
+        return _("Group %(group)s has no message that is waiting for a retry.")
+    return texts.get(explanation.state, _("Group %(group)s has just changed state. Try again."))
 
 
 def _has_scheduled_messages(queue: Queue, group: str) -> bool:

@@ -644,3 +644,15 @@ def test_explain_shows_stopped_state_and_rate_limit(helper: QueueHelper) -> None
     assert "planned maintenance" in lines["reason"]
     assert lines["queue stopped"].strip().startswith("2")
     assert (document["rate"], document["stopped_reason"]) == ("1/h", "planned maintenance")
+
+
+def test_explain_shows_the_topic_of_the_stuck_message(helper: QueueHelper) -> None:
+    ids = [publish(topic, 1, group="wide", width=2) for topic in ("running", "failing", "waiting")]
+    helper.claim()
+    helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "RuntimeError: boom"))
+    helper.publish("due", topic="unseen")
+
+    assert ids[1] in run_cli("explain", "wide").stdout
+    for group, topic in (("wide", "failing"), ("due", "unseen")):
+        assert topic in run_cli("explain", group).stdout
+        assert run_cli("explain", group, "--json").document["topic"] == topic

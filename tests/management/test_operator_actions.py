@@ -146,6 +146,32 @@ def test_retry_makes_parked_or_halted_group_claimable(
     assert (entry.action, entry.target, entry.reason) == ("retry", "group", "fixed")
 
 
+def test_retry_says_why_there_is_nothing_to_retry(helper: QueueHelper) -> None:
+    helper.publish("busy")
+    helper.claim()
+    helper.queue.set_rate("1/h", group="limited")
+    helper.publish("limited", 1, 2)
+    helper.transport.ack(helper.claim())
+    publish("note", 1, group="wide", width=2)
+    helper.claim()
+    helper.park("stopped")
+    helper.queue.pause("stopped")
+    publish("note", 1, group="later", delay=3600, hold=True)
+    helper.publish("ready")
+    causes = {"busy": "leased", "limited": "rate limit", "wide": "leased", "stopped": "paused"}
+    causes |= {"later": "scheduled", "ready": "already due", "missing": "no messages"}
+
+    for group, cause in causes.items():
+        assert cause in run_cli("retry", group).error, group
+
+
+def test_retry_warns_if_the_queue_is_stopped(helper: QueueHelper) -> None:
+    helper.halt("group")
+    helper.queue.stop()
+
+    assert "stopped" in run_cli("retry", "group").stderr
+
+
 def test_purge_deletes_all_messages_of_the_group(helper: QueueHelper) -> None:
     helper.publish("group", *range(5))
 

@@ -212,6 +212,8 @@ def _describe_state(explanation: Explanation) -> str:
     }
     if explanation.state == "empty":
         return _("Group %(group)s: %(reason)s") % params
+    if explanation.state == "paused" and explanation.reason.startswith("paused"):
+        return _("Group %(group)s is %(reason)s") % params
     return _("Group %(group)s is %(state)s: %(reason)s") % params
 
 

@@ -23,14 +23,10 @@ def describe_state(view: GroupView) -> str:
             return "the group is empty and paused; new messages will wait until it is resumed"
         return "no messages are waiting in the group"
     failures = "1 failure" if view.failures == 1 else f"{view.failures} failures"
-    exhausted = (
-        f"its first message failed permanently ({view.held_reason}); resume the group or skip the"
-        " message"
-    )
     return {
         "leased": _describe_lease(view)
         + ("; the group will be paused when this delivery ends" if view.held_since else ""),
-        "halted": exhausted,
+        "halted": f"its first message failed permanently ({view.held_reason}); retry or skip it",
         "paused": "paused by an operator" + (f": {view.held_reason}" if view.held_reason else ""),
         "parked": f"waiting for the next attempt after {failures}"
         if view.failures
@@ -75,7 +71,8 @@ def _describe_concurrent_group(view: GroupView) -> str:
     if parked := view.started - view.in_flight - view.halted:
         parts.append(f"{parked} waiting for a retry, a handler or a free concurrency slot")
     if view.halted:
-        parts.append(f"{view.halted} halted: resume the group or skip the halted messages")
+        action = "resume the group" if view.held_since else "retry"
+        parts.append(f"{view.halted} halted: {action} or skip the halted messages")
     if view.depth and view.state in _BLOCKED_REASONS:
         parts.append(_BLOCKED_REASONS[view.state])
     if view.held_since:

@@ -78,7 +78,7 @@ def explain(queue: Queue, options: Options) -> Output:
     """Explain a group's current state."""
     queue = queue.partial()  # Only the group's own shard has to be available.
     related = find_related(queue, Query(options["group"], MAX_RELATED, max_calls=MAX_LOOKUP_CALLS))
-    explanation = queue.explain(options["group"])
+    explanation = _add_topic(queue.explain(options["group"]), queue, options["group"])
     result = Output(
         document=json_output.explanation_to_dict(explanation) | {"related": related.to_dict()},
         text=f"{output.pairs(_explanation_rows(explanation))}\n\n{format_related(related)}".rstrip(),
@@ -262,6 +262,16 @@ def _get_all_held(queue: Queue) -> list[GroupView]:
     return sorted(views.values(), key=sort_key)
 
 
+def _add_topic(explanation: Explanation, queue: Queue, group: str) -> Explanation:
+    """Add the topic of the halted or first message, which the group's state may not include."""
+    view = explanation.group
+    # In a concurrent group, the started messages come before the head.
+    for message in queue.peek(group, limit=min(view.started + 1, MAX_PAGE_SIZE)).messages:
+        if message.id == (explanation.halted_id or view.head_id) and message.topic:
+            return replace(explanation, group=replace(view, topic=message.topic, name=message.name))
+    return explanation
+
+
 def _explanation_rows(explanation: Explanation) -> list[tuple[str, str]]:
     view = explanation.group
     fields = sorted(explanation.holder.keys() - {"behind", "peer", "running"})  # Internal fields.
@@ -280,6 +290,8 @@ def _explanation_rows(explanation: Explanation) -> list[tuple[str, str]]:
         ("width", str(view.width or "")),
         ("in flight", f"{view.in_flight:,}" if view.width else ""),
         ("head", printable(view.head_id)),
+        ("halted message", printable(explanation.halted_id) if view.halted else ""),
+        ("topic", printable(view.name)),
         ("published", format_time(view.head_published_at)),
         ("due", format_time(view.due_at) if view.depth else ""),
         ("waiting for", format_duration(view.wait_seconds) if explanation.state == "due" else ""),
