@@ -5,11 +5,15 @@ Group names, errors and payloads can contain terminal control characters, which 
 
 from __future__ import annotations
 
+import contextlib
 import datetime
+import itertools
 import os
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
+
+from django.core.management.base import CommandError
 
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic
@@ -22,6 +26,32 @@ EMPTY_VALUE = "-"
 MAX_ID_LENGTH = 60
 MAX_EXCERPT_LENGTH = 80
 _GAP = "  "
+
+
+class StreamedList(list[Any]):
+    """A JSON array whose items are read from an iterator while it is being printed."""
+
+    def __init__(self, items: Iterator[Any]) -> None:
+        super().__init__(itertools.islice(items, 1))  # The encoder checks whether it is empty.
+        self._rest = items
+
+    def __iter__(self) -> Iterator[Any]:
+        return itertools.chain(super().__iter__(), self._rest)
+
+
+def escape_output(text: str) -> str:
+    """Escape all control characters except newlines. Commands apply this to whatever they print."""
+    return "\n".join(map(printable, text.split("\n")))
+
+
+@contextlib.contextmanager
+def escaped_errors() -> Iterator[None]:
+    """Escape the message of a CommandError, which Django prints unchanged."""
+    try:
+        yield
+    except CommandError as error:
+        error.args = (escape_output(str(error)),)
+        raise
 
 
 def table(columns: Sequence[str], rows: Sequence[Sequence[Cell]], *, empty: str = "") -> str:

@@ -13,6 +13,7 @@ import pytest
 
 from groupqueue import Delivery, handler, handlers
 from groupqueue.exceptions import InvalidArgument
+from groupqueue.management.subcommands.publish import command, deduplication
 from groupqueue.management.subcommands.publish.incremental_readers import ArrayReader
 from tests.management.test_publish import publish
 from tests.table_rows import row
@@ -129,6 +130,25 @@ def test_oversized_record_is_rejected_without_being_loaded(helper, tmp_path, set
         assert where in error
         assert "MAX_PAYLOAD_BYTES" in error
         assert peak < size
+
+
+def test_memory_does_not_grow_with_groups_or_invalid_lines(helper, tmp_path, monkeypatch):
+    monkeypatch.setattr(command, "MAX_GROUPS_COUNTED", 10)
+    monkeypatch.setattr(deduplication, "KEYS_PER_CALL", 10)
+    path, peaks = tmp_path / "a.jsonl", []
+    for count in (20, 300, 1500):  # The first run fills caches.
+        path.write_text("".join(f'{{"number": {n}}}\n{{"other": {n}}}\n' for n in range(count)))
+        tracemalloc.start()
+        try:
+            result = publish(path, "--skip-refused", "--dry-run")
+            peaks.append(tracemalloc.get_traced_memory()[1])
+        finally:
+            tracemalloc.stop()
+        assert f"{count:,} messages in more than 10 groups" in result.stdout
+
+    assert peaks[2] - peaks[1] < 80_000
+    refused = publish(path, "--json").document["refused"]
+    assert [entry["line"] for entry in refused] == list(range(2, 3001, 2))
 
 
 def test_array_is_read_across_buffer_boundaries():

@@ -5,15 +5,21 @@ from __future__ import annotations
 import io
 import os
 import sys
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from groupqueue import publish
 from groupqueue.common.time_formats import format_duration
 from groupqueue.core import calls
-from groupqueue.management.commands.group_queues import Command
+from groupqueue.management.base import Output
+from groupqueue.management.commands.group_queues import SUBCOMMANDS, Command
 from groupqueue.management.output import printable, table
+from groupqueue.worker.options import WorkerOptions
+from groupqueue.worker.supervisor.startup_checks import format_banner
 from tests.management.conftest import QueueHelper, dump_keys, run_cli, type_input
 
 HOSTILE = "evil\x1b[2J\x1b]0;title\x07\x9b31m\r\nall  0\u202e\u2066\u200b\u2028\x00\x08\x7f"
@@ -265,6 +271,41 @@ def test_control_characters_are_escaped(
             assert all(line.isprintable() for line in output.split("\n")), subcommand
             assert result.code == 0 or result.error, subcommand
             assert ("[y/N]" in result.stderr) == (subcommand in PROMPTING_COMMANDS), subcommand
+
+
+def test_control_characters_in_a_file_are_escaped(helper: QueueHelper, tmp_path: Path) -> None:
+    path = tmp_path / "orders.csv"
+    path.write_text('id,"\x1b[2J\nforged"\n"\x1b[2J\nforged",1\n')
+
+    result = run_cli("publish", "note", "--file", path, "--group", "{id}", "--dry-run")
+
+    assert result.stdout.count("\\x1b[2J\\nforged") == 2
+    assert "\x1b" not in result.stdout
+
+
+def test_output_is_escaped_even_if_a_subcommand_omits_to(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_cli("start")  # Build the cached parser from the real subcommands.
+    raw = Output(document={}, text=HOSTILE, error=HOSTILE, exit_code=1, warnings=(HOSTILE,))
+    careless = replace(SUBCOMMANDS["stop"], handle=lambda *_: raw, get_prompt=lambda *_: HOSTILE)
+    monkeypatch.setattr(
+        "groupqueue.management.commands.group_queues.SUBCOMMANDS", SUBCOMMANDS | {"stop": careless}
+    )
+    type_input(monkeypatch, "y\n")
+
+    result = run_cli("stop")
+
+    output = result.stdout + result.stderr + result.error
+    assert output.count("evil") == 4
+    assert output.replace("\n", "").isprintable()
+
+
+def test_control_characters_in_the_startup_banner_are_escaped(helper: QueueHelper) -> None:
+    banner = format_banner(WorkerOptions(queues=("default",)), {HOSTILE: Mock(where=HOSTILE)})
+
+    [line] = [line for line in banner.split("\n") if "evil" in line]
+    assert line.isprintable()
 
 
 def test_json_preserves_control_characters(helper: QueueHelper) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import json
 import sys
 import time
@@ -32,7 +33,7 @@ from groupqueue.management.base import (
     Subcommand,
 )
 from groupqueue.management.help_text import HelpFormatter, format_examples, format_overview
-from groupqueue.management.output import redirect_to_devnull
+from groupqueue.management.output import escape_output, escaped_errors, redirect_to_devnull
 from groupqueue.management.subcommands import doctor
 from groupqueue.management.subcommands.inspection import READ_SUBCOMMANDS
 from groupqueue.management.subcommands.operator_actions import WRITE_SUBCOMMANDS
@@ -44,6 +45,7 @@ SUBCOMMANDS = {
 }
 DOCTOR = "doctor"
 WATCH = "watch"
+JSON_CHUNKS_PER_WRITE = 10_000
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
 
 
@@ -115,6 +117,7 @@ class Command(BaseCommand):
             traceback.print_exc()
             sys.exit(EXIT_INTERNAL_ERROR)
 
+    @escaped_errors()
     def handle(self, *, verb: str, **options: Any) -> None:
         """Run the subcommand, translating queue errors to exit codes."""
         arguments.rename_old_options(options)
@@ -149,7 +152,7 @@ class Command(BaseCommand):
 
     def _print_warnings(self, result: Output) -> None:
         for warning in result.warnings:
-            self.stderr.write(f"Warning: {warning}", self.style.WARNING)
+            self.stderr.write(f"Warning: {escape_output(warning)}", self.style.WARNING)
 
     def _run_doctor(self, options: Options) -> None:
         """Check the queues, repair them if requested, and report the remaining problems."""
@@ -160,7 +163,7 @@ class Command(BaseCommand):
         queues = [_resolve_queue(name) for name in dict.fromkeys(names or conf.configured_queues())]
         reports = [doctor.check(queue) for queue in queues]
         if needs_confirmation and (prompt := doctor.get_prompt(reports)):
-            self.stderr.write(doctor.format_reports(reports), str)
+            self.stderr.write(escape_output(doctor.format_reports(reports)), str)
             self._confirm(prompt)
         if options["repair"]:
             reports = [
@@ -174,7 +177,7 @@ class Command(BaseCommand):
 
     def _confirm(self, prompt: str) -> None:
         # Prompt on stderr so that stdout can be piped.
-        self.stderr.write(f"{prompt} [y/N] ", str, ending="")
+        self.stderr.write(f"{escape_output(prompt)} [y/N] ", str, ending="")
         self.stderr.flush()
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             raise CommandError("Cancelled. Nothing was changed.", returncode=EXIT_NOT_DONE)
@@ -212,16 +215,23 @@ class Command(BaseCommand):
     def _print(
         self, queue: Queue, result: Output, *, as_json: bool, indent: int | None = 2
     ) -> None:
-        text = result.text
-        if as_json:
-            # json.dumps() escapes non-ASCII characters, so this is safe in any terminal.
-            text = json.dumps({"queue": queue.name, **result.document}, indent=indent)
-        self._write(text)
+        if not as_json:
+            self._write(result.text)
+            return
+        # The encoder escapes non-ASCII characters, so this is safe in any terminal.
+        chunks = json.JSONEncoder(indent=indent).iterencode(
+            {"queue": queue.name, **result.document}
+        )
+        while text := "".join(itertools.islice(chunks, JSON_CHUNKS_PER_WRITE)):
+            self.stdout.write(text, ending="")
+        self.stdout.write()
+        self.stdout.flush()
 
     def _write(self, text: str) -> None:
         if text:
             encoding = getattr(self.stdout, "encoding", None) or "utf-8"
-            self.stdout.write(text.encode(encoding, "backslashreplace").decode(encoding))
+            encoded = escape_output(text).encode(encoding, "backslashreplace")
+            self.stdout.write(encoded.decode(encoding))
             self.stdout.flush()
 
 

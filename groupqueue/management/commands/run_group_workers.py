@@ -6,6 +6,7 @@ import argparse
 import math
 import re
 import sys
+from collections.abc import Callable
 from typing import Any, NoReturn
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser, OutputWrapper
@@ -15,7 +16,7 @@ from groupqueue.core.calls import MAX_BATCH
 from groupqueue.core.validators import MAX_SECONDS
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management import arguments
-from groupqueue.management.output import redirect_to_devnull
+from groupqueue.management.output import escape_output, escaped_errors, redirect_to_devnull
 from groupqueue.worker import child
 from groupqueue.worker.logs import configure_logging
 from groupqueue.worker.options import ClaimShares, WorkerOptions
@@ -175,6 +176,7 @@ class Command(BaseCommand):
             self._handlers = dict(handlers.registered())
             return super().execute(*args, **options)
 
+    @escaped_errors()
     def handle(self, **values: Any) -> None:
         """Validate the options and run the supervisor."""
         arguments.reject_double_dash_values(values)
@@ -199,7 +201,7 @@ class Command(BaseCommand):
             autoreload.watch(supervisor.request_reload)
         try:
             for warning in check_servers(options):
-                self._write(options, self.style.WARNING(warning), self.stderr)
+                self._write(options, warning, self.stderr, self.style.WARNING)
             summary = supervisor.run(
                 lambda: self._write(options, format_banner(options, self._handlers), self.stdout)
             )
@@ -215,11 +217,17 @@ class Command(BaseCommand):
         if summary.should_reload:
             autoreload.restart(self._entry_point)
 
-    def _write(self, options: WorkerOptions, text: str, stream: OutputWrapper) -> None:
+    def _write(
+        self,
+        options: WorkerOptions,
+        text: str,
+        stream: OutputWrapper,
+        style: Callable[[str], str] = str,
+    ) -> None:
         if not options.verbosity:
             return
         try:
-            stream.write(text)
+            stream.write(style(escape_output(text)))
             stream.flush()
         except OSError:  # The pipe's reader or the terminal is gone.
             redirect_to_devnull(stream)  # Keep the workers running.

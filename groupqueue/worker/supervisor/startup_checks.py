@@ -10,6 +10,7 @@ from typing import Any
 from groupqueue import __version__, conf
 from groupqueue.core import calls
 from groupqueue.core.keys import shard_prefix
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import (
     GroupQueueError,
     ServerRefused,
@@ -79,9 +80,8 @@ def format_banner(options: WorkerOptions, handlers: Mapping[str, Handler[Any]]) 
     if not handlers:
         lines.append("  no handlers: no installed app has a handlers.py or tasks.py with @handler")
     second = "Ctrl-C" if options.ignore_repeated_sigterm else "signal"
-    return "\n".join(
-        [*lines, f"  stop with Ctrl-C or SIGTERM; a second {second} forces an immediate exit"]
-    )
+    lines.append(f"  stop with Ctrl-C or SIGTERM; a second {second} forces an immediate exit")
+    return "\n".join(map(printable, lines))
 
 
 def format_summary(summary: Summary) -> str:

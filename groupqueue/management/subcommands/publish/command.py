@@ -5,13 +5,14 @@ from __future__ import annotations
 import argparse
 import contextlib
 import dataclasses
+import itertools
 import json
 import re
 import shutil
 import string
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any, BinaryIO, NamedTuple
 
 from django.core.management.base import CommandError, CommandParser
@@ -19,6 +20,7 @@ from django.core.management.base import CommandError, CommandParser
 from groupqueue.conf import get_config
 from groupqueue.core.messages import Outgoing
 from groupqueue.core.payload_types import PayloadMismatch, get_field_names
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import (
     GroupQueueError,
     InvalidArgument,
@@ -35,7 +37,7 @@ from groupqueue.management.base import (
     Subcommand,
     audited,
 )
-from groupqueue.management.output import excerpt, pluralize
+from groupqueue.management.output import StreamedList, excerpt, pluralize
 from groupqueue.management.subcommands.publish.deduplication import Run, chunked, get_run_name
 from groupqueue.management.subcommands.publish.incremental_readers import get_max_record_length
 from groupqueue.management.subcommands.publish.readers import (
@@ -46,11 +48,13 @@ from groupqueue.management.subcommands.publish.readers import (
     read_records,
 )
 from groupqueue.management.subcommands.publish.row_warnings import find_suspicious_rows
+from groupqueue.management.subcommands.publish.scratch import ScratchTable
 from groupqueue.publishing import publish_and_count_duplicates, publish_many, validate_message
 from groupqueue.queues import Queue
 
 BATCH_SIZE = 500
 MAX_ERRORS_SHOWN = 20
+MAX_GROUPS_COUNTED = 10_000
 DEFAULT_DEDUP_WINDOW_SECONDS = 86_400.0
 
 
@@ -58,8 +62,10 @@ class FileSummary(NamedTuple):
     """The result of validating an input file."""
 
     messages: int
-    groups: int
-    rejected: Sequence[InputRecord]
+    groups: int | None
+    """The number of groups, or None if there are more than `MAX_GROUPS_COUNTED`."""
+    rejected: ScratchTable
+    """The error for each invalid line."""
     first: Outgoing | None
 
     @property
@@ -89,7 +95,7 @@ def publish(queue: Queue, options: Options) -> Output:
     message = _build_message(options, payload)
     if options["dry_run"]:
         validate_message(message, queue=queue.name)
-        return _dry_run_output(FileSummary(1, 1, (), message), None)
+        return _dry_run_output(FileSummary(1, 1, ScratchTable(), message), None)
     [message_id] = publish_many([message], queue=queue.name)
     return Output(
         document={"outcome": "ok", "published": 1, "group": message.group, "id": message_id},
@@ -121,18 +127,21 @@ def _publish_file(queue: Queue, options: Options, file: BinaryIO) -> Output:
     if summary.rejected and not options["skip_refused"]:
         return _rejected_output(summary, input_format)
     if not summary.messages:
-        text = f"nothing to publish (the file was read as {input_format})"
+        text = printable(f"nothing to publish (the file was read as {input_format})")
         return Output(
             document=_document("empty", summary, 0), text="", error=text, exit_code=EXIT_NOT_DONE
         )
     scope = "".join(f"\0{options[name] or ''}" for name in ("topic", "group", "run"))
-    rejected = {record.line for record in summary.rejected}
     run = Run(
         queue.name,
         scope,
         get_run_name(file, scope),
-        by_content=bool(rejected),
-        records=lambda: _exclude_lines(_read(queue, file, input_format, options), rejected),
+        by_content=bool(summary.rejected),
+        records=lambda: (
+            record
+            for record in _read(queue, file, input_format, options)
+            if summary.rejected.get(record.line) is None
+        ),
         build_message=lambda payload, key: _build_message(options, payload, key=key),
     )
     rows, omitted = find_suspicious_rows(
@@ -278,14 +287,10 @@ def _validate_records(
     queue: Queue, options: Options, records: Iterator[InputRecord]
 ) -> FileSummary:
     handler = get_handler(options["topic"])
-    read_payload, count, groups, rejected, first = (
-        handler and handler.read_payload,
-        0,
-        set(),
-        [],
-        None,
-    )
-    for record in records:
+    read_payload = handler and handler.read_payload
+    groups: set[str | None] = set()
+    count, rejected, first = 0, ScratchTable(), None
+    for number, record in enumerate(records, 1):
         problem = record.error
         try:
             if not problem:
@@ -293,15 +298,19 @@ def _validate_records(
                 validate_message(message, queue=queue.name)
                 if read_payload:
                     read_payload(record.payload)
-                groups.add(message.group or record.line)
+                if len(groups) <= MAX_GROUPS_COUNTED:
+                    groups.add(message.group)
                 first, count = first or message, count + 1
         except (InvalidMessage, PayloadMismatch) as error:
             problem = str(error)
         if problem:
-            rejected.append(InputRecord(record.line, None, problem))
-        if (count + len(rejected)) % BATCH_SIZE == 0:
-            _show_progress(f"{count + len(rejected):,} messages validated")
-    return FileSummary(count, len(groups), rejected, first)
+            rejected[record.line] = problem
+        if number % BATCH_SIZE == 0:
+            _show_progress(f"{number:,} messages validated")
+    if options["no_group"]:  # Each message gets its own group.
+        return FileSummary(count, count, rejected, first)
+    is_counted = len(groups) <= MAX_GROUPS_COUNTED
+    return FileSummary(count, len(groups) if is_counted else None, rejected, first)
 
 
 def _get_max_length(queue: Queue) -> int:
@@ -316,10 +325,6 @@ def _read(
     )
 
 
-def _exclude_lines(records: Iterator[InputRecord], rejected: set[int]) -> Iterator[InputRecord]:
-    return (record for record in records if record.line not in rejected)
-
-
 @contextlib.contextmanager
 def _open_input(name: str) -> Iterator[BinaryIO]:
     """Open the input for repeated reading. Stdin and pipes are copied to a temporary file."""
@@ -332,7 +337,7 @@ def _open_input(name: str) -> Iterator[BinaryIO]:
                 shutil.copyfileobj(file, copy)
                 yield copy
     except OSError as error:
-        raise CommandError(f"{name}: {error.strerror}", returncode=EXIT_USAGE) from error
+        raise CommandError(f"{printable(name)}: {error.strerror}", returncode=EXIT_USAGE) from error
 
 
 # Output ---------------------------------------------------------------------------------
@@ -346,7 +351,10 @@ def _show_progress(progress: str) -> None:
 
 
 def _format_counts(messages: int, summary: FileSummary) -> str:
-    return f"{pluralize(messages, 'message')} in {pluralize(summary.groups, 'group')}"
+    groups = f"more than {MAX_GROUPS_COUNTED:,} groups"
+    if summary.groups is not None:
+        groups = pluralize(summary.groups, "group")
+    return f"{pluralize(messages, 'message')} in {groups}"
 
 
 def _document(
@@ -356,17 +364,17 @@ def _document(
         "outcome": outcome,
         "published": published,
         "published_before": duplicates,
-        "refused": [{"line": record.line, "why": record.error} for record in summary.rejected],
+        "refused": StreamedList(
+            {"line": line, "why": error} for line, error in summary.rejected.items()
+        ),
     }
 
 
 def _rejected_output(summary: FileSummary, input_format: InputFormat) -> Output:
-    lines = [
-        f"{input_format.unit} {record.line}: {excerpt(record.error, 200)}"
-        for record in summary.rejected
-    ]
-    omitted = len(lines) - MAX_ERRORS_SHOWN
-    lines[MAX_ERRORS_SHOWN:] = [f"and {omitted:,} more"] if omitted > 0 else []
+    shown = itertools.islice(summary.rejected.items(), MAX_ERRORS_SHOWN)
+    lines = [f"{input_format.unit} {line}: {excerpt(error, 200)}" for line, error in shown]
+    if omitted := len(summary.rejected) - len(lines):
+        lines.append(f"and {omitted:,} more")
     return Output(
         document=_document("refused", summary, 0),
         text="",
@@ -392,15 +400,16 @@ def _dry_run_output(
     if summary.first:
         payload = json.dumps(summary.first.payload, ensure_ascii=False)
         lines.append(f"first message (group {summary.first.group}): {excerpt(payload, 500)}")
-    return Output(document=_document("dry run", summary, 0, duplicates), text="\n".join(lines))
+    text = "\n".join(map(printable, lines))
+    return Output(document=_document("dry run", summary, 0, duplicates), text=text)
 
 
 def _interrupted_output(
     done: int, duplicates: int, line: int, input_format: InputFormat, reason: str
 ) -> Output:
     text = (
-        f"Stopped at {input_format.unit} {line}: {reason}\nRun the same command again to continue."
-        " Messages that were already published will be skipped."
+        f"Stopped at {input_format.unit} {line}: {printable(reason)}\nRun the same command again to"
+        " continue. Messages that were already published will be skipped."
     )
     return Output(
         document={"outcome": "interrupted", "published": done - duplicates, "line": line},

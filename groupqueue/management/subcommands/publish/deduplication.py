@@ -14,12 +14,12 @@ from __future__ import annotations
 import hashlib
 import itertools
 import json
-from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 from groupqueue.core.messages import Outgoing
 from groupqueue.management.subcommands.publish.readers import InputRecord
+from groupqueue.management.subcommands.publish.scratch import ScratchTable
 from groupqueue.transport import file_publish_state
 
 T = TypeVar("T")
@@ -42,13 +42,13 @@ class Run(NamedTuple):
 
     def messages(self) -> Iterator[tuple[int, Outgoing]]:
         """Yield (line number, message) pairs."""
-        seen: Counter[str] = Counter()
+        seen = ScratchTable()
         for record in self.records():
             key = str(record.line)
             if self.by_content:
                 digest = self._digest(record)
-                seen[digest] += 1
-                key = f"{digest}:{seen[digest]}"
+                seen[digest] = occurrence = (seen.get(digest) or 0) + 1
+                key = f"{digest}:{occurrence}"
             yield record.line, self.build_message(record.payload, f"{self.name}:{key}")
 
     def count_published(self) -> int:
