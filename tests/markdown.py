@@ -13,7 +13,7 @@ DOCS = ROOT / "docs"
 PAGES = [
     README,
     ROOT / "CHANGELOG.md",
-    ROOT / "groupqueue" / "lua" / "README.md",
+    *(ROOT / folder / "README.md" for folder in ("benchmarks", "groupqueue/lua", "proof")),
     *sorted(DOCS.rglob("*.md")),
 ]
 

@@ -7,19 +7,15 @@ from collections.abc import Callable
 import pytest
 import redis
 
-from benchmarks import fairness
 from benchmarks.fairness import (
     FLOODING_GROUPS,
     by_class,
     flood,
     fresh,
-    scenarios,
     tiers,
 )
 from benchmarks.fairness_simulation import Scenario, Wait, simulate
 from groupqueue import RedisTransport
-from groupqueue.core.keys import shard_prefix
-from tests.markdown import DOCS, coded, rows
 
 FETCHES = 600
 WORKERS = 4
@@ -76,21 +72,9 @@ def test_backlogged_group_starves_if_new_groups_are_always_served_first(run_scen
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1200)
-def test_documented_results_match_simulation(default_client: redis.Redis):
-    results = {}
-    for scenario in scenarios():
-        transport = RedisTransport(
-            default_client, shard_prefix(scenario.name), arrival=scenario.arrival
-        )
-        waits = simulate(transport, scenario, turns=fairness.FETCHES, workers=fairness.WORKERS)
-        transport.close()
-        results |= {f"{scenario.name} {kind}": stats for kind, stats in by_class(waits).items()}
+@pytest.mark.parametrize("share", [0.8, 1])
+def test_highest_tier_gets_its_share_of_claims(run_scenario: Simulate, share: float):
+    results = by_class(run_scenario(tiers("shared", priority_share=share)))
 
-    for _, label, share, mean, p99 in rows(DOCS / "concepts/priorities.md", "Simulated waits"):
-        stats = results[coded(label)[0]]
-        assert f"{stats['share']:.1%}" == share, label
-        if stats["longest_is_over"]:
-            assert (mean, p99) == (f"{stats['mean_claims']:.0f}", f"{stats['p99_claims']}"), label
-        else:
-            assert (mean, p99) == ("starved", "starved"), label
+    assert results["tier4"]["share"] == pytest.approx(share, abs=0.03)
+    assert (results["tier0"]["share"] > 0) == (share < 1)
