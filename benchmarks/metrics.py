@@ -144,13 +144,13 @@ def smallest_call(bench: Bench) -> ScriptCall[Any]:
 def publish_call(count: int, bench: Bench) -> ScriptCall[Any]:
     """Return a script call that publishes `count` messages."""
     prefix = bench.transport.prefix
-    return calls.publish(prefix, list(envelopes(count)), publisher=f"{1:032x}", sequence=1)
+    return calls.publish.publish(prefix, list(envelopes(count)), publisher=f"{1:032x}", sequence=1)
 
 
 def fetch_call(want: int, bench: Bench) -> ScriptCall[Any]:
     """Return a fetch call that acknowledges `want` leases and claims the same number."""
     lease = Lease("group-0000001", 1_790_000_000_000_000, f"{1:032x}", BODY, 0, 1, 0, 0, 0)
-    return calls.turn(
+    return calls.worker.turn(
         bench.transport.prefix,
         "benchmark:12345:abcd",
         [Settlement.ack(lease)] * want,

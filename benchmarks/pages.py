@@ -86,7 +86,7 @@ def _fill(scale: float, workers: int) -> None:
             _fill_history(transport, names)
     if shards.setting > 1:
         get_queue().perform(
-            calls.layout(shards.prefix(0), Layout(shards.setting, version=1).stored)
+            calls.sharding.layout(shards.prefix(0), Layout(shards.setting, version=1).stored)
         )
 
 
@@ -96,10 +96,10 @@ def _fill_shard(
     """Publish messages, fail some groups and register the workers."""
     body = b'["orders.paid",{"n":1}]'
     for _ in range(DEPTH):
-        for chunk in calls.chunked(groups, 1000):
+        for chunk in calls.common.chunked(groups, 1000):
             transport.publish_envelopes([raw_envelope(group, body, 2) for group in chunk])
     for settle, count in ((Settlement.dead, DEAD), (Settlement.halt, HALTED)):
-        for chunk in calls.chunked(range(int(count * scale)), 400):
+        for chunk in calls.common.chunked(range(int(count * scale)), 400):
             leases = transport.turn("w", [], len(chunk), visibility=300).leases
             settlements = [
                 settle(lease, "max_attempts", f"ValueError: {lease.group} has no rate {number % 7}")
@@ -115,11 +115,13 @@ def _fill_shard(
     for number in range(workers):
         running = encode_running([("orders.paid", groups[number % len(groups)], 1.5)])
         fields: dict[str, str | int] = {"host": f"web-{number}", "running": running}
-        heartbeat = calls.heartbeat(transport.prefix, f"w-{number}", fields, kept_ms=3_600_000)
+        heartbeat = calls.worker.heartbeat(
+            transport.prefix, f"w-{number}", fields, kept_ms=3_600_000
+        )
         transport.perform(heartbeat)
         work = [(f"topic-{topic}", TopicStats({"handled": 9, 40: 9})) for topic in range(20)]
         if transport.prefix == get_queue().prefix:
-            transport.perform(calls.report(transport.prefix, work))
+            transport.perform(calls.worker.report(transport.prefix, work))
 
 
 def _fill_history(transport: RedisTransport, groups: Sequence[str]) -> None:
@@ -127,7 +129,7 @@ def _fill_history(transport: RedisTransport, groups: Sequence[str]) -> None:
 
     Each entry is stored as if it came from a separate fetch, which is the worst case for storage.
     """
-    for chunk in calls.chunked(groups, 64):
+    for chunk in calls.common.chunked(groups, 64):
         now_us, call = time.time_ns() // 1000, ("orders.paid", 0.01)
         entries = [
             RawEntry(
@@ -138,7 +140,9 @@ def _fill_history(transport: RedisTransport, groups: Sequence[str]) -> None:
             for index, group in enumerate(chunk)
         ]
         pages = [(now_us, encode_page(entries))]
-        transport.perform(calls.move_history(transport.prefix, b"%d 3600000 1" % GROUPS, pages))
+        transport.perform(
+            calls.history.move_history(transport.prefix, b"%d 3600000 1" % GROUPS, pages)
+        )
 
 
 def _get_urls() -> Iterator[str]:

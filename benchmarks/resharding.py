@@ -32,7 +32,7 @@ def measure(transport: RedisTransport) -> None:
         durations.append(time.perf_counter() - started)
         return reply
 
-    for chunk in calls.chunked(range(GROUPS * GROUP_DEPTH), 1000):
+    for chunk in calls.common.chunked(range(GROUPS * GROUP_DEPTH), 1000):
         envelopes = [Envelope(new_id(), f"group-{n // GROUP_DEPTH}", 0, BODY) for n in chunk]
         calls.run_flow(shards.spread(envelopes), perform, time.sleep)
     started = time.perf_counter()

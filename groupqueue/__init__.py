@@ -15,26 +15,22 @@ if TYPE_CHECKING:
     from groupqueue.core.codec import Content as Content
     from groupqueue.core.codec import JSONCodec as JSONCodec
     from groupqueue.core.delivery import Delivery as Delivery
-    from groupqueue.core.inspection.group_and_id_search import SearchResult as SearchResult
-    from groupqueue.core.inspection.group_and_message_details import DeadLetter as DeadLetter
-    from groupqueue.core.inspection.group_and_message_details import (
-        DeadLetterFilter as DeadLetterFilter,
-    )
-    from groupqueue.core.inspection.group_and_message_details import (
-        DeadLetterPage as DeadLetterPage,
-    )
-    from groupqueue.core.inspection.group_and_message_details import Explanation as Explanation
-    from groupqueue.core.inspection.group_and_message_details import MessagePage as MessagePage
-    from groupqueue.core.inspection.group_and_message_details import Scheduled as Scheduled
-    from groupqueue.core.inspection.group_and_message_details import ScheduledPage as ScheduledPage
-    from groupqueue.core.inspection.group_and_message_details import StoredMessage as StoredMessage
+    from groupqueue.core.inspection.dead_letters import DeadLetter as DeadLetter
+    from groupqueue.core.inspection.dead_letters import DeadLetterFilter as DeadLetterFilter
+    from groupqueue.core.inspection.dead_letters import DeadLetterPage as DeadLetterPage
+    from groupqueue.core.inspection.explanations import Explanation as Explanation
     from groupqueue.core.inspection.group_ranking import RankedGroups as RankedGroups
     from groupqueue.core.inspection.message_status import MessageStatus as MessageStatus
+    from groupqueue.core.inspection.search import SearchResult as SearchResult
     from groupqueue.core.inspection.snapshot import GroupView as GroupView
     from groupqueue.core.inspection.snapshot import HeldGroups as HeldGroups
     from groupqueue.core.inspection.snapshot import Snapshot as Snapshot
     from groupqueue.core.inspection.snapshot import TierView as TierView
     from groupqueue.core.inspection.snapshot import WorkerView as WorkerView
+    from groupqueue.core.inspection.stored_messages import MessagePage as MessagePage
+    from groupqueue.core.inspection.stored_messages import Scheduled as Scheduled
+    from groupqueue.core.inspection.stored_messages import ScheduledPage as ScheduledPage
+    from groupqueue.core.inspection.stored_messages import StoredMessage as StoredMessage
     from groupqueue.core.inspection.topic_backlog import TopicBacklog as TopicBacklog
     from groupqueue.core.inspection.trends import Trend as Trend
     from groupqueue.core.message_history import History as History
@@ -74,17 +70,17 @@ __version__ = "0.1.0"
 # package doesn't load Django, which makes it safe to use in a settings module.
 _EXPORTS = {
     "Action": "groupqueue.core.operations.audit_log",
-    "ScheduledPage": "groupqueue.core.inspection.group_and_message_details",
+    "ScheduledPage": "groupqueue.core.inspection.stored_messages",
     "AsyncRedisTransport": "groupqueue.transport.async_redis",
     "IntegrityReport": "groupqueue.core.operations.integrity",
     "BulkJob": "groupqueue.core.operations.bulk_jobs",
     "CallEnded": "groupqueue.exceptions",
     "Codec": "groupqueue.core.codec",
     "Content": "groupqueue.core.codec",
-    "DeadLetter": "groupqueue.core.inspection.group_and_message_details",
+    "DeadLetter": "groupqueue.core.inspection.dead_letters",
     "Delivery": "groupqueue.core.delivery",
     "ErrorOverview": "groupqueue.core.operations.error_summary",
-    "Explanation": "groupqueue.core.inspection.group_and_message_details",
+    "Explanation": "groupqueue.core.inspection.explanations",
     "Fault": "groupqueue.core.operations.integrity",
     "GroupView": "groupqueue.core.inspection.snapshot",
     "HaltFilter": "groupqueue.core.operations.halted_group_search",
@@ -94,8 +90,8 @@ _EXPORTS = {
     "JSONCodec": "groupqueue.core.codec",
     "JobView": "groupqueue.core.operations.bulk_jobs",
     "Lease": "groupqueue.core.messages",
-    "DeadLetterFilter": "groupqueue.core.inspection.group_and_message_details",
-    "DeadLetterPage": "groupqueue.core.inspection.group_and_message_details",
+    "DeadLetterFilter": "groupqueue.core.inspection.dead_letters",
+    "DeadLetterPage": "groupqueue.core.inspection.dead_letters",
     "Message": "groupqueue.core.messages",
     "History": "groupqueue.core.message_history",
     "HistoryEntry": "groupqueue.core.message_history",
@@ -103,18 +99,18 @@ _EXPORTS = {
     "MessageStatus": "groupqueue.core.inspection.message_status",
     "Outgoing": "groupqueue.core.messages",
     "PartialQueue": "groupqueue.queues",
-    "MessagePage": "groupqueue.core.inspection.group_and_message_details",
+    "MessagePage": "groupqueue.core.inspection.stored_messages",
     "Queue": "groupqueue.queues",
     "RankedGroups": "groupqueue.core.inspection.group_ranking",
     "RedisTransport": "groupqueue.transport.redis",
     "Reject": "groupqueue.exceptions",
     "Retry": "groupqueue.exceptions",
-    "Scheduled": "groupqueue.core.inspection.group_and_message_details",
-    "SearchResult": "groupqueue.core.inspection.group_and_id_search",
+    "Scheduled": "groupqueue.core.inspection.stored_messages",
+    "SearchResult": "groupqueue.core.inspection.search",
     "Settlement": "groupqueue.core.calls",
     "Snapshot": "groupqueue.core.inspection.snapshot",
     "Snooze": "groupqueue.exceptions",
-    "StoredMessage": "groupqueue.core.inspection.group_and_message_details",
+    "StoredMessage": "groupqueue.core.inspection.stored_messages",
     "TierView": "groupqueue.core.inspection.snapshot",
     "Trend": "groupqueue.core.inspection.trends",
     "FetchResult": "groupqueue.core.calls",

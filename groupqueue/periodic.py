@@ -13,7 +13,8 @@ from typing import Any
 from groupqueue.common.trace_suppression import resume_tracing
 from groupqueue.conf import get_config
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, TickResult
+from groupqueue.core.calls import Flow
+from groupqueue.core.calls.scheduling import TickResult
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.partial_reads import read_shards
 from groupqueue.core.inspection.snapshot import GroupView, decode_group
@@ -57,7 +58,7 @@ def upcoming(queue: Queue) -> list[ScheduleStatus]:
     statuses = [
         status
         for scheduled in by_route.values()
-        for chunk in calls.chunked(scheduled, calls.MAX_GROUPS_LISTED_PER_CALL)
+        for chunk in calls.common.chunked(scheduled, calls.inspection.MAX_GROUPS_LISTED_PER_CALL)
         for status in _read_statuses(queue, chunk)
     ]
     never = datetime.datetime.max.replace(tzinfo=datetime.UTC)
@@ -114,10 +115,10 @@ def tick_flow(
     tick_ms: int | None,
     since_ms: int = 0,
 ) -> Flow[TickResult]:
-    """Publish a tick's message to its group's shard, at most once. See `core.calls.tick`."""
+    """Publish a tick's message to its group's shard, at most once. See `calls.scheduling.tick`."""
     config = get_config(handler.queue)
     tick = partial(
-        calls.tick,
+        calls.scheduling.tick,
         times=str(schedule.times),
         envelope=envelope,
         tick_ms=tick_ms,
@@ -137,8 +138,10 @@ def status_flow(
 
     def read(prefix: str, indexes: list[int]) -> Flow[list[ScheduleStatus]]:
         local = [scheduled[index] for index in indexes]
-        last = yield calls.ticks(prefix, [handler.topic for handler, _ in local])
-        now_ms, rows = yield calls.describe(prefix, [schedule.group for _, schedule in local])
+        last = yield calls.scheduling.ticks(prefix, [handler.topic for handler, _ in local])
+        now_ms, rows = yield calls.inspection.describe(
+            prefix, [schedule.group for _, schedule in local]
+        )
         groups = [decode_group(row, now_ms) for row in rows]
         return [
             replace(
@@ -177,7 +180,9 @@ def _read_statuses(queue: Queue, scheduled: Sequence[ScheduledHandler]) -> list[
         if not isinstance(queue, PartialQueue) or queue.shards.layout.in_use == 1:
             raise
         # Identify the failed shards. During resharding, a group can be on its old or new shard.
-        queue.run(read_shards(queue.shards, partial(calls.ticks, topics=[]), queue.skipped))
+        queue.run(
+            read_shards(queue.shards, partial(calls.scheduling.ticks, topics=[]), queue.skipped)
+        )
         if not queue.skipped:
             raise
     now = datetime.datetime.now(datetime.UTC)
@@ -200,7 +205,7 @@ def _unknown_status(
     )
 
 
-def _get_state(group: GroupView, tick: calls.LastTick) -> ScheduleState:
+def _get_state(group: GroupView, tick: calls.scheduling.LastTick) -> ScheduleState:
     if group.held_since:
         return "halted" if group.state == "halted" else "paused"
     # A concurrent group continues past a halted message, but overlap="skip" waits for it.

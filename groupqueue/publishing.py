@@ -19,7 +19,8 @@ from groupqueue import handlers, signals, transport
 from groupqueue.common.durations import Duration
 from groupqueue.common.sync_calls import call_sync, is_under_async_to_sync
 from groupqueue.conf import QueueConfig, get_config, is_aware
-from groupqueue.core.calls import Duplicates, Flow, ScriptCall, arun_flow, run_flow
+from groupqueue.core.calls import Flow, ScriptCall, arun_flow, run_flow
+from groupqueue.core.calls.publish import Duplicates
 from groupqueue.core.display_names import get_name
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.message_options import build_envelope_options

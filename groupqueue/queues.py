@@ -18,24 +18,19 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.cross_shard_pagination import read_held, read_scheduled
-from groupqueue.core.inspection.group_and_id_search import (
-    SearchResult,
-    find_in_queue,
-    find_similar_groups,
-)
-from groupqueue.core.inspection.group_and_message_details import (
+from groupqueue.core.inspection.dead_letters import (
     ALL_DEAD_LETTERS,
     DeadLetterFilter,
     DeadLetterPage,
-    Explanation,
-    MessagePage,
-    ScheduledPage,
 )
+from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.group_ranking import Order, RankedGroups, rank_groups
 from groupqueue.core.inspection.inactive_message_search import Matches, Query, look_up
 from groupqueue.core.inspection.message_status import MessageStatus
 from groupqueue.core.inspection.partial_reads import SkippedShards
+from groupqueue.core.inspection.search import SearchResult, find_in_queue, find_similar_groups
 from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, Snapshot
+from groupqueue.core.inspection.stored_messages import MessagePage, ScheduledPage
 from groupqueue.core.inspection.topic_backlog import TopicBacklog, estimate_backlog
 from groupqueue.core.inspection.trends import Trend, read_trend
 from groupqueue.core.message_history import History
@@ -57,7 +52,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-MAX_PAGE_SIZE = calls.MAX_GROUPS_LISTED_PER_CALL
+MAX_PAGE_SIZE = calls.inspection.MAX_GROUPS_LISTED_PER_CALL
 FAIL_FAST_TIMEOUT_SECONDS = 2.0
 
 
@@ -239,11 +234,13 @@ class Queue:
         Returns:
             False if the group was already paused or halted, otherwise True.
         """
-        return self.run(self._operations.on_group_shard(calls.pause, group, reason))
+        return self.run(self._operations.on_group_shard(calls.operations.pause, group, reason))
 
     async def apause(self, group: str, reason: str = "") -> bool:
         """Async version of `pause`."""
-        return await self.arun(self._operations.on_group_shard(calls.pause, group, reason))
+        return await self.arun(
+            self._operations.on_group_shard(calls.operations.pause, group, reason)
+        )
 
     def resume(self, group: str) -> bool:
         """Resume a paused or halted group.
@@ -256,11 +253,11 @@ class Queue:
         Returns:
             False if the group was neither paused nor halted, otherwise True.
         """
-        return self.run(self._operations.on_group_shard(calls.resume, group))
+        return self.run(self._operations.on_group_shard(calls.operations.resume, group))
 
     async def aresume(self, group: str) -> bool:
         """Async version of `resume`."""
-        return await self.arun(self._operations.on_group_shard(calls.resume, group))
+        return await self.arun(self._operations.on_group_shard(calls.operations.resume, group))
 
     def retry(self, group: str) -> bool:
         """Retry a group's first message immediately, ahead of the other groups in its tier.
@@ -273,11 +270,11 @@ class Queue:
         Returns:
             False if the group is paused or has nothing to retry, otherwise True.
         """
-        return self.run(self._operations.on_group_shard(calls.retry, group))
+        return self.run(self._operations.on_group_shard(calls.operations.retry, group))
 
     async def aretry(self, group: str) -> bool:
         """Async version of `retry`."""
-        return await self.arun(self._operations.on_group_shard(calls.retry, group))
+        return await self.arun(self._operations.on_group_shard(calls.operations.retry, group))
 
     def errors(self) -> ErrorOverview:
         """Summarise the errors of groups whose first message has failed.
@@ -376,14 +373,16 @@ class Queue:
         Raises:
             InvalidArgument: If `per_second` is out of range.
         """
-        return self.run(resume_halted(self.shards, groups, calls.validate_per_second(per_second)))
+        return self.run(
+            resume_halted(self.shards, groups, calls.common.validate_per_second(per_second))
+        )
 
     async def aresume_halted(
         self, groups: Sequence[GroupView], *, per_second: float | None = None
     ) -> int:
         """Async version of `resume_halted`."""
         return await self.arun(
-            resume_halted(self.shards, groups, calls.validate_per_second(per_second))
+            resume_halted(self.shards, groups, calls.common.validate_per_second(per_second))
         )
 
     def stop(self, reason: str = "") -> bool:
@@ -445,11 +444,13 @@ class Queue:
             "ok" if the message was skipped, "leased" if a worker holds it, or "moved" if it is not
             the group's first message.
         """
-        return self.run(self._operations.on_group_shard(calls.skip, group, message_id))
+        return self.run(self._operations.on_group_shard(calls.dead_letters.skip, group, message_id))
 
     async def askip(self, group: str, message_id: str) -> str:
         """Async version of `skip`."""
-        return await self.arun(self._operations.on_group_shard(calls.skip, group, message_id))
+        return await self.arun(
+            self._operations.on_group_shard(calls.dead_letters.skip, group, message_id)
+        )
 
     def scheduled(self, *, start: int = 0, limit: int = 20) -> ScheduledPage:
         """List scheduled messages that are not due yet, soonest first.
@@ -564,11 +565,13 @@ class Queue:
         Returns:
             False if there is no such lease, otherwise True.
         """
-        return self.run(self._operations.on_group_shard(calls.release, group, token))
+        return self.run(self._operations.on_group_shard(calls.operations.release, group, token))
 
     async def arelease(self, group: str, token: int | None = None) -> bool:
         """Async version of `release`."""
-        return await self.arun(self._operations.on_group_shard(calls.release, group, token))
+        return await self.arun(
+            self._operations.on_group_shard(calls.operations.release, group, token)
+        )
 
     def purge(self, group: str, *, cutoff: str | None = None) -> int:
         """Delete all of a group's messages, including leased ones.
@@ -866,11 +869,11 @@ class Queue:
         Returns:
             False if the job had already finished, otherwise True.
         """
-        return self.run(self._operations.on_first_shard(calls.stop_job, job_id))
+        return self.run(self._operations.on_first_shard(calls.operations.stop_job, job_id))
 
     async def astop_job(self, job_id: str) -> bool:
         """Async version of `stop_job`."""
-        return await self.arun(self._operations.on_first_shard(calls.stop_job, job_id))
+        return await self.arun(self._operations.on_first_shard(calls.operations.stop_job, job_id))
 
     def check_integrity(self, *, limit: int = 1000) -> IntegrityReport:
         """Check the integrity of the queue's data without changing it.
@@ -1012,16 +1015,16 @@ def perform_call(
 
 
 def _is_durable_action(queue: str, call: calls.ScriptCall[Any]) -> bool:
-    return call.script in calls.ACTION_SCRIPTS and conf.get_config(queue).durable
+    return call.script in calls.durable.ACTION_SCRIPTS and conf.get_config(queue).durable
 
 
 def _validate_limit(limit: int) -> int:
     """Validate the limit of a listing that may span several calls."""
-    return calls.validate_limit(limit, 10**9)
+    return calls.common.validate_limit(limit, 10**9)
 
 
 def _validate_page_size(limit: int) -> int:
-    return calls.validate_limit(limit, MAX_PAGE_SIZE)
+    return calls.common.validate_limit(limit, MAX_PAGE_SIZE)
 
 
 def _encode_due(delay: Duration | None, eta: datetime.datetime | None) -> str:

@@ -30,7 +30,7 @@ from django.dispatch import Signal
 
 from groupqueue.common import fork_safety
 from groupqueue.common.trace_suppression import resume_tracing
-from groupqueue.core.calls import RemovedMessage
+from groupqueue.core.calls.worker import RemovedMessage
 from groupqueue.core.exception_chains import get_exc_info
 
 log = logging.getLogger("groupqueue")

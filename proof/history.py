@@ -187,8 +187,8 @@ def _convert_reply(value: Any) -> Any:
 
 # Decoding --------------------------------------------------------------------------------
 
-_decode_fetch_reply = calls.turn("", "", [], 0, visibility_ms=1).decode
-_decode_claim_reply = calls.claim("", "", visibility_ms=1).decode
+_decode_fetch_reply = calls.worker.turn("", "", [], 0, visibility_ms=1).decode
+_decode_claim_reply = calls.worker.claim("", "", visibility_ms=1).decode
 
 
 def decode_fetch(operation: Operation) -> FetchResult:
@@ -280,7 +280,7 @@ def duplicates(operation: Operation) -> dict[int, str]:
     """Map each duplicate's position in the publish call to the id of the original message."""
     if operation.script != "publish_with" or operation.status not in (b"ok", b"repeated"):
         return {}
-    return calls.publish("", _ENVELOPES_WITH_OPTIONS, publisher="", sequence=1).decode(
+    return calls.publish.publish("", _ENVELOPES_WITH_OPTIONS, publisher="", sequence=1).decode(
         operation.reply
     )
 

@@ -12,7 +12,7 @@ from demo.flights.dataset import read_rows
 from groupqueue import Outgoing, get_queue, publish, publish_many
 from groupqueue.actions import bulk, groups
 from groupqueue.actions.base import ActionContext
-from groupqueue.core.inspection.group_and_message_details import DeadLetterFilter
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.transport.connections import get_transport
 
 BOOKINGS = 24

@@ -12,8 +12,9 @@ from django.utils.translation import ngettext
 
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, ScriptCall, T, run_flow
-from groupqueue.core.inspection.group_and_message_details import DeadLetterFilter
+from groupqueue.core.calls import Flow, ScriptCall, run_flow
+from groupqueue.core.calls.common import T
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
@@ -156,7 +157,9 @@ def get_halt_cutoff(queue: Queue) -> datetime.datetime:
 
     If the shards' clocks differ, the earliest time is returned.
     """
-    replies = queue.run(queue.shards.each(lambda prefix: calls.trend(prefix, 1, 0, list)))
+    replies = queue.run(
+        queue.shards.each(lambda prefix: calls.inspection.trend(prefix, 1, 0, list))
+    )
     return from_epoch_ms(min(reply[0] for reply in replies))
 
 

@@ -152,7 +152,7 @@ def edit(
     lease, body = message.lease, revision.body
     has_successor = _has_successor(queue, message)
     flow = queue.shards.run_for_group(
-        group, lambda prefix: calls.edit(prefix, group, lease.id, lease.payload, body)
+        group, lambda prefix: calls.operations.edit(prefix, group, lease.id, lease.payload, body)
     )
     if (outcome := queue.run(flow)) != "ok":
         return _reject(outcome, group)

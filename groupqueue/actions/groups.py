@@ -10,7 +10,7 @@ from django.utils.translation import ngettext
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.core import calls
-from groupqueue.core.inspection.group_and_message_details import Explanation
+from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.inactive_message_search import Query, look_up
 from groupqueue.core.message_validation import validate_group
 from groupqueue.outbox.backlog import get_backlog
@@ -83,7 +83,7 @@ def release(
     """
     holder = context.queue.explain(group).group.holder
     flow = context.queue.shards.run_for_group(
-        group, lambda prefix: calls.release(prefix, group, token, max_token=max_token)
+        group, lambda prefix: calls.operations.release(prefix, group, token, max_token=max_token)
     )
     if not context.queue.run(flow):
         text = _(

@@ -6,8 +6,9 @@ from typing import Any, NamedTuple
 
 from groupqueue import conf
 from groupqueue.core import json_output
-from groupqueue.core.inspection.group_and_message_details import DeadLetter, Scheduled
+from groupqueue.core.inspection.dead_letters import DeadLetter
 from groupqueue.core.inspection.inactive_message_search import Query, look_up
+from groupqueue.core.inspection.stored_messages import Scheduled
 from groupqueue.core.message_history import History
 from groupqueue.core.message_validation import validate_group
 from groupqueue.outbox.listing import OutboxRow

@@ -122,7 +122,7 @@ def _delete_row(queue: Queue, row: OutboxRow) -> bool:
     # Rows are relayed without locking. Withdraw the message in Redis first to avoid a race.
     database = queries.get_database_name(using)
     flow = queue.shards.run_for_group(
-        row.group, lambda prefix: calls.withdraw(prefix, row.group, row.id, database)
+        row.group, lambda prefix: calls.publish.withdraw(prefix, row.group, row.id, database)
     )
     if is_withdrawn := queue.run(flow):
         with query_timeout(connections[using]):

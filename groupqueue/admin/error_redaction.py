@@ -14,13 +14,10 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.admin.request_state import Permissions
 from groupqueue.core.calls import Flow
-from groupqueue.core.inspection.group_and_message_details import (
-    DeadLetter,
-    DeadLetterFilter,
-    Explanation,
-    StoredMessage,
-)
+from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
+from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.operations.audit_log import Action
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.queues import PartialQueue

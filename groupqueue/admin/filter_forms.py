@@ -11,7 +11,7 @@ from django.utils import timezone
 from django.utils.dateparse import parse_date
 from django.utils.translation import gettext as _
 
-from groupqueue.core.inspection.group_and_message_details import DeadLetterFilter
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.exceptions import InvalidArgument
 

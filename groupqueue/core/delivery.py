@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     # A bare `Delivery` means `Delivery[Any]`. TypeVar only supports defaults since Python 3.13.
     from typing_extensions import TypeVar
 
-    from groupqueue.core.calls import TaskSuccess
+    from groupqueue.core.settlements import TaskSuccess
 
     P_co = TypeVar("P_co", covariant=True, default=Any)
 else:

@@ -9,14 +9,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from groupqueue.common.compat import with_old_keys
-from groupqueue.core.inspection.group_and_message_details import (
-    DeadLetter,
-    Explanation,
-    Scheduled,
-    StoredMessage,
-)
+from groupqueue.core.inspection.dead_letters import DeadLetter
+from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.snapshot_merging import sum_tiers
+from groupqueue.core.inspection.stored_messages import Scheduled, StoredMessage
 from groupqueue.core.message_history import History
 from groupqueue.core.operations.bulk_jobs import JobView, encode_job
 from groupqueue.core.operations.integrity import Fault

@@ -23,6 +23,7 @@ DedupBy = Literal["content", "key"]
 """Whether a duplicate must have the same content, or only the same dedup key."""
 
 MAX_TIMESTAMP_MS = 253_402_214_400_000  # 9999-12-31
+MILLISECOND = datetime.timedelta(milliseconds=1)
 
 # Each element of a group's list consists of the id, the publish time, the expiry time and the body.
 # Times are in epoch milliseconds; an expiry of zero means never.

@@ -222,7 +222,7 @@ class Shards:
         reported_layout = Layout.read(reported)
         is_newer = reported_layout.version > self.layout.version
         is_usable = is_newer and self.setting in (reported_layout.shards, reported_layout.former)
-        call = _unconfirmed(calls.layout(self.prefix(0), reported, if_unused=initial))
+        call = _unconfirmed(calls.sharding.layout(self.prefix(0), reported, if_unused=initial))
         try:
             layout = yield dataclasses.replace(call, patient=not is_usable)
         except ServerUnavailable:
@@ -230,7 +230,7 @@ class Shards:
                 raise
             layout = reported_layout
         if rejection and rejection.shard and layout.stored != reported:
-            yield _unconfirmed(calls.layout(self.prefix(rejection.shard), layout.stored))
+            yield _unconfirmed(calls.sharding.layout(self.prefix(rejection.shard), layout.stored))
         if self.setting not in (layout.shards, layout.former):
             raise WrongShards(
                 f"GROUPQUEUE[{self.queue!r}]['SHARDS'] is {self.setting} in this process, but the"
@@ -260,7 +260,7 @@ class Shards:
     ) -> Flow[T]:
         """Run an operation on a shard, adding routing information to each call."""
         prefix = self.prefix(shard)
-        route = (_route_key(prefix, layout), calls.encode_name(f"{prefix}:{subject}"))
+        route = (_route_key(prefix, layout), calls.common.encode_name(f"{prefix}:{subject}"))
         call_or_flow = operation(prefix)
         flow = _as_flow(call_or_flow) if isinstance(call_or_flow, ScriptCall) else call_or_flow
         try:

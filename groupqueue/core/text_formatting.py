@@ -1,7 +1,8 @@
-"""Format untrusted text and exceptions for display."""
+"""Format untrusted text and exceptions for display and storage."""
 
 from __future__ import annotations
 
+import re
 import traceback
 
 from groupqueue.core.exception_chains import (
@@ -11,9 +12,13 @@ from groupqueue.core.exception_chains import (
     get_message,
     get_traceback,
 )
+from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import Retry
 
 MAX_CHAINED_ERRORS = 5
+MAX_ERROR_CHARACTERS = 1000
+# Includes the Unicode line and paragraph separators.
+_CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
 
 
 def printable(text: str) -> str:
@@ -29,6 +34,20 @@ def printable(text: str) -> str:
 def truncate(text: str, max_length: int) -> str:
     """Shorten text to `max_length` characters, ending with an ellipsis if it was cut."""
     return text if len(text) <= max_length else f"{text[: max_length - 1]}…"
+
+
+def truncate_for_storage(text: str) -> str:
+    """Truncate text to the storage limit and replace characters that UTF-8 cannot encode."""
+    return text[:MAX_ERROR_CHARACTERS].encode(errors="replace").decode()
+
+
+def to_single_line(text: str) -> str:
+    """Truncate a reason and replace its line breaks with spaces.
+
+    The scripts use a newline to separate a group's halt reason from its pause reason.
+    """
+    validate_string("reason", text)
+    return _CONTROL_CHARACTERS.sub(" ", truncate_for_storage(text)).strip()
 
 
 # Exceptions -------------------------------------------------------------------------------

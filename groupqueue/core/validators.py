@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Any, TypeGuard
 
-from groupqueue.common.durations import DURATION_HINT, UNIT_SECONDS, to_seconds
+from groupqueue.common.durations import DURATION_HINT, UNIT_SECONDS, Duration, to_seconds
 from groupqueue.core.unknown_options import suggest_option
 from groupqueue.exceptions import ConfigurationError, InvalidArgument
 
@@ -22,6 +22,7 @@ Validator = Callable[[str, object], Any]
 
 MAX_SECONDS = 7 * 24 * 3600
 """One week. A longer lease or retry delay is probably a typo."""
+MAX_DURATION_SECONDS = 10**9
 
 
 def validate_integer(
@@ -77,6 +78,15 @@ def validate_duration(
     if isinstance(converted, str):
         expected += f", or {DURATION_HINT}"
     raise invalid_value(name, expected, value if isinstance(value, str) else converted, error)
+
+
+def to_milliseconds(seconds: Duration, name: str, *, positive: bool = False) -> int:
+    """Validate a duration and convert it to whole milliseconds."""
+    low = 0.001 if positive else 0
+    expected = f"a number of seconds from {low} to {MAX_DURATION_SECONDS:,}"
+    return round(
+        validate_duration(name, seconds, low, MAX_DURATION_SECONDS, expected=expected) * 1000
+    )
 
 
 def validate_choice(

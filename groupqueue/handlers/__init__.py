@@ -21,7 +21,7 @@ from django.utils.timezone import get_default_timezone_name
 
 from groupqueue import conf, signals
 from groupqueue.common.durations import Duration
-from groupqueue.core.calls import MAX_BATCH, TaskSuccess
+from groupqueue.core.calls.worker import MAX_BATCH
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import name_readers, to_label
 from groupqueue.core.handler_source_locations import CallSite, call_sites, wrapped_callables
@@ -30,6 +30,7 @@ from groupqueue.core.messages import DedupBy, Envelope
 from groupqueue.core.payload_types import PayloadConverter, PayloadType, get_payload_type
 from groupqueue.core.periodic_schedules import Missed, Overlap, Schedule, build_schedule
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS, OnExhausted, RetryPolicy
+from groupqueue.core.settlements import TaskSuccess
 from groupqueue.core.unknown_options import hide_unknown, reject_keywords
 from groupqueue.exceptions import (
     ConfigurationError,

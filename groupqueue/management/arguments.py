@@ -14,8 +14,8 @@ from django.utils.dateparse import parse_date, parse_datetime
 
 from groupqueue.common.compat import RENAMES, describe_conflict, get_old_name
 from groupqueue.common.durations import parse_duration
-from groupqueue.core.calls import MAX_GROUPS_LISTED_PER_CALL
-from groupqueue.core.inspection.group_and_message_details import DeadLetterFilter
+from groupqueue.core.calls.inspection import MAX_GROUPS_LISTED_PER_CALL
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.rate_limits import parse_rate
 from groupqueue.exceptions import InvalidArgument

@@ -18,7 +18,7 @@ from django.db import IntegrityError, connections
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.inspection.group_and_message_details import decode_explanation
+from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.exceptions import Snooze, StaleLease
 from groupqueue.handlers import once_database
 from groupqueue.outbox import inbox_queries
@@ -228,7 +228,7 @@ def _owns_lock(delivery: Delivery) -> bool:
     """Ask Redis whether a delivery's lease is the current one."""
     name = delivery.place.decode(errors="surrogateescape")
     flow = conf.get_config(delivery.queue).shards.run_for_group(
-        name, lambda prefix: calls.explain(prefix, name, decode_explanation)
+        name, lambda prefix: calls.inspection.explain(prefix, name, decode_explanation)
     )
     return get_queue(delivery.queue).run(flow).group.token == delivery.fencing_token
 

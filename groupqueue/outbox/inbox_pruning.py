@@ -98,7 +98,7 @@ class InboxPruner:
                 return
             scan_size = min(4 * scan_size, MESSAGES_PER_SCAN)
             is_stored = yield from self._check(batch)
-            for chunk in calls.chunked(batch, ROWS_PER_QUERY):
+            for chunk in calls.common.chunked(batch, ROWS_PER_QUERY):
                 # Filter on `expired` again to keep rows that a worker has updated in the meantime.
                 to_delete = [row.pk for row in chunk if is_stored[row.pk] is False]
                 to_keep = [row.pk for row in chunk if is_stored[row.pk]]
@@ -117,7 +117,7 @@ class InboxPruner:
         in_outbox: set[str] = set()
         ids = [message_id for row in batch for message_id in row.message_ids]
         for using in get_outbox_databases(self._config.name):
-            for chunk in calls.chunked(ids, ROWS_PER_QUERY):
+            for chunk in calls.common.chunked(ids, ROWS_PER_QUERY):
                 in_outbox |= queries.existing_ids(using, chunk)
                 if self._config.durable:  # Second, because a row moves there from the outbox.
                     in_outbox |= KeptRows(self._config.name, using).find_groups(chunk).keys()

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from django.db import IntegrityError, OperationalError, connections, transaction
 
-from groupqueue.core.calls import chunked
+from groupqueue.core.calls.common import chunked
 from groupqueue.core.database_errors import ErrorKind, classify
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import SLOT_SEPARATOR

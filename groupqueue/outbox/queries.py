@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, Protocol
 from django.db import Error, connections, transaction
 from django.db.models import QuerySet
 
-from groupqueue.core.calls import chunked
+from groupqueue.core.calls.common import chunked
 from groupqueue.core.identifiers import get_timestamp_ms, new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.outbox.connection_recovery import discard_if_broken

@@ -298,7 +298,7 @@ class TableRelay:
         if not self._database_name:
             with autocommit(self._using):
                 self._database_name = queries.get_database_name(self._using)
-        call = calls.relay(prefix, self._database_name, self._worker_id, deleted)
+        call = calls.publish.relay(prefix, self._database_name, self._worker_id, deleted)
         _, is_leader, tracked_ids, is_tracking = transport.perform(call)
         self._is_server_tracking |= is_tracking
         if is_leader:
@@ -309,7 +309,9 @@ class TableRelay:
         """Give up the relay role, so that another worker can take it immediately."""
         self._deleted.clear()
         while self._roles and self._transport:
-            call = calls.relay(self._roles.pop(), self._database_name, self._worker_id, resign=True)
+            call = calls.publish.relay(
+                self._roles.pop(), self._database_name, self._worker_id, resign=True
+            )
             with contextlib.suppress(GroupQueueError):  # The role also expires.
                 self._transport.perform(call)
 

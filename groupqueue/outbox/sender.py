@@ -17,7 +17,8 @@ from django.db import Error
 
 from groupqueue import conf
 from groupqueue.core import calls
-from groupqueue.core.calls import Duplicates, RelayResult, ScriptCall
+from groupqueue.core.calls import ScriptCall
+from groupqueue.core.calls.publish import Duplicates, RelayResult
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.core.shard_layout import MessagesMigrating
@@ -374,7 +375,7 @@ class Sender:
             self._committed_ms |= committed_ms
         needs_marker = self._transport.confirm and not (self._own or self._kept_rows)
         marker = new_id() if needs_marker else ""
-        call = calls.publish_rows(
+        call = calls.publish.publish_rows(
             batch.prefix,
             batch.envelopes,
             database=queries.get_database_name(self._using),
@@ -488,6 +489,6 @@ class Sender:
     def _clock(self, prefix: str, max_age_seconds: float) -> ClockReading:
         reading, now = _clock_readings.get(prefix), time.monotonic()
         if reading is None or now - reading.sent_at > max_age_seconds:
-            reply = self._transport.perform(calls.relay(prefix))
+            reply = self._transport.perform(calls.publish.relay(prefix))
             reading = _clock_readings[prefix] = ClockReading(reply.now_ms, now, time.monotonic())
         return reading

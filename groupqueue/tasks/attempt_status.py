@@ -11,6 +11,7 @@ from groupqueue import conf, signals
 from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.exception_chains import get_traceback
+from groupqueue.core.settlements import TaskSuccess
 from groupqueue.core.task_results import MAX_ENTRIES, TaskEvent, TaskRecord, TaskState, Unrecorded
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable, StaleLease
 from groupqueue.queues import get_queue
@@ -91,9 +92,7 @@ class Attempt:
             self._detail = self._encode(returned)
         if self.stores_result:
             kept_ms = self._options.get_retention_ms(is_finished=True)
-            self._delivery.task_result = calls.TaskSuccess(
-                self._delivery.lease, self._detail, kept_ms
-            )
+            self._delivery.task_result = TaskSuccess(self._delivery.lease, self._detail, kept_ms)
 
     def must_record_success(self) -> bool:
         """Return whether the result has to be stored before the message is settled.
@@ -172,7 +171,7 @@ class Attempt:
         read_back = state != "SUCCESSFUL" or self.has_finish_receivers
         flow = self._config.shards.run_for_group(
             lease.group,
-            lambda prefix: calls.record(
+            lambda prefix: calls.tasks.record(
                 prefix,
                 lease,
                 state,
@@ -196,10 +195,12 @@ class Attempt:
         return result
 
 
-def recover_result(delivery: Delivery) -> calls.TaskSuccess | None:
+def recover_result(delivery: Delivery) -> TaskSuccess | None:
     """Return the result of a task that committed under an earlier lease, with any stored value."""
     attempt, shards = Attempt(delivery), conf.get_config(delivery.queue).shards
-    flow = shards.run_for_group(delivery.group, lambda prefix: calls.result(prefix, delivery.id))
+    flow = shards.run_for_group(
+        delivery.group, lambda prefix: calls.tasks.result(prefix, delivery.id)
+    )
     if record := get_queue(delivery.queue).run(flow):
         attempt._entries = record.entries
     attempt.keep(None)

@@ -221,7 +221,7 @@ class GroupQueueBackend(_BaseGroupBackend):
             kept_ms = round((to_seconds(message.expires_in) + extra_seconds) * 1000)
 
         def record(prefix: str) -> calls.ScriptCall[TaskRecord]:
-            call = calls.record_published(prefix, result.id, group, body, kept_ms=kept_ms)
+            call = calls.tasks.record_published(prefix, result.id, group, body, kept_ms=kept_ms)
             # The task is stored in the outbox, so there is no need to wait for a failover.
             return replace(call, patient=not config.outbox)
 
@@ -368,7 +368,7 @@ def _may_be_waiting(queue: str, record: TaskRecord, message_id: str) -> bool:
 
 
 def _read_record(queue: str, message_id: str) -> TaskRecord | None:
-    make_call = partial(calls.result, message_id=message_id)
+    make_call = partial(calls.tasks.result, message_id=message_id)
     return publishing.run(
         queue, conf.get_config(queue).shards.run_for_message(message_id, make_call, bool)
     )

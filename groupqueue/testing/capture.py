@@ -12,7 +12,8 @@ from unittest import mock
 from groupqueue import publishing
 from groupqueue.common.durations import Duration, to_seconds
 from groupqueue.conf import get_config
-from groupqueue.core.calls import Duplicates, ScriptCall
+from groupqueue.core.calls import ScriptCall
+from groupqueue.core.calls.publish import Duplicates
 from groupqueue.core.message_options import encode_due_time
 from groupqueue.core.messages import DedupBy, Envelope, Outgoing, from_epoch_ms
 from groupqueue.testing import simulated_commits

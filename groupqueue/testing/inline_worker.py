@@ -17,7 +17,7 @@ from groupqueue.common.compat import accept_old_names
 from groupqueue.common.sync_calls import call_sync
 from groupqueue.conf import get_config
 from groupqueue.core import calls
-from groupqueue.core.calls import Settled, Settlement
+from groupqueue.core.settlements import Settled, Settlement
 from groupqueue.exceptions import (
     GroupQueueError,
     HandlerError,
@@ -276,7 +276,7 @@ class _InlineWorker:
     def _claim_from(self, source: Source) -> bool:
         preference = self._shares.preference(1)
         while True:
-            fetch = calls.turn(
+            fetch = calls.worker.turn(
                 source.prefix,
                 WORKER_ID,
                 [],
@@ -297,7 +297,7 @@ class _InlineWorker:
         return bool(reply.rows)
 
     def _send(self, held: HeldLease, settlement: Settlement) -> Settled:
-        fetch = calls.turn(
+        fetch = calls.worker.turn(
             held.source.prefix,
             WORKER_ID,
             [settlement],

@@ -6,9 +6,9 @@ import math
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import MAX_FAILOVER_SECONDS
+from groupqueue.core.settlements import Settlement
 from groupqueue.core.validators import validate_choice, validate_integer, validate_number
 from groupqueue.exceptions import InvalidArgument
 

@@ -15,10 +15,12 @@ from groupqueue.common import fork_safety
 from groupqueue.common.compat import accept_old_names
 from groupqueue.common.durations import Duration
 from groupqueue.core import calls
-from groupqueue.core.calls import FetchResult, Preference, ScriptCall, Settlement
-from groupqueue.core.calls.base import arun_flow
+from groupqueue.core.calls import FetchResult, ScriptCall
+from groupqueue.core.calls.common import arun_flow
+from groupqueue.core.calls.worker import Preference
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rate_limits import NO_RATES, Rates
+from groupqueue.core.settlements import Settlement
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.base import Transport, call_step, eval_arguments, raw_envelope
 from groupqueue.transport.driver.client_cloning import clone_async_client, connection_limit
@@ -81,7 +83,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
 
     async def publish_envelopes(
         self, envelopes: Sequence[Envelope], *, prefix: str = "", route: Sequence[str] = ()
-    ) -> calls.Duplicates:
+    ) -> calls.publish.Duplicates:
         """Async version of `RedisTransport.publish_envelopes()`."""
         name, sequence = self._sequences.acquire()
         try:
@@ -182,7 +184,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         self, timeout_seconds: float, *, min_priority: int = 0, prefix: str = ""
     ) -> bool:
         """Async version of `RedisTransport.wait_for_wakeup()`."""
-        if calls.validate_min_priority(min_priority):
+        if calls.worker.validate_min_priority(min_priority):
             flow = self._poll_flow(timeout_seconds, min_priority, prefix)
             return await arun_flow(flow, self._attempt, asyncio.sleep)
         try:

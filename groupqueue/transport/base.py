@@ -14,14 +14,15 @@ from typing import Any, Generic, TypeVar
 from groupqueue.common import fork_safety
 from groupqueue.common.durations import Duration
 from groupqueue.core import calls
-from groupqueue.core.calls import FetchResult, Flow, ScriptCall, Settlement
-from groupqueue.core.calls.leases_and_heartbeats import RecoveryPage
+from groupqueue.core.calls import FetchResult, Flow, ScriptCall
+from groupqueue.core.calls.worker import RecoveryPage
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.message_validation import priority_to_tier, validate_group
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rate_limits import Rates
 from groupqueue.core.retries import FAILOVER_SECONDS
-from groupqueue.core.validators import validate_integer, validate_string
+from groupqueue.core.settlements import Settlement
+from groupqueue.core.validators import to_milliseconds, validate_integer, validate_string
 from groupqueue.exceptions import InvalidArgument, InvalidMessage, ServerUnavailable
 from groupqueue.transport import argument_validation, scripts
 from groupqueue.transport.deadlines import is_past_deadline
@@ -274,10 +275,12 @@ class Transport(ABC, Generic[N]):
         self, leases: Sequence[Lease], visibility: Duration, prefix: str
     ) -> Flow[list[Lease]]:
         argument_validation.check_list(leases, Lease, "leases")
-        visibility_ms = calls.to_milliseconds(visibility, "visibility", positive=True)
+        visibility_ms = to_milliseconds(visibility, "visibility", positive=True)
         lost: list[Lease] = []
-        for chunk in calls.chunked(leases, calls.MAX_LEASES_PER_CALL):
-            lost += yield calls.renew(prefix or self.prefix, chunk, visibility_ms=visibility_ms)
+        for chunk in calls.common.chunked(leases, calls.worker.MAX_LEASES_PER_CALL):
+            lost += yield calls.worker.renew(
+                prefix or self.prefix, chunk, visibility_ms=visibility_ms
+            )
         return lost
 
     def _recover_flow(
@@ -294,7 +297,7 @@ class Transport(ABC, Generic[N]):
         argument_validation.check_recovery(worker_id, after_token, fetch_number, started)
         released, cursor = 0, "0"
         while True:
-            page: RecoveryPage = yield calls.recover(
+            page: RecoveryPage = yield calls.worker.recover(
                 prefix or self.prefix,
                 worker_id,
                 after_token=after_token,
@@ -322,8 +325,8 @@ class Transport(ABC, Generic[N]):
         sequence: int,
         prefix: str,
         route: Sequence[str],
-    ) -> ScriptCall[calls.Duplicates]:
-        return calls.publish(
+    ) -> ScriptCall[calls.publish.Duplicates]:
+        return calls.publish.publish(
             prefix or self.prefix,
             envelopes,
             publisher=name,
@@ -337,26 +340,26 @@ class Transport(ABC, Generic[N]):
         self, worker_id: str, visibility: Duration, min_priority: int
     ) -> ScriptCall[Lease | None]:
         argument_validation.check_worker_id(worker_id)
-        return calls.claim(
+        return calls.worker.claim(
             self.prefix,
             worker_id,
-            visibility_ms=calls.to_milliseconds(visibility, "visibility", positive=True),
-            min_tier=calls.validate_min_priority(min_priority),
+            visibility_ms=to_milliseconds(visibility, "visibility", positive=True),
+            min_tier=calls.worker.validate_min_priority(min_priority),
         )
 
     def _ack_call(self, lease: Lease) -> ScriptCall[int]:
         argument_validation.check_lease(lease)
-        return calls.ack(self.prefix, lease)
+        return calls.worker.ack(self.prefix, lease)
 
     def _nack_call(self, lease: Lease, delay: Duration, error: str) -> ScriptCall[int]:
         argument_validation.check_lease(lease)
         validate_string("error", error)
-        delay_ms = calls.to_milliseconds(delay, "delay")
-        return calls.nack(self.prefix, lease, delay_ms=delay_ms, error=error)
+        delay_ms = to_milliseconds(delay, "delay")
+        return calls.worker.nack(self.prefix, lease, delay_ms=delay_ms, error=error)
 
     def _settle_call(self, settlement: Settlement) -> ScriptCall[int]:
         argument_validation.check_settlement(settlement)
-        return calls.settle(self.prefix, settlement)
+        return calls.worker.settle(self.prefix, settlement)
 
     def _fetch_flow(
         self,
@@ -370,12 +373,12 @@ class Transport(ABC, Generic[N]):
         argument_validation.check_worker_id(worker_id)
         argument_validation.check_list(settlements, Settlement, "settlements")
         validate_integer("max_groups", max_groups, 0)
-        options["visibility_ms"] = calls.to_milliseconds(visibility, "visibility", positive=True)
-        result: FetchResult = yield calls.turn(
+        options["visibility_ms"] = to_milliseconds(visibility, "visibility", positive=True)
+        result: FetchResult = yield calls.worker.turn(
             self.prefix, worker_id, settlements, max_groups, **options
         )
         while result.is_joining:
-            next_result = yield calls.turn(self.prefix, worker_id, [], max_groups, **options)
+            next_result = yield calls.worker.turn(self.prefix, worker_id, [], max_groups, **options)
             result = next_result._replace(settled=result.settled)
         return result
 
@@ -389,8 +392,13 @@ class Transport(ABC, Generic[N]):
         """Poll for a due group in `min_tier` or above, without consuming wake-up signals."""
         argument_validation.check_timeout(timeout_seconds)
         deadline = time.monotonic() + min(timeout_seconds, MAX_WAIT_SECONDS)
-        poll = calls.turn(
-            prefix or self.prefix, "", [], 0, visibility_ms=1, preference=calls.Preference(min_tier)
+        poll = calls.worker.turn(
+            prefix or self.prefix,
+            "",
+            [],
+            0,
+            visibility_ms=1,
+            preference=calls.worker.Preference(min_tier),
         )
         while (yield poll).wait_ms != 0:
             remaining = deadline - time.monotonic()

@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from groupqueue.conf import get_config
-from groupqueue.core.calls import encode_name, run_flow
+from groupqueue.core.calls import run_flow
+from groupqueue.core.calls.common import encode_name
 from groupqueue.core.messages import Outgoing
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.error_translation import DRIVER_ERRORS, translate_error

@@ -14,10 +14,12 @@ from groupqueue.common import fork_safety
 from groupqueue.common.compat import accept_old_names
 from groupqueue.common.durations import Duration
 from groupqueue.core import calls
-from groupqueue.core.calls import FetchResult, Preference, ScriptCall, Settlement
-from groupqueue.core.calls.base import run_flow
+from groupqueue.core.calls import FetchResult, ScriptCall
+from groupqueue.core.calls.common import run_flow
+from groupqueue.core.calls.worker import Preference
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rate_limits import NO_RATES, Rates
+from groupqueue.core.settlements import Settlement
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport.base import Transport, call_step, eval_arguments, raw_envelope
 from groupqueue.transport.deadlines import is_past_deadline
@@ -110,7 +112,7 @@ class RedisTransport(Transport[Node]):
 
     def publish_envelopes(
         self, envelopes: Sequence[Envelope], *, prefix: str = "", route: Sequence[str] = ()
-    ) -> calls.Duplicates:
+    ) -> calls.publish.Duplicates:
         """Publish several messages atomically.
 
         Args:
@@ -333,7 +335,7 @@ class RedisTransport(Transport[Node]):
         Returns:
             True if there may be work, or False if the wait timed out or was interrupted.
         """
-        if calls.validate_min_priority(min_priority):
+        if calls.worker.validate_min_priority(min_priority):
             flow = self._poll_flow(timeout_seconds, min_priority, prefix, should_continue)
             return run_flow(flow, self._attempt, time.sleep)
         command = self._wait_command(timeout_seconds, prefix)

@@ -104,6 +104,6 @@ def _confirm_rejection(
     False if it has already stored the messages, in which case the caller can ignore the rejection.
     """
     try:
-        return bool((yield calls.consume_sequence_number(call)))
+        return bool((yield calls.publish.consume_sequence_number(call)))
     except GroupQueueError:
         raise rejected_retry_error(error, rejection) from rejection

@@ -6,8 +6,8 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from groupqueue.core.calls import Settlement
 from groupqueue.core.delivery import Delivery
+from groupqueue.core.settlements import Settlement
 
 if TYPE_CHECKING:
     from groupqueue.exceptions import HandlerTimeout

@@ -14,7 +14,7 @@ from groupqueue import signals
 from groupqueue.common.service_threads import ServiceThread, mark_busy
 from groupqueue.common.trace_suppression import suppress_tracing
 from groupqueue.core import calls
-from groupqueue.core.calls import Settlement
+from groupqueue.core.settlements import Settlement
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import get_handler
 from groupqueue.transport.redis import RedisTransport
@@ -130,7 +130,7 @@ def release_all(
     transports: Mapping[str, RedisTransport],
     sources: Iterable[Source],
     settlements: Mapping[HeldLease, Settlement],
-    records: Sequence[tuple[Source, calls.ScriptCall[calls.Blame]]] = (),
+    records: Sequence[tuple[Source, calls.ScriptCall[calls.worker.Blame]]] = (),
 ) -> int:
     """Send a process's last settlements, and return the number of leases that were ended.
 
@@ -142,10 +142,10 @@ def release_all(
     def release(source: Source) -> None:
         config, transport = source.queue, transports[source.queue.name]
         leases = [held for held in settlements if held.source is source]
-        for chunk in calls.chunked(leases, calls.MAX_LEASES_PER_CALL):
+        for chunk in calls.common.chunked(leases, calls.worker.MAX_LEASES_PER_CALL):
             last = [settlements[held] for held in chunk]
             history = encode_history(config.history, chunk, last)
-            call = calls.turn(
+            call = calls.worker.turn(
                 source.prefix,
                 worker_id,
                 last,
@@ -164,7 +164,7 @@ def release_all(
             token, prefix = source.last_token, source.prefix
             counts.append(
                 transport.recover(
-                    worker_id, token, calls.ALL_FETCHES, prefix=prefix, rates=config.rates
+                    worker_id, token, calls.worker.ALL_FETCHES, prefix=prefix, rates=config.rates
                 )
             )
 

@@ -13,15 +13,15 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from groupqueue.core.calls import (
+from groupqueue.core.calls.worker import (
     MAX_BATCH,
     LeaseRow,
-    Settlement,
     decode_lease,
     decode_token,
     is_last_message,
 )
 from groupqueue.core.delivery import Delivery
+from groupqueue.core.settlements import Settlement
 from groupqueue.worker.board import MAX_SLOTS, Activity, Board
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.leases import (

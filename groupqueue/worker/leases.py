@@ -11,9 +11,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from groupqueue.conf import QueueConfig
-from groupqueue.core.calls import Settlement, to_milliseconds
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Lease
+from groupqueue.core.settlements import Settlement
+from groupqueue.core.validators import to_milliseconds
 from groupqueue.handlers import Handler
 from groupqueue.worker.handler_metrics import HandlerMetrics
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from groupqueue.core.calls import Settlement
 from groupqueue.core.message_history import HistoryLimits, encode_entry
+from groupqueue.core.settlements import Settlement
 from groupqueue.worker.leases import HeldLease
 
 

@@ -6,7 +6,7 @@ import json
 from dataclasses import asdict, dataclass
 
 from groupqueue.conf import QueueConfig
-from groupqueue.core.calls import Preference
+from groupqueue.core.calls.worker import Preference
 from groupqueue.exceptions import ConfigurationError
 
 

@@ -474,7 +474,7 @@ class WorkerProcess:
             " upgrade groupqueue. If the 'schema' field of the queue's 'meta' key in Redis was"
             " edited manually, correct that field instead",
             schema,
-            calls.SCHEMA_VERSION,
+            calls.worker.SCHEMA_VERSION,
             extra={"action": "newer_schema"},
         )
         self._exit_code = EXIT_CONFIGURATION

@@ -10,9 +10,9 @@ from traceback import FrameSummary
 
 from groupqueue import integrations
 from groupqueue.core import calls
-from groupqueue.core.calls.settlements import format_details
 from groupqueue.core.display_names import split_label
 from groupqueue.core.messages import split_slot
+from groupqueue.core.settlements import format_details
 from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import HandlerTimeout
 from groupqueue.worker.board import Activity, Entry
@@ -65,14 +65,14 @@ def report(
 
 def record(
     prefix: str, entry: Entry, error: HandlerTimeout, *, is_cause: bool
-) -> calls.ScriptCall[calls.Blame]:
+) -> calls.ScriptCall[calls.worker.Blame]:
     """Store a timeout as a group's error, for a lease that will end with its process.
 
     If the message is known to be the cause, its next delivery applies the handler's policy.
     `is_cause` is false if another handler may have kept it from running.
     """
     stack = "".join(traceback.format_exception_only(error))
-    return calls.blame(
+    return calls.worker.blame(
         prefix,
         entry.key,
         entry.token,
@@ -83,12 +83,12 @@ def record(
     )
 
 
-def is_recorded(blame: calls.Blame) -> bool:
+def is_recorded(blame: calls.worker.Blame) -> bool:
     """Return whether a message's last error is a timeout."""
     return blame.error.startswith(_ERROR_PREFIX)
 
 
-def restore(blame: calls.Blame) -> HandlerTimeout:
+def restore(blame: calls.worker.Blame) -> HandlerTimeout:
     """Rebuild the exception that `record` stored."""
     error = HandlerTimeout(blame.error.removeprefix(_ERROR_PREFIX))
     if stack := "\n".join(blame.details.split("\n")[2:]).rstrip():

@@ -15,7 +15,7 @@ from typing import Any
 import django
 
 from groupqueue import get_queue
-from groupqueue.core.inspection.group_and_message_details import DeadLetterFilter
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue

@@ -12,8 +12,9 @@ from pathlib import Path
 
 from groupqueue.core import calls
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.group_and_message_details import agenda_decoder, decode_explanation
+from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.inspection.snapshot import Snapshot, decode_held_groups, snapshot_decoder
+from groupqueue.core.inspection.stored_messages import agenda_decoder
 from groupqueue.transport.redis import RedisTransport
 from proof import history
 from proof.checker import Limits, Verdict, check
@@ -190,28 +191,30 @@ def _read_handler_faults(folder: Path) -> set[str]:
 
 def _is_empty(transport: RedisTransport) -> bool:
     # Read the schedule first, so that a message promoted between the two reads isn't missed.
-    scheduled = transport.perform(calls.agenda(transport.prefix, 0, 1, agenda_decoder(JSONCodec())))
+    scheduled = transport.perform(
+        calls.scheduling.agenda(transport.prefix, 0, 1, agenda_decoder(JSONCodec()))
+    )
     snapshot = _snapshot(transport)
     return not (sum(tier.groups + tier.messages for tier in snapshot.tiers) or scheduled.total)
 
 
 def _snapshot(transport: RedisTransport) -> Snapshot:
     snapshot: Snapshot = transport.perform(
-        calls.inspect(transport.prefix, PAGE_SIZE, snapshot_decoder(PAGE_SIZE))
+        calls.inspection.inspect(transport.prefix, PAGE_SIZE, snapshot_decoder(PAGE_SIZE))
     )
     return snapshot
 
 
 def _resume_all(transport: RedisTransport) -> None:
     """Start the queue and resume all paused and halted groups."""
-    transport.perform(calls.start(transport.prefix))
+    transport.perform(calls.operations.start(transport.prefix))
     cursor = "0"
     while cursor:
         page = transport.perform(
-            calls.held(transport.prefix, cursor, PAGE_SIZE, decode_held_groups)
+            calls.inspection.held(transport.prefix, cursor, PAGE_SIZE, decode_held_groups)
         )
         for view in page.groups:
-            transport.perform(calls.resume(transport.prefix, view.group))
+            transport.perform(calls.operations.resume(transport.prefix, view.group))
         cursor = page.cursor
 
 
@@ -225,7 +228,9 @@ def _describe_remaining(transport: RedisTransport) -> list[str]:
     )
     lines = [f"tiers: {[tier for tier in snapshot.tiers if tier.groups or tier.messages]}"]
     for group in list(groups)[:MAX_REPORTED_GROUPS]:
-        details = transport.perform(calls.explain(transport.prefix, group, decode_explanation))
+        details = transport.perform(
+            calls.inspection.explain(transport.prefix, group, decode_explanation)
+        )
         lines.append(f"{group}: {details.state}, {details.reason}; {details.group}")
     if len(groups) > MAX_REPORTED_GROUPS:
         lines.append(f"and {len(groups) - MAX_REPORTED_GROUPS} more groups")

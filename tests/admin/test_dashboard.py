@@ -221,7 +221,7 @@ def test_worker_list_flags_stale_heartbeat(
         "failed": 3,
     }
     for worker in ("web-1:a", "web-1:b"):
-        shard.perform(calls.heartbeat(shard.prefix, worker, fields, kept_ms=600_000))
+        shard.perform(calls.worker.heartbeat(shard.prefix, worker, fields, kept_ms=600_000))
     default_client.zincrby(f"{shard.prefix}:workers", -60_000, "web-1:b")
 
     rows = {
@@ -242,7 +242,7 @@ def test_worker_list_flags_stale_heartbeat(
 
 
 def test_worker_with_missing_fields_is_listed(viewer: Client, shard: RedisTransport) -> None:
-    shard.perform(calls.heartbeat(shard.prefix, "w", {"processed": "many"}, kept_ms=60_000))
+    shard.perform(calls.worker.heartbeat(shard.prefix, "w", {"processed": "many"}, kept_ms=60_000))
 
     (row,) = get_page(viewer, admin_url("workers")).tables["workers"]
 
@@ -303,7 +303,7 @@ def test_untrusted_text_is_escaped(manager: Client, shard: RedisTransport, page_
 
 def test_worker_fields_are_escaped(viewer: Client, shard: RedisTransport) -> None:
     fields: dict[str, str | int] = {"host": HOSTILE, "state": "<b>", "processed": "<i>"}
-    shard.perform(calls.heartbeat(shard.prefix, HOSTILE, fields, kept_ms=60_000))
+    shard.perform(calls.worker.heartbeat(shard.prefix, HOSTILE, fields, kept_ms=60_000))
 
     page = get_page(viewer, admin_url("workers"))
 

@@ -131,7 +131,10 @@ def test_stale_edit_is_rejected() -> None:
     assert [run_cli(*command).document["outcome"] for _ in range(2)] == ["ok", "not halted"]
     run_until_empty(raise_errors=False)
     assert run_cli(*command).document["outcome"] == "changed"
-    assert queue.perform(calls.edit(queue.prefix, "g", message_id, b"old", b"new")) == "changed"
+    assert (
+        queue.perform(calls.operations.edit(queue.prefix, "g", message_id, b"old", b"new"))
+        == "changed"
+    )
 
 
 def test_redacted_payload_cannot_be_edited(settings: Any, admin_client: Client) -> None:

@@ -46,7 +46,7 @@ def test_idle_queues_need_no_attention(viewer: Client, two_queues: None, page_ur
 def test_killed_worker_is_flagged_and_not_counted(
     viewer: Client, busy_shard: RedisTransport, default_client: redis.Redis, page_url: str
 ) -> None:
-    busy_shard.perform(calls.heartbeat(busy_shard.prefix, "w", {"pid": 7}, kept_ms=600_000))
+    busy_shard.perform(calls.worker.heartbeat(busy_shard.prefix, "w", {"pid": 7}, kept_ms=600_000))
     default_client.zincrby(f"{busy_shard.prefix}:workers", -51_000, "w")
 
     page = get_page(viewer, page_url)

@@ -59,7 +59,7 @@ def test_lookups_cover_outbox_scheduled_messages_dead_letters_and_history(
 def test_incomplete_scan_is_reported(
     helper: QueueHelper, viewer: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(calls, "MAX_LOOKUP_BYTES", 1)
+    monkeypatch.setattr(calls.inspection, "MAX_LOOKUP_BYTES", 1)
     helper.dead_letter("old")
     for _ in range(300):
         helper.client.xadd(f"{helper.queue.prefix}:dead", {"group": "new"})

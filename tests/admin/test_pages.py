@@ -11,7 +11,7 @@ from django.test import Client
 from groupqueue import Delivery, handler, handlers, publish
 from groupqueue.admin.pages import search
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection.group_and_message_details import DeadLetterFilter
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.operations.bulk_jobs import BulkJob
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.queues import get_queue

@@ -11,7 +11,7 @@ from django.test import Client
 from groupqueue import Outgoing, publish, publish_many
 from groupqueue.admin.pages import PAGES
 from groupqueue.core import calls
-from groupqueue.core.inspection.group_and_message_details import DeadLetterFilter
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.transport import connections
 from tests.admin.conftest import admin_url, control_url, get_page
 from tests.management.sharded_queue import GROUPS, SHARDS, ShardedQueue, group_in
@@ -66,7 +66,7 @@ def test_pages_show_shard_sizes_and_which_shard_holds_a_group(
 def test_partly_stopped_queue_shows_start_and_stop_buttons(
     sharded: ShardedQueue, manager: Client
 ) -> None:
-    sharded.queue.run(sharded.queue.shards.at(1, lambda prefix: calls.stop(prefix, "")))
+    sharded.queue.run(sharded.queue.shards.at(1, lambda prefix: calls.operations.stop(prefix, "")))
 
     page = get_page(manager, admin_url("now"))
 

@@ -18,7 +18,7 @@ from tests.admin.conftest import admin_url, get_page
 def test_killed_worker_is_not_shown_as_working(
     viewer: Client, shard: RedisTransport, default_client: redis.Redis
 ) -> None:
-    shard.perform(calls.heartbeat(shard.prefix, "w", {"state": "working"}, kept_ms=600_000))
+    shard.perform(calls.worker.heartbeat(shard.prefix, "w", {"state": "working"}, kept_ms=600_000))
     default_client.zincrby(f"{shard.prefix}:workers", -51_000, "w")
     output = io.StringIO()
 
@@ -30,9 +30,11 @@ def test_killed_worker_is_not_shown_as_working(
     assert "working" not in output.getvalue()
 
 
-def beat(shard: RedisTransport, worker: str, prefix: str = "") -> calls.Heartbeat:
+def beat(shard: RedisTransport, worker: str, prefix: str = "") -> calls.worker.Heartbeat:
     fields = {"state": "working", "host": "web-1"}
-    return shard.perform(calls.heartbeat(prefix or shard.prefix, worker, fields, kept_ms=60_000))
+    return shard.perform(
+        calls.worker.heartbeat(prefix or shard.prefix, worker, fields, kept_ms=60_000)
+    )
 
 
 def silence(shard: RedisTransport, worker: str, seconds: int, prefix: str = "") -> None:
@@ -49,7 +51,7 @@ def test_lost_worker_stays_listed_but_is_not_counted(
 ) -> None:
     beat(shard, "killed")
     if removed_by == "supervisor":
-        shard.perform(calls.depart(shard.prefix, "killed", is_lost=True))
+        shard.perform(calls.worker.depart(shard.prefix, "killed", is_lost=True))
     elif removed_by == "worker":
         silence(shard, "killed", 61)
     else:
@@ -85,7 +87,7 @@ def test_worker_is_no_longer_listed_as_lost_after_a_new_heartbeat(shard: RedisTr
 
     beat(shard, "frozen")
     assert get_lost_ids() == []
-    shard.perform(calls.depart(shard.prefix, "frozen"))
+    shard.perform(calls.worker.depart(shard.prefix, "frozen"))
     assert get_lost_ids() == []
 
 
@@ -97,7 +99,7 @@ def test_number_of_recorded_lost_workers_is_limited(shard: RedisTransport) -> No
 
     for number in range(105):
         beat(shard, f"w{number:03}")
-        shard.perform(calls.depart(shard.prefix, f"w{number:03}", is_lost=True))
+        shard.perform(calls.worker.depart(shard.prefix, f"w{number:03}", is_lost=True))
 
     assert get_lost_ids() == [f"w{number:03}" for number in range(104, 4, -1)]
 

@@ -75,8 +75,8 @@ def _fill_remaining_pages() -> None:
     publish("stock.sync", {}, group="order-1000000", priority=4)
     queue = get_queue()
     fields = {"host": "worker-7c9f8d6b5-x2x4q.eu-west-1.example.com", "pid": 4242}
-    queue.perform(calls.heartbeat(queue.prefix, "killed", fields, kept_ms=60_000))
-    queue.perform(calls.depart(queue.prefix, "killed", is_lost=True))
+    queue.perform(calls.worker.heartbeat(queue.prefix, "killed", fields, kept_ms=60_000))
+    queue.perform(calls.worker.depart(queue.prefix, "killed", is_lost=True))
 
 
 if __name__ == "__main__":

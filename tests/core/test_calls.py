@@ -3,30 +3,33 @@
 from __future__ import annotations
 
 import math
+import pkgutil
+from importlib import resources
 from typing import Any
 
 import pytest
 
 from groupqueue.core import calls
-from groupqueue.core.calls import (
-    MAX_AUDITED_PER_CALL,
+from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.common import chunked
+from groupqueue.core.calls.dead_letters import MAX_DROPPED_PER_CALL, MAX_REDRIVEN_PER_CALL
+from groupqueue.core.calls.integrity import MAX_AUDITED_PER_CALL
+from groupqueue.core.calls.operations import MAX_PURGED_PER_CALL
+from groupqueue.core.calls.publish import MAX_MESSAGES_PER_CALL
+from groupqueue.core.calls.worker import (
     MAX_BATCH,
-    MAX_DROPPED_PER_CALL,
-    MAX_ERROR_CHARACTERS,
     MAX_LEASES_PER_CALL,
-    MAX_MESSAGES_PER_CALL,
-    MAX_PURGED_PER_CALL,
-    MAX_REDRIVEN_PER_CALL,
     Preference,
-    Settled,
-    Settlement,
-    chunked,
-    to_milliseconds,
-    to_single_line,
-    truncate_for_storage,
     validate_min_priority,
 )
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, Leased
+from groupqueue.core.settlements import Settled
+from groupqueue.core.text_formatting import (
+    MAX_ERROR_CHARACTERS,
+    to_single_line,
+    truncate_for_storage,
+)
+from groupqueue.core.validators import to_milliseconds
 from groupqueue.exceptions import InvalidArgument, StaleLease
 from tests.table_rows import row
 
@@ -47,15 +50,15 @@ def envelopes(count: int) -> list[Envelope]:
 
 def test_only_idempotent_script_calls_are_marked_as_repeatable():
     for call, repeatable in [
-        (calls.publish("p", envelopes(1), publisher="me", sequence=1), True),
-        (calls.ack("p", LEASE), True),
-        (calls.nack("p", LEASE), True),
-        (calls.settle("p", Settlement.ack(LEASE)), True),
-        (calls.renew("p", [LEASE], visibility_ms=1), True),
-        (calls.recover("p", "w", after_token=0), True),
+        (calls.publish.publish("p", envelopes(1), publisher="me", sequence=1), True),
+        (calls.worker.ack("p", LEASE), True),
+        (calls.worker.nack("p", LEASE), True),
+        (calls.worker.settle("p", Settlement.ack(LEASE)), True),
+        (calls.worker.renew("p", [LEASE], visibility_ms=1), True),
+        (calls.worker.recover("p", "w", after_token=0), True),
         # Retrying a claim would lease a second group and leave the first lease unused.
-        (calls.claim("p", "w", visibility_ms=1), False),
-        (calls.turn("p", "w", [], 1, visibility_ms=1), False),
+        (calls.worker.claim("p", "w", visibility_ms=1), False),
+        (calls.worker.turn("p", "w", [], 1, visibility_ms=1), False),
     ]:
         assert call.repeatable is repeatable
 
@@ -66,29 +69,34 @@ def test_only_idempotent_script_calls_are_marked_as_repeatable():
 def test_script_calls_reject_out_of_range_counts():
     for count in [0, MAX_MESSAGES_PER_CALL + 1]:
         with row(count), pytest.raises(InvalidArgument, match=str(count)):
-            calls.publish("p", envelopes(count), publisher="me", sequence=1)
+            calls.publish.publish("p", envelopes(count), publisher="me", sequence=1)
 
     for count in [0, MAX_LEASES_PER_CALL + 1]:
         with row(count), pytest.raises(InvalidArgument, match=str(count)):
-            calls.renew("p", [LEASE] * count, visibility_ms=1)
+            calls.worker.renew("p", [LEASE] * count, visibility_ms=1)
 
     for settled, want in [(0, -1), (0, 401), (401, 0)]:
         with row(settled, want), pytest.raises(InvalidArgument, match="400"):
-            calls.turn("p", "w", [Settlement.ack(LEASE)] * settled, want, visibility_ms=1)
+            calls.worker.turn("p", "w", [Settlement.ack(LEASE)] * settled, want, visibility_ms=1)
 
     for batch in [0, -1, MAX_BATCH + 1]:
         with row(batch), pytest.raises(InvalidArgument, match=r"batch .*1 to 1000"):
-            calls.turn("p", "w", [], 1, visibility_ms=1, batch=batch)
+            calls.worker.turn("p", "w", [], 1, visibility_ms=1, batch=batch)
 
     for maximum, build in [
-        (100, lambda count: calls.purge("p", ["group"] * count)),
-        (100, lambda count: calls.redrive("p", [ENTRY] * count)),
-        (500, lambda count: calls.drop("p", [ENTRY] * count)),
-        (500, lambda count: calls.agenda("p", 0, count, len)),
-        (500, lambda count: calls.peek("p", "group", 0, count, len)),
-        (500, lambda count: calls.letters("p", "-", "+", count, newest_first=False, decode=len)),
-        (200, lambda count: calls.inspect("p", count, len)),
-        (200, lambda count: calls.held("p", "0", count, len)),
+        (100, lambda count: calls.operations.purge("p", ["group"] * count)),
+        (100, lambda count: calls.dead_letters.redrive("p", [ENTRY] * count)),
+        (500, lambda count: calls.dead_letters.drop("p", [ENTRY] * count)),
+        (500, lambda count: calls.scheduling.agenda("p", 0, count, len)),
+        (500, lambda count: calls.inspection.peek("p", "group", 0, count, len)),
+        (
+            500,
+            lambda count: calls.dead_letters.letters(
+                "p", "-", "+", count, newest_first=False, decode=len
+            ),
+        ),
+        (200, lambda count: calls.inspection.inspect("p", count, len)),
+        (200, lambda count: calls.inspection.held("p", "0", count, len)),
     ]:
         with row(maximum, build):
             for count in (1, maximum):
@@ -103,14 +111,14 @@ def test_script_calls_stay_within_the_argument_limit_of_managed_redis():
     names = [str(number) for number in range(500)]
     retries = [Settlement.retry(LEASE, 1, "boom")] * MAX_LEASES_PER_CALL
     for call in (
-        calls.publish("p", envelopes(MAX_MESSAGES_PER_CALL), publisher="me", sequence=1),
-        calls.publish("p", with_options, publisher="me", sequence=1, max_group_depth=1),
-        calls.turn("p", "w", retries, 1, visibility_ms=1),
-        calls.renew("p", [LEASE] * MAX_LEASES_PER_CALL, visibility_ms=1),
-        calls.purge("p", names[:MAX_PURGED_PER_CALL]),
-        calls.redrive("p", names[:MAX_REDRIVEN_PER_CALL]),
-        calls.drop("p", names[:MAX_DROPPED_PER_CALL]),
-        calls.audit("p", "list", names[:MAX_AUDITED_PER_CALL]),
+        calls.publish.publish("p", envelopes(MAX_MESSAGES_PER_CALL), publisher="me", sequence=1),
+        calls.publish.publish("p", with_options, publisher="me", sequence=1, max_group_depth=1),
+        calls.worker.turn("p", "w", retries, 1, visibility_ms=1),
+        calls.worker.renew("p", [LEASE] * MAX_LEASES_PER_CALL, visibility_ms=1),
+        calls.operations.purge("p", names[:MAX_PURGED_PER_CALL]),
+        calls.dead_letters.redrive("p", names[:MAX_REDRIVEN_PER_CALL]),
+        calls.dead_letters.drop("p", names[:MAX_DROPPED_PER_CALL]),
+        calls.integrity.audit("p", "list", names[:MAX_AUDITED_PER_CALL]),
     ):
         # The four extra arguments are EVALSHA, the SHA, the key count and the key.
         assert 4 + len(call.arguments) <= 3999, call.script
@@ -125,7 +133,7 @@ def test_out_of_range_tier_preference_is_rejected():
         Preference(preferred=-1),
     ]:
         with row(preference), pytest.raises(InvalidArgument):
-            calls.turn("p", "w", [], 1, visibility_ms=1, preference=preference)
+            calls.worker.turn("p", "w", [], 1, visibility_ms=1, preference=preference)
 
 
 def test_to_milliseconds_converts_seconds_and_rejects_invalid_values():
@@ -190,7 +198,7 @@ def test_settlement_encodes_number_of_handled_messages_and_batch_size():
         Settlement.dead(LEASE._replace(rest=(Leased(b"1" * 58),)), "why", done=2),
     ]:
         with row(settlement), pytest.raises(InvalidArgument, match="'done' must be"):
-            calls.turn("p", "w", [settlement], 0, visibility_ms=1)
+            calls.worker.turn("p", "w", [settlement], 0, visibility_ms=1)
 
 
 def test_errors_are_truncated_and_sanitized():
@@ -212,7 +220,7 @@ def test_line_breaks_are_removed_from_reasons():
         assert to_single_line(reason) == "no such order: 17"
         assert Settlement.halt(LEASE, reason, reason)[2:4] == ("no such order: 17", reason)
         assert Settlement.dead(LEASE, reason, reason)[2:4] == ("no such order: 17", reason)
-        assert calls.pause("p", "g", reason).arguments[1] == "no such order: 17"
+        assert calls.operations.pause("p", "g", reason).arguments[1] == "no such order: 17"
 
 
 def test_chunked_splits_items_into_chunks_of_given_size():
@@ -224,35 +232,35 @@ def test_chunked_splits_items_into_chunks_of_given_size():
 
 
 def test_decode_simple_replies():
-    call = calls.publish("p", envelopes(2), publisher="me", sequence=1)
+    call = calls.publish.publish("p", envelopes(2), publisher="me", sequence=1)
 
     assert call.decode([b"ok", 2]) == {}
     assert call.decode([b"repeated"]) == {}
 
-    call = calls.claim("p", "w", visibility_ms=1)
+    call = calls.worker.claim("p", "w", visibility_ms=1)
 
     assert call.decode([[[b"group-1", b"7001", 2, b"1 1796007991000", b"3", ELEMENT]], 0]) == LEASE
     assert call.decode([[], -1]) is None
 
-    assert calls.ack("p", LEASE).decode([b"ok", 3]) == 3
-    assert calls.nack("p", LEASE).decode([b"ok", 4]) == 4
-    assert calls.settle("p", Settlement.ack(LEASE)).decode([[b"ok", 5], [], -1]) == 5
+    assert calls.worker.ack("p", LEASE).decode([b"ok", 3]) == 3
+    assert calls.worker.nack("p", LEASE).decode([b"ok", 4]) == 4
+    assert calls.worker.settle("p", Settlement.ack(LEASE)).decode([[b"ok", 5], [], -1]) == 5
 
-    assert calls.recover("p", "w", after_token=1).decode([b"17", 3]) == ("17", 3)
-    assert calls.adopt("p", ["orders.paid"]).decode([b"17", 3]) == ("17", 3)
-    assert calls.pause("p", "g", "").decode([b"ok"]) is True
-    assert calls.pause("p", "g", "").decode([b"already"]) is False
-    assert calls.resume("p", "g").decode([b"ok", b"halted"]) is True
-    assert calls.resume("p", "g").decode([b"not paused"]) is False
-    assert calls.skip("p", "g", "id").decode([b"leased"]) == "leased"
-    heartbeat = calls.heartbeat("p", "w", {"pid": 1}, kept_ms=1)
+    assert calls.worker.recover("p", "w", after_token=1).decode([b"17", 3]) == ("17", 3)
+    assert calls.worker.adopt("p", ["orders.paid"]).decode([b"17", 3]) == ("17", 3)
+    assert calls.operations.pause("p", "g", "").decode([b"ok"]) is True
+    assert calls.operations.pause("p", "g", "").decode([b"already"]) is False
+    assert calls.operations.resume("p", "g").decode([b"ok", b"halted"]) is True
+    assert calls.operations.resume("p", "g").decode([b"not paused"]) is False
+    assert calls.dead_letters.skip("p", "g", "id").decode([b"leased"]) == "leased"
+    heartbeat = calls.worker.heartbeat("p", "w", {"pid": 1}, kept_ms=1)
     reply = heartbeat.decode([b"ok", b"1", 4, 2, 0, [b"job"], b"5 0 9", 7])
     assert reply == (1, 4, 2, 0, ["job"], 1, (), (), "5 0 9", 7)
-    assert calls.depart("p", "w").decode([b"ok", 7]) == 7
+    assert calls.worker.depart("p", "w").decode([b"ok", 7]) == 7
 
 
 def test_decode_fetch_reply():
-    call = calls.turn("p", "w", [], 1, visibility_ms=1)
+    call = calls.worker.turn("p", "w", [], 1, visibility_ms=1)
 
     result = call.decode(
         [
@@ -274,9 +282,9 @@ def test_lease_crash_count_is_derived_from_deliveries_and_failures():
 
 def test_rejected_settlement_raises_stale_lease():
     for call, wrapped in [
-        (calls.ack("p", LEASE), False),
-        (calls.nack("p", LEASE), False),
-        (calls.settle("p", Settlement.release(LEASE)), True),
+        (calls.worker.ack("p", LEASE), False),
+        (calls.worker.nack("p", LEASE), False),
+        (calls.worker.settle("p", Settlement.release(LEASE)), True),
     ]:
         for status in ["stale", "moved"]:
             with row(call, wrapped, status):
@@ -292,7 +300,24 @@ def test_rejected_settlement_raises_stale_lease():
 def test_renew_returns_lost_leases():
     other = LEASE._replace(group="other")
 
-    assert calls.renew("p", [LEASE, other], visibility_ms=1).decode([b"ok", b"stale"]) == [other]
+    assert calls.worker.renew("p", [LEASE, other], visibility_ms=1).decode([b"ok", b"stale"]) == [
+        other
+    ]
 
     with pytest.raises(ValueError, match="zip"):
-        calls.renew("p", [LEASE], visibility_ms=1).decode([b"ok", b"ok"])
+        calls.worker.renew("p", [LEASE], visibility_ms=1).decode([b"ok", b"ok"])
+
+
+def test_each_script_has_a_builder_in_the_module_named_after_its_folder():
+    folders = [path for path in (resources.files("groupqueue") / "lua").iterdir() if path.is_dir()]
+
+    assert {module.name for module in pkgutil.iter_modules(calls.__path__)} == {
+        folder.name for folder in folders
+    }
+    for folder in folders:
+        module = getattr(calls, folder.name)
+        scripts = {path.name.removesuffix(".lua") for path in folder.iterdir()}
+        # `publish()` builds the call to publish_with.lua too.
+        for script in scripts - {"publish_with"}:
+            if not script.startswith("_"):
+                assert getattr(module, script).__module__ == module.__name__

@@ -40,8 +40,8 @@ def _run_all_scripts(transport: RedisTransport) -> None:
     lease = transport.claim("worker", 30)
     assert lease is not None
     transport.renew([lease], 30)
-    transport.perform(calls.record(prefix, lease, "RUNNING", kept_ms=1000))
-    assert transport.perform(calls.result(prefix, lease.id))
+    transport.perform(calls.tasks.record(prefix, lease, "RUNNING", kept_ms=1000))
+    assert transport.perform(calls.tasks.result(prefix, lease.id))
     transport.nack(lease)
     for _ in range(2):
         result = transport.fetch("worker", [], 1, visibility=30)
@@ -53,34 +53,38 @@ def _run_all_scripts(transport: RedisTransport) -> None:
     assert lease is not None
     transport.settle(Settlement.dead(lease, "reason"))
     message_id = transport.publish("e", b"payload")
-    transport.perform(calls.pause(prefix, "e", "reason"))
-    transport.perform(calls.skip(prefix, "e", message_id))
-    transport.perform(calls.resume(prefix, "e"))
+    transport.perform(calls.operations.pause(prefix, "e", "reason"))
+    transport.perform(calls.dead_letters.skip(prefix, "e", message_id))
+    transport.perform(calls.operations.resume(prefix, "e"))
     _run_integrity_scripts(transport)
     _run_operator_scripts(transport)
     _run_flow_control_scripts(transport)
     later = EnvelopeOptions(due="+60000", hold=True, dedup_key="key", dedup_ms=1000)
     scheduled = Envelope("0" * 32, "f", 0, b"payload", later)
     transport.publish_envelopes([scheduled, scheduled._replace(options=None)])
-    transport.perform(calls.agenda(prefix, 0, 10, lambda reply: reply))
-    transport.perform(calls.reschedule(prefix, scheduled.id, "+70000"))
-    transport.perform(calls.cancel(prefix, scheduled.id))
-    transport.perform(calls.heartbeat(prefix, "worker", {"pid": 1}, kept_ms=1000))
-    transport.perform(calls.inspect(prefix, 10, lambda reply: reply))
-    transport.perform(calls.errors(prefix, "0", 10, lambda reply: reply))
-    transport.perform(calls.find(prefix, "prio", "0", 10, pattern=b"*", text="a", limit=10))
-    transport.perform(calls.rank(prefix, "messages", "0", 10, 10))
-    transport.perform(calls.describe(prefix, ["a"]))
+    transport.perform(calls.scheduling.agenda(prefix, 0, 10, lambda reply: reply))
+    transport.perform(calls.scheduling.reschedule(prefix, scheduled.id, "+70000"))
+    transport.perform(calls.scheduling.cancel(prefix, scheduled.id))
+    transport.perform(calls.worker.heartbeat(prefix, "worker", {"pid": 1}, kept_ms=1000))
+    transport.perform(calls.inspection.inspect(prefix, 10, lambda reply: reply))
+    transport.perform(calls.inspection.errors(prefix, "0", 10, lambda reply: reply))
+    transport.perform(
+        calls.inspection.find(prefix, "prio", "0", 10, pattern=b"*", text="a", limit=10)
+    )
+    transport.perform(calls.inspection.rank(prefix, "messages", "0", 10, 10))
+    transport.perform(calls.inspection.describe(prefix, ["a"]))
     for source in ("moment", "prio"):
-        transport.perform(calls.locate(prefix, source, "0", 10, message_id="0", since_ms=0))
-    transport.perform(calls.depart(prefix, "worker"))
+        transport.perform(
+            calls.inspection.locate(prefix, source, "0", 10, message_id="0", since_ms=0)
+        )
+    transport.perform(calls.worker.depart(prefix, "worker"))
     transport.wait_for_wakeup(0.01)
 
 
 def _run_flow_control_scripts(transport: RedisTransport) -> None:
     prefix = transport.prefix
     for group in ("", "slow"):
-        transport.perform(calls.rate(prefix, group, "1000 2"))
+        transport.perform(calls.operations.rate(prefix, group, "1000 2"))
     for _ in range(3):
         transport.publish("slow", b"payload")
     result = transport.fetch("worker", [], 9, visibility=30)
@@ -88,12 +92,12 @@ def _run_flow_control_scripts(transport: RedisTransport) -> None:
     transport.settle(Settlement.dead_group(slow, "reason"))
     while transport.client.exists(f"{prefix}:doomed"):
         transport.fetch("worker", [], 1, visibility=30)
-    transport.perform(calls.rate(prefix, "slow", ""))
-    transport.perform(calls.rate(prefix, "", ""))
-    transport.perform(calls.stop(prefix, "reason"))
-    transport.perform(calls.start(prefix))
-    transport.perform(calls.trim(prefix, max_age_ms=1, max_count=1))
-    transport.perform(calls.trim(prefix, max_age_ms=1, max_count=None))
+    transport.perform(calls.operations.rate(prefix, "slow", ""))
+    transport.perform(calls.operations.rate(prefix, "", ""))
+    transport.perform(calls.operations.stop(prefix, "reason"))
+    transport.perform(calls.operations.start(prefix))
+    transport.perform(calls.dead_letters.trim(prefix, max_age_ms=1, max_count=1))
+    transport.perform(calls.dead_letters.trim(prefix, max_age_ms=1, max_count=None))
 
 
 def _run_integrity_scripts(transport: RedisTransport) -> None:
@@ -101,11 +105,11 @@ def _run_integrity_scripts(transport: RedisTransport) -> None:
     prefix = transport.prefix
     transport.client.hset(f"{prefix}:prio", "d", "high")
     for source in ("own", "keys", "prio", "ready:0", "scheduled", "dead"):
-        transport.perform(calls.survey(prefix, source))
+        transport.perform(calls.integrity.survey(prefix, source))
     for kind in ("group", "list", "message", "letter", "queue"):
-        transport.perform(calls.audit(prefix, kind, ["0-1"]))
+        transport.perform(calls.integrity.audit(prefix, kind, ["0-1"]))
     for kind in ("group", "message", "key", "queue"):
-        transport.perform(calls.repair(prefix, kind, ["d"]))
+        transport.perform(calls.integrity.repair(prefix, kind, ["d"]))
     assert not doctor.check_transport(transport)
 
 
@@ -114,26 +118,28 @@ def _run_operator_scripts(transport: RedisTransport) -> None:
     prefix = transport.prefix
     for newest_first in (True, False):
         first, last = ("+", "-") if newest_first else ("-", "+")
-        call = calls.letters(prefix, first, last, 9, newest_first=newest_first, decode=list)
+        call = calls.dead_letters.letters(
+            prefix, first, last, 9, newest_first=newest_first, decode=list
+        )
         entries = [entry.decode() for entry, _ in transport.perform(call)[1]]
     assert len(entries) == 2
-    assert transport.perform(calls.redrive(prefix, entries[:1])) == 1
-    assert transport.perform(calls.drop(prefix, entries[1:])) == 1
-    assert transport.perform(calls.set_tier(prefix, "d", 3)).is_known
-    transport.perform(calls.peek(prefix, "d", 0, 9, list))
+    assert transport.perform(calls.dead_letters.redrive(prefix, entries[:1])) == 1
+    assert transport.perform(calls.dead_letters.drop(prefix, entries[1:])) == 1
+    assert transport.perform(calls.operations.set_tier(prefix, "d", 3)).is_known
+    transport.perform(calls.inspection.peek(prefix, "d", 0, 9, list))
     assert transport.claim("worker", 30, 3) is not None
-    transport.perform(calls.explain(prefix, "d", list))
-    transport.perform(calls.scan_ids(prefix, "groups", [("d", "")]))
-    transport.perform(calls.move_history(prefix, b"9 60000 1", [(1, b"0")]))
-    transport.perform(calls.lookup(prefix, calls.FIRST_CURSORS))
-    transport.perform(calls.sample(prefix, 20, list))
-    transport.perform(calls.watch(prefix, [("d", "0" * 32)]))
-    transport.perform(calls.follow(prefix, [("d", "0" * 32)], list))
-    assert transport.perform(calls.release(prefix, "d"))
-    assert transport.perform(calls.purge(prefix, ["d"])).messages == 1
-    transport.perform(calls.note(prefix, {"verb": "purge", "target": "d"}))
-    transport.perform(calls.submit(prefix, "id", "to do"))
-    transport.perform(calls.advance(prefix, "id", "w", messages=[("d", "1")]))
-    transport.perform(calls.jobs(prefix, "id", "0", list))
-    transport.perform(calls.stop_job(prefix, "id"))
-    transport.perform(calls.actions(prefix, "d", "+", 9, list))
+    transport.perform(calls.inspection.explain(prefix, "d", list))
+    transport.perform(calls.inspection.scan_ids(prefix, "groups", [("d", "")]))
+    transport.perform(calls.history.move_history(prefix, b"9 60000 1", [(1, b"0")]))
+    transport.perform(calls.inspection.lookup(prefix, calls.inspection.FIRST_CURSORS))
+    transport.perform(calls.inspection.sample(prefix, 20, list))
+    transport.perform(calls.history.watch(prefix, [("d", "0" * 32)]))
+    transport.perform(calls.inspection.follow(prefix, [("d", "0" * 32)], list))
+    assert transport.perform(calls.operations.release(prefix, "d"))
+    assert transport.perform(calls.operations.purge(prefix, ["d"])).messages == 1
+    transport.perform(calls.operations.note(prefix, {"verb": "purge", "target": "d"}))
+    transport.perform(calls.operations.submit(prefix, "id", "to do"))
+    transport.perform(calls.operations.advance(prefix, "id", "w", messages=[("d", "1")]))
+    transport.perform(calls.operations.jobs(prefix, "id", "0", list))
+    transport.perform(calls.operations.stop_job(prefix, "id"))
+    transport.perform(calls.operations.actions(prefix, "d", "+", 9, list))

@@ -92,11 +92,14 @@ OPERATIONS: list[tuple[str, Step]] = [
     ("turn", lambda s: s.transport.fetch("worker", [], 1, visibility=30)),
     ("turn", lambda s: s.transport.fetch("worker", [], 0, visibility=30)),
     ("claim", lambda s: s.transport.claim("worker", 30)),
-    ("cancel", lambda s: s.perform(calls.cancel(s.keys.prefix, s.message))),
-    ("reschedule", lambda s: s.perform(calls.reschedule(s.keys.prefix, s.message, "+90000"))),
-    ("reschedule", lambda s: s.perform(calls.reschedule(s.keys.prefix, s.message, "1"))),
-    ("skip", lambda s: s.perform(calls.skip(s.keys.prefix, GROUP, s.message))),
-    ("purge", lambda s: s.perform(calls.purge(s.keys.prefix, [GROUP]))),
+    ("cancel", lambda s: s.perform(calls.scheduling.cancel(s.keys.prefix, s.message))),
+    (
+        "reschedule",
+        lambda s: s.perform(calls.scheduling.reschedule(s.keys.prefix, s.message, "+90000")),
+    ),
+    ("reschedule", lambda s: s.perform(calls.scheduling.reschedule(s.keys.prefix, s.message, "1"))),
+    ("skip", lambda s: s.perform(calls.dead_letters.skip(s.keys.prefix, GROUP, s.message))),
+    ("purge", lambda s: s.perform(calls.operations.purge(s.keys.prefix, [GROUP]))),
     (TIME_PASSES, Scenario.advance_time),
 ]
 

@@ -15,6 +15,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.keys import ShardKeys
 from groupqueue.core.messages import Lease
+from groupqueue.core.settlements import Outcome
 from groupqueue.exceptions import StaleLease
 from groupqueue.transport import scripts
 from tests.docs.transitions import PAGE, TIME_PASSES, Transitions, get_transitions
@@ -66,7 +67,9 @@ class Scenario:
     def blame(self) -> None:
         if lease := self.lease:
             prefix = self.keys.prefix
-            self.perform(calls.blame(prefix, lease.key, lease.token, lease.id, "run", error="boom"))
+            self.perform(
+                calls.worker.blame(prefix, lease.key, lease.token, lease.id, "run", error="boom")
+            )
 
     def dead_letter(self) -> None:
         self.settle(lambda lease: Settlement.dead(lease, "reason"))
@@ -76,7 +79,7 @@ class Scenario:
 
     def exhaust_rate_limit(self) -> None:
         """Set a rate limit of one message per hour, and use it up by handling one message."""
-        self.perform(calls.rate(self.keys.prefix, GROUP, "3600000000 1"))
+        self.perform(calls.operations.rate(self.keys.prefix, GROUP, "3600000000 1"))
         self.publish()
         self.claim()
         self.settle(Settlement.ack)
@@ -88,11 +91,15 @@ class Scenario:
             element = "f" * 32 + "1" * 13 + "0" * 13 + "payload"
             fields = {"group": GROUP, "tier": "0", "element": element}
             dead_letters = [(self.client.xadd(self.keys.named("dead"), fields), {})]
-        self.perform(calls.redrive(self.keys.prefix, [entry.decode() for entry, _ in dead_letters]))
+        self.perform(
+            calls.dead_letters.redrive(
+                self.keys.prefix, [entry.decode() for entry, _ in dead_letters]
+            )
+        )
 
     def drop(self) -> None:
         for entry, _ in self.client.xrange(self.keys.named("dead")):
-            self.perform(calls.drop(self.keys.prefix, [entry.decode()]))
+            self.perform(calls.dead_letters.drop(self.keys.prefix, [entry.decode()]))
 
     def advance_time(self) -> None:
         """Simulate the expiry of the current lease or backoff."""
@@ -146,40 +153,42 @@ class Scenario:
 
 
 def _pause(scenario: Scenario) -> None:
-    scenario.perform(calls.pause(scenario.keys.prefix, GROUP, "reason"))
+    scenario.perform(calls.operations.pause(scenario.keys.prefix, GROUP, "reason"))
 
 
 def _resume(scenario: Scenario) -> None:
-    scenario.perform(calls.resume(scenario.keys.prefix, GROUP))
+    scenario.perform(calls.operations.resume(scenario.keys.prefix, GROUP))
 
 
 def _set_tier(scenario: Scenario) -> None:
-    scenario.perform(calls.set_tier(scenario.keys.prefix, GROUP, 4))
+    scenario.perform(calls.operations.set_tier(scenario.keys.prefix, GROUP, 4))
 
 
 def _release(scenario: Scenario) -> None:
-    scenario.perform(calls.release(scenario.keys.prefix, GROUP))
+    scenario.perform(calls.operations.release(scenario.keys.prefix, GROUP))
 
 
 def _purge(scenario: Scenario) -> None:
-    scenario.perform(calls.purge(scenario.keys.prefix, [GROUP]))
+    scenario.perform(calls.operations.purge(scenario.keys.prefix, [GROUP]))
 
 
 def _lift_rate(scenario: Scenario) -> None:
-    scenario.perform(calls.rate(scenario.keys.prefix, GROUP, "none"))
+    scenario.perform(calls.operations.rate(scenario.keys.prefix, GROUP, "none"))
 
 
 def _adopt(scenario: Scenario) -> None:
-    scenario.perform(calls.adopt(scenario.keys.prefix, ["gone"]))
+    scenario.perform(calls.worker.adopt(scenario.keys.prefix, ["gone"]))
 
 
 def _trim(scenario: Scenario) -> None:
     # A negative maximum age makes every dead letter eligible for trimming.
-    scenario.perform(calls.trim(scenario.keys.prefix, max_age_ms=-60_000, max_count=None))
+    scenario.perform(
+        calls.dead_letters.trim(scenario.keys.prefix, max_age_ms=-60_000, max_count=None)
+    )
 
 
 def _skip(scenario: Scenario) -> None:
-    scenario.perform(calls.skip(scenario.keys.prefix, GROUP, scenario.head))
+    scenario.perform(calls.dead_letters.skip(scenario.keys.prefix, GROUP, scenario.head))
 
 
 Operation = tuple[str, Callable[[Scenario], object]]
@@ -281,7 +290,7 @@ def test_key_changes_are_documented_for_every_state_transition():
 
     assert triggers == {name for row in rows(PAGE, "Key changes") for name in coded(row[0])}
     assert {trigger.partition("/")[0] for trigger in triggers} <= set(scripts.names())
-    assert {trigger.partition("/")[2] for trigger in triggers} == {"", *get_args(calls.Outcome)}
+    assert {trigger.partition("/")[2] for trigger in triggers} == {"", *get_args(Outcome)}
 
 
 def _generate_cases(client: redis.Redis) -> Iterator[tuple[Scenario, Operation]]:

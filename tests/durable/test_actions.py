@@ -13,7 +13,7 @@ from django.db import OperationalError, connection, transaction
 
 from groupqueue import BulkJob, Delivery, Outgoing, handler, publish, publish_many
 from groupqueue.core import calls
-from groupqueue.core.inspection.group_and_message_details import ALL_DEAD_LETTERS
+from groupqueue.core.inspection.dead_letters import ALL_DEAD_LETTERS
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.durable.sweeping import sweep_shard
@@ -38,7 +38,7 @@ def publish_range(count: int, group: str = "group") -> list[str]:
 
 
 def needs_sweep() -> bool:
-    call = calls.changes(get_queue().prefix, KeptRows("default", "default").database)
+    call = calls.durable.changes(get_queue().prefix, KeptRows("default", "default").database)
     return get_queue().perform(call).needs_sweep
 
 
@@ -134,7 +134,9 @@ def test_trimmed_dead_letters_lose_their_rows() -> None:
     for message_id in publish_range(3):
         queue.skip("group", message_id)
 
-    assert queue.perform(calls.trim(queue.prefix, max_age_ms=3_600_000, max_count=1)) == 2
+    assert (
+        queue.perform(calls.dead_letters.trim(queue.prefix, max_age_ms=3_600_000, max_count=1)) == 2
+    )
     relay()
 
     assert (dead_payloads(), count_rows(), needs_sweep()) == ([2], (0, 1), False)
@@ -163,7 +165,10 @@ def test_edited_payload_is_restored(lose) -> None:
     run_until_empty(raise_errors=False)
 
     assert (
-        queue.perform(calls.edit(queue.prefix, "group", message_id, b'["t",0]', b'["t",7]')) == "ok"
+        queue.perform(
+            calls.operations.edit(queue.prefix, "group", message_id, b'["t",0]', b'["t",7]')
+        )
+        == "ok"
     )
     lose()
 
@@ -185,7 +190,7 @@ def test_held_message_is_restored_with_its_new_due_time(lose) -> None:
 def test_async_action_is_recorded(lose) -> None:
     queue, message_id = get_queue(), publish("t", 0, group="group", delay=3600)
 
-    assert async_to_sync(queue.aperform)(calls.cancel(queue.prefix, message_id)) == "ok"
+    assert async_to_sync(queue.aperform)(calls.scheduling.cancel(queue.prefix, message_id)) == "ok"
     lose()
 
     assert count_rows() == (0, 0)
@@ -231,7 +236,7 @@ def test_action_changes_nothing_if_the_database_is_unavailable() -> None:
 
 
 def test_large_redrive_does_not_pause_its_group_if_the_database_is_unavailable(monkeypatch) -> None:
-    monkeypatch.setattr(calls, "MAX_REDRIVEN_PER_CALL", 1)
+    monkeypatch.setattr(calls.dead_letters, "MAX_REDRIVEN_PER_CALL", 1)
     queue = get_queue()
     for message_id in publish_range(3)[:2]:
         queue.skip("group", message_id)
@@ -273,7 +278,7 @@ def test_bulk_job_waits_for_the_database_and_is_recorded(
     lose, monkeypatch, caplog, options, expected
 ) -> None:
     monkeypatch.setattr(bulk_jobs, "RETRY_SECONDS", 0.05)
-    monkeypatch.setattr(calls, "MAX_REDRIVEN_PER_CALL", 2)
+    monkeypatch.setattr(calls.dead_letters, "MAX_REDRIVEN_PER_CALL", 2)
     queue, service = get_queue(), bulk_jobs.BulkJobService("worker")
     for message_id in publish_range(4)[:3]:
         queue.skip("group", message_id)

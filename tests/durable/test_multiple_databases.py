@@ -10,7 +10,7 @@ from django.core.management import call_command
 from django.db import connections, transaction
 
 from groupqueue import Delivery, handler, publish
-from groupqueue.core.inspection.group_and_message_details import ALL_DEAD_LETTERS
+from groupqueue.core.inspection.dead_letters import ALL_DEAD_LETTERS
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox.models import KeptMessage
 from groupqueue.outbox.relay import TableRelay

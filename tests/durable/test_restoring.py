@@ -204,7 +204,7 @@ def test_new_rows_do_not_starve_the_restore_of_idle_groups(snapshots, monkeypatc
 
     def publish_a_page_first(*arguments: Any) -> Any:
         if not payloads() and len(pages) < 5:
-            pages.append(publish_range(calls.MAX_KEPT_PER_CALL, "busy"))
+            pages.append(publish_range(calls.durable.MAX_KEPT_PER_CALL, "busy"))
         return list_unchecked(*arguments)
 
     monkeypatch.setattr(KeptRows, "list_unchecked", publish_a_page_first)
@@ -480,7 +480,7 @@ def test_every_kind_of_removal_is_journalled(configure, default_client) -> None:
     run_until_empty()
 
     page = get_queue().perform(
-        calls.changes(get_queue().prefix, KeptRows("default", "default").database)
+        calls.durable.changes(get_queue().prefix, KeptRows("default", "default").database)
     )
     assert (page.length, page.needs_sweep) == (9, False)
 
@@ -499,7 +499,7 @@ def test_removal_by_an_older_worker_is_swept(default_client) -> None:
 
     assert count_rows() == (0, 1)
     database = KeptRows("default", "default").database
-    assert not get_queue().perform(calls.changes(get_queue().prefix, database)).needs_sweep
+    assert not get_queue().perform(calls.durable.changes(get_queue().prefix, database)).needs_sweep
 
 
 @ALL_DATABASES

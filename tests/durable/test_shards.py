@@ -66,7 +66,7 @@ def test_resharding_repeats_nothing_and_leaves_each_id_on_one_shard(
     get_transport().ack(get_transport().claim("worker", 60))
     ids = publish_many(Outgoing("t", number, group=MOVING) for number in range(3))
     scheduled = publish("t", "later", group=MOVING, delay=3600)
-    get_transport().perform(calls.skip(get_queue().prefix, MOVING, ids[0]))
+    get_transport().perform(calls.dead_letters.skip(get_queue().prefix, MOVING, ids[0]))
 
     reshard(2)
     configure(SHARDS=2)

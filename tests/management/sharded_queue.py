@@ -65,7 +65,7 @@ class ShardedQueue:
         self.queue.run(
             self.queue.shards.at(
                 shard,
-                lambda prefix: calls.heartbeat(
+                lambda prefix: calls.worker.heartbeat(
                     prefix, worker, {"pid": 1, **fields}, kept_ms=60_000
                 ),
             )

@@ -9,7 +9,7 @@ import pytest
 from django.utils import timezone
 
 from groupqueue.actions.bulk import describe_filter
-from groupqueue.core.inspection.group_and_message_details import DeadLetterFilter
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.management import arguments
 from tests.management.conftest import QueueHelper, run_cli
 from tests.table_rows import row

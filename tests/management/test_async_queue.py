@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from groupqueue import get_queue
-from groupqueue.core.inspection.group_and_message_details import DeadLetterFilter
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.operations.integrity import Fault
 from groupqueue.exceptions import InvalidArgument, InvalidMessage
 from groupqueue.queues import Queue

@@ -57,7 +57,9 @@ def test_log_is_filtered_by_group_and_trimmed(helper: QueueHelper) -> None:
     )
     helper.queue.log_action(unusual)
     for number in range(1500):
-        helper.transport.perform(calls.note(helper.queue.prefix, {"target": str(number)}))
+        helper.transport.perform(
+            calls.operations.note(helper.queue.prefix, {"target": str(number)})
+        )
 
     [entry] = helper.queue.audit_log(group=unusual.target)
 
@@ -136,7 +138,7 @@ def test_audit_log_counts_each_change_of_a_bulk_job_once(
     if failure:
         with pytest.raises(failure):
             execute_job(helper, job_id, "anna", pause=fail_halfway)
-        helper.transport.perform(calls.depart(helper.queue.prefix, "anna"))
+        helper.transport.perform(calls.worker.depart(helper.queue.prefix, "anna"))
     assert execute_job(helper, job_id, "bert", pause=acknowledge).state == "done"
 
     assert sum(entry.count or 0 for entry in helper.queue.audit_log()) == 5
@@ -162,8 +164,8 @@ def test_interrupted_bulk_action_logs_the_changes_made_so_far(
         return perform(self, call)
 
     monkeypatch.setattr(RedisTransport, "perform", fail_second_step)
-    monkeypatch.setattr(calls, "MAX_DROPPED_PER_CALL", 1)
-    monkeypatch.setattr(calls, "MAX_REDRIVEN_PER_CALL", 1)
+    monkeypatch.setattr(calls.dead_letters, "MAX_DROPPED_PER_CALL", 1)
+    monkeypatch.setattr(calls.dead_letters, "MAX_REDRIVEN_PER_CALL", 1)
 
     assert run_cli(verb, "--all", *(["--yes"] if verb == "drop" else [])).code == code
     assert [(entry.action, entry.count) for entry in helper.queue.audit_log()] == [(verb, 1)]

@@ -14,7 +14,7 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.group_and_message_details import ALL_DEAD_LETTERS, DeadLetterFilter
+from groupqueue.core.inspection.dead_letters import ALL_DEAD_LETTERS, DeadLetterFilter
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
 from groupqueue.core.operations.bulk_runner import run_job
 from groupqueue.core.operations.halted_group_search import ALL_HALTED, HaltFilter
@@ -29,7 +29,7 @@ DROP = BulkJob(kind="drop", filter=ALL_DEAD_LETTERS)
 
 def send_heartbeat(helper: QueueHelper, worker: str) -> list[str]:
     """Send a heartbeat and return the ids of the jobs offered to the worker."""
-    call = calls.heartbeat(helper.queue.prefix, worker, {"pid": 1}, kept_ms=60_000)
+    call = calls.worker.heartbeat(helper.queue.prefix, worker, {"pid": 1}, kept_ms=60_000)
     return list(helper.transport.perform(call).jobs)
 
 
@@ -158,7 +158,7 @@ def test_job_is_taken_over_after_worker_dies(helper: QueueHelper) -> None:
     assert send_heartbeat(helper, "bert") == []
     # Worker "anna" still owns the job.
     assert execute_job(helper, job_id, "bert").state == "running"
-    helper.transport.perform(calls.depart(helper.queue.prefix, "anna"))
+    helper.transport.perform(calls.worker.depart(helper.queue.prefix, "anna"))
     assert send_heartbeat(helper, "bert") == [job_id]
 
     def pause(_: float) -> None:

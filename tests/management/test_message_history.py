@@ -185,7 +185,7 @@ def test_history_records_each_accepted_acknowledgement_once(helper: QueueHelper)
 
     for _ in range(2):  # Simulate a retry after a lost reply.
         helper.queue.perform(
-            calls.turn(config.prefix, "w", acks, 0, visibility_ms=1, history=history)
+            calls.worker.turn(config.prefix, "w", acks, 0, visibility_ms=1, history=history)
         )
 
     recorded = sorted(entry.key[1].decode() for entry in split_pages(stored_pages(helper)))
@@ -234,7 +234,7 @@ def test_history_omits_entries_older_than_the_age_limit(helper: QueueHelper) -> 
         for age in (9000, 4000, 10)
     )
     pages = [(ancient.time_us, encode_page([ancient])), (new.time_us, encode_page([old, new]))]
-    helper.queue.perform(calls.move_history(helper.queue.prefix, b"9 99999 1", pages))
+    helper.queue.perform(calls.history.move_history(helper.queue.prefix, b"9 99999 1", pages))
     run_until_empty()
 
     [entry], since, _ = helper.queue.history("a")

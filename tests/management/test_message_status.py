@@ -137,8 +137,10 @@ def test_status_of_redriven_batch_survives_resharding(helper: QueueHelper, setti
     messages = [(group, message.id) for message in queue.peek(group).messages]
     reshard(2)
     prefix = queue.shards.prefix(1)
-    [lease] = queue.perform(calls.turn(prefix, "w", [], 1, visibility_ms=60_000, batch=3)).leases
-    queue.perform(calls.settle(prefix, Settlement.ack(lease, 2)))
+    [lease] = queue.perform(
+        calls.worker.turn(prefix, "w", [], 1, visibility_ms=60_000, batch=3)
+    ).leases
+    queue.perform(calls.worker.settle(prefix, Settlement.ack(lease, 2)))
     queue.purge(group)
 
     assert [status.state for status in queue.message_statuses(messages)] == [

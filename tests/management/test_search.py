@@ -7,8 +7,8 @@ import pytest
 from groupqueue import Outgoing, publish, publish_many
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection import group_ranking
-from groupqueue.core.inspection.group_and_id_search import SearchResult
 from groupqueue.core.inspection.group_ranking import Order, RankedGroups
+from groupqueue.core.inspection.search import SearchResult
 from groupqueue.core.operations import error_summary
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.exceptions import InvalidArgument

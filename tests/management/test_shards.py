@@ -14,7 +14,7 @@ from groupqueue import Outgoing, get_queue, publish, publish_many
 from groupqueue.core import calls
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.inspection import cross_shard_pagination
-from groupqueue.core.inspection.group_and_message_details import DeadLetterFilter
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
@@ -72,7 +72,7 @@ def test_totals_are_summed_and_workers_deduplicated(sharded: ShardedQueue) -> No
         sharded.send_heartbeat("anna", shard)
     sharded.send_heartbeat("ben", 1)
     work = [("note", TopicStats({"handled": 2, 40: 2}))]
-    queue.run(queue.shards.each(lambda prefix: calls.report(prefix, work)))
+    queue.run(queue.shards.each(lambda prefix: calls.worker.report(prefix, work)))
 
     snapshot, trend = queue.snapshot(limit=2), queue.trend()
 
@@ -197,8 +197,8 @@ def test_dead_letter_moved_to_another_shard_keeps_its_original_timestamp(
 
 def acknowledge_next(sharded: ShardedQueue, shard: int) -> None:
     prefix = sharded.queue.shards.prefix(shard)
-    if lease := sharded.queue.perform(calls.claim(prefix, "w", visibility_ms=60_000)):
-        sharded.queue.perform(calls.ack(prefix, lease))
+    if lease := sharded.queue.perform(calls.worker.claim(prefix, "w", visibility_ms=60_000)):
+        sharded.queue.perform(calls.worker.ack(prefix, lease))
 
 
 def test_redrive_job_spans_shards(sharded: ShardedQueue) -> None:
@@ -304,7 +304,7 @@ def test_stop_applies_to_available_shards_when_one_is_unavailable(
 def test_commands_and_metrics_report_each_shard(sharded: ShardedQueue) -> None:
     publish_many([Outgoing("note", 1, group=GROUPS[2])] * 7)
     queue = sharded.queue
-    queue.run(queue.shards.at(1, lambda prefix: calls.stop(prefix, "")))
+    queue.run(queue.shards.at(1, lambda prefix: calls.operations.stop(prefix, "")))
 
     assert [shard["messages"] for shard in run_cli("stats", "--json").document["shards"]] == [
         0,

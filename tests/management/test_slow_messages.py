@@ -19,9 +19,9 @@ def snooze(helper: QueueHelper, *, hours_ago: int = 0, delay: int = 0) -> None:
     helper.client.zincrby(f"{helper.queue.prefix}:snoozed", -hours_ago * 3_600_000, member)
 
 
-def beat(helper: QueueHelper, *running: tuple[str, str, float]) -> calls.Heartbeat:
+def beat(helper: QueueHelper, *running: tuple[str, str, float]) -> calls.worker.Heartbeat:
     fields = {"running": encode_running(running)}
-    call = calls.heartbeat(helper.queue.prefix, "worker-1", fields, kept_ms=60_000)
+    call = calls.worker.heartbeat(helper.queue.prefix, "worker-1", fields, kept_ms=60_000)
     return helper.transport.perform(call)
 
 

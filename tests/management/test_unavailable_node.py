@@ -12,7 +12,7 @@ from django.test import Client, override_settings
 from redis.crc import key_slot
 
 from groupqueue import get_queue, handler, handlers, publish
-from groupqueue.core.inspection.group_and_message_details import DeadLetterFilter
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.shard_layout import Layout
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.connections import new_transport

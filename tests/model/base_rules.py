@@ -299,7 +299,7 @@ class BaseRules(RuleBasedStateMachine):
             self._record_call(call)
 
     def _pause_group(self, name: str, *, lose_reply: bool = False) -> None:
-        call = calls.pause(self.prefix, name, "maintenance")
+        call = calls.operations.pause(self.prefix, name, "maintenance")
         self._assert_applied_once(call, self.model.pause(name), lose_reply=lose_reply)
 
     def _assert_applied_per_send(

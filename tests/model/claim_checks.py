@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from groupqueue.core.calls import FetchResult, Preference, RemovedMessage
+from groupqueue.core.calls import FetchResult
+from groupqueue.core.calls.worker import Preference, RemovedMessage
 from groupqueue.core.messages import Lease
 from tests.model.queue_model import QueueModel
 from tests.model.state import DAY_MS, ActiveLease, Group, Message, get_lease_key

@@ -19,7 +19,7 @@ class CoalescingRules(WorkerRules):
         """Coalesce a leased group's messages by removing the superseded ones."""
         model, lease = self.model, self._pick_lease(target_index)
         group = model.get_leased_group(lease)
-        reply = self._supersede(calls.Survivor(lease, 0, position))
+        reply = self._supersede(calls.worker.Survivor(lease, 0, position))
         if not group or not group.lease:
             assert reply == ("stale", [])
             return
@@ -40,8 +40,8 @@ class CoalescingRules(WorkerRules):
             survivor = lease.of(reply.messages[-1])._replace(
                 is_alone=lease.is_alone, deliveries=1 + target_index % 2
             )
-            assert self._supersede(calls.Survivor(survivor, count, 0)) == ("ok", [])
-            assert self._supersede(calls.Survivor(survivor, count, 0)) == ("moved", [])
+            assert self._supersede(calls.worker.Survivor(survivor, count, 0)) == ("ok", [])
+            assert self._supersede(calls.worker.Survivor(survivor, count, 0)) == ("moved", [])
             model._remove_messages(group, count)
             model.counts.update(superseded=count, delivered=count, acked=count)
             group.deliveries = survivor.deliveries
@@ -56,18 +56,18 @@ class CoalescingRules(WorkerRules):
         if lease.group in self.model.widths or (group and any(m.expires for m in group.messages)):
             return
         self.redis.delete(self._key("gathering:", lease.group))
-        window = calls.Window(f"topic-{lease.token}", DAY_MS, size)
-        call = calls.open_windows(self.prefix, window, [lease], rates=self._get_rates())
+        window = calls.worker.Window(f"topic-{lease.token}", DAY_MS, size)
+        call = calls.worker.open_windows(self.prefix, window, [lease], rates=self._get_rates())
         [is_released] = self.transport.perform(call)
         assert is_released == bool(group and not 0 < size <= len(group.messages))
         if is_released and group and group.lease:
             self._refund(group, group.lease.size)
             self.model.release_lease(group)
-            self.transport.perform(calls.sweep_windows(self.prefix, window._replace(size=2)))
+            self.transport.perform(calls.worker.sweep_windows(self.prefix, window._replace(size=2)))
             self.model.requeue(group, is_parked=len(group.messages) < 2)
 
-    def _supersede(self, survivor: calls.Survivor) -> calls.Candidates:
-        call = calls.supersede(self.prefix, [survivor], rates=self._get_rates())
+    def _supersede(self, survivor: calls.worker.Survivor) -> calls.worker.Candidates:
+        call = calls.worker.supersede(self.prefix, [survivor], rates=self._get_rates())
         return self.transport.perform(call)[0]
 
     def _refund(self, group: Group, count: int) -> None:

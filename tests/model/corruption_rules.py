@@ -10,7 +10,8 @@ from collections.abc import Callable
 from typing import Any
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Preference, Settlement
+from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.worker import Preference
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Lease
 from tests.model.base_rules import NO_TIER, WORKERS, choices, pick, step
@@ -240,7 +241,9 @@ class CorruptionRules(WorkerRules):
     def _add_stray_slot(self, subgroup: Group) -> None:
         self.redis.zadd(self._key("places:", subgroup.name), {EMPTY_GROUP: 1})
         kind = f"places:{subgroup.name}"
-        faults = self.transport.perform(calls.repair(self.prefix, kind, [EMPTY_GROUP])).faults
+        faults = self.transport.perform(
+            calls.integrity.repair(self.prefix, kind, [EMPTY_GROUP])
+        ).faults
         assert [fault.code for fault in faults] == ["stray-place"]
 
     # Malformed and duplicate messages
@@ -267,7 +270,7 @@ class CorruptionRules(WorkerRules):
         self.redis.execute_command("XSETID", dead, MAX_STREAM_ID)
         reason = pick(("dead", "dead_group"), lease.token)
         settlement = Settlement(reason, lease, "max_attempts", "boom", 0)
-        self.transport.perform(calls.settle(self.prefix, settlement))
+        self.transport.perform(calls.worker.settle(self.prefix, settlement))
         group = self.model.get_leased_group(lease)
         assert group
         error = to_text(self.redis.hget(self._key("errors"), self._member(group)) or b"")
@@ -360,7 +363,7 @@ class CorruptionRules(WorkerRules):
     def _persist_publisher_key(self, _: int) -> None:
         name = "publisher:publisher"
         self.redis.persist(self._key(name))
-        [fault] = self.transport.perform(calls.repair(self.prefix, "key", [name])).faults
+        [fault] = self.transport.perform(calls.integrity.repair(self.prefix, "key", [name])).faults
         assert fault.code == "no-expiry"
         assert 0 < self.redis.pttl(self._key(name)) <= HOUR_MS
         self.redis.pexpire(self._key(name), TTL_MS["publisher"])
@@ -425,19 +428,19 @@ class CorruptionRules(WorkerRules):
 
     def _assert_detected(self, kind: str, name: str, code: str) -> None:
         """Assert that `audit` reports a fault that cannot be repaired automatically."""
-        faults = self.transport.perform(calls.audit(self.prefix, kind, [name])).faults
+        faults = self.transport.perform(calls.integrity.audit(self.prefix, kind, [name])).faults
         assert code in [fault.code for fault in faults], f"{name!r}: {faults}"
 
     def _assert_repaired(self, kind: str, name: str, *codes: str) -> None:
         """Assert that `audit` reports exactly these faults and that `repair` fixes them."""
-        faults = self.transport.perform(calls.audit(self.prefix, kind, [name])).faults
+        faults = self.transport.perform(calls.integrity.audit(self.prefix, kind, [name])).faults
         # A subgroup with a wrong score may also have an inconsistent slot state.
         actual = [fault.code for fault in faults if fault.code != "no-place" or "no-place" in codes]
         assert actual == [*codes], f"{name!r}: {faults}"
-        repaired = self.transport.perform(calls.repair(self.prefix, kind, [name])).faults
+        repaired = self.transport.perform(calls.integrity.repair(self.prefix, kind, [name])).faults
         repaired_codes = [fault.code for fault in repaired]
         assert repaired_codes == [fault.code for fault in faults], (
             f"found {faults} but repaired {repaired}"
         )
-        remaining = self.transport.perform(calls.audit(self.prefix, kind, [name])).faults
+        remaining = self.transport.perform(calls.integrity.audit(self.prefix, kind, [name])).faults
         assert remaining == [], f"faults remain after the repair: {remaining}"

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.inspection.group_and_id_search import find
 from groupqueue.core.inspection.group_ranking import rank_groups
+from groupqueue.core.inspection.search import find
 from groupqueue.core.operations.integrity import audit_queue, repair_queue
 from groupqueue.core.shard_router import Shards
 from tests.model.base_rules import BaseRules, choices, step
@@ -54,7 +54,7 @@ class InspectionRules(BaseRules):
         model = self.model
         depth, ids = model.depth(name), list[str]()
         for start in range(0, depth + 1, page_size):
-            call = calls.peek(self.prefix, name, start, page_size, _raw_reply)
+            call = calls.inspection.peek(self.prefix, name, start, page_size, _raw_reply)
             total, elements = self.transport.perform(call)
             assert total == depth
             assert len(elements) == min(page_size, depth - start)
@@ -65,7 +65,9 @@ class InspectionRules(BaseRules):
         assert ids[len(subgroup_ids) :] == waiting
 
     def _check_explain(self, name: str, page_size: int) -> None:
-        actual = self.transport.perform(calls.explain(self.prefix, name, calls.pairs_to_dict))
+        actual = self.transport.perform(
+            calls.inspection.explain(self.prefix, name, calls.common.pairs_to_dict)
+        )
         self._check_row(actual["group"], name)
         assert bool(actual["stopped"]) == self.model.is_stopped
         failure = self.model.failed_groups.get(name)
@@ -80,7 +82,7 @@ class InspectionRules(BaseRules):
         subgroups = model.get_subgroups(name)
         actual = {
             key: value if isinstance(value, int) else to_text(value)
-            for key, value in calls.pairs_to_dict(row).items()
+            for key, value in calls.common.pairs_to_dict(row).items()
         }
         lease, suspensions = group.lease, model.suspensions
         assert (actual["group"], actual["depth"]) == (name, len(group.messages))
@@ -116,8 +118,8 @@ class InspectionRules(BaseRules):
         ]
         expected.append(("0" * 32, "gone"))
         messages = [(name, message_id) for message_id, _ in expected]
-        assert self.transport.perform(calls.watch(self.prefix, messages)) == len(messages)
-        rows = self.transport.perform(calls.follow(self.prefix, messages, _raw_reply))
+        assert self.transport.perform(calls.history.watch(self.prefix, messages)) == len(messages)
+        rows = self.transport.perform(calls.inspection.follow(self.prefix, messages, _raw_reply))
         for (status, _), (message_id, expected_status) in zip(rows, expected, strict=True):
             # If a dead letter has a receipt, the receipt must report the same outcome.
             is_dead = any(letter.message.id == message_id for letter in model.dead)
@@ -143,7 +145,7 @@ class InspectionRules(BaseRules):
     def _check_agenda(self, _: str, page_size: int) -> None:
         due_times, ids = self.model.due_times, list[str]()
         for start in range(0, len(due_times) + 1, page_size):
-            call = calls.agenda(self.prefix, start, page_size, _raw_reply)
+            call = calls.scheduling.agenda(self.prefix, start, page_size, _raw_reply)
             total, rows = self.transport.perform(call)
             assert total == len(due_times)
             for message_id, due, record in rows:
@@ -160,7 +162,7 @@ class InspectionRules(BaseRules):
             ids: list[str] = []
             for _ in range(0, len(entries) + 1, page_size):
                 start = f"({ids[-1]}" if ids else first
-                call = calls.letters(
+                call = calls.dead_letters.letters(
                     self.prefix,
                     start,
                     last,
@@ -177,32 +179,37 @@ class InspectionRules(BaseRules):
         for target, expected in (("", self.model.log), (name, [name] * self.model.log.count(name))):
             targets, start = list[str](), "+"
             while start:
-                call = calls.actions(self.prefix, target, start, page_size, _raw_reply)
+                call = calls.operations.actions(self.prefix, target, start, page_size, _raw_reply)
                 next_cursor, rows = self.transport.perform(call)
-                targets += [to_text(calls.pairs_to_dict(fields)["target"]) for _, fields in rows]
+                targets += [
+                    to_text(calls.common.pairs_to_dict(fields)["target"]) for _, fields in rows
+                ]
                 start = to_text(next_cursor)
             assert targets == expected[::-1]
 
     def _check_jobs(self, _: str, __: int) -> None:
         jobs = self.model.jobs
-        rows = self.transport.perform(calls.jobs(self.prefix, "", "0", _raw_reply))[1]
+        rows = self.transport.perform(calls.operations.jobs(self.prefix, "", "0", _raw_reply))[1]
         actual = {
-            to_text(name): to_text(calls.pairs_to_dict(fields)["state"]) for name, fields in rows
+            to_text(name): to_text(calls.common.pairs_to_dict(fields)["state"])
+            for name, fields in rows
         }
         assert actual == {name: job.state for name, job in jobs.items()}
         for name, job in jobs.items():
-            _, _, pairs = self.transport.perform(calls.jobs(self.prefix, name, "0", _raw_reply))
+            _, _, pairs = self.transport.perform(
+                calls.operations.jobs(self.prefix, name, "0", _raw_reply)
+            )
             followed = dict(zip(map(to_text, pairs[::2]), map(to_text, pairs[1::2]), strict=True))
             assert followed == job.followed
 
     def _check_held(self, _: str, page_size: int) -> None:
         names, cursor = set[str](), ""
         while cursor != "0":
-            call = calls.held(self.prefix, cursor or "0", page_size, _raw_reply)
+            call = calls.inspection.held(self.prefix, cursor or "0", page_size, _raw_reply)
             _, total, next_cursor, rows = self.transport.perform(call)
             assert total == len(self.model.suspensions)
             for row in rows:
-                names.add(group := to_text(calls.pairs_to_dict(row)["group"]))
+                names.add(group := to_text(calls.common.pairs_to_dict(row)["group"]))
                 self._check_row(row, group)
             cursor = to_text(next_cursor)
         assert names == set(self.model.suspensions)
@@ -211,7 +218,7 @@ class InspectionRules(BaseRules):
         names, cursor = set[str](), ""
         while cursor != "0":
             actual = self.transport.perform(
-                calls.survey(self.prefix, "keys", cursor or "0", 8 * page_size)
+                calls.integrity.survey(self.prefix, "keys", cursor or "0", 8 * page_size)
             )
             assert actual.faults == []
             names.update(actual.names)
@@ -220,9 +227,11 @@ class InspectionRules(BaseRules):
 
     def _check_inspect(self, _: str, page_size: int) -> None:
         model = self.model
-        actual = self.transport.perform(calls.inspect(self.prefix, page_size, calls.pairs_to_dict))
+        actual = self.transport.perform(
+            calls.inspection.inspect(self.prefix, page_size, calls.common.pairs_to_dict)
+        )
         groups = list(model.groups.values())
-        for tier in map(calls.pairs_to_dict, actual["tiers"]):
+        for tier in map(calls.common.pairs_to_dict, actual["tiers"]):
             tier_groups = [group for group in groups if group.tier == tier["tier"]]
             assert tier["groups"] == len(tier_groups)
             assert tier["leased"] == sum(group.lease is not None for group in tier_groups)
@@ -233,13 +242,13 @@ class InspectionRules(BaseRules):
             assert tier["due"] + tier["leased"] + tier["held"] <= tier["groups"]
         for section in ("waiting", "leased", "parked", "held"):
             for row in actual[section]:
-                self._check_row(row, to_text(calls.pairs_to_dict(row)["group"]))
+                self._check_row(row, to_text(calls.common.pairs_to_dict(row)["group"]))
         assert len(actual["leased"]) == min(
             page_size, sum(group.lease is not None for group in groups)
         )
-        assert {to_text(calls.pairs_to_dict(worker)["id"]) for worker in actual["workers"]} == set(
-            model.workers
-        )
+        assert {
+            to_text(calls.common.pairs_to_dict(worker)["id"]) for worker in actual["workers"]
+        } == set(model.workers)
         halted = sum(suspension.halted is not None for suspension in model.suspensions.values())
         assert (actual["halted"], actual["dead_letters"]) == (halted, len(model.dead))
         assert bool(actual["stopped"]) == model.is_stopped
@@ -247,7 +256,7 @@ class InspectionRules(BaseRules):
     def _check_errors(self, _: str, page_size: int) -> None:
         names, cursor = set[str](), ""
         while cursor != "0":
-            call = calls.errors(self.prefix, cursor or "0", page_size, _raw_reply)
+            call = calls.inspection.errors(self.prefix, cursor or "0", page_size, _raw_reply)
             total, next_cursor, _, rows = self.transport.perform(call)
             names |= {to_text(row.partition(b"\xfe")[0]) for row in rows.split(b"\xfd") if row}
             cursor = to_text(next_cursor)
@@ -257,7 +266,7 @@ class InspectionRules(BaseRules):
 
     def _check_trend(self, _: str, page_size: int) -> None:
         _, messages, *_rest = self.transport.perform(
-            calls.trend(self.prefix, page_size, 0, _raw_reply)
+            calls.inspection.trend(self.prefix, page_size, 0, _raw_reply)
         )
         assert messages == sum(len(group.messages) for group in self.model.groups.values())
 
@@ -271,13 +280,17 @@ class InspectionRules(BaseRules):
 
     def _check_scan_ids(self, name: str, _: int) -> None:
         group = self.model.groups.get(name)
-        queued = self.transport.perform(calls.scan_ids(self.prefix, "groups", [(name, "")]))
+        queued = self.transport.perform(
+            calls.inspection.scan_ids(self.prefix, "groups", [(name, "")])
+        )
         assert set(queued.ids) == {message.id for message in (group.messages if group else ())}
-        dead = self.transport.perform(calls.scan_ids(self.prefix, "dead", [("", "")]))
+        dead = self.transport.perform(calls.inspection.scan_ids(self.prefix, "dead", [("", "")]))
         assert set(dead.ids) == {dead_letter.message.id for dead_letter in self.model.dead}
 
     def _check_lookup(self, name: str, _: int) -> None:
-        call = calls.lookup(self.prefix, calls.FIRST_CURSORS, group=name.encode(), limit=1000)
+        call = calls.inspection.lookup(
+            self.prefix, calls.inspection.FIRST_CURSORS, group=name.encode(), limit=1000
+        )
         sources = self.transport.perform(call).sources
         assert {to_text(row[0]) for row in sources["scheduled"].rows} == {
             message.id for message in self.model.scheduled.values() if message.group == name
@@ -285,7 +298,7 @@ class InspectionRules(BaseRules):
         assert len(sources["dead"].rows) == sum(letter.group == name for letter in self.model.dead)
 
     def _check_sample(self, _: str, page_size: int) -> None:
-        parts = self.transport.perform(calls.sample(self.prefix, page_size, _raw_reply))
+        parts = self.transport.perform(calls.inspection.sample(self.prefix, page_size, _raw_reply))
         ids = [message.id for group in self.model.groups.values() for message in group.messages]
         assert sum(messages for messages, _ in parts) == len(ids)
         assert {get_message_id(element) for _, rows in parts for element in rows[1::2]} <= set(ids)

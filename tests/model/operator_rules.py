@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.inspection.group_and_message_details import decode_explanation
+from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.messages import Lease
 from tests.model.base_rules import (
     CONCURRENT_GROUPS,
@@ -79,7 +79,7 @@ class OperatorRules(BaseRules):
 
     def _resume(self, target_index: int, _: int, *, lose_reply: bool) -> None:
         name = pick(sorted(self.model.suspensions), target_index).split("\udcff")[0]
-        call = calls.resume(self.prefix, name)
+        call = calls.operations.resume(self.prefix, name)
         self._assert_applied_once(call, self.model.resume(name), lose_reply=lose_reply)
         for subgroup in self.model.get_subgroups(name):
             if (
@@ -91,7 +91,7 @@ class OperatorRules(BaseRules):
 
     def _retry(self, target_index: int, _: int, *, lose_reply: bool) -> None:
         name = pick(self._get_halted_names() or ["unknown"], target_index)
-        call = calls.retry(self.prefix, name)
+        call = calls.operations.retry(self.prefix, name)
         self._assert_applied_once(call, self.model.resume(name), lose_reply=lose_reply)
         self._check_retried(name)
 
@@ -100,11 +100,13 @@ class OperatorRules(BaseRules):
         name = pick(self._get_halted_names() or ["unknown"], target_index)
         group = self.model.groups.get(name)
         if not group:
-            call = calls.edit(self.prefix, name, "0" * 32, b"", b"")
+            call = calls.operations.edit(self.prefix, name, "0" * 32, b"", b"")
             self._assert_applied_once(call, "not halted", lose_reply=lose_reply)
             return
         head, is_stale = group.head, variant % 3 == 2
-        call = calls.edit(self.prefix, name, head.id, b"?" * is_stale + head.body, head.body + b"0")
+        call = calls.operations.edit(
+            self.prefix, name, head.id, b"?" * is_stale + head.body, head.body + b"0"
+        )
         expected = "changed" if is_stale else "expired" if head.expires == "passed" else "ok"
         self._assert_applied_once(call, expected, lose_reply=lose_reply)
         if expected == "ok":
@@ -126,17 +128,23 @@ class OperatorRules(BaseRules):
 
     def _purge_upto(self, target_index: int, _: int, *, lose_reply: bool) -> None:
         name = self._pick_group(target_index)
-        cutoff = self.transport.perform(calls.explain(self.prefix, name, decode_explanation)).cutoff
+        cutoff = self.transport.perform(
+            calls.inspection.explain(self.prefix, name, decode_explanation)
+        ).cutoff
         expected = self.model.purge([name])[1] if self.model.depth(name) else 0
         assert (
-            self._perform(calls.purge_upto(self.prefix, name, cutoff), lose_reply=lose_reply)
+            self._perform(
+                calls.operations.purge_upto(self.prefix, name, cutoff), lose_reply=lose_reply
+            )
             == expected
         )
 
     def _withdraw(self, target_index: int, _: int, *, lose_reply: bool) -> None:
         arguments = (self.prefix, self._pick_group(target_index), new_id(), "db")
         for expected in (True, False):
-            self._assert_applied_once(calls.withdraw(*arguments), expected, lose_reply=lose_reply)
+            self._assert_applied_once(
+                calls.publish.withdraw(*arguments), expected, lose_reply=lose_reply
+            )
 
     def _pause(self, target_index: int, _: int, *, lose_reply: bool) -> None:
         preferred = [key for key in self._get_leased_keys() if key not in self.model.suspensions]
@@ -145,13 +153,18 @@ class OperatorRules(BaseRules):
     def _log_action(self, target_index: int, _: int, *, lose_reply: bool) -> None:
         self.model.log.append(self._pick_group(target_index))
         fields = {"verb": "pause", "target": self.model.log[-1]}
-        self._assert_applied_once(calls.note(self.prefix, fields), True, lose_reply=lose_reply)
+        self._assert_applied_once(
+            calls.operations.note(self.prefix, fields), True, lose_reply=lose_reply
+        )
 
     def _submit_job(self, _: int, __: int, *, lose_reply: bool) -> None:
         job_id = new_id()
         self.model.jobs[job_id] = Job()
         assert (
-            self._perform(calls.submit(self.prefix, job_id, "to do"), lose_reply=lose_reply) is True
+            self._perform(
+                calls.operations.submit(self.prefix, job_id, "to do"), lose_reply=lose_reply
+            )
+            is True
         )
 
     def _advance_job(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
@@ -159,7 +172,7 @@ class OperatorRules(BaseRules):
         job_id = pick(sorted(self.model.jobs), target_index)
         worker, state = pick((*WORKERS, *WORKERS, ""), variant), pick(JOB_STATES, variant // 5)
         messages = {f"{variant}": self._pick_group(target_index)} if worker else {}
-        call = calls.advance(
+        call = calls.operations.advance(
             self.prefix,
             job_id,
             worker,
@@ -177,7 +190,10 @@ class OperatorRules(BaseRules):
         First check that stopping a stopped queue, or starting a running one, has no effect.
         """
         was_stopped, self.model.is_stopped = self.model.is_stopped, not self.model.is_stopped
-        stop, start = calls.stop(self.prefix, "maintenance"), calls.start(self.prefix)
+        stop, start = (
+            calls.operations.stop(self.prefix, "maintenance"),
+            calls.operations.start(self.prefix),
+        )
         assert self.transport.perform(stop if was_stopped else start) is False
         self._assert_applied_once(start if was_stopped else stop, True, lose_reply=lose_reply)
 
@@ -192,7 +208,7 @@ class OperatorRules(BaseRules):
             m for group in model.with_subgroups(name) for m in group.messages[: 1 + variant % 2]
         ]
         message_id = pick(messages, variant // 2).id if messages else "0" * 32
-        call = calls.skip(self.prefix, name, message_id)
+        call = calls.dead_letters.skip(self.prefix, name, message_id)
         self._assert_applied_once(call, model.skip(name, message_id), lose_reply=lose_reply)
 
     @step(
@@ -208,19 +224,19 @@ class OperatorRules(BaseRules):
         """
         lease = pick(self._get_sequential_leases(), target_index)
         self._assert_applied_once(
-            calls.pause(self.prefix, lease.group, "maintenance"),
+            calls.operations.pause(self.prefix, lease.group, "maintenance"),
             self.model.pause(lease.group),
             lose_reply=lose_reply,
         )
         if is_renewed:
-            call = calls.renew(self.prefix, [lease], visibility_ms=DAY_MS)
+            call = calls.worker.renew(self.prefix, [lease], visibility_ms=DAY_MS)
             assert self._perform(call, lose_reply=lose_reply) == self.model.renew([lease], DAY_MS)
             return
         settlement = Settlement.halt(lease, "max_attempts", "boom")
-        remaining = self.transport.perform(calls.settle(self.prefix, settlement))
+        remaining = self.transport.perform(calls.worker.settle(self.prefix, settlement))
         assert [("ok", remaining)] == self.model.settle([settlement])
         self.model.promote()
-        call = calls.skip(self.prefix, lease.group, lease.id)
+        call = calls.dead_letters.skip(self.prefix, lease.group, lease.id)
         self._assert_applied_once(
             call, self.model.skip(lease.group, lease.id), lose_reply=lose_reply
         )
@@ -240,7 +256,7 @@ class OperatorRules(BaseRules):
         """Skip the first message of a group whose messages are already being dead-lettered."""
         name = pick(sorted(self.model.failed_groups), target_index)
         message_id = self.model.groups[name].head.id
-        call = calls.skip(self.prefix, name, message_id)
+        call = calls.dead_letters.skip(self.prefix, name, message_id)
         self._assert_applied_once(call, self.model.skip(name, message_id), lose_reply=lose_reply)
 
     def _release(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
@@ -248,12 +264,12 @@ class OperatorRules(BaseRules):
         name = self._pick_group(target_index, self._get_leased_keys())
         tokens = [None, *(lease.token for lease in self.leases if lease.group == name)]
         token = pick(tokens, variant)
-        call = calls.release(self.prefix, name, token)
+        call = calls.operations.release(self.prefix, name, token)
         self._assert_applied_once(call, self.model.release(name, token), lose_reply=lose_reply)
 
     def _set_tier(self, target_index: int, tier: int, *, lose_reply: bool) -> None:
         name = self._pick_group(target_index)
-        original = calls.set_tier(self.prefix, name, tier % 5)
+        original = calls.operations.set_tier(self.prefix, name, tier % 5)
         call = replace(original, decode=lambda reply: original.decode(reply).is_known)
         self._assert_applied_per_send(
             call, lambda: self.model.set_tier(name, tier % 5), lose_reply=lose_reply
@@ -266,7 +282,7 @@ class OperatorRules(BaseRules):
             dict.fromkeys(self._pick_group(choice, preferred) for choice in (target_index, variant))
         )
         names = names[: 1 + variant % 2]
-        call = calls.purge(self.prefix, names)
+        call = calls.operations.purge(self.prefix, names)
         self._assert_applied_per_send(call, lambda: self.model.purge(names), lose_reply=lose_reply)
 
     def _change_rate(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
@@ -280,7 +296,7 @@ class OperatorRules(BaseRules):
         self._set_rate(name, self._pick_uniformly(BURSTS, variant), lose_reply=lose_reply)
 
     def _set_rate(self, name: str, burst: int | str | None, *, lose_reply: bool = False) -> None:
-        call = calls.rate(self.prefix, name, _encode_rate(burst))
+        call = calls.operations.rate(self.prefix, name, _encode_rate(burst))
         call = replace(call, decode=lambda reply: reply[0].decode())
         self._assert_applied_per_send(
             call, lambda: _encode_rate(self.model.rate(name, burst)), lose_reply=lose_reply
@@ -332,7 +348,9 @@ class OperatorRules(BaseRules):
             self.model.redrive(existing, to_tail=to_tail)
             return len(existing)
 
-        call = calls.redrive(self.prefix, _get_entry_ids(dead_letters), to_tail=to_tail)
+        call = calls.dead_letters.redrive(
+            self.prefix, _get_entry_ids(dead_letters), to_tail=to_tail
+        )
         self._assert_applied_per_send(call, update_model, lose_reply=lose_reply)
 
     def _drop(self, dead_letters: list[DeadLetter], _: int, *, lose_reply: bool) -> None:
@@ -345,7 +363,7 @@ class OperatorRules(BaseRules):
             )
 
         self._assert_applied_per_send(
-            calls.drop(self.prefix, _get_entry_ids(dead_letters)),
+            calls.dead_letters.drop(self.prefix, _get_entry_ids(dead_letters)),
             update_model,
             lose_reply=lose_reply,
         )
@@ -353,7 +371,7 @@ class OperatorRules(BaseRules):
     def _trim(self, dead_letters: list[DeadLetter], variant: int, *, lose_reply: bool) -> None:
         days, count = pick((None, 0, 1, 2), variant), pick((None, 0, 1, 2), variant // 4)
         max_age_ms = None if days is None else days * DAY_MS + DAY_MS // 2
-        call = calls.trim(self.prefix, max_age_ms=max_age_ms, max_count=count)
+        call = calls.dead_letters.trim(self.prefix, max_age_ms=max_age_ms, max_count=count)
         self._assert_applied_per_send(
             call, lambda: self.model.trim(days, count), lose_reply=lose_reply
         )

@@ -49,7 +49,7 @@ class PublisherRules(BaseRules):
         stored = 0
         rounds = [messages[:-1], messages] if lose_reply else [messages]
         for sent in filter(None, rounds):
-            call = calls.publish_rows(
+            call = calls.publish.publish_rows(
                 self.prefix,
                 [message.to_envelope() for message in sent],
                 database="db",
@@ -60,7 +60,7 @@ class PublisherRules(BaseRules):
             self.model.publish(sent[stored:])
             stored = len(sent)
             self.check_state()
-        self.transport.perform(calls.relay(self.prefix, "db", "anna", [messages[0].id]))
+        self.transport.perform(calls.publish.relay(self.prefix, "db", "anna", [messages[0].id]))
 
     @step(
         weight=2,
@@ -108,7 +108,7 @@ class PublisherRules(BaseRules):
         """Publish a periodic message."""
         self.sequences["tick"] += 1
         message = self._make_message(name)
-        call = calls.tick(
+        call = calls.scheduling.tick(
             self.prefix,
             "every 1s",
             message.to_envelope()._replace(topic="ticking"),
@@ -121,7 +121,7 @@ class PublisherRules(BaseRules):
         self._perform(call, lose_reply=lose_reply)
         self._record_call(call)
         [last_tick] = self._perform(
-            calls.ticks(self.prefix, ["ticking"]), lose_reply=lose_reply
+            calls.scheduling.ticks(self.prefix, ["ticking"]), lose_reply=lose_reply
         ).ticks
         status = "published" if isinstance(expected, dict) else "full"
         assert (last_tick.tick_ms, last_tick.became) == (self.sequences["tick"], status)
@@ -168,7 +168,7 @@ class PublisherRules(BaseRules):
         self._publish([message], lose_reply=lose_reply)
         expected = self.model.cancel(message.id)
         self._assert_applied_once(
-            calls.cancel(self.prefix, message.id), expected, lose_reply=lose_reply
+            calls.scheduling.cancel(self.prefix, message.id), expected, lose_reply=lose_reply
         )
 
     def _make_message(self, group: str, **options: Any) -> Message:
@@ -183,7 +183,7 @@ class PublisherRules(BaseRules):
         arrival: str = "fair",
     ) -> None:
         self.sequences["publisher"] += 1
-        call = calls.publish(
+        call = calls.publish.publish(
             self.prefix,
             [message.to_envelope() for message in messages],
             publisher="publisher",
@@ -238,10 +238,10 @@ class PublisherRules(BaseRules):
         if due == "cancel":
             expected = self.model.cancel(message_id)
             self._assert_applied_once(
-                calls.cancel(self.prefix, message_id), expected, lose_reply=lose_reply
+                calls.scheduling.cancel(self.prefix, message_id), expected, lose_reply=lose_reply
             )
         else:
-            call = calls.reschedule(self.prefix, message_id, due)
+            call = calls.scheduling.reschedule(self.prefix, message_id, due)
             self._assert_applied_per_send(
                 call, lambda: self.model.reschedule(message_id, due), lose_reply=lose_reply
             )

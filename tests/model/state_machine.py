@@ -9,7 +9,8 @@ from typing import Any
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize
 
-from groupqueue.core.calls import Preference, Settlement
+from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.worker import Preference
 from tests.model.base_rules import CONCURRENT_GROUPS, DAY_SECONDS, GROUPS, WORKERS, tiers
 from tests.model.claim_checks import FetchRequest
 from tests.model.coalescing_rules import CoalescingRules

@@ -169,7 +169,7 @@ def test_deferred_messages_keep_the_tier_of_their_groups_first_message(
     machine.check_state()
     # Promote the first deferred message and purge it, so that the second one recreates the group.
     for _ in range(3):
-        machine.transport.perform(calls.purge(machine.prefix, [GROUPS[1]]))
+        machine.transport.perform(calls.operations.purge(machine.prefix, [GROUPS[1]]))
         machine.model.purge([GROUPS[1]])
         machine.publish(names=[(GROUPS[0], 0)], lose_reply=False, arrival="fair")
         machine.check_state()

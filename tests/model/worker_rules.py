@@ -9,10 +9,12 @@ from typing import Any
 from hypothesis import strategies as st
 
 from groupqueue.core import calls
-from groupqueue.core.calls import FetchResult, Preference, Settlement, TaskSuccess
+from groupqueue.core.calls import FetchResult, Settlement
+from groupqueue.core.calls.worker import Preference
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Lease
 from groupqueue.core.rate_limits import Rate, Rates
+from groupqueue.core.settlements import TaskSuccess
 from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.exceptions import OutcomeUnknown, StaleLease
 from tests.model.base_rules import DAY_SECONDS, NO_TIER, WORKERS, BaseRules, choices, pick, step
@@ -90,7 +92,7 @@ class WorkerRules(BaseRules):
         )
         if network == "late":
             self._recover(worker, last_token, number)
-        call = calls.turn(
+        call = calls.worker.turn(
             self.prefix,
             worker,
             to_settle,
@@ -191,7 +193,9 @@ class WorkerRules(BaseRules):
     def claim(self, *, worker: str, min_tier: int, visibility_days: int, lose_reply: bool) -> None:
         """Claim a single group with the `claim` script."""
         visibility_ms = visibility_days * DAY_MS
-        call = calls.claim(self.prefix, worker, visibility_ms=visibility_ms, min_tier=min_tier)
+        call = calls.worker.claim(
+            self.prefix, worker, visibility_ms=visibility_ms, min_tier=min_tier
+        )
         self.min_wakeup_tier = NO_TIER  # Callers of `claim` don't wait for wake-up signals.
         # If the reply is lost, the lease remains until it expires or is recovered.
         send = self.transport.perform_with_lost_reply if lose_reply else self.transport.perform
@@ -208,7 +212,7 @@ class WorkerRules(BaseRules):
 
     def _find_removed_messages(
         self,
-    ) -> tuple[list[calls.RemovedMessage], list[calls.RemovedMessage]]:
+    ) -> tuple[list[calls.worker.RemovedMessage], list[calls.worker.RemovedMessage]]:
         """Infer which messages `claim` dropped or dead-lettered, since its reply omits them."""
         snapshot = take_snapshot(self.redis, self.prefix)
         queued_ids = {
@@ -216,7 +220,7 @@ class WorkerRules(BaseRules):
         }
         dead = [dead_letter["element"][:32].decode() for dead_letter in snapshot.dead_letters()]
         removed = {
-            message.id: calls.RemovedMessage(group.name, message.id)
+            message.id: calls.worker.RemovedMessage(group.name, message.id)
             for group in self.model.groups.values()
             for message in group.messages
             if message.id not in queued_ids
@@ -237,15 +241,15 @@ class WorkerRules(BaseRules):
             self._pause_leased(self._pick_lease(selection[0]))
         settlement = self._make_settlement(*selection)
         lease, delay = settlement.lease, settlement.value if settlement.outcome == "retry" else "0"
-        call = calls.settle(self.prefix, settlement, rates=self._get_rates())
+        call = calls.worker.settle(self.prefix, settlement, rates=self._get_rates())
         if mode == "wrong_id" or (mode in ("ack", "nack") and not lease.id):
             lease = lease._replace(id="0" * 32)
         if mode in ("ack", "wrong_id"):
             settlement = Settlement.ack(lease, 1 + len(lease.rest))
-            call = calls.ack(self.prefix, lease)
+            call = calls.worker.ack(self.prefix, lease)
         if mode == "nack":
             settlement = Settlement.retry(lease, int(delay) / 1000, "nack")
-            call = calls.nack(self.prefix, lease, delay_ms=int(delay), error="nack")
+            call = calls.worker.nack(self.prefix, lease, delay_ms=int(delay), error="nack")
         expected = self.model.settle([settlement])
         if lose_reply:
             # The retry finds no lease and cannot determine whether the first call ended it.
@@ -316,7 +320,7 @@ class WorkerRules(BaseRules):
         if variant % 4 == 0:
             self._pause_leased(leases[0])
         visibility_ms = pick((1, 2, 4), variant) * DAY_MS
-        call = calls.renew(self.prefix, leases, visibility_ms=visibility_ms)
+        call = calls.worker.renew(self.prefix, leases, visibility_ms=visibility_ms)
         self._assert_applied_per_send(
             call, lambda: self.model.renew(leases, visibility_ms), lose_reply=lose_reply
         )
@@ -329,7 +333,7 @@ class WorkerRules(BaseRules):
         started = [lease.token for lease in self.leases[::2]] if variant % 3 else None
         for _ in range(1 + lose_reply):
             expected = self.model.recover(worker, after_token, is_dead=is_dead, started=started)
-        call = calls.recover(
+        call = calls.worker.recover(
             self.prefix,
             worker,
             after_token=after_token,
@@ -343,7 +347,7 @@ class WorkerRules(BaseRules):
         """Add messages to a lease."""
         lease, max_size, budget = self._pick_lease(target_index), 2 + variant % 3, 4 - variant % 5
         group = self.model.get_leased_group(lease)
-        call = calls.extend(
+        call = calls.worker.extend(
             self.prefix,
             [(lease, max_size)],
             visibility_ms=group.lease.visibility_ms if group and group.lease else DAY_MS,
@@ -363,7 +367,7 @@ class WorkerRules(BaseRules):
         stage, error = pick(("", "alone", "timeout"), variant), "hung" * (variant % 4 == 0)
         for _ in range(1 + lose_reply):
             expected = self.model.blame(lease, stage, error)
-        call = calls.blame(self.prefix, lease.key, lease.token, lease.id, stage, error=error)
+        call = calls.worker.blame(self.prefix, lease.key, lease.token, lease.id, stage, error=error)
         assert self._perform(call, lose_reply=lose_reply)[:3] == expected
         if not lease.rest and variant % 2:
             isolated = lease._replace(is_alone=True)
@@ -372,17 +376,21 @@ class WorkerRules(BaseRules):
     def _heartbeat(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
         """Send a heartbeat, then exercise the task result and metrics scripts."""
         worker, fields = pick(WORKERS, target_index), {"serves": str(variant)}
-        call = calls.heartbeat(self.prefix, worker, fields, kept_ms=DAY_MS)
+        call = calls.worker.heartbeat(self.prefix, worker, fields, kept_ms=DAY_MS)
         # Vary the schema version. The shard must keep the version of its first worker.
-        version = calls.SCHEMA_VERSION + (variant % 3 == 2)
+        version = calls.worker.SCHEMA_VERSION + (variant % 3 == 2)
         call = replace(call, arguments=[*call.arguments[:2], version, *call.arguments[3:]])
         worker_count = self.model.heartbeat(worker, fields, version)
         heartbeat = self._perform(call, lose_reply=lose_reply)
         assert (heartbeat.schema, heartbeat.workers) == (self.model.version, worker_count)
-        record = calls.record_published(self.prefix, new_id(), worker, b"", kept_ms=DAY_MS)
+        record = calls.tasks.record_published(self.prefix, new_id(), worker, b"", kept_ms=DAY_MS)
         self.transport.perform(record)
-        assert self.transport.perform(calls.result(self.prefix, record.arguments[0])) is not None
-        self.transport.perform(calls.report(self.prefix, [("poison", TopicStats(handled=1))]))
+        assert (
+            self.transport.perform(calls.tasks.result(self.prefix, record.arguments[0])) is not None
+        )
+        self.transport.perform(
+            calls.worker.report(self.prefix, [("poison", TopicStats(handled=1))])
+        )
         assert sorted(heartbeat.jobs) == sorted(self.model.get_unclaimed_jobs())
 
     def _adopt(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
@@ -390,12 +398,12 @@ class WorkerRules(BaseRules):
         topic = pick(("poison", "max_attempts"), target_index)
         for _ in range(1 + lose_reply):
             expected = self.model.adopt(topic)
-        call = calls.adopt(self.prefix, [topic])
+        call = calls.worker.adopt(self.prefix, [topic])
         assert self._perform(call, lose_reply=lose_reply) == ("0", expected)
 
     def _depart(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
         worker = pick(WORKERS, target_index)
-        call = calls.depart(self.prefix, worker)
+        call = calls.worker.depart(self.prefix, worker)
         self.model.depart(worker)
         assert self._perform(call, lose_reply=lose_reply) == 0
 

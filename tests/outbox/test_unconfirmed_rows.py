@@ -39,13 +39,13 @@ def _small_pages_without_replicas(configure: Configure, monkeypatch: pytest.Monk
 @pytest.fixture
 def sent_ids(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The id of every row that is sent to Redis, as often as it is sent."""
-    ids, publish_rows = [], calls.publish_rows
+    ids, publish_rows = [], calls.publish.publish_rows
 
     def record(prefix: str, envelopes: Any, **options: Any) -> Any:
         ids.extend(envelope.id for envelope in envelopes)
         return publish_rows(prefix, envelopes, **options)
 
-    monkeypatch.setattr(calls, "publish_rows", record)
+    monkeypatch.setattr(calls.publish, "publish_rows", record)
     return ids
 
 
@@ -160,7 +160,7 @@ def test_loss_between_two_pages_does_not_reorder_a_group(
     default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_rows(range(8))
-    publish_rows, pages = calls.publish_rows, []
+    publish_rows, pages = calls.publish.publish_rows, []
 
     def lose_first_page(*arguments: Any, **options: Any) -> Any:
         pages.append(arguments)
@@ -168,7 +168,7 @@ def test_loss_between_two_pages_does_not_reorder_a_group(
             default_client.flushall()
         return publish_rows(*arguments, **options)
 
-    monkeypatch.setattr(calls, "publish_rows", lose_first_page)
+    monkeypatch.setattr(calls.publish, "publish_rows", lose_first_page)
     new_relay().poll()
 
     assert payloads() == list(range(8))

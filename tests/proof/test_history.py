@@ -14,6 +14,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease
+from groupqueue.core.settlements import TaskSuccess
 from groupqueue.transport.redis import RedisTransport
 from proof import history
 from proof.checker import Limits, Verdict, check
@@ -74,7 +75,9 @@ class Run:
                 old = rng.choice(self.leases)
                 settlements.append(_random_settlement(rng, old))
                 self.transport.renew([old], SHORT_SECONDS)
-                self.transport.perform(calls.blame(self.prefix, old.key, old.token, old.id, "run"))
+                self.transport.perform(
+                    calls.worker.blame(self.prefix, old.key, old.token, old.id, "run")
+                )
             if rng.random() < 0.1:
                 started = {lease.token for lease in leases if rng.random() < 0.5}
                 self.transport.recover(name, 0, is_dead=True, started=started)
@@ -114,21 +117,28 @@ class Run:
             group = rng.choice(GROUPS)
             entries = [entry.decode() for entry, _ in self.redis.xrange(f"{self.prefix}:dead")]
             if head := self.redis.lindex(f"{self.prefix}:q:{group}", 0):
-                self.transport.perform(calls.skip(self.prefix, group, history.get_message_id(head)))
-            for build in rng.choices((calls.pause, calls.resume, calls.release), (1, 3, 1)):
-                args = (group, "why") if build is calls.pause else (group,)
+                self.transport.perform(
+                    calls.dead_letters.skip(self.prefix, group, history.get_message_id(head))
+                )
+            for build in rng.choices(
+                (calls.operations.pause, calls.operations.resume, calls.operations.release),
+                (1, 3, 1),
+            ):
+                args = (group, "why") if build is calls.operations.pause else (group,)
                 self.transport.perform(build(self.prefix, *args))
             if entries:
                 to_tail = rng.random() < 0.3
-                self.transport.perform(calls.redrive(self.prefix, entries[-3:], to_tail=to_tail))
+                self.transport.perform(
+                    calls.dead_letters.redrive(self.prefix, entries[-3:], to_tail=to_tail)
+                )
 
     def drain(self) -> Verdict:
         """Acknowledge the remaining messages and check the history."""
         for group in GROUPS:
-            self.transport.perform(calls.resume(self.prefix, group))
+            self.transport.perform(calls.operations.resume(self.prefix, group))
         while self.redis.exists(f"{self.prefix}:scheduled", f"{self.prefix}:prio"):
             for group in GROUPS:
-                self.transport.perform(calls.release(self.prefix, group))
+                self.transport.perform(calls.operations.release(self.prefix, group))
             leases = self.turn("last", [], LONG_SECONDS, want=50)
             self.turn("last", [*map(Settlement.ack, leases)], LONG_SECONDS, want=0)
         return check(
@@ -140,7 +150,7 @@ class Run:
 
 
 def _random_settlement(rng: random.Random, lease: Lease) -> Settlement:
-    result = calls.TaskSuccess(lease, b"value", 60_000) if rng.random() < 0.3 else None
+    result = TaskSuccess(lease, b"value", 60_000) if rng.random() < 0.3 else None
     return _random_outcome(rng, lease)._replace(unused=rng.randrange(2), result=result)
 
 

@@ -35,8 +35,8 @@ def create_dead_letters(group: str, count: int) -> None:
     publish_many([Outgoing("t", number, group=group) for number in range(count)])
     shards, perform = get_queue().shards, get_transport().perform
     prefix = shards.prefix(shards.layout.shard_of(group))
-    while lease := perform(calls.claim(prefix, "worker", visibility_ms=60_000)):
-        perform(calls.settle(prefix, Settlement.dead(lease, "test")))
+    while lease := perform(calls.worker.claim(prefix, "worker", visibility_ms=60_000)):
+        perform(calls.worker.settle(prefix, Settlement.dead(lease, "test")))
 
 
 def run_foreground(job: BulkJob, sleep: Sleep) -> int:
@@ -112,7 +112,11 @@ def test_redrive_job_with_default_options_is_stored_in_the_old_format() -> None:
         "why": "",
     }
     queue = get_queue()
-    queue.run(queue.shards.at(0, lambda prefix: calls.submit(prefix, "old", json.dumps(stored))))
+    queue.run(
+        queue.shards.at(
+            0, lambda prefix: calls.operations.submit(prefix, "old", json.dumps(stored))
+        )
+    )
 
     assert queue.jobs()[0].request == REDRIVE
     assert json.loads(encode_job(REDRIVE)) == stored

@@ -69,7 +69,7 @@ class Simulation:
             if len(self.scheduled) > 10:
                 message_id = self.scheduled.pop(self.random.randrange(10))
                 flow = shards.run_for_message(
-                    message_id, lambda p, i=message_id: calls.cancel(p, i), "ok".__eq__
+                    message_id, lambda p, i=message_id: calls.scheduling.cancel(p, i), "ok".__eq__
                 )
                 assert (yield from flow) == "ok"
 
@@ -80,9 +80,9 @@ class Simulation:
             yield from self.fetch(prefix, 3)
 
     def fetch(self, prefix: str, want: int) -> Flow[None]:
-        leases = (yield calls.turn(prefix, "w", [], want, visibility_ms=HOUR_MS)).leases
+        leases = (yield calls.worker.turn(prefix, "w", [], want, visibility_ms=HOUR_MS)).leases
         settlements = [self._handle(lease) for lease in leases]
-        result = yield calls.turn(prefix, "w", settlements, 0, visibility_ms=1)
+        result = yield calls.worker.turn(prefix, "w", settlements, 0, visibility_ms=1)
         assert all(settled.word == "ok" for settled in result.settled)
         self.leased -= {lease.key for lease in leases}
 
@@ -123,7 +123,9 @@ class Simulation:
             prefix, route, envelopes = step
             if name != "outbox":
                 return get_transport().publish_envelopes(envelopes, prefix=prefix, route=route)
-            step = calls.publish_rows(prefix, envelopes, database="db", read_ms=2**50, route=route)
+            step = calls.publish.publish_rows(
+                prefix, envelopes, database="db", read_ms=2**50, route=route
+            )
         if isinstance(step, float):
             return None
         return get_transport().perform(dataclasses.replace(step, replicas=0))

@@ -8,6 +8,7 @@ import redis
 from groupqueue import get_queue, publish, publish_many
 from groupqueue.core import calls, shard_router
 from groupqueue.core.messages import Outgoing
+from groupqueue.core.settlements import TaskSuccess
 from groupqueue.exceptions import ServerUnavailable, WrongKeyType, WrongShards
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.scripts import exported
@@ -20,7 +21,7 @@ FIRST, SECOND = "gq:{default:0}", "gq:{default:1}"
 
 
 def claim(prefix: str):
-    return get_transport().perform(calls.claim(prefix, "worker", visibility_ms=60_000))
+    return get_transport().perform(calls.worker.claim(prefix, "worker", visibility_ms=60_000))
 
 
 def test_allow_former_option_permits_resharding_before_the_setting_is_updated(
@@ -60,7 +61,9 @@ def test_resharding_waits_for_outdated_workers(
 ) -> None:
     publish("t", 1, group=MIGRATING)
     for fields in ({}, {"shards": 1}):
-        get_transport().perform(calls.heartbeat(FIRST, "w", {"pid": 1, **fields}, kept_ms=60_000))
+        get_transport().perform(
+            calls.worker.heartbeat(FIRST, "w", {"pid": 1, **fields}, kept_ms=60_000)
+        )
         reshard(2, until="pause")
         assert default_client.llen(f"{FIRST}:q:{MIGRATING}") == 1
         assert default_client.hget(f"{FIRST}:meta", "schema") == b"2"
@@ -179,7 +182,7 @@ def test_resharding_rebuilds_a_lost_list_of_groups_to_move(
 ) -> None:
     publish("t", 1, group=MIGRATING)
     reshard(2, until="unpack")
-    get_transport().perform(calls.layout(FIRST, "2 2 1 moving"))
+    get_transport().perform(calls.sharding.layout(FIRST, "2 2 1 moving"))
     assert default_client.delete(f"{FIRST}:leaving", f"{FIRST}:move") == 2
 
     publish("t", 2, group=MIGRATING)
@@ -209,7 +212,7 @@ def test_resharding_unblocks_a_group_whose_migration_was_left_unfinished(
 ) -> None:
     reshard(2, until="pack")
     publish("t", 1, group=MIGRATING)
-    get_transport().perform(calls.unpack(SECOND, [3, "arriving", MIGRATING, 0]))
+    get_transport().perform(calls.sharding.unpack(SECOND, [3, "arriving", MIGRATING, 0]))
 
     reshard(2)
 
@@ -281,11 +284,11 @@ def test_reshard_requires_leftovers_option_if_a_retired_shard_still_has_messages
 def test_delayed_cleanup_does_not_delete_messages_from_a_reused_shard() -> None:
     reshard(2)
     reshard(1)
-    retired = get_transport().perform(calls.layout(SECOND)).stored
+    retired = get_transport().perform(calls.sharding.layout(SECOND)).stored
     reshard(2)
     publish("t", 1, group=MIGRATING)
 
-    get_transport().perform(calls.clear_retired(SECOND, retired))
+    get_transport().perform(calls.sharding.clear_retired(SECOND, retired))
 
     assert payloads(MIGRATING) == [1]
 
@@ -339,7 +342,7 @@ def test_new_process_discovers_shard_layout_while_shard_zero_is_unavailable() ->
             raise ServerUnavailable("down")
         return get_transport().perform(call)
 
-    flow = shard_router.Shards("default", 2).run_for_group(MIGRATING, calls.move_status)
+    flow = shard_router.Shards("default", 2).run_for_group(MIGRATING, calls.sharding.move_status)
 
     assert calls.run_flow(flow, perform, print).layout.phase == "moved"
 
@@ -350,7 +353,7 @@ def test_result_stored_by_a_settlement_migrates_with_its_group(
 ) -> None:
     publish("t", 1, group=MIGRATING)
     lease = claim(FIRST)
-    result = calls.TaskSuccess(lease, b"value", 3_600_000)
+    result = TaskSuccess(lease, b"value", 3_600_000)
     reshard(2, until=until)
 
     get_transport().settle(calls.Settlement.ack(lease)._replace(result=result))
@@ -363,12 +366,12 @@ def test_result_stored_by_a_settlement_migrates_with_its_group(
 def test_crash_evidence_migrates_with_its_group(default_client: redis.Redis) -> None:
     publish("t", 1, group=MIGRATING)
     lease = claim(FIRST)
-    get_transport().perform(calls.blame(FIRST, lease.key, lease.token, lease.id, "alone"))
+    get_transport().perform(calls.worker.blame(FIRST, lease.key, lease.token, lease.id, "alone"))
     get_transport().recover("worker", 0, is_dead=True)
 
     reshard(2)
 
     lease = claim(SECOND)
-    blame = get_transport().perform(calls.blame(SECOND, lease.key, lease.token, lease.id))
+    blame = get_transport().perform(calls.worker.blame(SECOND, lease.key, lease.token, lease.id))
     assert (lease.crashes, blame.stage) == (1, "alone")
     assert not default_client.exists(f"{FIRST}:blame:{MIGRATING}")

@@ -83,7 +83,9 @@ def test_queue_rate_is_divided_between_shards() -> None:
     get_queue().set_rate("1/h:8")
 
     for prefix in get_queue().shards.prefixes:
-        result = get_transport().perform(calls.turn(prefix, "w", [], 40, visibility_ms=60_000))
+        result = get_transport().perform(
+            calls.worker.turn(prefix, "w", [], 40, visibility_ms=60_000)
+        )
         assert (len(result.leases), round(result.wait_ms / 3_600_000)) == (2, 4)
 
 

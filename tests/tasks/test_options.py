@@ -83,8 +83,8 @@ def test_tasks_are_shown_and_filtered_by_import_path(define: Define) -> None:
 def test_topic_totals_are_correct_with_many_task_names() -> None:
     transport = get_transport("default")
     labels = [to_label("django.tasks", f"job{number}") for number in range(150)] + ["orders.paid"]
-    for chunk in calls.chunked([(label, TopicStats(handled=1)) for label in labels], 100):
-        transport.perform(calls.report(transport.prefix, chunk))
+    for chunk in calls.common.chunked([(label, TopicStats(handled=1)) for label in labels], 100):
+        transport.perform(calls.worker.report(transport.prefix, chunk))
 
     trend = get_queue().trend()
 
@@ -98,7 +98,7 @@ def test_metrics_include_topic_and_task_name() -> None:
     health, transport = Health([]), get_transport("default")
     for label in ("plain", to_label("django.tasks", "shop.job")):
         health.add_metrics("default", label, "handled=1")
-        transport.perform(calls.report(transport.prefix, [(label, TopicStats(handled=1))]))
+        transport.perform(calls.worker.report(transport.prefix, [(label, TopicStats(handled=1))]))
 
     text = prometheus.worker_metrics(health)
     text += prometheus.queue_metrics({"default": prometheus.read(get_queue())})
@@ -487,7 +487,7 @@ def test_storing_a_result_adds_one_round_trip(
 def test_record_is_not_read_back_after_a_success_without_receivers(monkeypatch) -> None:
     result = shop.charge.enqueue(17)
     with monkeypatch.context() as patch:
-        patch.delattr("groupqueue.core.calls.task_results.decode_record")
+        patch.delattr("groupqueue.core.calls.tasks.decode_record")
         run_until_empty()
 
     result.refresh()

@@ -33,7 +33,7 @@ async def leased(shard: Shard) -> None:
 async def paused(shard: Shard) -> None:
     """Like `waiting`, but paused."""
     await waiting(shard)
-    await shard.transport.perform(calls.pause(shard.prefix, "group", "why"))
+    await shard.transport.perform(calls.operations.pause(shard.prefix, "group", "why"))
 
 
 async def failed(shard: Shard) -> None:
@@ -52,13 +52,13 @@ async def dead_lettering(shard: Shard) -> None:
 async def stopped(shard: Shard) -> None:
     """Like `waiting`, in a stopped queue."""
     await waiting(shard)
-    await shard.transport.perform(calls.stop(shard.prefix, "why"))
+    await shard.transport.perform(calls.operations.stop(shard.prefix, "why"))
 
 
 async def rate_limited(shard: Shard) -> None:
     """Like `waiting`, plus another group with a rate limit."""
     await waiting(shard)
-    await shard.transport.perform(calls.rate(shard.prefix, "other", "1000000 1"))
+    await shard.transport.perform(calls.operations.rate(shard.prefix, "other", "1000000 1"))
 
 
 async def holding(shard: Shard) -> None:

@@ -9,7 +9,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.inspection.group_and_message_details import ScheduledPage, agenda_decoder
+from groupqueue.core.inspection.stored_messages import ScheduledPage, agenda_decoder
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, split_slot
 from tests.transport.shards import Shard, until
 
@@ -60,7 +60,7 @@ PERMANENT_KEYS = {"backlog", "fence", "stats", "wake"}
 
 async def send(shard: Shard, *envelopes: Envelope) -> list[str]:
     """Publish messages in chunks and return their ids."""
-    for chunk in calls.chunked(envelopes, calls.MAX_MESSAGES_WITH_OPTIONS_PER_CALL):
+    for chunk in calls.common.chunked(envelopes, calls.publish.MAX_MESSAGES_WITH_OPTIONS_PER_CALL):
         await shard.transport.publish_envelopes(chunk)
     return [envelope.id for envelope in envelopes]
 
@@ -115,18 +115,20 @@ def _is_unleased_head(shard: Shard, group: str, message_id: str) -> bool:
 
 async def cancel(shard: Shard, message_id: str) -> str:
     """Cancel a scheduled message and return the script's status."""
-    return await shard.transport.perform(calls.cancel(shard.prefix, message_id))
+    return await shard.transport.perform(calls.scheduling.cancel(shard.prefix, message_id))
 
 
 async def reschedule(shard: Shard, message_id: str, due: str) -> bool:
     """Change when a scheduled message is due."""
-    return await shard.transport.perform(calls.reschedule(shard.prefix, message_id, due))
+    return await shard.transport.perform(calls.scheduling.reschedule(shard.prefix, message_id, due))
 
 
 async def agenda(shard: Shard, start: int = 0, limit: int = 100) -> ScheduledPage:
     """List the scheduled messages."""
     decode = agenda_decoder(JSONCodec())
-    return await shard.transport.perform(calls.agenda(shard.prefix, start, limit, decode))
+    return await shard.transport.perform(
+        calls.scheduling.agenda(shard.prefix, start, limit, decode)
+    )
 
 
 async def promote(shard: Shard) -> calls.FetchResult:

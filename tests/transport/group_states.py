@@ -27,7 +27,7 @@ async def create_group_in_state(
         if state == "halted":
             await shard.transport.settle(Settlement.halt(lease, "max_attempts", "boom"))
     if state in ("paused", "leased, then paused"):
-        await shard.transport.perform(calls.pause(shard.prefix, "group", "why"))
+        await shard.transport.perform(calls.operations.pause(shard.prefix, "group", "why"))
     return ids
 
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Preference, Settlement
+from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.worker import Preference
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.inspection.group_and_message_details import decode_explanation
+from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.inspection.snapshot import decode_held_groups, snapshot_decoder
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease
 from groupqueue.core.rate_limits import Rate, Rates
+from groupqueue.core.settlements import TaskSuccess
 from groupqueue.core.topic_statistics import TopicStats
 from tests.transport.envelopes import expiring, held, keyed, scheduled, send
 from tests.transport.shards import Shard, envelope
@@ -42,34 +44,36 @@ async def _settle(shard: Shard) -> Operation:
 
 async def _blame(shard: Shard) -> Operation:
     lease = await _leased(shard)
-    call = calls.blame(shard.prefix, lease.key, lease.token, lease.id, "run", error="boom")
+    call = calls.worker.blame(shard.prefix, lease.key, lease.token, lease.id, "run", error="boom")
     return lambda shard: shard.transport.perform(call)
 
 
 async def _fetch_task_result(shard: Shard) -> Operation:
     lease = await _leased(shard)
-    settlement = Settlement.ack(lease)._replace(result=calls.TaskSuccess(lease, b"value", 9000))
+    settlement = Settlement.ack(lease)._replace(result=TaskSuccess(lease, b"value", 9000))
     return lambda shard: shard.transport.fetch("worker", [settlement], 0, visibility=30)
 
 
 async def _extend(shard: Shard) -> Operation:
-    call = calls.extend(shard.prefix, [(await _leased(shard), 5)], visibility_ms=30_000)
+    call = calls.worker.extend(shard.prefix, [(await _leased(shard), 5)], visibility_ms=30_000)
     return lambda shard: shard.transport.perform(call)
 
 
 async def _supersede(shard: Shard) -> Operation:
-    call = calls.supersede(shard.prefix, [calls.Survivor(await _leased(shard), 0, 5)])
+    call = calls.worker.supersede(shard.prefix, [calls.worker.Survivor(await _leased(shard), 0, 5)])
     return lambda shard: shard.transport.perform(call)
 
 
 async def _open_windows(shard: Shard) -> Operation:
-    call = calls.open_windows(shard.prefix, calls.Window("t", 3_600_000), [await _leased(shard)])
+    call = calls.worker.open_windows(
+        shard.prefix, calls.worker.Window("t", 3_600_000), [await _leased(shard)]
+    )
     return lambda shard: shard.transport.perform(call)
 
 
 async def _sweep_windows(shard: Shard) -> Operation:
     await (await _open_windows(shard))(shard)
-    call = calls.sweep_windows(shard.prefix, calls.Window("t", 3_600_000))
+    call = calls.worker.sweep_windows(shard.prefix, calls.worker.Window("t", 3_600_000))
     return lambda shard: shard.transport.perform(call)
 
 
@@ -123,12 +127,12 @@ async def _claim_concurrent(shard: Shard) -> Operation:
 
 async def _cancel(shard: Shard) -> Operation:
     [message_id] = await send(shard, held("held"))
-    return lambda shard: shard.transport.perform(calls.cancel(shard.prefix, message_id))
+    return lambda shard: shard.transport.perform(calls.scheduling.cancel(shard.prefix, message_id))
 
 
 async def _reschedule(shard: Shard) -> Operation:
     [message_id] = await send(shard, held("held"))
-    call = calls.reschedule(shard.prefix, message_id, "+5000")
+    call = calls.scheduling.reschedule(shard.prefix, message_id, "+5000")
     return lambda shard: shard.transport.perform(call)
 
 
@@ -139,7 +143,7 @@ async def _recover(shard: Shard) -> Operation:
 
 async def _release(shard: Shard) -> Operation:
     await _leased(shard)
-    return lambda shard: shard.transport.perform(calls.release(shard.prefix, "group"))
+    return lambda shard: shard.transport.perform(calls.operations.release(shard.prefix, "group"))
 
 
 async def _dead_letters(shard: Shard) -> list[str]:
@@ -151,28 +155,30 @@ async def _dead_letters(shard: Shard) -> list[str]:
 
 async def _letters(shard: Shard) -> Operation:
     await _dead_letters(shard)
-    call = calls.letters(shard.prefix, "-", "+", 100, newest_first=False, decode=len)
+    call = calls.dead_letters.letters(shard.prefix, "-", "+", 100, newest_first=False, decode=len)
     return lambda shard: shard.transport.perform(call)
 
 
 async def _redrive(shard: Shard) -> Operation:
-    call = calls.redrive(shard.prefix, await _dead_letters(shard))
+    call = calls.dead_letters.redrive(shard.prefix, await _dead_letters(shard))
     return lambda shard: shard.transport.perform(call)
 
 
 async def _drop(shard: Shard) -> Operation:
-    call = calls.drop(shard.prefix, await _dead_letters(shard))
+    call = calls.dead_letters.drop(shard.prefix, await _dead_letters(shard))
     return lambda shard: shard.transport.perform(call)
 
 
 async def _record(shard: Shard) -> Operation:
-    call = calls.record(shard.prefix, await _leased(shard), "RUNNING", kept_ms=9000)
+    call = calls.tasks.record(shard.prefix, await _leased(shard), "RUNNING", kept_ms=9000)
     return lambda shard: shard.transport.perform(call)
 
 
 async def _advance(shard: Shard) -> Operation:
-    await shard.transport.perform(calls.submit(shard.prefix, "id", "to do"))
-    call = calls.advance(shard.prefix, "id", "w", state="running", messages=[("group", "1")])
+    await shard.transport.perform(calls.operations.submit(shard.prefix, "id", "to do"))
+    call = calls.operations.advance(
+        shard.prefix, "id", "w", state="running", messages=[("group", "1")]
+    )
     return lambda shard: shard.transport.perform(call)
 
 
@@ -190,9 +196,9 @@ def _script_call(build: Callable[[str], calls.ScriptCall[object]]) -> Prepare:
 
 async def _relay(shard: Shard) -> Operation:
     messages, now_ms = [envelope("group"), keyed("key", "group")], int(shard.now_ms())
-    call = calls.publish_rows(shard.prefix, messages, database="db", read_ms=now_ms)
+    call = calls.publish.publish_rows(shard.prefix, messages, database="db", read_ms=now_ms)
     await shard.transport.perform(call)
-    return lambda shard: shard.transport.perform(calls.relay(shard.prefix, "db", "worker"))
+    return lambda shard: shard.transport.perform(calls.publish.relay(shard.prefix, "db", "worker"))
 
 
 OPERATIONS: dict[str, Prepare] = {
@@ -213,7 +219,7 @@ OPERATIONS: dict[str, Prepare] = {
     ),
     "cancel": _cancel,
     "reschedule": _reschedule,
-    "agenda": _script_call(lambda prefix: calls.agenda(prefix, 0, 20, len)),
+    "agenda": _script_call(lambda prefix: calls.scheduling.agenda(prefix, 0, 20, len)),
     "claim": _simple(lambda shard: shard.transport.claim("worker", 30)),
     "ack": _ack,
     "nack": _nack,
@@ -234,54 +240,72 @@ OPERATIONS: dict[str, Prepare] = {
     ),
     "claim from a concurrent group": _claim_concurrent,
     "recover": _recover,
-    "rate": _script_call(lambda prefix: calls.rate(prefix, "group", "6000000 1")),
-    "stop": _script_call(lambda prefix: calls.stop(prefix, "why")),
-    "start": _script_call(calls.start),
-    "trim": _script_call(lambda prefix: calls.trim(prefix, max_age_ms=1, max_count=None)),
-    "tick": _script_call(
-        lambda prefix: calls.tick(prefix, "every 1s", PERIODIC_MESSAGE, tick_ms=1)
+    "rate": _script_call(lambda prefix: calls.operations.rate(prefix, "group", "6000000 1")),
+    "stop": _script_call(lambda prefix: calls.operations.stop(prefix, "why")),
+    "start": _script_call(calls.operations.start),
+    "trim": _script_call(
+        lambda prefix: calls.dead_letters.trim(prefix, max_age_ms=1, max_count=None)
     ),
-    "ticks": _script_call(lambda prefix: calls.ticks(prefix, ["reports"])),
-    "pause": _script_call(lambda prefix: calls.pause(prefix, "group", "why")),
-    "resume": _script_call(lambda prefix: calls.resume(prefix, "group")),
-    "skip": _script_call(lambda prefix: calls.skip(prefix, "group", "0" * 32)),
-    "set_tier": _script_call(lambda prefix: calls.set_tier(prefix, "group", 3)),
+    "tick": _script_call(
+        lambda prefix: calls.scheduling.tick(prefix, "every 1s", PERIODIC_MESSAGE, tick_ms=1)
+    ),
+    "ticks": _script_call(lambda prefix: calls.scheduling.ticks(prefix, ["reports"])),
+    "pause": _script_call(lambda prefix: calls.operations.pause(prefix, "group", "why")),
+    "resume": _script_call(lambda prefix: calls.operations.resume(prefix, "group")),
+    "skip": _script_call(lambda prefix: calls.dead_letters.skip(prefix, "group", "0" * 32)),
+    "set_tier": _script_call(lambda prefix: calls.operations.set_tier(prefix, "group", 3)),
     "release": _release,
-    "retry": _script_call(lambda prefix: calls.retry(prefix, "group")),
-    "edit": _script_call(lambda prefix: calls.edit(prefix, "group", "0" * 32, b"1", b"2")),
-    "purge_upto": _script_call(lambda prefix: calls.purge_upto(prefix, "group", "0:0:0:0:0")),
-    "purge": _script_call(lambda prefix: calls.purge(prefix, ["group", "unknown"])),
-    "explain": _script_call(lambda prefix: calls.explain(prefix, "group", decode_explanation)),
-    "peek": _script_call(lambda prefix: calls.peek(prefix, "group", 0, 20, len)),
+    "retry": _script_call(lambda prefix: calls.operations.retry(prefix, "group")),
+    "edit": _script_call(
+        lambda prefix: calls.operations.edit(prefix, "group", "0" * 32, b"1", b"2")
+    ),
+    "purge_upto": _script_call(
+        lambda prefix: calls.operations.purge_upto(prefix, "group", "0:0:0:0:0")
+    ),
+    "purge": _script_call(lambda prefix: calls.operations.purge(prefix, ["group", "unknown"])),
+    "explain": _script_call(
+        lambda prefix: calls.inspection.explain(prefix, "group", decode_explanation)
+    ),
+    "peek": _script_call(lambda prefix: calls.inspection.peek(prefix, "group", 0, 20, len)),
     "letters": _letters,
     "redrive": _redrive,
     "drop": _drop,
     "relay": _relay,
-    "scan_ids": _script_call(lambda prefix: calls.scan_ids(prefix, "groups", [("group", "")])),
-    "lookup": _script_call(lambda prefix: calls.lookup(prefix, calls.FIRST_CURSORS)),
-    "sample": _script_call(lambda prefix: calls.sample(prefix, 20, len)),
+    "scan_ids": _script_call(
+        lambda prefix: calls.inspection.scan_ids(prefix, "groups", [("group", "")])
+    ),
+    "lookup": _script_call(
+        lambda prefix: calls.inspection.lookup(prefix, calls.inspection.FIRST_CURSORS)
+    ),
+    "sample": _script_call(lambda prefix: calls.inspection.sample(prefix, 20, len)),
     "move_history": _script_call(
-        lambda prefix: calls.move_history(prefix, b"9 60000 1", [(1, b"0")])
+        lambda prefix: calls.history.move_history(prefix, b"9 60000 1", [(1, b"0")])
     ),
-    "watch": _script_call(lambda prefix: calls.watch(prefix, [("group", "0" * 32)])),
-    "follow": _script_call(lambda prefix: calls.follow(prefix, [("group", "0" * 32)], len)),
-    "submit": _script_call(lambda prefix: calls.submit(prefix, "id", "to do")),
-    "jobs": _script_call(lambda prefix: calls.jobs(prefix, "", "0", len)),
+    "watch": _script_call(lambda prefix: calls.history.watch(prefix, [("group", "0" * 32)])),
+    "follow": _script_call(
+        lambda prefix: calls.inspection.follow(prefix, [("group", "0" * 32)], len)
+    ),
+    "submit": _script_call(lambda prefix: calls.operations.submit(prefix, "id", "to do")),
+    "jobs": _script_call(lambda prefix: calls.operations.jobs(prefix, "", "0", len)),
     "advance": _advance,
-    "note": _script_call(lambda prefix: calls.note(prefix, {"verb": "pause"})),
-    "actions": _script_call(lambda prefix: calls.actions(prefix, "", "+", 20, len)),
+    "note": _script_call(lambda prefix: calls.operations.note(prefix, {"verb": "pause"})),
+    "actions": _script_call(lambda prefix: calls.operations.actions(prefix, "", "+", 20, len)),
     "record": _record,
-    "result": _script_call(lambda prefix: calls.result(prefix, "0" * 32)),
+    "result": _script_call(lambda prefix: calls.tasks.result(prefix, "0" * 32)),
     "heartbeat": _script_call(
-        lambda prefix: calls.heartbeat(prefix, "worker", {"pid": 1}, kept_ms=9000)
+        lambda prefix: calls.worker.heartbeat(prefix, "worker", {"pid": 1}, kept_ms=9000)
     ),
-    "layout": _script_call(lambda prefix: calls.layout(prefix, "1 1")),
-    "depart": _script_call(lambda prefix: calls.depart(prefix, "worker")),
-    "report": _script_call(lambda prefix: calls.report(prefix, [("topic", TopicStats(handled=1))])),
-    "trend": _script_call(lambda prefix: calls.trend(prefix, 60, 0, len)),
-    "held": _script_call(lambda prefix: calls.held(prefix, "0", 20, decode_held_groups)),
-    "inspect": _script_call(lambda prefix: calls.inspect(prefix, 20, snapshot_decoder(20))),
-    "survey": _script_call(lambda prefix: calls.survey(prefix, "keys")),
-    "audit": _script_call(lambda prefix: calls.audit(prefix, "list", ["group"])),
-    "repair": _script_call(lambda prefix: calls.repair(prefix, "group", ["group"])),
+    "layout": _script_call(lambda prefix: calls.sharding.layout(prefix, "1 1")),
+    "depart": _script_call(lambda prefix: calls.worker.depart(prefix, "worker")),
+    "report": _script_call(
+        lambda prefix: calls.worker.report(prefix, [("topic", TopicStats(handled=1))])
+    ),
+    "trend": _script_call(lambda prefix: calls.inspection.trend(prefix, 60, 0, len)),
+    "held": _script_call(lambda prefix: calls.inspection.held(prefix, "0", 20, decode_held_groups)),
+    "inspect": _script_call(
+        lambda prefix: calls.inspection.inspect(prefix, 20, snapshot_decoder(20))
+    ),
+    "survey": _script_call(lambda prefix: calls.integrity.survey(prefix, "keys")),
+    "audit": _script_call(lambda prefix: calls.integrity.audit(prefix, "list", ["group"])),
+    "repair": _script_call(lambda prefix: calls.integrity.repair(prefix, "group", ["group"])),
 }

@@ -124,7 +124,7 @@ class Shard:
     async def redrive(self, *, to_tail: bool = False) -> int:
         """Redrive up to 100 dead letters, oldest first, and return how many were redriven."""
         entries = [entry.decode() for entry, _ in self.redis.xrange(self.named("dead"), count=100)]
-        return await self.perform(calls.redrive, entries, to_tail=to_tail)
+        return await self.perform(calls.dead_letters.redrive, entries, to_tail=to_tail)
 
     @contextmanager
     def row(self, name: object) -> Iterator[None]:

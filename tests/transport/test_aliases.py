@@ -8,8 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from groupqueue import Outgoing
-from groupqueue.core.calls import FetchResult, RemovedMessage
-from groupqueue.core.inspection.group_and_message_details import DeadLetterFilter
+from groupqueue.core.calls import FetchResult
+from groupqueue.core.calls.worker import RemovedMessage
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.messages import Lease
 from groupqueue.exceptions import InvalidArgument
 from tests.transport.shards import Shard

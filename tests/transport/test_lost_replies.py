@@ -169,14 +169,15 @@ async def test_waiting_for_a_wakeup_signal_works_again_after_a_lost_reply(
 async def prepare_action(shard: Shard, name: str) -> calls.ScriptCall[Any]:
     """Set up the state for an operator action and return its call."""
     if name == "cancel":
-        return calls.cancel(shard.prefix, *await send(shard, scheduled("group")))
+        return calls.scheduling.cancel(shard.prefix, *await send(shard, scheduled("group")))
     first, _ = await shard.publish("group", b"1", b"2")
     if name == "release":
         await shard.claim()
     if name == "resume":
-        await shard.perform(calls.pause, "group", "why")
+        await shard.perform(calls.operations.pause, "group", "why")
     extra_args = {"pause": ["why"], "skip": [first]}.get(name, [])
-    return getattr(calls, name)(shard.prefix, "group", *extra_args)
+    module = calls.dead_letters if name == "skip" else calls.operations
+    return getattr(module, name)(shard.prefix, "group", *extra_args)
 
 
 async def test_operator_actions_are_idempotent(shard: Shard):

@@ -81,7 +81,9 @@ async def test_key_types_match_server(sync_shard: Shard):
     [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases
     await shard.transport.settle(Settlement.snooze(lease, 0))
     shard.redis.zincrby(shard.named("snoozed"), -3_600_000, lease.id + lease.group)
-    await shard.transport.perform(calls.heartbeat(shard.prefix, "w", {"pid": 1}, kept_ms=60_000))
+    await shard.transport.perform(
+        calls.worker.heartbeat(shard.prefix, "w", {"pid": 1}, kept_ms=60_000)
+    )
     [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases
     await shard.transport.settle(Settlement.unhandled(lease, 0, "gone"))
     record_key_types()
@@ -90,18 +92,23 @@ async def test_key_types_match_server(sync_shard: Shard):
     record_key_types()
     [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases
     await shard.transport.settle(Settlement.halt(lease, "why"))
-    call = calls.heartbeat(shard.prefix, "w", {"pid": 1}, kept_ms=60_000)
+    call = calls.worker.heartbeat(shard.prefix, "w", {"pid": 1}, kept_ms=60_000)
     await shard.transport.perform(call)
-    await shard.transport.perform(calls.depart(shard.prefix, "w", is_lost=True))
+    await shard.transport.perform(calls.worker.depart(shard.prefix, "w", is_lost=True))
     shard.redis.incrby(shard.named("fence"), 3_600_000_000)  # the clock goes back by an hour
     await shard.turn(visibility=30)
     record_key_types()
     shard.redis.flushdb()
     for group, has_more in (("restored", False), ("restoring", True)):
-        kept = calls.KeptEnvelope(Envelope(new_id(), group, 0, b"1"), 1, 0, 0, b"")
+        kept = calls.durable.KeptEnvelope(Envelope(new_id(), group, 0, b"1"), 1, 0, 0, b"")
         await shard.transport.perform(
-            calls.restore(
-                shard.prefix, calls.Marker(), "db", [kept], arrival="fair", has_more=has_more
+            calls.durable.restore(
+                shard.prefix,
+                calls.durable.Marker(),
+                "db",
+                [kept],
+                arrival="fair",
+                has_more=has_more,
             )
         )
     [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases

@@ -11,10 +11,12 @@ import pytest
 import redis
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Preference, ScriptCall, Settlement, TaskSuccess
+from groupqueue.core.calls import ScriptCall, Settlement
+from groupqueue.core.calls.worker import Preference
 from groupqueue.core.inspection.snapshot import snapshot_decoder
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, Leased, from_epoch_ms
 from groupqueue.core.rate_limits import Rate, Rates
+from groupqueue.core.settlements import TaskSuccess
 from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.transport import scripts
 from tests.transport import lua_files
@@ -26,14 +28,14 @@ SCRIPTS, SECTIONS, PARTS = lua_files.script_names(), lua_files.section_names(), 
 # Script headers and call builders ---------------------------------------------------
 
 
-def new_marker() -> calls.Marker:
-    marker = calls.Marker()
+def new_marker() -> calls.durable.Marker:
+    marker = calls.durable.Marker()
     marker._id = "marker-1"
     return marker
 
 
 FIRST_STEP = {"marker": "marker-1", "step": 1}
-KEPT = calls.KeptEnvelope(Envelope("a" * 32, "g", 2, b"body"), 7000, 5, 9, b"fields")
+KEPT = calls.durable.KeptEnvelope(Envelope("a" * 32, "g", 2, b"body"), 7000, 5, 9, b"fields")
 LEASES = [Lease(f"group-{n}", 7000 + n, f"{n:032x}", b"", 0, 1, 0, 0, 0) for n in range(2)]
 BATCH_REST = (Leased(b"a" * 32 + b"0" * 26), Leased(b"b" * 32 + b"0" * 26))
 LEASE_OF_THREE = LEASES[1]._replace(rest=BATCH_REST)
@@ -47,12 +49,12 @@ ENVELOPES_WITH_OPTIONS = [Envelope(f"{9:032x}", "group-0", 3, b"body", OPTIONS),
 # in the header, and the expected per-item arguments.
 CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str, object]]]] = {
     "publish": (
-        calls.publish("prefix", ENVELOPES, publisher="me", sequence=5, arrival="front"),
+        calls.publish.publish("prefix", ENVELOPES, publisher="me", sequence=5, arrival="front"),
         {"publisher": "me", "sequence": 5, "arrival": "front", "tiers": "012"},
         [{"group": e.group, "id": e.id, "body": e.body} for e in ENVELOPES],
     ),
     "publish_with": (
-        calls.publish(
+        calls.publish.publish(
             "prefix",
             ENVELOPES_WITH_OPTIONS,
             publisher="me",
@@ -83,7 +85,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         ],
     ),
     "tick": (
-        calls.tick(
+        calls.scheduling.tick(
             "prefix",
             "every 1h",
             ENVELOPES[1]._replace(topic="reports"),
@@ -111,23 +113,23 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [],
     ),
     "ticks": (
-        calls.ticks("prefix", ["reports", "mails"]),
+        calls.scheduling.ticks("prefix", ["reports", "mails"]),
         {"count": 2},
         [{"topic": "reports"}, {"topic": "mails"}],
     ),
     "cancel": (
-        calls.cancel("prefix", "an id", operation="once"),
+        calls.scheduling.cancel("prefix", "an id", operation="once"),
         {"id": "an id", "operation": "once"},
         [],
     ),
     "reschedule": (
-        calls.reschedule("prefix", "an id", "+60000"),
+        calls.scheduling.reschedule("prefix", "an id", "+60000"),
         {"id": "an id", "due": "+60000"},
         [],
     ),
-    "agenda": (calls.agenda("prefix", 40, 20, len), {"from": 40, "limit": 20}, []),
+    "agenda": (calls.scheduling.agenda("prefix", 40, 20, len), {"from": 40, "limit": 20}, []),
     "turn": (
-        calls.turn(
+        calls.worker.turn(
             "prefix",
             "worker-1",
             [
@@ -193,17 +195,17 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         ],
     ),
     "claim": (
-        calls.claim("prefix", "worker-1", visibility_ms=30_000, min_tier=2),
+        calls.worker.claim("prefix", "worker-1", visibility_ms=30_000, min_tier=2),
         {"worker": "worker-1", "visibility_ms": 30_000, "min_tier": 2},
         [],
     ),
     "ack": (
-        calls.ack("prefix", LEASES[1]),
+        calls.worker.ack("prefix", LEASES[1]),
         {"group": "group-1", "token": 7001, "id": LEASES[1].id},
         [],
     ),
     "nack": (
-        calls.nack("prefix", LEASES[1], delay_ms=250, error="boom"),
+        calls.worker.nack("prefix", LEASES[1], delay_ms=250, error="boom"),
         {
             "group": "group-1",
             "token": 7001,
@@ -214,13 +216,15 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [],
     ),
     "blame": (
-        calls.blame("prefix", b"group-1", 7001, "an id", "run", error="boom", details="topic"),
+        calls.worker.blame(
+            "prefix", b"group-1", 7001, "an id", "run", error="boom", details="topic"
+        ),
         {"group": b"group-1", "token": 7001, "id": "an id"}
         | {"stage": "run", "error": "boom", "details": b"topic"},
         [],
     ),
     "extend": (
-        calls.extend(
+        calls.worker.extend(
             "prefix",
             [(lease, 9) for lease in LEASES],
             visibility_ms=30,
@@ -241,7 +245,9 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         ],
     ),
     "supersede": (
-        calls.supersede("prefix", [calls.Survivor(LEASES[1]._replace(deliveries=5), 2, 3, 4)]),
+        calls.worker.supersede(
+            "prefix", [calls.worker.Survivor(LEASES[1]._replace(deliveries=5), 2, 3, 4)]
+        ),
         {"queue_rate": "", "group_rate": "", "count": 1},
         [
             {"group": b"group-1", "token": 7001, "id": LEASES[1].id}
@@ -249,28 +255,30 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         ],
     ),
     "open_windows": (
-        calls.open_windows("prefix", calls.Window("t", 5, 6), LEASES),
+        calls.worker.open_windows("prefix", calls.worker.Window("t", 5, 6), LEASES),
         {"topic": "t", "window_ms": 5, "size": 6, "is_shared": 0}
         | {"queue_rate": "", "group_rate": "", "count": 2},
         [{"group": lease.key, "token": lease.token} for lease in LEASES],
     ),
     "sweep_windows": (
-        calls.sweep_windows("prefix", calls.Window("t", 5, 6, is_shared=True), interval_ms=7),
+        calls.worker.sweep_windows(
+            "prefix", calls.worker.Window("t", 5, 6, is_shared=True), interval_ms=7
+        ),
         {"topic": "t", "window_ms": 5, "size": 6, "is_shared": 1, "interval_ms": 7},
         [],
     ),
     "renew": (
-        calls.renew("prefix", LEASES, visibility_ms=30_000),
+        calls.worker.renew("prefix", LEASES, visibility_ms=30_000),
         {"visibility_ms": 30_000, "count": 2},
         [{"group": lease.group, "token": lease.token} for lease in LEASES],
     ),
     "adopt": (
-        calls.adopt("prefix", ["orders.paid", "orders.shipped"], "42"),
+        calls.worker.adopt("prefix", ["orders.paid", "orders.shipped"], "42"),
         {"cursor": "42", "count": 2},
         [{"name": "orders.paid"}, {"name": "orders.shipped"}],
     ),
     "recover": (
-        calls.recover(
+        calls.worker.recover(
             "prefix",
             "worker-1",
             after_token=7,
@@ -285,89 +293,97 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [],
     ),
     "stop": (
-        calls.stop("prefix", "x", operation="me"),
+        calls.operations.stop("prefix", "x", operation="me"),
         {"reason": "x", "operation": "me"},
         [],
     ),
-    "start": (calls.start("prefix", operation="me"), {"operation": "me"}, []),
+    "start": (calls.operations.start("prefix", operation="me"), {"operation": "me"}, []),
     "rate": (
-        calls.rate("prefix", "group-1", "6000000 4", "42", operation="once"),
+        calls.operations.rate("prefix", "group-1", "6000000 4", "42", operation="once"),
         {"group": "group-1", "rate": "6000000 4", "cursor": "42", "operation": "once"},
         [],
     ),
     "trim": (
-        calls.trim("prefix", max_age_ms=None, max_count=7),
+        calls.dead_letters.trim("prefix", max_age_ms=None, max_count=7),
         {"max_age_ms": "", "max_count": 7},
         [],
     ),
     "pause": (
-        calls.pause("prefix", "group-1", "x", operation="once"),
+        calls.operations.pause("prefix", "group-1", "x", operation="once"),
         {"group": "group-1", "reason": "x", "operation": "once"},
         [],
     ),
     "resume": (
-        calls.resume("prefix", "group-1", halted_at=from_epoch_ms(1796007990123), operation="once"),
+        calls.operations.resume(
+            "prefix", "group-1", halted_at=from_epoch_ms(1796007990123), operation="once"
+        ),
         {"group": "group-1", "operation": "once", "halted_ms": 1796007990123},
         [],
     ),
     "skip": (
-        calls.skip("prefix", "group-1", "an id", operation="once"),
+        calls.dead_letters.skip("prefix", "group-1", "an id", operation="once"),
         {"group": "group-1", "id": "an id", "operation": "once"},
         [],
     ),
     "retry": (
-        calls.retry("prefix", "g", operation="once"),
+        calls.operations.retry("prefix", "g", operation="once"),
         {"group": "g", "operation": "once"},
         [],
     ),
     "edit": (
-        calls.edit("prefix", "g", "an id", b"old", b"new", operation="once"),
+        calls.operations.edit("prefix", "g", "an id", b"old", b"new", operation="once"),
         {"group": "g", "id": "an id", "old_body": b"old", "new_body": b"new", "operation": "once"},
         [],
     ),
     "purge_upto": (
-        calls.purge_upto("prefix", "g", "1:2:3:4:5", operation="once"),
+        calls.operations.purge_upto("prefix", "g", "1:2:3:4:5", operation="once"),
         {"group": "g", "cutoff": "1:2:3:4:5", "operation": "once"},
         [],
     ),
     "withdraw": (
-        calls.withdraw("prefix", "g", "an id", "db", operation="once"),
+        calls.publish.withdraw("prefix", "g", "an id", "db", operation="once"),
         {"group": "g", "id": "an id", "database": "db", "operation": "once"},
         [],
     ),
     "set_tier": (
-        calls.set_tier("prefix", "group-1", 3, "17"),
+        calls.operations.set_tier("prefix", "group-1", 3, "17"),
         {"group": "group-1", "tier": 3, "cursor": "17"},
         [],
     ),
     "relay": (
-        calls.relay("prefix", "database", "worker", ["an id"]),
+        calls.publish.relay("prefix", "database", "worker", ["an id"]),
         {"database": "database", "worker": "worker", "deleted": "an id", "resign": 0},
         [],
     ),
     "release": (
-        calls.release("prefix", "group-1", 7001, max_token=9, operation="once"),
+        calls.operations.release("prefix", "group-1", 7001, max_token=9, operation="once"),
         {"group": "group-1", "token": 7001, "max_token": 9, "operation": "once"},
         [],
     ),
     "purge": (
-        calls.purge("prefix", ["group-1", "group-2"]),
+        calls.operations.purge("prefix", ["group-1", "group-2"]),
         {"count": 2},
         [{"group": "group-1"}, {"group": "group-2"}],
     ),
-    "explain": (calls.explain("prefix", "group-1", len), {"group": "group-1", "holder": ""}, []),
+    "explain": (
+        calls.inspection.explain("prefix", "group-1", len),
+        {"group": "group-1", "holder": ""},
+        [],
+    ),
     "peek": (
-        calls.peek("prefix", "group-1", 40, 20, len),
+        calls.inspection.peek("prefix", "group-1", 40, 20, len),
         {"group": "group-1", "from": 40, "limit": 20},
         [],
     ),
     "letters": (
-        calls.letters("prefix", "+", "7-0", 100, newest_first=True, decode=len),
+        calls.dead_letters.letters("prefix", "+", "7-0", 100, newest_first=True, decode=len),
         {"from": "+", "to": "7-0", "limit": 100, "order": "newest"},
         [],
     ),
     "lookup": (
-        calls.lookup("prefix", {"dead": b"+", "history": b"7"}, group=b"A", text=b"a", max_bytes=9),
+        calls.inspection.lookup(
+            "prefix", {"dead": b"+", "history": b"7"}, group=b"A", text=b"a", max_bytes=9
+        ),
         {
             "group": b"A",
             "text": b"a",
@@ -379,35 +395,39 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         },
         [],
     ),
-    "sample": (calls.sample("prefix", 20, len), {"size": 20}, []),
+    "sample": (calls.inspection.sample("prefix", 20, len), {"size": 20}, []),
     "move_history": (
-        calls.move_history("prefix", b"9 9 1", [(7, b"new")], [b"old"]),
+        calls.history.move_history("prefix", b"9 9 1", [(7, b"new")], [b"old"]),
         {"limits": b"9 9 1"},
         [{"score": "", "page": b"old"}, {"score": 7, "page": b"new"}],
     ),
     "watch": (
-        calls.watch("prefix", [("group-1", "an id"), ("group-2", "another")]),
+        calls.history.watch("prefix", [("group-1", "an id"), ("group-2", "another")]),
         {"count": 2},
         [{"group": "group-1", "id": "an id"}, {"group": "group-2", "id": "another"}],
     ),
     "follow": (
-        calls.follow("prefix", [("group-1", "an id"), ("group-2", "another")], len),
+        calls.inspection.follow("prefix", [("group-1", "an id"), ("group-2", "another")], len),
         {"count": 2},
         [{"group": "group-1", "id": "an id"}, {"group": "group-2", "id": "another"}],
     ),
     "scan_ids": (
-        calls.scan_ids("prefix", "groups", [("group-1", "64"), ("group-2", "")]),
+        calls.inspection.scan_ids("prefix", "groups", [("group-1", "64"), ("group-2", "")]),
         {"source": "groups", "count": 2, "marker": ""},
         [{"group": "group-1", "cursor": "64"}, {"group": "group-2", "cursor": ""}],
     ),
     "submit": (
-        calls.submit("prefix", "a job", "to do"),
+        calls.operations.submit("prefix", "a job", "to do"),
         {"job": "a job", "request": "to do", "cutoff": ""},
         [],
     ),
-    "jobs": (calls.jobs("prefix", "a job", "17", len), {"job": "a job", "cursor": "17"}, []),
+    "jobs": (
+        calls.operations.jobs("prefix", "a job", "17", len),
+        {"job": "a job", "cursor": "17"},
+        [],
+    ),
     "advance": (
-        calls.advance(
+        calls.operations.advance(
             "prefix",
             "a job",
             "worker-1",
@@ -426,27 +446,27 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [{"id": "an id", "group": "group-1"}, {"id": "another", "group": "group-2"}],
     ),
     "note": (
-        calls.note("prefix", {"verb": "pause", "who": "me"}, operation="once"),
+        calls.operations.note("prefix", {"verb": "pause", "who": "me"}, operation="once"),
         {"operation": "once"},
         [{"name": "verb", "value": "pause"}, {"name": "who", "value": "me"}],
     ),
     "actions": (
-        calls.actions("prefix", "group-1", "(7-0", 100, len),
+        calls.operations.actions("prefix", "group-1", "(7-0", 100, len),
         {"target": "group-1", "from": "(7-0", "limit": 100},
         [],
     ),
     "redrive": (
-        calls.redrive("prefix", ["7-0", "8-0", "9-0"], to_tail=True),
+        calls.dead_letters.redrive("prefix", ["7-0", "8-0", "9-0"], to_tail=True),
         {"place": "tail", "count": 3},
         [{"entry": entry} for entry in ("7-0", "8-0", "9-0")],
     ),
     "drop": (
-        calls.drop("prefix", ["7-0", "8-0"]),
+        calls.dead_letters.drop("prefix", ["7-0", "8-0"]),
         {"count": 2},
         [{"entry": "7-0"}, {"entry": "8-0"}],
     ),
     "record": (
-        calls.record("prefix", LEASES[1], "FAILED", b"boom", kept_ms=9000),
+        calls.tasks.record("prefix", LEASES[1], "FAILED", b"boom", kept_ms=9000),
         {
             "id": LEASES[1].id,
             "group": "group-1",
@@ -460,9 +480,9 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         },
         [],
     ),
-    "result": (calls.result("prefix", "an id"), {"id": "an id"}, []),
+    "result": (calls.tasks.result("prefix", "an id"), {"id": "an id"}, []),
     "heartbeat": (
-        calls.heartbeat(
+        calls.worker.heartbeat(
             "prefix", "worker-1", {"pid": 7, "host": "here"}, kept_ms=9000, evidence="0"
         ),
         {
@@ -475,29 +495,33 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [{"name": "pid", "value": 7}, {"name": "host", "value": "here"}],
     ),
     "layout": (
-        calls.layout("prefix", "7 4", if_unused="1 2"),
+        calls.sharding.layout("prefix", "7 4", if_unused="1 2"),
         {"newer": "7 4", "if_unused": "1 2"},
         [],
     ),
-    "lagging": (calls.lagging("prefix", 4), {"shards": 4}, []),
-    "leavers": (calls.leavers("prefix", "42"), {"cursor": "42"}, []),
-    "seal": (calls.seal("prefix", commit=True), {"commit": 1}, []),
-    "replicated": (calls.replicated("prefix", [0, 2]), {"shards": "0 2", "clear": 0}, []),
-    "move_status": (calls.move_status("prefix", "42"), {"cursor": "42"}, []),
-    "clear_retired": (calls.clear_retired("prefix", "7 4"), {"layout": "7 4", "cursor": ""}, []),
+    "lagging": (calls.sharding.lagging("prefix", 4), {"shards": 4}, []),
+    "leavers": (calls.sharding.leavers("prefix", "42"), {"cursor": "42"}, []),
+    "seal": (calls.sharding.seal("prefix", commit=True), {"commit": 1}, []),
+    "replicated": (calls.sharding.replicated("prefix", [0, 2]), {"shards": "0 2", "clear": 0}, []),
+    "move_status": (calls.sharding.move_status("prefix", "42"), {"cursor": "42"}, []),
+    "clear_retired": (
+        calls.sharding.clear_retired("prefix", "7 4"),
+        {"layout": "7 4", "cursor": ""},
+        [],
+    ),
     "pack": (
-        calls.pack("prefix", 7, 3, replicated=True),
+        calls.sharding.pack("prefix", 7, 3, replicated=True),
         {"delivered": 7, "offset": 3, "pause_leased": 0, "replicated": 1},
         [],
     ),
     "unpack": (
-        calls.unpack("prefix", [2, "token", 9], 3, 7),
+        calls.sharding.unpack("prefix", [2, "token", 9], 3, 7),
         {"sender": 3, "number": 7},
         [{"value": word} for word in (2, "token", 9)],
     ),
-    "mark": (calls.mark("prefix", new_marker()), FIRST_STEP, []),
+    "mark": (calls.durable.mark("prefix", new_marker()), FIRST_STEP, []),
     "restore": (
-        calls.restore("prefix", new_marker(), "db", [KEPT], arrival="fair", has_more=True),
+        calls.durable.restore("prefix", new_marker(), "db", [KEPT], arrival="fair", has_more=True),
         FIRST_STEP | {"database": "db", "arrival": "fair", "has_more": 1, "count": 1},
         [
             {
@@ -510,46 +534,52 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         ],
     ),
     "check_kept": (
-        calls.check_kept("prefix", "db", ["a", "b:7"], required="old", token="new"),
+        calls.durable.check_kept("prefix", "db", ["a", "b:7"], required="old", token="new"),
         {"database": "db", "required": "old", "token": "new", "rows": "a b:7"},
         [],
     ),
     "changes": (
-        calls.changes("prefix", "db", [calls.Change(b"F1"), calls.Change(b"F2")], ["a"]),
+        calls.durable.changes(
+            "prefix", "db", [calls.durable.Change(b"F1"), calls.durable.Change(b"F2")], ["a"]
+        ),
         {"database": "db", "count": 2, "first": b"F1", "last": b"F2", "deferred": "a"},
         [],
     ),
     "scan_kept": (
-        calls.scan_kept("prefix", new_marker(), "db", cursor="7", ids=["a", "b"]),
+        calls.durable.scan_kept("prefix", new_marker(), "db", cursor="7", ids=["a", "b"]),
         FIRST_STEP | {"database": "db", "cursor": "7", "ids": "a b"},
         [],
     ),
     "finish_kept": (
-        calls.finish_kept("prefix", new_marker(), "db", b"3 ", ["a"], swept="+1"),
+        calls.durable.finish_kept("prefix", new_marker(), "db", b"3 ", ["a"], swept="+1"),
         FIRST_STEP | {"database": "db", "version": b"3 ", "ids": "a", "swept": "+1"},
         [],
     ),
-    "drop_kept": (calls.drop_kept("prefix", "db", ["a"]), {"database": "db", "ids": "a"}, []),
+    "drop_kept": (
+        calls.durable.drop_kept("prefix", "db", ["a"]),
+        {"database": "db", "ids": "a"},
+        [],
+    ),
     "depart": (
-        calls.depart("prefix", "worker-1", is_lost=True, evidence="5 0 9"),
+        calls.worker.depart("prefix", "worker-1", is_lost=True, evidence="5 0 9"),
         {"worker": "worker-1", "is_lost": 1, "evidence": "5 0 9"},
         [],
     ),
     "report": (
-        calls.report(
+        calls.worker.report(
             "prefix", [("a", TopicStats({"handled": 2, 31: 1})), ("b", TopicStats(failed=1))]
         ),
         {"count": 2},
         [{"topic": "a", "metrics": "handled=2 31=1"}, {"topic": "b", "metrics": "failed=1"}],
     ),
     "trend": (
-        calls.trend("prefix", 60, 0, len),
+        calls.inspection.trend("prefix", 60, 0, len),
         {"minutes": 60, "last": 0, "step": 1, "halted": 0},
         [],
     ),
-    "errors": (calls.errors("prefix", "42", 20, len), {"cursor": "42", "limit": 20}, []),
+    "errors": (calls.inspection.errors("prefix", "42", 20, len), {"cursor": "42", "limit": 20}, []),
     "find": (
-        calls.find("prefix", "prio", "42", 50, pattern=b"[xX]*", text="x", limit=20),
+        calls.inspection.find("prefix", "prio", "42", 50, pattern=b"[xX]*", text="x", limit=20),
         {
             "source": "prio",
             "cursor": "42",
@@ -561,38 +591,38 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [],
     ),
     "locate": (
-        calls.locate("prefix", "prio", "42", 50, message_id="01a2", since_ms=7),
+        calls.inspection.locate("prefix", "prio", "42", 50, message_id="01a2", since_ms=7),
         {"source": "prio", "cursor": "42", "limit": 50, "id": "01a2", "since_ms": 7},
         [],
     ),
     "rank": (
-        calls.rank("prefix", "messages", "42", 50, 20),
+        calls.inspection.rank("prefix", "messages", "42", 50, 20),
         {"order": "messages", "cursor": "42", "names": 50, "limit": 20},
         [],
     ),
     "describe": (
-        calls.describe("prefix", ["group-1", "group-2"]),
+        calls.inspection.describe("prefix", ["group-1", "group-2"]),
         {"count": 2},
         [{"group": "group-1"}, {"group": "group-2"}],
     ),
-    "held": (calls.held("prefix", "42", 20, len), {"cursor": "42", "limit": 20}, []),
+    "held": (calls.inspection.held("prefix", "42", 20, len), {"cursor": "42", "limit": 20}, []),
     "inspect": (
-        calls.inspect("prefix", 20, snapshot_decoder(20)),
+        calls.inspection.inspect("prefix", 20, snapshot_decoder(20)),
         {"limit": 20, "workers": 200},
         [],
     ),
     "survey": (
-        calls.survey("prefix", "prio", "42", 50),
+        calls.integrity.survey("prefix", "prio", "42", 50),
         {"source": "prio", "cursor": "42", "limit": 50},
         [],
     ),
     "audit": (
-        calls.audit("prefix", "list", ["group-1", "group-2"]),
+        calls.integrity.audit("prefix", "list", ["group-1", "group-2"]),
         {"kind": "list", "count": 2},
         [{"name": "group-1"}, {"name": "group-2"}],
     ),
     "repair": (
-        calls.repair("prefix", "key", ["batch:group-1", "tat:"]),
+        calls.integrity.repair("prefix", "key", ["batch:group-1", "tat:"]),
         {"kind": "key", "count": 2},
         [{"name": "batch:group-1"}, {"name": "tat:"}],
     ),
@@ -850,12 +880,14 @@ async def test_no_script_unpacks_more_than_a_thousand_values(real_shard: Shard):
     await shard.transport.fetch("worker", finished, 0, visibility=60)
     await shard.transport.fetch("worker", [], 400, visibility=60)
     assert await shard.transport.recover("worker", 0) == 400
-    await perform(calls.inspect(shard.prefix, 200, snapshot_decoder(200)))
+    await perform(calls.inspection.inspect(shard.prefix, 200, snapshot_decoder(200)))
 
 
 @pytest.mark.usefixtures("_guarded")
 async def test_unpacking_more_than_a_thousand_values_is_detected(real_shard: Shard, monkeypatch):
-    call = calls.publish(real_shard.prefix, [envelope("one")] * 1000, publisher="p", sequence=1)
+    call = calls.publish.publish(
+        real_shard.prefix, [envelope("one")] * 1000, publisher="p", sequence=1
+    )
     arguments = [*call.arguments, *call.arguments[-3:]]
     too_many = ScriptCall("publish", call.prefix, arguments, call.decode, repeatable=False)
 

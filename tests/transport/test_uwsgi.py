@@ -78,9 +78,9 @@ for function in (
     lambda: publish("topic", 1, group="child"),
     lambda: publish("topic", 2, group="child"),
     lambda: asyncio.run(async_transport.publish("child", b"3")),
-    lambda: asyncio.run(async_transport.perform(calls.relay(transport.prefix))),
-    lambda: transport.perform(calls.relay(transport.prefix)),
-    lambda: transport.begin(calls.relay(transport.prefix))(),
+    lambda: asyncio.run(async_transport.perform(calls.publish.relay(transport.prefix))),
+    lambda: transport.perform(calls.publish.relay(transport.prefix)),
+    lambda: transport.begin(calls.publish.relay(transport.prefix))(),
     lambda: transport.wait_for_wakeup(0.001),
 ):
     before = count_connections()

@@ -452,7 +452,12 @@ class Process:
         for shard, prefix in enumerate(simulation.prefixes):
             tokens = [entry.token for entry in entries if entry.shard == shard]
             simulation.transport.recover(
-                self.worker_id, 0, calls.ALL_FETCHES, is_dead=True, prefix=prefix, started=tokens
+                self.worker_id,
+                0,
+                calls.worker.ALL_FETCHES,
+                is_dead=True,
+                prefix=prefix,
+                started=tokens,
             )
         for held in unstarted:
             oracle.check_uncharged(held)

@@ -148,7 +148,9 @@ def test_forced_exit_during_coalescing_releases_the_new_head(
     ids = [edited.publish(number, group="g", on_commit=False) for number in range(2)]
     table, transport = LeaseTable(), get_transport("default")
     source = Source(conf.get_config("default"), 0, 600)
-    fetch = calls.turn(source.prefix, "first", [], 1, visibility_ms=600_000, decode_leases=False)
+    fetch = calls.worker.turn(
+        source.prefix, "first", [], 1, visibility_ms=600_000, decode_leases=False
+    )
     table.add(Claims(source, transport.perform(fetch).rows, [b"1"], math.inf, 1))
     flow = Planner(table, use_windows=False).plan(LeaseExtender(table))
     supersede = flow.send(transport.perform(next(flow)))

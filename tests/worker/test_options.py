@@ -10,7 +10,7 @@ from django.core.management import CommandError, call_command
 
 from groupqueue import Outgoing, publish_many
 from groupqueue.conf import get_config
-from groupqueue.core.calls import Preference
+from groupqueue.core.calls.worker import Preference
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from support.servers import Server
 from tests.worker.harness import WorkerHarness

@@ -6,7 +6,7 @@ from django.core.management import call_command
 
 from benchmarks.work.workload import THREADS, job, run
 from groupqueue import Outgoing, publish_many
-from groupqueue.core.calls import chunked
+from groupqueue.core.calls.common import chunked
 
 
 def publish() -> None:

@@ -32,7 +32,7 @@ from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, split_entry
-from groupqueue.core.inspection.group_and_message_details import DeadLetter, DeadLetterFilter
+from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 

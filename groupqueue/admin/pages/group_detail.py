@@ -33,11 +33,7 @@ from groupqueue.admin.pages.inactive_message_tables import incomplete_notice, re
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core import calls, json_output
-from groupqueue.core.inspection.group_and_message_details import (
-    Explanation,
-    MessagePage,
-    decode_explanation,
-)
+from groupqueue.core.inspection.explanations import Explanation, decode_explanation
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.message_status import (
     FINAL_OUTCOMES,
@@ -46,6 +42,7 @@ from groupqueue.core.inspection.message_status import (
     read_queued_statuses,
 )
 from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.core.inspection.stored_messages import MessagePage
 from groupqueue.core.messages import SLOT_SEPARATOR
 from groupqueue.core.operations.groups import count_purgeable
 from groupqueue.core.text_formatting import printable
@@ -126,7 +123,7 @@ def _explain_halted_message(explanation: Explanation, context: PageContext) -> E
     subgroup = group + SLOT_SEPARATOR.decode(errors="surrogateescape") + explanation.halted_id
     return queue.run(
         queue.shards.run_for_group(
-            group, lambda prefix: calls.explain(prefix, subgroup, decode_explanation)
+            group, lambda prefix: calls.inspection.explain(prefix, subgroup, decode_explanation)
         )
     )
 

@@ -10,7 +10,7 @@ from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Row, Table
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
-from groupqueue.core.inspection.group_and_message_details import Scheduled
+from groupqueue.core.inspection.stored_messages import Scheduled
 
 MESSAGES_PER_PAGE = 50
 

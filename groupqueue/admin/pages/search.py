@@ -15,8 +15,8 @@ from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import state_cell
 from groupqueue.admin.pages.inactive_message_tables import incomplete_notice, related_tables
 from groupqueue.admin.request_state import PageContext
-from groupqueue.core.inspection.group_and_id_search import MessageLocation, SearchResult
 from groupqueue.core.inspection.inactive_message_search import Query
+from groupqueue.core.inspection.search import MessageLocation, SearchResult
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 

@@ -1,21 +1,27 @@
 """Builders for the script calls that a shard supports.
 
-Each builder returns a `ScriptCall` for a transport to perform. The arguments and reply of a script
-are documented in the header of `groupqueue/lua/<area>/<script>.lua`.
+There is one module for each folder of `groupqueue/lua`, so `calls.worker.renew()` builds the call
+to `lua/worker/renew.lua`. The script's header documents its arguments and reply.
 """
 
-from groupqueue.core.calls.actions_and_inspection import *
-from groupqueue.core.calls.base import *
-from groupqueue.core.calls.bulk_jobs import *
-from groupqueue.core.calls.durable import *
-from groupqueue.core.calls.integrity import *
-from groupqueue.core.calls.leases_and_heartbeats import *
-from groupqueue.core.calls.message_coalescing import *
-from groupqueue.core.calls.message_id_scan import *
-from groupqueue.core.calls.periodic import *
-from groupqueue.core.calls.publishing import *
-from groupqueue.core.calls.resharding import *
-from groupqueue.core.calls.retry_edit_delete import *
-from groupqueue.core.calls.search_and_history import *
-from groupqueue.core.calls.settlements import *
-from groupqueue.core.calls.task_results import *
+from groupqueue.core.calls import (  # noqa: F401 - makes them attributes
+    common,
+    dead_letters,
+    durable,
+    history,
+    inspection,
+    integrity,
+    operations,
+    publish,
+    scheduling,
+    sharding,
+    tasks,
+    worker,
+)
+from groupqueue.core.calls.common import Flow, ScriptCall, arun_flow, run_flow
+from groupqueue.core.calls.worker import FetchResult
+from groupqueue.core.settlements import Settlement
+
+__all__ = ["FetchResult", "Flow", "ScriptCall", "Settlement", "Turned", "arun_flow", "run_flow"]
+
+Turned = FetchResult  # Former name, kept for compatibility.

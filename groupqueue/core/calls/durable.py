@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, TypeVar
 
-from groupqueue.core.calls.base import Argument, Reply, ScriptCall, decode_status, encode_name
+from groupqueue.core.calls.common import Argument, Reply, ScriptCall, decode_status, encode_name
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.exceptions import ServerUnavailable

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from groupqueue.core.calls.base import (
+from groupqueue.core.calls.common import (
     Argument,
     Reply,
     ScriptCall,

@@ -11,9 +11,9 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.dead_letter_ids import with_shard
-from groupqueue.core.inspection.group_and_message_details import ScheduledPage, agenda_decoder
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, decode_held_groups
+from groupqueue.core.inspection.stored_messages import ScheduledPage, agenda_decoder
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import InvalidArgument
 
@@ -41,8 +41,10 @@ def read_held(
         nonlocal shard_cursor, shard
         skip_unavailable()
         if shards.number(prefix) != shard or len(groups) >= limit:
-            return calls.decode_count((yield calls.rank(prefix, "held", "0", 1, 0)))
-        page: HeldGroups = yield calls.held(
+            return calls.common.decode_count(
+                (yield calls.inspection.rank(prefix, "held", "0", 1, 0))
+            )
+        page: HeldGroups = yield calls.inspection.held(
             prefix, shard_cursor, limit - len(groups), decode_held_groups
         )
         groups.extend(page.groups)
@@ -60,11 +62,11 @@ def read_scheduled(
     shards: Shards, codec: Codec, start: int, limit: int, skipped: SkippedShards | None = None
 ) -> Flow[ScheduledPage]:
     """Read scheduled messages in order of due time, starting at offset `start`."""
-    calls.validate_start(start)
+    calls.common.validate_start(start)
     decode, offsets = agenda_decoder(codec), Counter[int]()
 
     def read(offset: int, count: int) -> Callable[[str], ScriptCall[ScheduledPage]]:
-        return lambda prefix: calls.agenda(
+        return lambda prefix: calls.scheduling.agenda(
             prefix, offsets[shards.number(prefix)] + offset, count, decode
         )
 

@@ -61,7 +61,7 @@ def rank_groups(
     views: dict[tuple[int, str], tuple[GroupView, ...]] = {}
     for shard in {shard for shard, _ in page}:
         names = [name for group_shard, name in page if group_shard == shard]
-        now_ms, rows = yield from shards.at(shard, partial(calls.describe, groups=names))
+        now_ms, rows = yield from shards.at(shard, partial(calls.inspection.describe, groups=names))
         for name, row in zip(names, rows, strict=True):
             views[shard, name] = decode_existing_groups([row], now_ms)
     return RankedGroups(
@@ -84,7 +84,7 @@ def _rank_shard(prefix: str, order: Order, limit: int, shards: int) -> Flow[_Sha
     cursor, total = b"0", 0
     count = min(NAMES_PER_CALL, math.ceil(MAX_CALLS * NAMES_PER_CALL / shards))
     for _ in range(math.ceil(MAX_CALLS / shards)):
-        page: Any = yield calls.rank(prefix, order, cursor.decode(), count, limit)
+        page: Any = yield calls.inspection.rank(prefix, order, cursor.decode(), count, limit)
         total, cursor, _, pairs = page
         names = (name.decode(errors="surrogateescape") for name in pairs[::2])
         scores |= zip(names, map(int, pairs[1::2]), strict=True)

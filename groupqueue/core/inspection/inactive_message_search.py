@@ -10,16 +10,13 @@ from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, LookupSource
+from groupqueue.core.calls import Flow
+from groupqueue.core.calls.inspection import LookupSource
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.dead_letter_ids import with_shard
-from groupqueue.core.inspection.group_and_message_details import (
-    DeadLetter,
-    Scheduled,
-    dead_letters_decoder,
-    decode_scheduled,
-)
+from groupqueue.core.inspection.dead_letters import DeadLetter, dead_letters_decoder
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.inspection.stored_messages import Scheduled, decode_scheduled
 from groupqueue.core.message_history import (
     History,
     HistoryEntry,
@@ -46,7 +43,7 @@ class Query(NamedTuple):
     is_search: bool = False
     max_calls: int | None = None
     """The maximum number of calls per shard."""
-    sources: Collection[LookupSource] = tuple(calls.FIRST_CURSORS)
+    sources: Collection[LookupSource] = tuple(calls.inspection.FIRST_CURSORS)
 
     def matches(self, group: bytes, message_id: bytes) -> bool:
         """Return whether a message matches. If `is_search` is true, ASCII case is ignored."""
@@ -127,11 +124,13 @@ def read_outcomes(
         for group, message_id in messages
     }
     outcomes: dict[tuple[str, str], str] = {}
-    cursor = calls.FIRST_CURSORS["history"]
+    cursor = calls.inspection.FIRST_CURSORS["history"]
     while cursor and wanted:
         # The server can filter by a single id, which is the usual case.
         text = next(iter(wanted))[1] if len(wanted) == 1 else b""
-        page = yield calls.lookup(prefix, {"history": cursor}, group=text, text=text, limit=50)
+        page = yield calls.inspection.lookup(
+            prefix, {"history": cursor}, group=text, text=text, limit=50
+        )
         cursor, _, pages = page.sources["history"]
         for raw in split_pages(pages, text):
             if raw.key in wanted and (entry := raw.decode()):
@@ -153,16 +152,17 @@ def _scan_shard(
     shards: Shards, prefix: str, query: Query, limits: HistoryLimits | None
 ) -> Flow[_Scan]:
     scan, name = _Scan(shards.number(prefix)), query.text.encode()
-    cursors = {source: calls.FIRST_CURSORS[source] for source in query.sources}
+    cursors = {source: calls.inspection.FIRST_CURSORS[source] for source in query.sources}
     while cursors and scan.calls != query.max_calls:
         scan.calls += 1
-        page: calls.LookupPage = yield calls.lookup(
+        page: calls.inspection.LookupPage = yield calls.inspection.lookup(
             prefix,
             cursors,
             group=name,
             text=name.lower() if query.is_search else b"",
             limit=query.limit,
-            max_bytes=calls.MAX_LOOKUP_BYTES // (shards.layout.in_use if query.is_search else 1),
+            max_bytes=calls.inspection.MAX_LOOKUP_BYTES
+            // (shards.layout.in_use if query.is_search else 1),
         )
         cutoff_ms = page.now_ms - limits.max_age_ms if limits else 0
         if page.oldest_ms:

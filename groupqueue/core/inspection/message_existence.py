@@ -12,7 +12,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, Marker, ScanSource
+from groupqueue.core.calls import Flow
+from groupqueue.core.calls.durable import Marker
+from groupqueue.core.calls.inspection import ScanSource
 
 
 def find_stored(
@@ -45,9 +47,11 @@ def find_stored(
     version = None
     for source, items in steps:
         while items and len(found) < len(message_ids):
-            page = yield calls.scan_ids(prefix, source, items[: calls.MAX_LISTED_PER_CALL], marker)
+            page = yield calls.inspection.scan_ids(
+                prefix, source, items[: calls.common.MAX_LISTED_PER_CALL], marker
+            )
             if marker:
-                Marker.verify((yield calls.mark(prefix, marker)))
+                Marker.verify((yield calls.durable.mark(prefix, marker)))
             if version not in (None, page.version):
                 return None
             version = page.version

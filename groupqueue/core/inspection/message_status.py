@@ -70,8 +70,8 @@ def read_statuses(
     messages = [(group, message_id) for group, message_id in messages]  # Lists aren't hashable.
     watched = 0
     while watched < len(messages):
-        batch = messages[watched : watched + calls.MAX_FOLLOWED_PER_CALL]
-        watched += yield calls.watch(prefix, batch)
+        batch = messages[watched : watched + calls.common.MAX_FOLLOWED_PER_CALL]
+        watched += yield calls.history.watch(prefix, batch)
     statuses = dict(zip(messages, (yield from read_queued_statuses(prefix, messages)), strict=True))
     if unresolved := [message for message, status in statuses.items() if status.state == "unknown"]:
         stored = yield from find_stored(prefix, unresolved, include_dead=False)
@@ -103,8 +103,8 @@ def read_queued_statuses(
     """
     statuses: list[MessageStatus] = []
     while len(statuses) < len(messages):
-        batch = messages[len(statuses) : len(statuses) + calls.MAX_FOLLOWED_PER_CALL]
-        statuses += yield calls.follow(prefix, batch, _decode_statuses)
+        batch = messages[len(statuses) : len(statuses) + calls.common.MAX_FOLLOWED_PER_CALL]
+        statuses += yield calls.inspection.follow(prefix, batch, _decode_statuses)
     return statuses
 
 
@@ -123,7 +123,7 @@ def scan_dead_letters(
     statuses: dict[str, MessageStatus] = {}
     start, newest, count = "+", after, 0
     while start and count < limit and len(statuses) < len(message_ids):
-        page: list[_DeadLetterRow] = yield calls.letters(
+        page: list[_DeadLetterRow] = yield calls.dead_letters.letters(
             prefix,
             start,
             f"({after}" if after else "-",
@@ -152,7 +152,7 @@ def _decode_statuses(reply: Any) -> list[MessageStatus]:
 def _decode_dead_letters(reply: Any) -> list[_DeadLetterRow]:
     rows = []
     for entry, pairs in reply[1]:
-        fields = calls.pairs_to_dict(pairs)
+        fields = calls.common.pairs_to_dict(pairs)
         error = fields.get("error") or fields.get("reason", b"")
         message_id = split_element(fields.get("element", b""))[0]
         rows.append(

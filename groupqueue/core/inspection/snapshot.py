@@ -9,7 +9,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, pairs_to_dict
+from groupqueue.core.calls import Flow
+from groupqueue.core.calls.common import pairs_to_dict
 from groupqueue.core.display_names import split_label
 from groupqueue.core.inspection.snoozes import SnoozeSummary, decode_snoozes
 from groupqueue.core.messages import MAX_TIMESTAMP_MS, from_epoch_ms, split_element, split_slot
@@ -263,17 +264,17 @@ class HeldGroups(NamedTuple):
 
 
 def take_snapshot(
-    prefix: str, limit: int, workers: int = calls.MAX_WORKERS_LISTED_PER_CALL
+    prefix: str, limit: int, workers: int = calls.inspection.MAX_WORKERS_LISTED_PER_CALL
 ) -> Flow[Snapshot]:
     """Take a shard's snapshot.
 
     If thousands of groups are paused or halted, counting the halted ones takes extra calls.
     """
-    reply = yield calls.inspect(prefix, limit, list, workers)
+    reply = yield calls.inspection.inspect(prefix, limit, list, workers)
     snapshot: Snapshot = snapshot_decoder(limit)(reply)
     halted, cursor = snapshot.halted, pairs_to_dict(reply)["held_cursor"].decode()
     while cursor != "0":
-        page = yield calls.rank(prefix, "held", cursor, HELD_COUNTED_PER_CALL, 0)
+        page = yield calls.inspection.rank(prefix, "held", cursor, HELD_COUNTED_PER_CALL, 0)
         halted, cursor = halted + page[2], page[1].decode()
     return replace(snapshot, halted=halted)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from groupqueue.core.calls import MAX_WORKERS_LISTED_PER_CALL
+from groupqueue.core.calls.inspection import MAX_WORKERS_LISTED_PER_CALL
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot, TierView, UnhandledTopic
 from groupqueue.core.inspection.snoozes import merge_snoozes
 from groupqueue.core.messages import from_epoch_ms

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
-from groupqueue.core.inspection.group_and_message_details import decode_message
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.inspection.stored_messages import decode_message
 from groupqueue.core.shard_router import Shards
 
 SAMPLE_SIZE, MIN_SHARD_SAMPLE_SIZE = 500, 20
@@ -36,7 +36,7 @@ def estimate_backlog(
     """Sample each shard in one call and return the estimates, largest first."""
     size = max(MIN_SHARD_SAMPLE_SIZE, SAMPLE_SIZE // shards.layout.in_use)
     replies = yield from read_shards(
-        shards, lambda prefix: calls.sample(prefix, size, list), skipped
+        shards, lambda prefix: calls.inspection.sample(prefix, size, list), skipped
     )
     totals: defaultdict[tuple[str, str], float] = defaultdict(float)
     for reply in replies.values():

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, pairs_to_dict
+from groupqueue.core.calls import Flow
+from groupqueue.core.calls.common import pairs_to_dict
 from groupqueue.core.display_names import split_label
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
@@ -121,7 +122,7 @@ def read_day(shards: Shards, skipped: SkippedShards | None = None) -> Flow[tuple
 
     def read(prefix: str) -> Flow[_TrendPage]:
         nonlocal last
-        page: _TrendPage = yield calls.trend(
+        page: _TrendPage = yield calls.inspection.trend(
             prefix, rows, last, _decode_page, step=DAY_STEP_MINUTES
         )
         last = page.minutes[-1][0]
@@ -132,13 +133,13 @@ def read_day(shards: Shards, skipped: SkippedShards | None = None) -> Flow[tuple
 
 
 def _read_minutes(prefix: str, minutes: int, last: int) -> Flow[_TrendPage]:
-    page_size = calls.MAX_MINUTES_PER_CALL
-    first: _TrendPage = yield calls.trend(
+    page_size = calls.inspection.MAX_MINUTES_PER_CALL
+    first: _TrendPage = yield calls.inspection.trend(
         prefix, min(minutes, page_size), last, _decode_page, count_halted=True
     )
     rows = list(first.minutes)
     while (remaining := minutes - len(rows)) > 0:
-        page: _TrendPage = yield calls.trend(
+        page: _TrendPage = yield calls.inspection.trend(
             prefix, min(remaining, page_size), rows[0][0] - 1, _decode_page
         )
         rows[:0] = page.minutes

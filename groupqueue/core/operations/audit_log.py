@@ -43,7 +43,7 @@ def record_action(prefix: str, action: Action) -> calls.ScriptCall[bool]:
     """Append an action to the log, timestamped by the server."""
     fields = {stored: getattr(action, name) for name, stored in _STORED_FIELDS.items()}
     fields["count"] = "" if action.count is None else str(action.count)
-    return calls.note(prefix, {name: value for name, value in fields.items() if value})
+    return calls.operations.note(prefix, {name: value for name, value in fields.items() if value})
 
 
 def read_actions(prefix: str, target: str, limit: int) -> Flow[tuple[Action, ...]]:
@@ -51,8 +51,10 @@ def read_actions(prefix: str, target: str, limit: int) -> Flow[tuple[Action, ...
     actions: list[Action] = []
     start = "+"
     while start and len(actions) < limit:
-        page_size = min(limit - len(actions), calls.MAX_LISTED_PER_CALL)
-        page: _LogPage = yield calls.actions(prefix, target, start, page_size, _decode_page)
+        page_size = min(limit - len(actions), calls.common.MAX_LISTED_PER_CALL)
+        page: _LogPage = yield calls.operations.actions(
+            prefix, target, start, page_size, _decode_page
+        )
         start = page.next_cursor
         actions += page.actions
     return tuple(actions)
@@ -81,7 +83,7 @@ def _decode_page(reply: Any) -> _LogPage:
 
 def _decode_action(entry: bytes, pairs: list[bytes]) -> Action:
     # Tolerate missing fields, since another client may have written the entry.
-    fields = {name: decode_text(value) for name, value in calls.pairs_to_dict(pairs).items()}
+    fields = {name: decode_text(value) for name, value in calls.common.pairs_to_dict(pairs).items()}
     return Action(
         **{name: fields.get(stored, "") for name, stored in _STORED_FIELDS.items()},
         count=decode_int(fields["count"].encode()) if "count" in fields else None,

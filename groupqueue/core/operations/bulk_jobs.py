@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple, get_args
 from groupqueue.common.compat import accept_old_names, with_old_keys
 from groupqueue.core import calls
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.inspection.group_and_message_details import DeadLetterFilter
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.halted_group_search import HaltFilter
@@ -61,7 +61,7 @@ class BulkJob:
                 f"a {self.kind} job requires a {_get_filter_class(self.kind).__name__}, got"
                 f" {self.filter!r}"
             )
-        calls.validate_per_second(self.per_second)
+        calls.common.validate_per_second(self.per_second)
         if self.to_tail and self.kind != "redrive":
             raise InvalidArgument(f"to_tail requires kind='redrive', got {self.kind!r}")
 
@@ -129,7 +129,7 @@ class JobView:
 def submit_job(prefix: str, job: BulkJob, cutoff: str = "") -> calls.Flow[str]:
     """Submit a job for the workers to run and return its id."""
     job_id = new_id()
-    if not (yield calls.submit(prefix, job_id, encode_job(job), cutoff)):
+    if not (yield calls.operations.submit(prefix, job_id, encode_job(job), cutoff)):
         raise InvalidArgument(
             "the limit of 100 unfinished jobs has been reached; stop a job or wait for one to"
             " finish"
@@ -152,7 +152,7 @@ class JobPage(NamedTuple):
 
 def read_jobs(prefix: str, job_id: str = "", cursor: str = "0") -> calls.ScriptCall[JobPage]:
     """Read the job with the given id, or all jobs if no id is given."""
-    return calls.jobs(prefix, job_id, cursor, _decode_page)
+    return calls.operations.jobs(prefix, job_id, cursor, _decode_page)
 
 
 def _get_filter_class(kind: JobKind) -> type[HaltFilter | DeadLetterFilter]:
@@ -194,7 +194,7 @@ def _decode_filter_field(name: str, value: Any) -> Any:
 
 def _decode_page(reply: Any) -> JobPage:
     cursor, rows, tracked = reply
-    stored = {decode_text(job_id): calls.pairs_to_dict(fields) for job_id, fields in rows}
+    stored = {decode_text(job_id): calls.common.pairs_to_dict(fields) for job_id, fields in rows}
     jobs = [_decode_view(job_id, fields) for job_id, fields in stored.items()]
     return JobPage(
         decode_text(cursor),

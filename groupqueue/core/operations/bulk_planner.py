@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.inspection.group_and_message_details import Explanation, decode_explanation
+from groupqueue.core.inspection.explanations import Explanation, decode_explanation
 from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, decode_held_groups
 from groupqueue.core.operations.bulk_jobs import BulkJob
 from groupqueue.core.operations.dead_letter_reader import DeadLetterRef
@@ -59,15 +59,19 @@ def plan_dead_letters(
         pause_reason: The reason to store if a group has to be paused.
         interrupted: Groups that an interrupted attempt left paused with `pause_reason`.
     """
-    size = calls.MAX_DROPPED_PER_CALL if job.kind == "drop" else calls.MAX_REDRIVEN_PER_CALL
+    size = (
+        calls.dead_letters.MAX_DROPPED_PER_CALL
+        if job.kind == "drop"
+        else calls.dead_letters.MAX_REDRIVEN_PER_CALL
+    )
     if job.per_second:
         size = min(size, max(1, int(job.per_second)))
     if job.kind == "drop":
-        for chunk in calls.chunked(refs, size):
+        for chunk in calls.common.chunked(refs, size):
             yield Step(partial(_drop, chunk), len(chunk))
     elif job.to_tail:
         for sequence in _split_by_group(refs).values() if isolate_groups else [refs]:
-            for chunk in calls.chunked(sequence, size):
+            for chunk in calls.common.chunked(sequence, size):
                 yield _redrive_step(_redrive, chunk, to_tail=True)
     else:
         yield from _plan_front(refs, 1 if isolate_groups else size, pause_reason, interrupted)
@@ -77,8 +81,8 @@ def find_paused_groups(prefix: str, reason: str) -> Flow[set[str]]:
     """Return the groups of one shard that are paused with the given reason."""
     groups, cursor = set[str](), "0"
     while cursor:
-        page: HeldGroups = yield calls.held(
-            prefix, cursor, calls.MAX_GROUPS_LISTED_PER_CALL, decode_held_groups
+        page: HeldGroups = yield calls.inspection.held(
+            prefix, cursor, calls.inspection.MAX_GROUPS_LISTED_PER_CALL, decode_held_groups
         )
         cursor = page.cursor
         groups |= {group.group for group in page.groups if group.held_reason == reason}
@@ -100,7 +104,7 @@ def _plan_front(
         if batch and len(batch) + len(group_refs) > size:
             yield _redrive_step(_redrive, batch)
             batch = []
-        if group in interrupted or len(group_refs) > calls.MAX_REDRIVEN_PER_CALL:
+        if group in interrupted or len(group_refs) > calls.dead_letters.MAX_REDRIVEN_PER_CALL:
             yield _redrive_step(_redrive_paused, group_refs, group=group, reason=pause_reason)
         else:
             batch += group_refs
@@ -123,15 +127,19 @@ def _redrive_step(
 
 
 def _resume(group: GroupView, prefix: str) -> Flow[int]:
-    return int((yield calls.resume(prefix, get_stored_name(group), halted_at=group.held_since)))
+    return int(
+        (yield calls.operations.resume(prefix, get_stored_name(group), halted_at=group.held_since))
+    )
 
 
 def _drop(refs: Sequence[DeadLetterRef], prefix: str) -> Flow[int]:
-    return int((yield calls.drop(prefix, [ref.entry for ref in refs])))
+    return int((yield calls.dead_letters.drop(prefix, [ref.entry for ref in refs])))
 
 
 def _redrive(refs: Sequence[DeadLetterRef], prefix: str, *, to_tail: bool = False) -> Flow[int]:
-    return int((yield calls.redrive(prefix, [ref.entry for ref in refs], to_tail=to_tail)))
+    return int(
+        (yield calls.dead_letters.redrive(prefix, [ref.entry for ref in refs], to_tail=to_tail))
+    )
 
 
 def _redrive_paused(
@@ -141,16 +149,18 @@ def _redrive_paused(
     if not group:
         return 0  # Entries without a group are malformed.
     # Leave no pause behind if redriving is impossible, as when a durable queue's database is down.
-    yield calls.redrive(prefix, [_MISSING_ENTRY])
-    owns_pause = yield calls.pause(prefix, group, reason)
+    yield calls.dead_letters.redrive(prefix, [_MISSING_ENTRY])
+    owns_pause = yield calls.operations.pause(prefix, group, reason)
     if not owns_pause:
         # Resume a group paused by an interrupted redrive, but not one paused by an operator.
-        explanation: Explanation = yield calls.explain(prefix, group, decode_explanation)
+        explanation: Explanation = yield calls.inspection.explain(prefix, group, decode_explanation)
         owns_pause = explanation.group.held_reason == reason
     redriven = 0
     # Each call prepends its messages, so start with the newest chunk.
-    for chunk in reversed(list(calls.chunked(refs, calls.MAX_REDRIVEN_PER_CALL))):
+    for chunk in reversed(
+        list(calls.common.chunked(refs, calls.dead_letters.MAX_REDRIVEN_PER_CALL))
+    ):
         redriven += yield from _redrive(chunk, prefix)
     if owns_pause:
-        yield calls.resume(prefix, group)
+        yield calls.operations.resume(prefix, group)
     return redriven

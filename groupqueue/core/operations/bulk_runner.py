@@ -152,7 +152,11 @@ class _JobRunner:
 
         Raise _JobLost if the job has ended or another worker has claimed it.
         """
-        for chunk in calls.chunked(messages, calls.MAX_TRACKED_PER_CALL) if messages else [()]:
+        for chunk in (
+            calls.common.chunked(messages, calls.operations.MAX_TRACKED_PER_CALL)
+            if messages
+            else [()]
+        ):
             if (yield from self._advance(state, chunk)) != "ok":
                 raise _JobLost
 
@@ -201,7 +205,7 @@ class _JobRunner:
     ) -> Flow[str]:
         counters = " ".join(map(str, (*self._progress, self._unlogged)))
         advance = partial(
-            calls.advance,
+            calls.operations.advance,
             job_id=self._job_id,
             worker_id=self._worker_id,
             state=state or "",

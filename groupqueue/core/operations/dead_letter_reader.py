@@ -16,7 +16,7 @@ from groupqueue.core.inspection.dead_letter_ids import (
     format_cutoff,
     with_shard,
 )
-from groupqueue.core.inspection.group_and_message_details import (
+from groupqueue.core.inspection.dead_letters import (
     DeadLetter,
     DeadLetterFilter,
     DeadLetterPage,
@@ -26,7 +26,7 @@ from groupqueue.core.inspection.group_and_message_details import (
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.shard_router import Shards
 
-DEAD_LETTERS_PER_CALL = calls.MAX_REDRIVEN_PER_CALL
+DEAD_LETTERS_PER_CALL = calls.dead_letters.MAX_REDRIVEN_PER_CALL
 
 
 class DeadLetterRef(NamedTuple):
@@ -116,11 +116,13 @@ def read_newest(
 def newest_entries(shards: Shards) -> Flow[str]:
     """Read the entry id of each shard's newest dead letter, for `DeadLetterFilter.cutoff`."""
 
-    def decode(reply: calls.Reply) -> str:
+    def decode(reply: calls.common.Reply) -> str:
         return str(reply[1][0][0].decode()) if reply[1] else NO_ENTRY
 
     newest = yield from shards.each(
-        lambda prefix: calls.letters(prefix, "+", "-", 1, newest_first=True, decode=decode)
+        lambda prefix: calls.dead_letters.letters(
+            prefix, "+", "-", 1, newest_first=True, decode=decode
+        )
     )
     return format_cutoff(newest)
 
@@ -182,7 +184,7 @@ class DeadLetterReader:
         """Read the next page and return its matches, if any."""
         first, last = self._ranges[0]
         page: DeadLetterPage
-        page, has_moved = yield calls.letters(
+        page, has_moved = yield calls.dead_letters.letters(
             self._prefix,
             first,
             last,

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.display_names import name_readers, split_label
-from groupqueue.core.inspection.group_and_message_details import contains_text
+from groupqueue.core.inspection.dead_letters import contains_text
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
 from groupqueue.core.messages import from_epoch_ms, split_slot
@@ -165,7 +165,7 @@ def _scan(prefix: str, shards: Shards, max_calls: int) -> Flow[_Scan]:
     rows: dict[bytes, _Row] = {}  # Pages may overlap.
     cursor, total, started_ms = b"0", 0, 0
     for _ in range(math.ceil(max_calls / shards.layout.in_use)):
-        total, cursor, now_ms, data = yield calls.errors(
+        total, cursor, now_ms, data = yield calls.inspection.errors(
             prefix, cursor.decode(), GROUPS_PER_CALL, list
         )
         started_ms = started_ms or now_ms

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
-from groupqueue.core.inspection.group_and_message_details import ALL_DEAD_LETTERS, DeadLetterFilter
+from groupqueue.core.inspection.dead_letters import ALL_DEAD_LETTERS, DeadLetterFilter
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.operations.bulk_jobs import BulkJob
 from groupqueue.core.operations.bulk_planner import (

@@ -19,10 +19,10 @@ def count_purgeable(group: GroupView) -> int:
 def purge_group(prefix: str, group: str, upto: str | None = None) -> Flow[int]:
     """Delete a group's messages, optionally up to a cutoff, and return the number deleted."""
     if upto is not None:
-        return int((yield calls.purge_upto(prefix, group, upto)))
+        return int((yield calls.operations.purge_upto(prefix, group, upto)))
     deleted = 0
     while True:
-        purged: calls.PurgeResult = yield calls.purge(prefix, [group])
+        purged: calls.operations.PurgeResult = yield calls.operations.purge(prefix, [group])
         deleted += purged.messages
         if purged.messages < MAX_IN_PROGRESS_PER_CALL:
             return deleted
@@ -32,7 +32,9 @@ def set_group_tier(prefix: str, group: str, tier: int) -> Flow[bool]:
     """Move a group and its in-progress messages to a tier. Return False if the group is empty."""
     exists, cursor = False, ""
     while cursor != "0":
-        change: calls.TierChange = yield calls.set_tier(prefix, group, tier, cursor or "0")
+        change: calls.operations.TierChange = yield calls.operations.set_tier(
+            prefix, group, tier, cursor or "0"
+        )
         exists, cursor = exists or change.is_known, change.cursor
     return exists
 
@@ -44,8 +46,12 @@ def set_group_rate(prefix: str, group: str, argument: str) -> Flow[str]:
     immediately. Those messages are updated one page at a time, which may take several calls.
     """
     operation = new_id()
-    change: calls.RateChange = yield calls.rate(prefix, group, argument, operation=operation)
+    change: calls.operations.RateChange = yield calls.operations.rate(
+        prefix, group, argument, operation=operation
+    )
     previous = change.former
     while change.cursor != "0":
-        change = yield calls.rate(prefix, group, argument, change.cursor, operation=operation)
+        change = yield calls.operations.rate(
+            prefix, group, argument, change.cursor, operation=operation
+        )
     return previous

@@ -9,10 +9,8 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
 from groupqueue.core.display_names import name_readers
-from groupqueue.core.inspection.group_and_message_details import (
-    MessagePage,
+from groupqueue.core.inspection.dead_letters import (
     contains_text,
-    peek_decoder,
     validate_filter_fields,
     validate_filter_type,
 )
@@ -22,9 +20,10 @@ from groupqueue.core.inspection.snapshot import (
     decode_group,
     decode_held_groups,
 )
+from groupqueue.core.inspection.stored_messages import MessagePage, peek_decoder
 from groupqueue.core.messages import SLOT_SEPARATOR, Lease, split_element
 
-GROUPS_PER_CALL = calls.MAX_GROUPS_LISTED_PER_CALL
+GROUPS_PER_CALL = calls.inspection.MAX_GROUPS_LISTED_PER_CALL
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +84,9 @@ def find_halted(prefix: str, codec: Codec, selection: HaltFilter) -> Flow[list[G
     matches: dict[tuple[str, str], GroupView] = {}
     cursor = "0"
     while cursor:
-        page: HeldGroups = yield calls.held(prefix, cursor, GROUPS_PER_CALL, decode_held_groups)
+        page: HeldGroups = yield calls.inspection.held(
+            prefix, cursor, GROUPS_PER_CALL, decode_held_groups
+        )
         cursor = page.cursor
         for group in filter(selection.lets_through, page.groups):
             topic, name = group.topic, group.name
@@ -104,10 +105,12 @@ def read_halted_head(prefix: str, group: str, message_id: str) -> Flow[Lease | N
     The message is returned as a `Lease` with a token of 0, but it isn't actually leased.
     """
     subgroup = group + SLOT_SEPARATOR.decode(errors="surrogateescape") + message_id
-    now_ms, rows = yield calls.describe(prefix, [group, subgroup])
+    now_ms, rows = yield calls.inspection.describe(prefix, [group, subgroup])
     for view in (decode_group(row, now_ms) for row in rows):
         if view.state == "halted" and view.head_id == message_id:
-            _, elements = yield calls.peek(prefix, get_stored_name(view), view.started, 1, list)
+            _, elements = yield calls.inspection.peek(
+                prefix, get_stored_name(view), view.started, 1, list
+            )
             for head_id, published_ms, expires_ms, body in map(split_element, elements):
                 if head_id == message_id:
                     return Lease(group, 0, head_id, body, view.tier, 1, 0, published_ms, expires_ms)
@@ -121,5 +124,7 @@ def get_stored_name(group: GroupView) -> str:
 
 
 def _read_head_names(prefix: str, codec: Codec, group: GroupView) -> Flow[tuple[str, str]]:
-    head: MessagePage = yield calls.peek(prefix, get_stored_name(group), 0, 1, peek_decoder(codec))
+    head: MessagePage = yield calls.inspection.peek(
+        prefix, get_stored_name(group), 0, 1, peek_decoder(codec)
+    )
     return (head.messages[0].topic, head.messages[0].name) if head.messages else ("", "")

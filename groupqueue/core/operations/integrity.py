@@ -11,7 +11,8 @@ from typing import Literal, NamedTuple
 
 from groupqueue.common.compat import accept_old_names
 from groupqueue.core import calls
-from groupqueue.core.calls import CheckResult, FaultRow, Flow, SurveyPage
+from groupqueue.core.calls import Flow
+from groupqueue.core.calls.integrity import CheckResult, FaultRow, SurveyPage
 from groupqueue.core.inspection.dead_letter_ids import with_shard
 from groupqueue.core.messages import TIERS
 from groupqueue.core.shard_layout import Layout
@@ -278,7 +279,7 @@ class _Auditor:
 
     def run(self) -> Flow[IntegrityReport]:
         """Run all checks or repairs and return the result."""
-        shared_keys: SurveyPage = yield calls.survey(self._prefix, "own")
+        shared_keys: SurveyPage = yield calls.integrity.survey(self._prefix, "own")
         has_valid_types = not any(row.code == "wrong-type" for row in shared_keys.faults)
         if has_valid_types:
             if self._is_repair:
@@ -307,7 +308,7 @@ class _Auditor:
         """Check the shard's keys. If `check_groups` is true, check its non-empty groups too."""
         cursor = ""
         while cursor != "0" and not self._limit_reached:
-            page: SurveyPage = yield calls.survey(self._prefix, "keys", cursor or "0")
+            page: SurveyPage = yield calls.integrity.survey(self._prefix, "keys", cursor or "0")
             cursor = page.cursor
             if not self._is_repair:
                 self._record_faults("key", page.faults)
@@ -363,7 +364,7 @@ class _Auditor:
         """Check every group, message or worker that is listed in the Redis key named `source`."""
         cursor, count = "", _TierCount(0, set())
         while cursor != "0" and not self._limit_reached:
-            page: SurveyPage = yield calls.survey(self._prefix, source, cursor or "0")
+            page: SurveyPage = yield calls.integrity.survey(self._prefix, source, cursor or "0")
             cursor = page.cursor
             recorded = set() if page.backlog is None else {page.backlog}
             count = _TierCount(count.counted + page.messages, count.recorded | recorded)
@@ -371,8 +372,8 @@ class _Auditor:
         return count
 
     def _check(self, kind: str, names: Sequence[str]) -> Flow[None]:
-        build_call = calls.repair if self._is_repair else calls.audit
-        for chunk in calls.chunked(names, calls.MAX_AUDITED_PER_CALL):
+        build_call = calls.integrity.repair if self._is_repair else calls.integrity.audit
+        for chunk in calls.common.chunked(names, calls.integrity.MAX_AUDITED_PER_CALL):
             remaining = chunk
             while remaining:
                 result: CheckResult = yield build_call(self._prefix, kind, remaining)

@@ -11,25 +11,20 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.dead_letter_ids import format_cutoff
-from groupqueue.core.inspection.group_and_message_details import (
+from groupqueue.core.inspection.dead_letters import (
     DeadLetterFilter,
     DeadLetterPage,
-    Explanation,
-    MessagePage,
-    decode_explanation,
-    peek_decoder,
     validate_filter_type,
 )
+from groupqueue.core.inspection.explanations import Explanation, decode_explanation
 from groupqueue.core.inspection.message_status import MessageStatus, read_statuses
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot, take_snapshot
 from groupqueue.core.inspection.snapshot_merging import merge_snapshots
+from groupqueue.core.inspection.stored_messages import MessagePage, peek_decoder
 from groupqueue.core.message_validation import validate_group
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind, submit_job
-from groupqueue.core.operations.dead_letter_reader import (
-    newest_entries,
-    read_newest,
-)
+from groupqueue.core.operations.dead_letter_reader import newest_entries, read_newest
 from groupqueue.core.operations.error_summary import ErrorOverview, read_errors
 from groupqueue.core.operations.foreground_bulk_runner import ForegroundRunner
 from groupqueue.core.operations.groups import set_group_rate
@@ -96,7 +91,7 @@ class Operations:
         workers: set[str] = set()
 
         def read_shard(prefix: str) -> Flow[Snapshot]:
-            remaining = calls.MAX_WORKERS_LISTED_PER_CALL - len(workers)
+            remaining = calls.inspection.MAX_WORKERS_LISTED_PER_CALL - len(workers)
             snapshot = yield from take_snapshot(prefix, limit, remaining)
             workers.update(worker.id for worker in snapshot.workers)
             return replace(snapshot, shard=self._shards.number(prefix))
@@ -117,12 +112,12 @@ class Operations:
 
     def stop(self, reason: str) -> Flow[bool]:
         """Stop each shard."""
-        stopped = yield from self._broadcast(lambda prefix: calls.stop(prefix, reason))
+        stopped = yield from self._broadcast(lambda prefix: calls.operations.stop(prefix, reason))
         return any(stopped)
 
     def start(self) -> Flow[bool]:
         """Resume delivery on every shard. Return whether any of them was stopped."""
-        started = yield from self._broadcast(calls.start)
+        started = yield from self._broadcast(calls.operations.start)
         return any(started)
 
     def set_rate(self, rate: str | None, group: str | None) -> Flow[str]:
@@ -138,7 +133,7 @@ class Operations:
         """Cancel a scheduled message on whichever shard stores it."""
         status = yield from self._shards.run_for_message(
             message_id,
-            lambda prefix: calls.cancel(prefix, message_id),
+            lambda prefix: calls.scheduling.cancel(prefix, message_id),
             lambda status: status in ("ok", "too deep"),
         )
         if status == "too deep":
@@ -150,14 +145,16 @@ class Operations:
     def reschedule(self, message_id: str, due: str) -> Flow[bool]:
         """Change a message's due time on whichever shard stores it."""
         return self._shards.run_for_message(
-            message_id, lambda prefix: calls.reschedule(prefix, message_id, due), bool
+            message_id, lambda prefix: calls.scheduling.reschedule(prefix, message_id, due), bool
         )
 
     def explain(self, group: str) -> Flow[Explanation]:
         """Read a group's state from its shard and the details of its workers from shard 0."""
 
         def read_group(prefix: str, name: str) -> ScriptCall[tuple[int, Any]]:
-            return calls.explain(prefix, name, lambda reply: (self._shards.number(prefix), reply))
+            return calls.inspection.explain(
+                prefix, name, lambda reply: (self._shards.number(prefix), reply)
+            )
 
         shard, reply = yield from self.on_group_shard(read_group, group)
         explanation = decode_explanation(reply, shard if self._shards.layout.in_use > 1 else None)
@@ -168,7 +165,7 @@ class Operations:
         try:
             return (
                 yield from self.on_first_shard(
-                    lambda prefix: calls.explain(prefix, name, decode, holder)
+                    lambda prefix: calls.inspection.explain(prefix, name, decode, holder)
                 )
             )
         except ServerUnavailable:
@@ -178,7 +175,7 @@ class Operations:
         """Read a page of a group's messages."""
         decode = peek_decoder(self._codec)
         return self.on_group_shard(
-            lambda prefix, name: calls.peek(prefix, name, start, limit, decode), group
+            lambda prefix, name: calls.inspection.peek(prefix, name, start, limit, decode), group
         )
 
     def follow_many(self, messages: Sequence[tuple[str, str]]) -> Flow[list[MessageStatus]]:
@@ -336,4 +333,4 @@ class Operations:
 
 def _current_entry_id(prefix: str) -> ScriptCall[str]:
     """Read a shard's current time, formatted as an entry id."""
-    return calls.trend(prefix, 1, 0, lambda reply: f"{reply[0]}-0")
+    return calls.inspection.trend(prefix, 1, 0, lambda reply: f"{reply[0]}-0")

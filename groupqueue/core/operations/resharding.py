@@ -23,7 +23,8 @@ from functools import partial
 from typing import Literal, TypeVar
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Argument, Flow, ScriptCall
+from groupqueue.core.calls import Flow, ScriptCall
+from groupqueue.core.calls.common import Argument
 from groupqueue.core.operations.bulk_jobs import read_jobs
 from groupqueue.core.operations.history_resharding import migrate_history
 from groupqueue.core.shard_layout import MAX_SHARDS, Layout
@@ -116,7 +117,7 @@ class Resharding:
                 elif layout.phase and not (allow_previous and layout.former != self._target):
                     layout = next_layout._replace(phase="", former=0)
                 else:
-                    yield calls.replicated(self._shards.prefix(0), clear=True)
+                    yield calls.sharding.replicated(self._shards.prefix(0), clear=True)
                     return former
             except _PhaseChanged:
                 continue
@@ -128,7 +129,7 @@ class Resharding:
             cursor = ""
             try:
                 while cursor != "0":
-                    call = calls.move_status(self._shards.prefix(shard), cursor or "0")
+                    call = calls.sharding.move_status(self._shards.prefix(shard), cursor or "0")
                     status = yield dataclasses.replace(call, patient=False)
                     groups.update(status.paused)
                     cursor = status.cursor
@@ -136,14 +137,14 @@ class Resharding:
                 unavailable.append(shard)
         return sorted(groups), unavailable
 
-    def _read_shards(self) -> Flow[list[calls.MigrationStatus]]:
+    def _read_shards(self) -> Flow[list[calls.sharding.MigrationStatus]]:
         """Read the status of each shard, and adopt the newest layout among them.
 
         The layout on shard 0 may be out of date after a failover.
         """
-        statuses: list[calls.MigrationStatus] = []
+        statuses: list[calls.sharding.MigrationStatus] = []
         while len(statuses) < max(self._layout.shards, self._layout.former, self._target):
-            statuses.append((yield calls.move_status(self._shards.prefix(len(statuses)))))
+            statuses.append((yield calls.sharding.move_status(self._shards.prefix(len(statuses)))))
             if statuses[-1].layout.version > self._layout.version:
                 self._layout = statuses[-1].layout
             if not self._layout.version:
@@ -156,14 +157,14 @@ class Resharding:
         ]
         self._replicated = set(replicated)
         self._replicated = yield self._with_replication(
-            calls.replicated(self._shards.prefix(0), replicated)
+            calls.sharding.replicated(self._shards.prefix(0), replicated)
         )
 
-    def _has_leftovers(self, shard: int, status: calls.MigrationStatus) -> bool:
+    def _has_leftovers(self, shard: int, status: calls.sharding.MigrationStatus) -> bool:
         is_reused = status.layout.version > 0 and self._layout.shards <= shard < self._target
         return is_reused and any((status.groups, status.scheduled, status.dead_letters))
 
-    def _reject_leftovers(self, statuses: Sequence[calls.MigrationStatus]) -> None:
+    def _reject_leftovers(self, statuses: Sequence[calls.sharding.MigrationStatus]) -> None:
         descriptions = [
             f"{self._shards.prefix(shard)} (groups: {status.groups:,}, scheduled messages:"
             f" {status.scheduled:,}, dead letters: {status.dead_letters:,})"
@@ -179,7 +180,7 @@ class Resharding:
             )
 
     def _finish_previous_change(
-        self, statuses: Sequence[calls.MigrationStatus], *, discard: bool
+        self, statuses: Sequence[calls.sharding.MigrationStatus], *, discard: bool
     ) -> Flow[None]:
         """Store the current layout on any shards that missed the previous layout change.
 
@@ -191,11 +192,13 @@ class Resharding:
         for shard, status in enumerate(statuses):
             prefix = self._shards.prefix(shard)
             if 0 < status.layout.version < self._layout.version:
-                yield self._with_replication(calls.layout(prefix, stored))
+                yield self._with_replication(calls.sharding.layout(prefix, stored))
             if discard and self._has_leftovers(shard, status):
                 cursor = ""
                 while cursor := (
-                    yield self._with_replication(calls.clear_retired(prefix, stored, cursor))
+                    yield self._with_replication(
+                        calls.sharding.clear_retired(prefix, stored, cursor)
+                    )
                 ):
                     self._report(f"deleting leftover data from shard {shard}")
 
@@ -227,11 +230,13 @@ class Resharding:
         Shard 0 is updated first. If two resharding runs conflict, its layout decides which one
         continues.
         """
-        layout = yield self._with_replication(calls.layout(self._shards.prefix(0), layout.stored))
+        layout = yield self._with_replication(
+            calls.sharding.layout(self._shards.prefix(0), layout.stored)
+        )
         self._reject_other_change(layout)
         for shard in range(1, shards):
             current = yield self._with_replication(
-                calls.layout(self._shards.prefix(shard), layout.stored)
+                calls.sharding.layout(self._shards.prefix(shard), layout.stored)
             )
             is_tied = current != layout and current.version == layout.version
             if is_tied and current.phase == layout.phase == "listing":
@@ -242,7 +247,7 @@ class Resharding:
         return layout
 
     def _wait_for_workers(self) -> Flow[None]:
-        lagging = partial(calls.lagging, shards=self._target)
+        lagging = partial(calls.sharding.lagging, shards=self._target)
         while workers := (yield from self._call_shard(0, lagging, confirm=False)):
             self._report(
                 f"waiting for workers to load the new shard layout (workers remaining:"
@@ -262,17 +267,19 @@ class Resharding:
                 if shard < self._target:
                     # Keep fencing tokens increasing for empty groups, which aren't migrated.
                     yield from self._call_shard(
-                        shard, partial(calls.unpack, data=(2, "token", last_token))
+                        shard, partial(calls.sharding.unpack, data=(2, "token", last_token))
                     )
                 # Wait for replicas once for all pages, unless a failover has lost some pages.
-                is_complete &= not (yield from self._call_shard(shard, calls.leavers)).cursor
+                is_complete &= not (
+                    yield from self._call_shard(shard, calls.sharding.leavers)
+                ).cursor
 
     def _list_shard(self, shard: int, shared: set[tuple[bytes, ...]]) -> Flow[int]:
         """List the groups to migrate from a shard and return its latest fencing token."""
         self._report(f"listing the groups of shard {shard}")
         cursor = ""
         while True:
-            read_page = partial(calls.leavers, cursor=cursor)
+            read_page = partial(calls.sharding.leavers, cursor=cursor)
             page = yield from self._call_shard(shard, read_page, confirm=False)
             if page.rows and shard in self._replicated:
                 # A copied dedup key or outbox id must not survive a failover that loses its
@@ -286,7 +293,10 @@ class Resharding:
             shared.update(row for row in page.rows if row[0] == b"relayed")
 
     def _seal(self, shard: int) -> Flow[None]:
-        prepare, commit = partial(calls.seal, commit=False), partial(calls.seal, commit=True)
+        prepare, commit = (
+            partial(calls.sharding.seal, commit=False),
+            partial(calls.sharding.seal, commit=True),
+        )
         while not (
             (yield from self._call_shard(shard, prepare))
             and (yield from self._call_shard(shard, commit))
@@ -294,11 +304,11 @@ class Resharding:
             yield from self._list_groups()
 
     def _copy_rows(self, rows: Sequence[Sequence[Argument]], *, source: int) -> Flow[None]:
-        for chunk in calls.chunked(rows, ROWS_PER_CALL):
+        for chunk in calls.common.chunked(rows, ROWS_PER_CALL):
             data = [value for row in chunk for value in (len(row), *row)]
             for shard in range(self._target):
                 if shard != source:
-                    yield from self._call_shard(shard, partial(calls.unpack, data=data))
+                    yield from self._call_shard(shard, partial(calls.sharding.unpack, data=data))
 
     def _move_groups(self) -> Flow[None]:
         for shard in range(self._layout.in_use):
@@ -322,7 +332,9 @@ class Resharding:
     def _migrate_from(self, shard: int, *, pause_busy: bool) -> Flow[int]:
         """Migrate a shard's groups in batches. Return how many remain because they are leased."""
         delivered = offset = 0
-        pack = partial(calls.pack, pause_busy=pause_busy, replicated=shard in self._replicated)
+        pack = partial(
+            calls.sharding.pack, pause_busy=pause_busy, replicated=shard in self._replicated
+        )
         while True:
             batch = yield from self._call_shard(
                 shard, partial(pack, delivered=delivered, offset=offset)
@@ -331,7 +343,9 @@ class Resharding:
                 yield from self._seal(shard)
             elif batch.data:
                 self._report(f"groups left to migrate from shard {shard}: {batch.groups_left:,}")
-                unpack = partial(calls.unpack, data=batch.data, sender=shard, number=batch.number)
+                unpack = partial(
+                    calls.sharding.unpack, data=batch.data, sender=shard, number=batch.number
+                )
                 if (yield from self._call_shard(batch.target, unpack)):
                     delivered = batch.number
             elif (offset := offset + batch.leased) >= batch.groups_left:

@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 from django.core.management.base import BaseCommand, CommandError, CommandParser, OutputWrapper
 
 from groupqueue import conf, handlers
-from groupqueue.core.calls import MAX_BATCH
+from groupqueue.core.calls.worker import MAX_BATCH
 from groupqueue.core.validators import MAX_SECONDS
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management import arguments

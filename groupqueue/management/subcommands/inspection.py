@@ -11,15 +11,12 @@ from django.core.management.base import CommandError, CommandParser
 from groupqueue.actions.inactive_messages import find_related
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.core import json_output
-from groupqueue.core.inspection.group_and_message_details import (
-    DeadLetter,
-    Explanation,
-    Scheduled,
-    StoredMessage,
-)
+from groupqueue.core.inspection.dead_letters import DeadLetter
+from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.group_ranking import Order
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.core.inspection.stored_messages import Scheduled, StoredMessage
 from groupqueue.core.text_formatting import printable, truncate
 from groupqueue.management import arguments, output
 from groupqueue.management.base import (

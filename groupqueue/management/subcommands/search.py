@@ -10,8 +10,8 @@ from groupqueue.actions.inactive_messages import find_related
 from groupqueue.common.compat import with_old_keys
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
-from groupqueue.core.inspection.group_and_id_search import MessageLocation
 from groupqueue.core.inspection.inactive_message_search import Query
+from groupqueue.core.inspection.search import MessageLocation
 from groupqueue.core.operations.error_summary import ErrorKind, ErrorOverview, read_errors
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.text_formatting import printable

@@ -13,7 +13,8 @@ from django.db import Error, connections, transaction
 
 from groupqueue import conf
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, Marker, ScriptCall
+from groupqueue.core.calls import Flow, ScriptCall
+from groupqueue.core.calls.durable import Marker
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.connection_recovery import discard_if_broken
@@ -33,7 +34,7 @@ MAX_MARKER_SECONDS = 25.0
 
 
 def perform_action(queue: str, call: ScriptCall[T], perform: Callable[[ScriptCall[Any]], Any]) -> T:
-    """Perform a call whose script is in `calls.ACTION_SCRIPTS`.
+    """Perform a call whose script is in `calls.durable.ACTION_SCRIPTS`.
 
     Raises:
         ServerUnavailable: If a database is unavailable, or Redis lost data in the meantime.
@@ -122,7 +123,7 @@ class _Action:
             if not tails:
                 return True
             items = [f"{message_id}:{position}" for message_id, position in tails.values()]
-            check = calls.check_kept(self.call.prefix, rows.database, items)
+            check = calls.durable.check_kept(self.call.prefix, rows.database, items)
             if not self._perform(self.marker.attach(self._route(check))):
                 return True
             Restorer(rows).restore_now(tails, self._perform)
@@ -147,12 +148,12 @@ class _Action:
         prefix = self.call.prefix
         if self._purged_groups:
             yield from self._sweep(rows, getattr(result, "messages", result))
-        Marker.verify((yield calls.mark(prefix, self.marker)))
+        Marker.verify((yield calls.durable.mark(prefix, self.marker)))
         if deferred := (yield from apply_journal(rows, prefix)).deferred:
             Sender(self._queue, rows.using, get_transport(self._queue)).send_all(MAX_SEND_SECONDS)
             if deferred & (yield from apply_journal(rows, prefix)).deferred:
                 raise ServerUnavailable("a changed message is still in the outbox")
-        Marker.verify((yield calls.mark(prefix, self.marker)))
+        Marker.verify((yield calls.durable.mark(prefix, self.marker)))
 
     def _sweep(self, rows: KeptRows, purged: int) -> Flow[None]:
         ids = [message_id for group in self._purged_groups for message_id in rows.list_ids(group)]
@@ -182,5 +183,5 @@ def _explain(rows: KeptRows, consequence: str) -> Iterator[None]:
         ) from error
 
 
-def _decode(name: calls.Argument) -> str:
+def _decode(name: calls.common.Argument) -> str:
     return name.decode(errors="surrogateescape") if isinstance(name, bytes) else str(name)

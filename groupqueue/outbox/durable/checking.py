@@ -50,7 +50,7 @@ class Checker:
             yield from self._check_page(page)
             yield from self._restore_broken()
             yield 0.0
-            if len(page) < calls.MAX_KEPT_PER_CALL:
+            if len(page) < calls.durable.MAX_KEPT_PER_CALL:
                 return
             # New rows sort first, so without a limit a busy queue would starve its idle groups.
             after, upto = page[-1][:2], upto or self._rows.get_last_key()
@@ -106,7 +106,7 @@ class Checker:
         return token, groups.keys() - missing
 
     def _call(self, shard: int, ids: Collection[str], **tokens: str) -> Flow[set[str] | None]:
-        check = partial(calls.check_kept, database=self._rows.database, rows=ids, **tokens)
+        check = partial(calls.durable.check_kept, database=self._rows.database, rows=ids, **tokens)
         return self._shards.at(shard, check)
 
     def _save(self, number: int, tokens: dict[str, str]) -> None:

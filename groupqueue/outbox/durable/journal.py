@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Change, Flow
+from groupqueue.core.calls import Flow
+from groupqueue.core.calls.durable import Change
 from groupqueue.handlers import send_published_signals
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable.rows import KeptRows
@@ -24,12 +25,12 @@ class Applied(NamedTuple):
 
 def apply_journal(rows: KeptRows, prefix: str) -> Flow[Applied]:
     """Apply at least the changes that a shard has journalled so far."""
-    page: calls.ChangePage = yield calls.changes(prefix, rows.database)
+    page: calls.durable.ChangePage = yield calls.durable.changes(prefix, rows.database)
     remaining, deferred = page.length, set[str]()
     while page.entries and remaining > 0:
         remaining -= len(page.entries)
         deferred |= (pending := _apply(rows, page.entries))
-        page = yield calls.changes(prefix, rows.database, page.entries, pending)
+        page = yield calls.durable.changes(prefix, rows.database, page.entries, pending)
     return Applied(deferred, page.needs_sweep)
 
 

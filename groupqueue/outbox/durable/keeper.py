@@ -8,7 +8,8 @@ from functools import partial
 from django.db import Error
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, KeptIds, Marker
+from groupqueue.core.calls import Flow
+from groupqueue.core.calls.durable import KeptIds, Marker
 from groupqueue.core.database_errors import ErrorKind, classify
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.durable.checking import Checker
@@ -116,12 +117,12 @@ class Keeper:
 
     def _drop_ids(self, prefix: str) -> Flow[None]:
         rows, cursor = self._rows, ""
-        scan = partial(calls.scan_kept, prefix, Marker(), rows.database)
+        scan = partial(calls.durable.scan_kept, prefix, Marker(), rows.database)
         while cursor != "0":
             page: KeptIds = yield scan(cursor=cursor or "0")
             Marker.verify(page.status)
             cursor, ids = page.cursor, [message_id for _, message_id in page.messages]
-            for chunk in list(calls.chunked(ids, calls.MAX_KEPT_PER_CALL)) or [[]]:
+            for chunk in list(calls.common.chunked(ids, calls.durable.MAX_KEPT_PER_CALL)) or [[]]:
                 # A publisher that still has the setting may be about to keep a pending row.
                 with_rows = rows.find_pending(chunk).keys() | rows.find_groups(chunk).keys()
-                yield calls.drop_kept(prefix, rows.database, set(chunk) - with_rows)
+                yield calls.durable.drop_kept(prefix, rows.database, set(chunk) - with_rows)

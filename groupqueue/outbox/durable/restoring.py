@@ -8,7 +8,8 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, Marker, ScriptCall
+from groupqueue.core.calls import Flow, ScriptCall
+from groupqueue.core.calls.durable import Marker
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable.rows import KeptRows, Listed
 
@@ -34,13 +35,13 @@ class Restorer:
 
         def restore_shard(prefix: str, indexes: list[int]) -> Flow[Sequence[None]]:
             marker = Marker()
-            Marker.verify((yield calls.mark(prefix, marker)))
+            Marker.verify((yield calls.durable.mark(prefix, marker)))
             local = [names[index] for index in indexes]
-            pending = list(calls.chunked(local, calls.MAX_KEPT_PER_CALL))[::-1]
+            pending = list(calls.common.chunked(local, calls.durable.MAX_KEPT_PER_CALL))[::-1]
             while pending:
                 chunk = pending.pop()
                 # Sorting the rows of many groups in SQL would read all of them for every page.
-                listed = self._rows.list_groups(chunk, calls.MAX_KEPT_PER_CALL + 1)
+                listed = self._rows.list_groups(chunk, calls.durable.MAX_KEPT_PER_CALL + 1)
                 if queries.get_page_size(listed) >= len(listed):
                     yield from self._send(prefix, marker, sorted(listed), has_more=False)
                 elif is_quick:
@@ -79,7 +80,9 @@ class Restorer:
         # Another primary may extend the group meanwhile, with rows that sort before the cursor.
         tail, after = self._rows.get_tail(group), None
         while tail:
-            listed = self._rows.list_group(group, tail[1], after, calls.MAX_KEPT_PER_CALL + 1)
+            listed = self._rows.list_group(
+                group, tail[1], after, calls.durable.MAX_KEPT_PER_CALL + 1
+            )
             page = listed[: queries.get_page_size(listed)]
             yield from self._send(prefix, marker, page, has_more=len(page) < len(listed))
             if len(page) == len(listed):
@@ -93,7 +96,7 @@ class Restorer:
         while status == "later":
             # Read after the marker's last step, so that the marker also limits the rows' age.
             messages = self._rows.read(page)
-            status, count = yield calls.restore(
+            status, count = yield calls.durable.restore(
                 prefix, marker, self._rows.database, messages, arrival=arrival, has_more=has_more
             )
             Marker.verify(status)

@@ -12,7 +12,8 @@ from django.db import IntegrityError, connections, transaction
 from django.db.models import QuerySet
 
 from groupqueue import conf
-from groupqueue.core.calls import KeptEnvelope, chunked
+from groupqueue.core.calls.common import chunked
+from groupqueue.core.calls.durable import KeptEnvelope
 from groupqueue.outbox import queries
 from groupqueue.outbox.models import KeptCheckpoint, KeptMessage, OutgoingMessage
 from groupqueue.outbox.queries import MAX_BATCH_ROWS, Row

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, KeptIds, Marker
+from groupqueue.core.calls import Flow
+from groupqueue.core.calls.durable import KeptIds, Marker
 from groupqueue.core.inspection.message_existence import find_stored
 
 # Every scan reads all dead letters and whole groups, so it looks for many messages at once.
@@ -18,7 +19,9 @@ def sweep_shard(prefix: str, database: str) -> Flow[bool]:
     while cursor != "0":
         messages: list[tuple[str, str]] = []
         while cursor != "0" and len(messages) < MESSAGES_PER_SCAN:
-            page: KeptIds = yield calls.scan_kept(prefix, marker, database, cursor=cursor or "0")
+            page: KeptIds = yield calls.durable.scan_kept(
+                prefix, marker, database, cursor=cursor or "0"
+            )
             Marker.verify(page.status)
             cursor, first = page.cursor, first or page
             messages += page.messages
@@ -34,8 +37,8 @@ def sweep_ids(
     """Sweep the ids of a group, from which `purged` messages have been deleted."""
     messages: list[tuple[str, str]] = []
     first = None
-    for chunk in list(calls.chunked(message_ids, calls.MAX_KEPT_PER_CALL)) or [[]]:
-        page: KeptIds = yield calls.scan_kept(prefix, marker, database, ids=chunk)
+    for chunk in list(calls.common.chunked(message_ids, calls.durable.MAX_KEPT_PER_CALL)) or [[]]:
+        page: KeptIds = yield calls.durable.scan_kept(prefix, marker, database, ids=chunk)
         Marker.verify(page.status)
         first = first or page
         messages += page.messages
@@ -58,8 +61,8 @@ def _finish(  # noqa: PLR0917
         return False
     # Ids sort by age, so a superseded message is deleted no later than the one that replaced it.
     finished = sorted({message_id for _, message_id in messages} - stored)
-    for chunk in [*calls.chunked(finished, calls.MAX_KEPT_PER_CALL), []]:
-        call = calls.finish_kept(
+    for chunk in [*calls.common.chunked(finished, calls.durable.MAX_KEPT_PER_CALL), []]:
+        call = calls.durable.finish_kept(
             prefix, marker, database, first.version, chunk, swept="" if chunk else swept
         )
         if Marker.verify((yield call)) != "ok":

@@ -10,7 +10,7 @@ from typing import Any
 import redis
 
 from groupqueue import conf
-from groupqueue.core.calls import SCHEMA_VERSION
+from groupqueue.core.calls.worker import SCHEMA_VERSION
 from groupqueue.core.inspection.snapshot import clock_rollback_seconds
 from groupqueue.core.keys import ShardKeys
 from groupqueue.transport.connections import new_transport

@@ -76,11 +76,13 @@ class LeaseExtender:
         pending = [item for item in batches if self._is_extendable(item)]
         messages = size_bytes = 0
         while pending:
-            chunk = pending[: calls.MAX_LEASES_PER_CALL]
+            chunk = pending[: calls.worker.MAX_LEASES_PER_CALL]
             leases = yield from self._request(
                 chunk,
-                calls.MAX_LEASED_MESSAGES if max_messages is None else max_messages - messages,
-                calls.MAX_LEASED_BYTES if max_bytes is None else max_bytes - size_bytes,
+                calls.worker.MAX_LEASED_MESSAGES
+                if max_messages is None
+                else max_messages - messages,
+                calls.worker.MAX_LEASED_BYTES if max_bytes is None else max_bytes - size_bytes,
             )
             added: list[bytes] = []
             reached = 0
@@ -93,7 +95,8 @@ class LeaseExtender:
             added_bytes = sum(map(len, added))
             messages, size_bytes = messages + len(added), size_bytes + added_bytes
             is_truncated = (
-                len(added) >= calls.MAX_LEASED_MESSAGES or added_bytes >= calls.MAX_LEASED_BYTES
+                len(added) >= calls.worker.MAX_LEASED_MESSAGES
+                or added_bytes >= calls.worker.MAX_LEASED_BYTES
             )
             del pending[: reached if is_truncated else len(chunk)]
         self._update_read_ahead([item for item in batches if item.state is WAITING])
@@ -103,7 +106,7 @@ class LeaseExtender:
     ) -> Flow[list[Lease]]:
         source = items[0].source
         try:
-            leases: list[Lease] = yield calls.extend(
+            leases: list[Lease] = yield calls.worker.extend(
                 source.prefix,
                 [(item.lease, self._max_size(item)) for item in items],
                 visibility_ms=source.visibility_ms,
@@ -130,7 +133,7 @@ class LeaseExtender:
         return len(item.deliveries) == item.claim_size < self._max_size(item)
 
     def _max_size(self, item: HeldLease) -> int:
-        return min(item.batch_size, self._read_ahead.get(item.lease.group, calls.MAX_BATCH))
+        return min(item.batch_size, self._read_ahead.get(item.lease.group, calls.worker.MAX_BATCH))
 
     def _update_read_ahead(self, batches: Sequence[HeldLease]) -> None:
         if len(self._read_ahead) > MAX_REMEMBERED_GROUPS:

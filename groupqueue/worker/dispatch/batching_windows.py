@@ -41,7 +41,7 @@ def open_windows(table: LeaseTable, leases: Sequence[HeldLease]) -> Flow[None]:
             by_handler.setdefault(held.handler, []).append(held)
     for handler, waiting in by_handler.items():
         source = waiting[0].source
-        are_parked = yield calls.open_windows(
+        are_parked = yield calls.worker.open_windows(
             source.prefix,
             _get_window(handler, source.max_batch),
             [held.lease for held in waiting],
@@ -53,7 +53,9 @@ def open_windows(table: LeaseTable, leases: Sequence[HeldLease]) -> Flow[None]:
 def skip_windows(transport: RedisTransport, prefix: str) -> None:
     """Close the batching windows that other workers have opened in a shard."""
     for handler in _get_handlers():
-        while transport.perform(calls.sweep_windows(prefix, calls.Window(handler.topic, 0))):
+        while transport.perform(
+            calls.worker.sweep_windows(prefix, calls.worker.Window(handler.topic, 0))
+        ):
             continue
 
 
@@ -105,7 +107,7 @@ class WindowSweeper:
                 return
             for handler in self._handlers:
                 window = _get_window(handler, self._options.batch)
-                call = calls.sweep_windows(prefix, window, interval_ms=MIN_SWEEP_INTERVAL_MS)
+                call = calls.worker.sweep_windows(prefix, window, interval_ms=MIN_SWEEP_INTERVAL_MS)
                 transport.perform(call)
         except GroupQueueError as error:
             # Fetches report the outage, and the windows still end at their deadlines.
@@ -118,8 +120,8 @@ def _get_handlers() -> list[Handler[Any]]:
     return [handler for handler in registered().values() if handler.window_ms]
 
 
-def _get_window(handler: Handler[Any], max_batch: int | None) -> calls.Window:
+def _get_window(handler: Handler[Any], max_batch: int | None) -> calls.worker.Window:
     size = handler.batch or 0
     if max_batch and not handler.across_groups:
         size = min(size, max_batch)
-    return calls.Window(handler.topic, handler.window_ms, size, handler.across_groups)
+    return calls.worker.Window(handler.topic, handler.window_ms, size, handler.across_groups)

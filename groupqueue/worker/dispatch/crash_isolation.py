@@ -15,7 +15,9 @@ from typing import Any
 
 from groupqueue import signals
 from groupqueue.core import calls
-from groupqueue.core.calls import Blame, Flow, Settlement
+from groupqueue.core.calls import Flow
+from groupqueue.core.calls.worker import Blame
+from groupqueue.core.settlements import Settlement
 from groupqueue.exceptions import StaleLease
 from groupqueue.handlers import Handler, registered
 from groupqueue.worker import timeouts
@@ -207,7 +209,9 @@ class Quarantine:
 def _blame(held: HeldLease, stage: str = "") -> Flow[Blame]:
     """Return the evidence against a message, and replace it if `stage` is given."""
     lease = held.lease
-    blame: Blame = yield calls.blame(held.source.prefix, lease.key, lease.token, lease.id, stage)
+    blame: Blame = yield calls.worker.blame(
+        held.source.prefix, lease.key, lease.token, lease.id, stage
+    )
     if not blame.is_held:
         raise StaleLease(lease)
     return blame

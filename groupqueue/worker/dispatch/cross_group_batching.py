@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 
-from groupqueue.core.calls import MAX_LEASED_BYTES
+from groupqueue.core.calls.worker import MAX_LEASED_BYTES
 from groupqueue.middleware import partition_key
 from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.leases import HeldLease

@@ -318,7 +318,9 @@ class Dispatcher:
             capacity = self._recycling.limit_capacity(capacity)
         # Claim half the capacity at a time, so that one half is fetched while the other is handled.
         limit = max(table.slots, (capacity + 1) // 2)
-        return table.clamp(min(capacity - table.slots_used, limit, calls.MAX_LEASES_PER_CALL))
+        return table.clamp(
+            min(capacity - table.slots_used, limit, calls.worker.MAX_LEASES_PER_CALL)
+        )
 
     def _next_fetch_at(self) -> float:
         """Return the time of the next fetch.

@@ -9,9 +9,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Candidates, Flow, Settlement, Survivor
+from groupqueue.core.calls import Flow
+from groupqueue.core.calls.worker import Candidates, Survivor
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Leased
+from groupqueue.core.settlements import Settlement
 from groupqueue.handlers import Handler
 from groupqueue.middleware import partition_key
 from groupqueue.worker.execution.preparation import prepare, validate_payload
@@ -40,7 +42,7 @@ def coalesce(table: LeaseTable, leases: Sequence[HeldLease]) -> Flow[None]:
         if not pending:
             return
         source = leases[0].source
-        replies = yield calls.supersede(
+        replies = yield calls.worker.supersede(
             source.prefix, list(pending.values()), rates=source.queue.rates
         )
         pending = {
@@ -90,7 +92,9 @@ def _apply_reply(
     return survivor._replace(
         lease=newest._replace(deliveries=1 + crashes, is_alone=lease.is_alone),
         position=count,
-        read_limit=min(survivor.read_limit * READ_GROWTH, calls.MAX_BATCH) if has_more else 0,
+        read_limit=min(survivor.read_limit * READ_GROWTH, calls.worker.MAX_BATCH)
+        if has_more
+        else 0,
     )
 
 

@@ -9,7 +9,8 @@ import logging
 import time
 from collections.abc import Sequence
 
-from groupqueue.core.calls import Flow, Settlement
+from groupqueue.core.calls import Flow
+from groupqueue.core.settlements import Settlement
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.dispatch.batch_leasing import LeaseExtender

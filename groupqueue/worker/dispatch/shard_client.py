@@ -13,7 +13,9 @@ from typing import NamedTuple, TypeVar
 from groupqueue import signals
 from groupqueue.common.service_threads import ServiceThread, mark_busy
 from groupqueue.core import calls
-from groupqueue.core.calls import FetchResult, Flow, Preference, Settled
+from groupqueue.core.calls import FetchResult, Flow
+from groupqueue.core.calls.worker import Preference
+from groupqueue.core.settlements import Settled
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
@@ -127,14 +129,14 @@ class ShardClient:
         lease_size = source.max_batch or self.extender.claim_size
         if max_messages is not None and groups:
             lease_size = min(lease_size, max_messages // groups)
-        finished = source.finished[: calls.MAX_LEASES_PER_CALL]
+        finished = source.finished[: calls.worker.MAX_LEASES_PER_CALL]
         requested_at = time.monotonic()
         if groups:
             self.requested_at = requested_at
         self._fetch_number += 1
         settlements = [settlement for held in finished if (settlement := held.settlement)]
         get_reply = self.transport.begin(
-            calls.turn(
+            calls.worker.turn(
                 self._prefix,
                 self._worker_id,
                 settlements,

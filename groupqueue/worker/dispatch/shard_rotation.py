@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 from operator import attrgetter
 
-from groupqueue.core.calls import Heartbeat
+from groupqueue.core.calls.worker import Heartbeat
 from groupqueue.worker.dispatch.shard_assignment import ShardAssignment
 from groupqueue.worker.dispatch.shard_client import ShardClient
 

@@ -16,8 +16,8 @@ from asgiref.sync import sync_to_async
 from django.dispatch import Signal
 
 from groupqueue import signals
-from groupqueue.core.calls import Settlement
 from groupqueue.core.exception_chains import get_exc_info, unmask
+from groupqueue.core.settlements import Settlement
 from groupqueue.core.text_formatting import format_traceback
 from groupqueue.handlers.call import Scope, current_scope
 from groupqueue.worker.call import CallResult, HandlerCall

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from groupqueue.core.calls import Settlement
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.exception_chains import get_exc_info
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
+from groupqueue.core.settlements import Settlement
 from groupqueue.core.text_formatting import format_error, format_traceback
 from groupqueue.exceptions import HandlerTimeout, Reject, Retry, Snooze, StaleLease
 from groupqueue.handlers import Handler

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
 from groupqueue import signals
-from groupqueue.core.calls import Outcome
 from groupqueue.core.exception_chains import get_exc_info
+from groupqueue.core.settlements import Outcome
 from groupqueue.handlers.call import CallOutcome
 from groupqueue.middleware import Call, MiddlewareStack, installed
 from groupqueue.worker.call import CallResult, HandlerCall

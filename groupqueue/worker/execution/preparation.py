@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from groupqueue.core.calls import Settlement
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Lease
 from groupqueue.core.payload_types import PayloadMismatch
+from groupqueue.core.settlements import Settlement
 from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import CorruptMessage
 from groupqueue.handlers import Handler, get_handler

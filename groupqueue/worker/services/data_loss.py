@@ -24,7 +24,7 @@ class DataLossMonitor:
         self._send_signal = send_signal
         self._evidence: dict[tuple[str, int], str] = {}
         # A test run deletes its keys, possibly while its workers are still running.
-        self._initial = "" if key_prefix_for_tests.current() else calls.FIRST_EVIDENCE
+        self._initial = "" if key_prefix_for_tests.current() else calls.worker.FIRST_EVIDENCE
 
     def get_evidence(self, queue: str, shard: int) -> str:
         """Return the evidence to send with the next heartbeat."""
@@ -34,7 +34,7 @@ class DataLossMonitor:
         """Return the evidence for a shard that the worker is leaving, and forget it."""
         return self._evidence.pop((queue, shard), "")
 
-    def record_heartbeat(self, queue: str, shard: int, reply: calls.Heartbeat) -> None:
+    def record_heartbeat(self, queue: str, shard: int, reply: calls.worker.Heartbeat) -> None:
         """Keep a heartbeat's new evidence, and report any loss."""
         self._evidence[queue, shard] = reply.evidence
         self.report(queue, shard, reply.data_lost_ms)

@@ -24,6 +24,7 @@ from groupqueue.core.display_names import to_label
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.inspection.snoozes import decode_snoozes
 from groupqueue.core.topic_statistics import encode_stats
+from groupqueue.core.validators import to_milliseconds
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.handlers import registered
 from groupqueue.transport.redis import RedisTransport
@@ -143,7 +144,7 @@ class HeartbeatSender:
         if shard >= shards.layout.in_use:
             return
         heartbeat = partial(
-            calls.heartbeat,
+            calls.worker.heartbeat,
             worker_id=self._worker_id,
             fields=self._fields(name, shard),
             kept_ms=REGISTRY_TTL_MS,
@@ -188,7 +189,7 @@ class HeartbeatSender:
             )
         return fields
 
-    def _process_reply(self, reply: calls.Heartbeat, name: str, shard: int) -> None:
+    def _process_reply(self, reply: calls.worker.Heartbeat, name: str, shard: int) -> None:
         rotation = self._dispatcher.rotations[name]
         self._check_clock(name, shard, reply.clock_rollback_ms)
         if snoozes := decode_snoozes(reply.snoozes):
@@ -205,7 +206,7 @@ class HeartbeatSender:
                     "seconds": snoozes.longest_seconds,
                 },
             )
-        if isinstance(reply.schema, str) or reply.schema > calls.SCHEMA_VERSION:
+        if isinstance(reply.schema, str) or reply.schema > calls.worker.SCHEMA_VERSION:
             self._on_unknown_schema(reply.schema)
             self._schedulers.pop(name, None)
             return
@@ -233,7 +234,7 @@ class HeartbeatSender:
         try:
             if not shard:
                 self._send_metrics(name, transport)
-            call = calls.depart(shards.prefix(shard), self._worker_id, evidence=evidence)
+            call = calls.worker.depart(shards.prefix(shard), self._worker_id, evidence=evidence)
             self._data_loss.report(name, shard, transport.perform(call))
         except GroupQueueError as error:
             self._outages[name, shard].record_failure(error)
@@ -246,14 +247,14 @@ class HeartbeatSender:
         metrics = self._metrics[name].take()
         for topic, stats in metrics:
             self._report({"work": (name, topic, encode_stats(stats))})
-        for chunk in calls.chunked(metrics, calls.MAX_TOPICS_PER_CALL):
-            transport.perform(calls.report(transport.prefix, chunk))
+        for chunk in calls.common.chunked(metrics, calls.worker.MAX_TOPICS_PER_CALL):
+            transport.perform(calls.worker.report(transport.prefix, chunk))
 
     def _adopt(self, transport: RedisTransport, prefix: str) -> None:
         """Unpark the groups that are waiting for a handler, if this worker has that handler."""
         topics, cursor = list(registered()), ""
         while topics and cursor != "0":
-            step = transport.perform(calls.adopt(prefix, topics, cursor or "0"))
+            step = transport.perform(calls.worker.adopt(prefix, topics, cursor or "0"))
             cursor = step.cursor
 
     def _check_clock(self, name: str, shard: int, rollback_ms: int) -> None:
@@ -280,9 +281,9 @@ class HeartbeatSender:
         shard_count = min(layout.shards, layout.former) if layout.is_changing else layout.shards
         max_count = retention.max_count
         transport, age, trimmed = self._transports[name], retention.max_age_seconds, 0
-        call = calls.trim(
+        call = calls.dead_letters.trim(
             config.shards.prefix(shard),
-            max_age_ms=None if age is None else calls.to_milliseconds(age, "age"),
+            max_age_ms=None if age is None else to_milliseconds(age, "age"),
             max_count=None if max_count is None else math.ceil(max_count / shard_count),
         )
         fields = {"action": "dead_letters_trimmed", "queue": name, "shard": shard}

@@ -136,7 +136,11 @@ class Scheduler:
     def _catch_up(self, shard: int, cursor: _Cursor) -> None:
         clock = self._clocks[shard]
         if clock.is_stale:
-            clock.sync(self._transport.perform(calls.ticks(self._shards.prefix(shard), [])).now_ms)
+            clock.sync(
+                self._transport.perform(
+                    calls.scheduling.ticks(self._shards.prefix(shard), [])
+                ).now_ms
+            )
         cursor.since_ms = cursor.since_ms or round(clock.ms_at(self._started_at))
         for _ in range(MAX_TICKS_PER_PASS):
             if not cursor.is_due(clock.now_ms):
@@ -153,7 +157,7 @@ class Scheduler:
             if outcome != "known":
                 self._warn_if_halted(cursor)
 
-    def _submit(self, cursor: _Cursor, tick: datetime.datetime) -> calls.TickResult:
+    def _submit(self, cursor: _Cursor, tick: datetime.datetime) -> calls.scheduling.TickResult:
         handler, schedule = cursor.handler, cursor.schedule
         envelope = _build_message(handler, schedule, tick)
         tick_ms = round(tick.timestamp() * 1000)

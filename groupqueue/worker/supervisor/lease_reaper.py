@@ -97,13 +97,13 @@ def _reap_shard(
             expired = transport.recover(
                 worker_id,
                 0,
-                calls.ALL_FETCHES,
+                calls.worker.ALL_FETCHES,
                 is_dead=True,
                 prefix=prefix,
                 started=started,
                 rates=config.rates,
             )
-            transport.perform(calls.depart(prefix, worker_id, is_lost=True))
+            transport.perform(calls.worker.depart(prefix, worker_id, is_lost=True))
         finally:
             transport.close()
     except (GroupQueueError, OSError) as error:

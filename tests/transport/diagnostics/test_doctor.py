@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from groupqueue.core.calls import SCHEMA_VERSION
+from groupqueue.core.calls.worker import SCHEMA_VERSION
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.diagnostics.doctor import check_queue, check_transport
 from groupqueue.transport.diagnostics.preflight import Finding

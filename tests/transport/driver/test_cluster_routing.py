@@ -89,7 +89,7 @@ def group_depth(cluster: Cluster, prefix: str) -> int:
 
 def claim(prefix: str) -> calls.ScriptCall[Any]:
     """Return a `claim` call, as an example of a call that cannot be retried safely."""
-    return calls.claim(prefix, "worker", visibility_ms=3_600_000)
+    return calls.worker.claim(prefix, "worker", visibility_ms=3_600_000)
 
 
 def test_cluster_url_is_parsed_and_displayed_without_credentials(settings: Any):
@@ -167,12 +167,12 @@ async def test_fail_fast_calls_do_not_wait_for_slot_migration(
 ):
     monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", ())
     source = cluster.get_primary(queue_prefix)
-    fail_fast_call = dataclasses.replace(calls.relay(queue_prefix), patient=False)
+    fail_fast_call = dataclasses.replace(calls.publish.relay(queue_prefix), patient=False)
     first, second, third = (open_transport(cluster.url) for _ in range(3))
     first.publish("group", b"1")
     send_command(source, "DEL", f"{queue_prefix}:wake")
     fail_fast_calls = [
-        (lambda: first.begin(calls.relay(queue_prefix))(),),  # noqa: PLW0108 - calls begin() each time
+        (lambda: first.begin(calls.publish.relay(queue_prefix))(),),  # noqa: PLW0108 - calls begin() each time
         (second.perform, fail_fast_call),
         (third.wait_for_wakeup, 0.001),
         (
@@ -331,7 +331,7 @@ async def test_calls_fail_over_from_unresponsive_primary(
 ):
     def is_reachable() -> bool:
         try:
-            return bool(worker.begin(calls.relay(queue_prefix))())
+            return bool(worker.begin(calls.publish.relay(queue_prefix))())
         except ServerUnavailable:
             return False
 
@@ -344,7 +344,7 @@ async def test_calls_fail_over_from_unresponsive_primary(
             open_transport(cluster.url),
         )
         for transport in (*publishers, worker):
-            await call_async(transport.perform, calls.relay(queue_prefix))
+            await call_async(transport.perform, calls.publish.relay(queue_prefix))
 
         with cluster.without(cluster.get_primary(queue_prefix), hangs=True):
             sent = asyncio.gather(*(call_async(item.publish, "group", b"1") for item in publishers))

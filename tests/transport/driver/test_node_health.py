@@ -173,7 +173,7 @@ async def test_outbox_calls_are_retried_only_once_when_server_is_down(
     for shard in range(2):
         attempts.clear()
         with pytest.raises(ServerUnavailable):
-            await call_async(transport.perform, calls.relay(f"gq:{{health:{shard}}}"))
+            await call_async(transport.perform, calls.publish.relay(f"gq:{{health:{shard}}}"))
 
     assert len(attempts) == 2
 
@@ -187,7 +187,7 @@ async def test_calls_to_all_shards_on_a_server_fail_immediately_after_it_times_o
     with frozen(spare_server):
         for shard, message in enumerate(["Timeout", "not responding", "not responding"]):
             with pytest.raises(ServerUnavailable, match=message):
-                await call_async(transport.perform, calls.relay(f"gq:{{health:{shard}}}"))
+                await call_async(transport.perform, calls.publish.relay(f"gq:{{health:{shard}}}"))
 
     wait_until(lambda: not transport._health.is_frozen(None), "the probe to notice the recovery")
 
@@ -200,7 +200,9 @@ async def test_unresponsive_node_is_skipped_until_it_recovers(cluster: Cluster, 
 
     with frozen(cluster.nodes[0]):
         with pytest.raises(ServerUnavailable, match="did not respond within"):
-            await connections.get_async_transport().perform_within(calls.relay(affected[0]), 0.05)
+            await connections.get_async_transport().perform_within(
+                calls.publish.relay(affected[0]), 0.05
+            )
         for prefix in affected:
             with pytest.raises(ServerUnavailable, match="not responding; nothing was stored"):
                 await send(transport, prefix)
@@ -224,7 +226,7 @@ async def test_first_call_succeeds_despite_unresponsive_seed_node(
     transport.cluster.discovery_order = lambda: [(HOST, seed.port), *[(HOST, other.port)] * 100]
 
     with frozen(seed):
-        assert await call_async(transport.perform, calls.relay(prefix))
+        assert await call_async(transport.perform, calls.publish.relay(prefix))
 
 
 def test_discovery_tries_short_timeout_before_normal_timeout():
@@ -290,7 +292,7 @@ async def test_wait_for_missing_replicas_times_out_only_once_per_node(
                 assert send_command(node, "LLEN", f"{prefix}:q:group") == 1
             assert count_waits(node) == 1
         with pytest.raises(NotConfirmed, match="within 1 ms"):
-            await call_async(transport.perform, replace(calls.relay(prefix), replicas=1))
+            await call_async(transport.perform, replace(calls.publish.relay(prefix), replicas=1))
     with pytest.raises(NotConfirmed, match="within 1 ms"):
         await send(transport, prefix)
 

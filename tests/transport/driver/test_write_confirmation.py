@@ -88,7 +88,9 @@ async def test_publish_waits_for_replica_or_raises_not_confirmed(
 def test_resent_publish_waits_for_replica_confirmation_but_ack_does_not(
     spare_server: Server, replica: Server, queue_prefix: str
 ):
-    call = calls.publish(queue_prefix, [raw_envelope("group", b"1", 0)], publisher="p", sequence=1)
+    call = calls.publish.publish(
+        queue_prefix, [raw_envelope("group", b"1", 0)], publisher="p", sequence=1
+    )
     transport = RedisTransport(redis.Redis.from_url(spare_server.url), queue_prefix, confirm=1)
 
     with lagging(replica), closing(transport):

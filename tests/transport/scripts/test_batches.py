@@ -20,7 +20,7 @@ HOUR_MS = 3_600_000
 # Ways to release a lease without handling it.
 RELEASE_METHODS: dict[str, Callable[[Shard], Awaitable[object]]] = {
     "recover": lambda shard: shard.transport.recover("worker", 0),
-    "release": lambda shard: shard.perform(calls.release, "group"),
+    "release": lambda shard: shard.perform(calls.operations.release, "group"),
 }
 
 
@@ -86,7 +86,7 @@ async def test_settling_part_of_a_batch_releases_the_remaining_messages(shard: S
             assert stat(shard, "delivered") == 5
             if name == "halt":
                 assert await fetch(shard) == []
-                assert await shard.perform(calls.resume, "group")
+                assert await shard.perform(calls.operations.resume, "group")
             [next_lease] = await fetch(shard, batch=2)
             assert (next_lease.payload, next_lease.deliveries, next_lease.failures) == expected_next
             assert next_lease.crashes == 0
@@ -346,7 +346,7 @@ async def test_batch_size_of_an_expired_lease_does_not_affect_the_next_lease(sha
     before = stat(shard, "released")
 
     assert await shard.redrive() == 1
-    assert await shard.perform(calls.release, "group")
+    assert await shard.perform(calls.operations.release, "group")
 
     assert stat(shard, "released") == before + 1
     assert shard.redis.lindex(shard.keys.fifo("group"), 0).startswith(lease.id.encode())

@@ -7,7 +7,8 @@ import math
 
 import pytest
 
-from groupqueue.core.calls import FetchResult, Preference, Settlement
+from groupqueue.core.calls import FetchResult, Settlement
+from groupqueue.core.calls.worker import Preference
 from groupqueue.exceptions import InvalidArgument, StaleLease
 from tests.transport.shards import ONE_HOUR, Shard, row, until
 

@@ -89,7 +89,7 @@ async def test_clock_jump_does_not_end_pauses_holds_or_long_backoffs(shard: Shar
         await shard.publish(group)
         await shard.transport.nack(await shard.claim(), delay)
     await shard.publish("paused")
-    await shard.perform(calls.pause, "paused", "why")
+    await shard.perform(calls.operations.pause, "paused", "why")
     [identifier] = await send(shard, held("held", due=f"+{HOUR_MS + MINUTE_MS}"))
     rewind_clock(shard)
     shard.redis.zadd(shard.keys.ready(0), {"held": get_due_ms(shard, identifier)})
@@ -111,7 +111,7 @@ async def test_clock_jump_does_not_keep_a_group_parked_after_its_handler_is_adde
     shard.redis.hset(shard.named("unhandled"), "unhandled", f"{int(shard.now_ms()) + HOUR_MS} gone")
     assert await claim_groups(shard) == []
 
-    await shard.perform(calls.adopt, ["gone"])
+    await shard.perform(calls.worker.adopt, ["gone"])
 
     assert await claim_groups(shard) == ["unhandled"]
 
@@ -162,7 +162,7 @@ async def test_rate_limit_delay_is_capped_after_clock_jump(shard: Shard):
 
 
 async def test_heartbeat_detects_clock_jump_on_idle_queue(shard: Shard):
-    heartbeat = calls.heartbeat(shard.prefix, "alive", {"pid": 7}, kept_ms=MINUTE_MS)
+    heartbeat = calls.worker.heartbeat(shard.prefix, "alive", {"pid": 7}, kept_ms=MINUTE_MS)
     await lease_one(shard, "leased", visibility=10)
     await shard.publish("due")
     await shard.transport.perform(heartbeat)
@@ -178,8 +178,8 @@ async def test_heartbeat_detects_clock_jump_on_idle_queue(shard: Shard):
 
 
 async def test_heartbeat_reports_clock_jump_and_removes_stale_workers(shard: Shard):
-    async def heartbeat(worker: str) -> calls.Heartbeat:
-        return await shard.perform(calls.heartbeat, worker, {"pid": 7}, kept_ms=MINUTE_MS)
+    async def heartbeat(worker: str) -> calls.worker.Heartbeat:
+        return await shard.perform(calls.worker.heartbeat, worker, {"pid": 7}, kept_ms=MINUTE_MS)
 
     await lease_one(shard, "leased")
     await heartbeat("dead")

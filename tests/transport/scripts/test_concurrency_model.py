@@ -164,12 +164,12 @@ class Simulation:
         self.model.promote(self.promoted_since(before))
         # The claim script does not report the messages that it removed.
         expired = [
-            calls.RemovedMessage(split(group)[0], i)
+            calls.worker.RemovedMessage(split(group)[0], i)
             for i, group in listed.items()
             if i not in self.stored() and not self.was_dead_lettered(i)
         ]
         dead_lettered = [
-            calls.RemovedMessage(split(group)[0], i)
+            calls.worker.RemovedMessage(split(group)[0], i)
             for i, group in listed.items()
             if self.was_dead_lettered(i)
         ]
@@ -190,11 +190,11 @@ class Simulation:
         if self.random.random() < 0.5:
             settlement, call = (
                 Settlement.ack(lease, 1 + len(lease.rest)),
-                calls.ack(self.shard.prefix, lease),
+                calls.worker.ack(self.shard.prefix, lease),
             )
         else:
             settlement = Settlement.retry(lease, 5)
-            call = calls.nack(self.shard.prefix, lease, delay_ms=5000)
+            call = calls.worker.nack(self.shard.prefix, lease, delay_ms=5000)
         self.log(settlement)
         before = self.scheduled_ids()
         try:
@@ -244,7 +244,7 @@ class Simulation:
     async def do_pause(self) -> None:
         group = self.group()
         was_held = group.paused or "" in group.halted
-        call = calls.pause(self.shard.prefix, group.name, "why")
+        call = calls.operations.pause(self.shard.prefix, group.name, "why")
         assert await self.shard.transport.perform(call) is not was_held
         group.paused = group.paused or not was_held
 
@@ -254,7 +254,7 @@ class Simulation:
     async def resume(self, group: Group) -> None:
         self.log(group.name)
         is_held = group.paused or bool(group.halted)
-        call = calls.resume(self.shard.prefix, group.name)
+        call = calls.operations.resume(self.shard.prefix, group.name)
         assert await self.shard.transport.perform(call) is is_held
         self.model.resume(group)
 
@@ -265,7 +265,7 @@ class Simulation:
             chosen = self.random.choice(ids)
             self.log(group.name, chosen)
             status = await self.shard.transport.perform(
-                calls.skip(self.shard.prefix, group.name, chosen)
+                calls.dead_letters.skip(self.shard.prefix, group.name, chosen)
             )
             self.model.skip(group, chosen, status)
 
@@ -275,7 +275,7 @@ class Simulation:
         chosen = self.random.choice([None, *held])
         ended = held if chosen is None else [chosen]
         token = chosen and chosen.token
-        call = calls.release(self.shard.prefix, group.name, token)
+        call = calls.operations.release(self.shard.prefix, group.name, token)
         assert await self.shard.transport.perform(call) is bool(ended)
         for lease in ended:
             self.model.release(lease)
@@ -283,12 +283,14 @@ class Simulation:
     async def do_purge(self) -> None:
         group = self.group()
         self.log(group.name)
-        purged = await self.shard.transport.perform(calls.purge(self.shard.prefix, [group.name]))
+        purged = await self.shard.transport.perform(
+            calls.operations.purge(self.shard.prefix, [group.name])
+        )
         assert purged.messages == self.model.purge(group)
 
     async def do_set_tier(self) -> None:
         group, tier = self.group(), self.random.randrange(5)
-        call = calls.set_tier(self.shard.prefix, group.name, tier)
+        call = calls.operations.set_tier(self.shard.prefix, group.name, tier)
         assert (await self.shard.transport.perform(call)).is_known is not group.is_empty
         group.tier = tier
 
@@ -306,7 +308,9 @@ class Simulation:
             return
         to_tail = self.random.random() < 0.3
         self.log(chosen, to_tail)
-        call = calls.redrive(self.shard.prefix, [entry for entry, _ in chosen], to_tail=to_tail)
+        call = calls.dead_letters.redrive(
+            self.shard.prefix, [entry for entry, _ in chosen], to_tail=to_tail
+        )
         assert await self.shard.transport.perform(call) == len(chosen)
         self.model.redrive([element[:32].decode() for _, element in chosen], to_tail=to_tail)
 
@@ -318,12 +322,16 @@ class Simulation:
         if ids:
             chosen = self.random.choice(ids)
             self.log(chosen)
-            status = await self.shard.transport.perform(calls.cancel(self.shard.prefix, chosen))
+            status = await self.shard.transport.perform(
+                calls.scheduling.cancel(self.shard.prefix, chosen)
+            )
             self.model.cancel(chosen, status, self.shard.now_ms())
 
     async def do_rate(self) -> None:
         rate = self.random.choice(("", "", "none", "10000000 1"))
-        await self.shard.transport.perform(calls.rate(self.shard.prefix, self.group().name, rate))
+        await self.shard.transport.perform(
+            calls.operations.rate(self.shard.prefix, self.group().name, rate)
+        )
 
     async def do_wait(self) -> None:
         self.advance_time(self.random.choice((1_000, 10_000, 40_000, 400_000)))
@@ -400,7 +408,7 @@ class Simulation:
         for name in GROUPS:
             for group in (*self.model.groups.values(),):
                 await self.resume(group)
-            await self.shard.transport.perform(calls.rate(self.shard.prefix, name, ""))
+            await self.shard.transport.perform(calls.operations.rate(self.shard.prefix, name, ""))
         self.worker_leases = {worker: [] for worker in WORKERS}
         for _ in range(300):
             self.advance_time(61_000)

@@ -17,8 +17,9 @@ import redis
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.group_and_message_details import decode_explanation, peek_decoder
+from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.inspection.snapshot import snapshot_decoder
+from groupqueue.core.inspection.stored_messages import peek_decoder
 from support.servers import Server
 from tests.transport.shards import Shard, open_client, open_transport
 
@@ -120,17 +121,19 @@ async def run_operations(recorder: CommandRecorder) -> dict[str, list[list[str]]
     lease = await record("claim again", transport.claim("worker", 60))
     assert lease.group == "group"
     await record("recover", transport.recover("worker", lease.token - 1))
-    await record("explain", perform(calls.explain(prefix, "group", decode_explanation)))
-    await record("peek", perform(calls.peek(prefix, "group", 0, 20, peek_decoder(JSONCodec()))))
-    await record("pause", perform(calls.pause(prefix, "group", "why")))
-    await record("resume", perform(calls.resume(prefix, "group")))
+    await record("explain", perform(calls.inspection.explain(prefix, "group", decode_explanation)))
+    await record(
+        "peek", perform(calls.inspection.peek(prefix, "group", 0, 20, peek_decoder(JSONCodec())))
+    )
+    await record("pause", perform(calls.operations.pause(prefix, "group", "why")))
+    await record("resume", perform(calls.operations.resume(prefix, "group")))
     head = shard.redis.lindex(shard.keys.fifo("group"), 0)[:32].decode()
-    await record("skip", perform(calls.skip(prefix, "group", head)))
+    await record("skip", perform(calls.dead_letters.skip(prefix, "group", head)))
     [(entry, _)] = shard.redis.xrevrange(shard.named("dead"), count=1)
-    await record("redrive", perform(calls.redrive(prefix, [entry.decode()])))
-    await record("set tier", perform(calls.set_tier(prefix, "group", 3)))
-    await record("inspect", perform(calls.inspect(prefix, 20, snapshot_decoder(20))))
-    await record("purge", perform(calls.purge(prefix, ["group"])))
+    await record("redrive", perform(calls.dead_letters.redrive(prefix, [entry.decode()])))
+    await record("set tier", perform(calls.operations.set_tier(prefix, "group", 3)))
+    await record("inspect", perform(calls.inspection.inspect(prefix, 20, snapshot_decoder(20))))
+    await record("purge", perform(calls.operations.purge(prefix, ["group"])))
     return recorder.commands
 
 

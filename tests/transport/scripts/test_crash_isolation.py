@@ -7,8 +7,9 @@ import math
 import pytest
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Blame, Settlement
-from groupqueue.core.inspection.group_and_message_details import decode_explanation
+from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.worker import Blame
+from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.messages import Lease
 from groupqueue.core.operations.integrity import audit_queue, repair_queue
 from groupqueue.exceptions import InvalidArgument
@@ -34,7 +35,9 @@ async def drain(shard: Shard) -> list[tuple[int, bool, int]]:
 
 
 async def blame(shard: Shard, lease: Lease, stage: str = "", **options: str) -> Blame:
-    return await shard.perform(calls.blame, lease.key, lease.token, lease.id, stage, **options)
+    return await shard.perform(
+        calls.worker.blame, lease.key, lease.token, lease.id, stage, **options
+    )
 
 
 def has_evidence(shard: Shard) -> bool:
@@ -108,7 +111,7 @@ async def test_crash_or_split_of_an_isolated_message_keeps_the_others_isolated(s
 
 async def test_crash_in_a_paused_group_keeps_it_paused(shard: Shard):
     lease = await lease_batch(shard)
-    await shard.perform(calls.pause, "group", "why")
+    await shard.perform(calls.operations.pause, "group", "why")
 
     await shard.transport.settle(Settlement.crash(lease, 0, "hung"))
 
@@ -193,8 +196,8 @@ async def test_evidence_is_deleted_only_once_the_message_is_cleared(shard: Shard
         await shard.transport.recover("worker", 0)
 
     async def purge_upto(_: Lease) -> None:
-        cutoff = (await shard.perform(calls.explain, "group", decode_explanation)).cutoff
-        await shard.perform(calls.purge_upto, "group", cutoff)
+        cutoff = (await shard.perform(calls.inspection.explain, "group", decode_explanation)).cutoff
+        await shard.perform(calls.operations.purge_upto, "group", cutoff)
 
     def alone(lease: Lease) -> Lease:
         return lease._replace(is_alone=True)
@@ -204,10 +207,10 @@ async def test_evidence_is_deleted_only_once_the_message_is_cleared(shard: Shard
         "isolated ack": lambda lease: transport.ack(alone(lease)),
         "isolated retry": lambda lease: transport.nack(alone(lease)),
         "late isolated ack": lambda lease: settle_late(alone(lease)),
-        "release": lambda _: shard.perform(calls.release, "group"),
+        "release": lambda _: shard.perform(calls.operations.release, "group"),
         "live worker": lambda _: transport.recover("worker", 0),
         "unstarted": lambda _: transport.recover("worker", 0, is_dead=True, started=()),
-        "purge": lambda _: shard.perform(calls.purge, ["group"]),
+        "purge": lambda _: shard.perform(calls.operations.purge, ["group"]),
         "purge_upto": purge_upto,
     }
     keeping = {
@@ -239,7 +242,7 @@ async def test_evidence_follows_a_message_into_its_subgroup(shard: Shard):
     assert first.lane
     assert await blame(shard, first) == (True, "alone", "", "")
     assert await blame(shard, second, "alone") == (True, "", "", "")
-    await shard.perform(calls.purge, ["group"])
+    await shard.perform(calls.operations.purge, ["group"])
     assert not has_evidence(shard)
 
 
@@ -269,4 +272,4 @@ async def test_integrity_check_knows_the_evidence(shard: Shard):
 @pytest.mark.parametrize("stage", ["two words", "x" * 33, "é"])
 def test_invalid_stage_is_rejected(stage: str):
     with pytest.raises(InvalidArgument, match="stage"):
-        calls.blame("prefix", b"group", 1, "id", stage)
+        calls.worker.blame("prefix", b"group", 1, "id", stage)

@@ -7,8 +7,9 @@ import re
 import pytest
 
 from groupqueue.core import calls
-from groupqueue.core.calls import RemovedMessage, Settlement
-from groupqueue.core.inspection.group_and_message_details import Explanation, decode_explanation
+from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.worker import RemovedMessage
+from groupqueue.core.inspection.explanations import Explanation, decode_explanation
 from groupqueue.core.rate_limits import Rate, Rates
 from groupqueue.exceptions import WrongKeyType
 from tests.transport.envelopes import agenda, audit, bodies, cancel, handle_all, held, send, stat
@@ -57,7 +58,7 @@ def get_flags(shard: Shard) -> bytes | None:
 
 
 async def explain(shard: Shard) -> Explanation:
-    return await shard.perform(calls.explain, "group", decode_explanation)
+    return await shard.perform(calls.inspection.explain, "group", decode_explanation)
 
 
 # Dead-lettering ---------------------------------------------------------------------------
@@ -155,16 +156,16 @@ async def test_pause_suspends_dead_lettering(shard: Shard):
             if is_leased:
                 await shard.publish("group", b"0", b"1", b"2")
                 lease = await shard.claim()
-                await shard.perform(calls.pause, "group", "why")
+                await shard.perform(calls.operations.pause, "group", "why")
                 await shard.transport.settle(Settlement.dead_group(lease, "why"))
             else:
                 await fail_group(shard, 3)
-                await shard.perform(calls.pause, "group", "why")
+                await shard.perform(calls.operations.pause, "group", "why")
             assert await finish_dead_lettering(shard) == []
             assert get_bodies(shard) == [b"1", b"2"]
             await shard.publish("group", b"later")
 
-            await shard.perform(calls.resume, "group")
+            await shard.perform(calls.operations.resume, "group")
 
             assert bodies(await handle_all(shard)) == [b"later"]
             assert len(get_dead_letters(shard)) == 3
@@ -173,7 +174,7 @@ async def test_pause_suspends_dead_lettering(shard: Shard):
 
 async def test_purge_cancels_dead_lettering(shard: Shard):
     await fail_group(shard, 3)
-    await shard.perform(calls.purge, ["group"])
+    await shard.perform(calls.operations.purge, ["group"])
     await shard.publish("group", b"later")
 
     assert bodies(await handle_all(shard)) == [b"later"]
@@ -191,7 +192,7 @@ async def test_skipping_a_message_while_its_group_is_being_dead_lettered_spares_
             await shard.publish("group", b"later")
 
             for identifier in ids[1 : 1 + skipped]:
-                assert await shard.perform(calls.skip, "group", identifier) == "ok"
+                assert await shard.perform(calls.dead_letters.skip, "group", identifier) == "ok"
 
             assert (get_flags(shard) is None) == (skipped == 2)
             assert bodies(await handle_all(shard)) == [b"later"]
@@ -228,7 +229,7 @@ async def test_redrive_cancels_dead_lettering_and_restores_order(sync_shard: Sha
             entries = [entry.decode() for entry, _ in shard.redis.xrange(shard.named("dead"))]
             while entries:  # Redrive the newest page first, since each page is prepended.
                 entries, page = entries[:-100], entries[-100:]
-                assert await shard.perform(calls.redrive, page) == len(page)
+                assert await shard.perform(calls.dead_letters.redrive, page) == len(page)
 
             assert get_bodies(shard) == [*(b"%d" % number for number in range(1150)), b"later"]
             assert get_flags(shard) is None
@@ -237,7 +238,7 @@ async def test_redrive_cancels_dead_lettering_and_restores_order(sync_shard: Sha
 async def test_messages_redriven_to_tail_are_delivered(shard: Shard):
     await fail_group(shard, 3, tier=1)
     # Changing the tier does not cancel dead-lettering.
-    await shard.perform(calls.set_tier, "group", 4)
+    await shard.perform(calls.operations.set_tier, "group", 4)
 
     assert await shard.redrive(to_tail=True) == 1
 
@@ -303,7 +304,7 @@ async def test_fetch_changes_nothing_if_a_key_it_needs_has_the_wrong_type(
             await shard.publish("held")
             lease = await shard.claim()
             await fail_group(shard, 3)
-            await shard.perform(calls.rate, "x", "6000000 1")
+            await shard.perform(calls.operations.rate, "x", "6000000 1")
             shard.redis.set(shard.named(name), "foreign")
             before = shard.dump()
 

@@ -15,7 +15,7 @@ HOUR_MS = 3_600_000
 
 
 async def trim(shard: Shard, *, age: int | None = None, count: int | None = None) -> int:
-    call = calls.trim(shard.prefix, max_age_ms=age, max_count=count)
+    call = calls.dead_letters.trim(shard.prefix, max_age_ms=age, max_count=count)
     return await shard.transport.perform(call)
 
 

@@ -14,12 +14,12 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow, Settlement
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.inspection.group_and_message_details import (
+from groupqueue.core.inspection.dead_letters import (
     ALL_DEAD_LETTERS,
     DeadLetterFilter,
     DeadLetterPage,
-    decode_explanation,
 )
+from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, from_epoch_ms
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
 from groupqueue.core.operations.dead_letter_reader import (
@@ -420,14 +420,14 @@ async def test_redrive_does_not_leave_group_paused_after_a_lost_reply(sync_shard
 async def test_group_paused_by_operator_stays_paused_after_redrive(shard: Shard):
     for count, to_tail in ((3, False), (150, False), (150, True)):
         add_dead_letters(shard, ["group"], count)
-        await shard.transport.perform(calls.pause(shard.prefix, "group", "data fix"))
+        await shard.transport.perform(calls.operations.pause(shard.prefix, "group", "data fix"))
 
         assert await redrive(shard, to_tail=to_tail) == count
 
         assert shard.place("group") == (0, INFINITY)
         assert shard.redis.hget(shard.named("paused"), "group").endswith(b" data fix")
         check(shard)
-        await shard.transport.perform(calls.resume(shard.prefix, "group"))
+        await shard.transport.perform(calls.operations.resume(shard.prefix, "group"))
         assert await drain(shard) == list(range(count))
 
 
@@ -440,7 +440,7 @@ async def test_halted_group_stays_halted_after_redrive(shard: Shard):
     assert shard.place("group") == (0, INFINITY)
     assert shard.redis.hget(shard.named("paused"), "group").startswith(b"halted")
     check(shard)
-    await shard.transport.perform(calls.resume(shard.prefix, "group"))
+    await shard.transport.perform(calls.operations.resume(shard.prefix, "group"))
     lease = await shard.transport.claim("worker", 60)
     assert (CODEC.decode(lease.payload).payload, lease.deliveries) == (1, 1)
 
@@ -580,7 +580,9 @@ async def test_duplicate_entry_ids_are_redriven_once(shard: Shard):
         first, second = [
             dead_letter.entry for dead_letter in (await list_dead_letters(shard)).letters
         ][::-1]
-        call = calls.redrive(shard.prefix, [first, first, second, first], to_tail=to_tail)
+        call = calls.dead_letters.redrive(
+            shard.prefix, [first, first, second, first], to_tail=to_tail
+        )
 
         assert await shard.transport.perform(call) == 2
         assert await shard.transport.perform(call) == 0
@@ -671,7 +673,7 @@ async def test_skip_fails_when_the_dead_letter_stream_runs_out_of_ids(real_shard
     before = shard.dump()
 
     with pytest.raises(ServerRefused):
-        await shard.transport.perform(calls.skip(shard.prefix, "group", identifier))
+        await shard.transport.perform(calls.dead_letters.skip(shard.prefix, "group", identifier))
 
     assert shard.dump() == before
 
@@ -697,7 +699,7 @@ async def test_group_halts_when_the_dead_letter_stream_runs_out_of_ids(real_shar
             ("ok", 0),
         ]
         assert result.leases == []
-        call = calls.explain(shard.prefix, "group", decode_explanation)
+        call = calls.inspection.explain(shard.prefix, "group", decode_explanation)
         explanation = await shard.transport.perform(call)
         assert (explanation.state, explanation.group.depth, explanation.group.failures) == (
             "halted",
@@ -706,7 +708,7 @@ async def test_group_halts_when_the_dead_letter_stream_runs_out_of_ids(real_shar
         )
         assert "last possible ID" in explanation.group.last_error
         check(shard)
-        await shard.transport.perform(calls.resume(shard.prefix, "group"))
+        await shard.transport.perform(calls.operations.resume(shard.prefix, "group"))
         assert (await shard.transport.claim("worker", 60)).id == first.id
 
 

@@ -198,7 +198,7 @@ async def test_publish_writes_nothing_if_a_key_has_the_wrong_type(sync_shard: Sh
             envelopes = [envelope("other"), keyed("new"), keyed("key")]
 
             with pytest.raises(WrongKeyType) as excinfo:
-                await shard.perform(calls.publish, envelopes, publisher="me", sequence=1)
+                await shard.perform(calls.publish.publish, envelopes, publisher="me", sequence=1)
 
             assert shard.dump() == before
             assert shard.named(name) in str(excinfo.value)
@@ -261,7 +261,7 @@ async def test_retried_publish_succeeds_even_if_another_message_has_reused_its_d
     shard: Shard,
 ):
     envelopes = [keyed("key"), keyed("scheduled", due="+5000000"), keyed("other", "elsewhere")]
-    call = calls.publish(shard.prefix, envelopes, publisher="me", sequence=1)
+    call = calls.publish.publish(shard.prefix, envelopes, publisher="me", sequence=1)
     await shard.transport.perform(call)
     expire_key(shard, "key")
     await send(shard, keyed("key", body=b"other"))

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from groupqueue.core import calls
-from groupqueue.core.calls import RemovedMessage, Settlement
+from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.worker import RemovedMessage
 from groupqueue.core.messages import Envelope, Lease
 from tests.transport.envelopes import (
     audit,
@@ -178,11 +179,11 @@ async def test_expired_message_is_kept_until_group_is_claimed(shard: Shard):
     await send_expired(shard, expiring("group"))
     result = await promote(shard)
     assert (result.expired, result.wait_ms) == ([], 0)
-    await shard.perform(calls.pause, "group", "why")
+    await shard.perform(calls.operations.pause, "group", "why")
     assert (await shard.turn()).expired == []
     assert shard.depth("group") == 1
 
-    await shard.perform(calls.resume, "group")
+    await shard.perform(calls.operations.resume, "group")
 
     assert len((await shard.turn()).expired) == 1
 

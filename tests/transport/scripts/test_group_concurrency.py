@@ -10,12 +10,9 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.group_and_message_details import (
-    Explanation,
-    decode_explanation,
-    peek_decoder,
-)
+from groupqueue.core.inspection.explanations import Explanation, decode_explanation
 from groupqueue.core.inspection.snapshot import snapshot_decoder
+from groupqueue.core.inspection.stored_messages import peek_decoder
 from groupqueue.core.messages import EnvelopeOptions, Lease
 from groupqueue.core.operations.groups import set_group_tier
 from groupqueue.core.rate_limits import Rate, Rates
@@ -83,7 +80,7 @@ def expire_all_leases(shard: Shard) -> None:
 
 
 async def explain(shard: Shard) -> Explanation:
-    return await shard.perform(calls.explain, "group", decode_explanation)
+    return await shard.perform(calls.inspection.explain, "group", decode_explanation)
 
 
 # In flight ----------------------------------------------------------------------------------
@@ -234,7 +231,7 @@ async def test_removing_the_last_message_of_a_concurrent_group_leaves_no_group_k
         assert leftover_keys(shard) == set()
     with shard.row("skipped"):
         [identifier] = await publish_concurrent(shard, 1)
-        assert await shard.perform(calls.skip, "group", identifier) == "ok"
+        assert await shard.perform(calls.dead_letters.skip, "group", identifier) == "ok"
         assert leftover_keys(shard) == {"dead"}
     with shard.row("cancelled"):
         options = EnvelopeOptions(width=2, hold=True, due=LATER)
@@ -264,8 +261,8 @@ async def test_group_becomes_concurrent_only_after_its_current_lease_ends(shard:
     await shard.publish("group", b"plain", b"more")
     [lease] = await fetch(shard)
     await publish_concurrent(shard, 1)
-    await shard.perform(calls.pause, "group", "why")
-    await shard.perform(calls.resume, "group")
+    await shard.perform(calls.operations.pause, "group", "why")
+    await shard.perform(calls.operations.resume, "group")
     await send(shard, concurrent("group", width=5))
     audit(shard)
     assert await fetch(shard) == []
@@ -400,12 +397,12 @@ async def test_halt_affects_only_one_message(shard: Shard):
     assert bodies([third, fourth]) == [b"2", b"3"]
     assert await settle(shard, Settlement.ack(fourth), want=5) == []
 
-    assert await shard.perform(calls.resume, "group")
+    assert await shard.perform(calls.operations.resume, "group")
     [redelivered] = await fetch(shard)
     assert (redelivered.id, redelivered.failures) == (first.id, 0)
     # A halted message can also be skipped.
     await settle(shard, Settlement.halt(redelivered, "why", "boom"))
-    assert await shard.perform(calls.skip, "group", redelivered.id) == "ok"
+    assert await shard.perform(calls.dead_letters.skip, "group", redelivered.id) == "ok"
     assert stat(shard, "dead") == 1
     assert leftover_keys(shard) == {"dead"}
 
@@ -417,7 +414,7 @@ async def test_skipping_a_halted_message_wakes_a_worker(shard: Shard):
     await settle(shard, Settlement.halt(first, "why", "boom"))
     shard.redis.delete(shard.named("wake"))
 
-    await shard.perform(calls.skip, "group", first.id)
+    await shard.perform(calls.dead_letters.skip, "group", first.id)
 
     assert shard.redis.llen(shard.named("wake")) == 1
 
@@ -425,11 +422,11 @@ async def test_skipping_a_halted_message_wakes_a_worker(shard: Shard):
 async def test_paused_group_delivers_no_messages(shard: Shard):
     await publish_concurrent(shard, 4, width=2)
     first, second = await fetch(shard)
-    await shard.perform(calls.pause, "group", "why")
+    await shard.perform(calls.operations.pause, "group", "why")
 
     assert await settle(shard, Settlement.ack(first), Settlement.retry(second, 0), want=5) == []
 
-    await shard.perform(calls.resume, "group")
+    await shard.perform(calls.operations.resume, "group")
     make_all_due(shard)  # Skip the recheck delay.
     assert sorted(bodies(await fetch(shard))) == [b"1", b"2"]
 
@@ -439,12 +436,12 @@ async def test_resuming_a_concurrent_group_delivers_messages_that_are_waiting_fo
 ):
     await publish_concurrent(shard, 3, width=2)
     first, second = await fetch(shard)
-    await shard.perform(calls.pause, "group", "why")
+    await shard.perform(calls.operations.pause, "group", "why")
     await settle(shard, Settlement.retry(first, 0, "boom"), Settlement.retry(second, 0, "boom"))
     for _ in range(3):
         assert await fetch(shard) == []
 
-    await shard.perform(calls.resume, "group")
+    await shard.perform(calls.operations.resume, "group")
 
     assert sorted(bodies(await fetch(shard))) == [b"0", b"1"]
     audit(shard)
@@ -454,7 +451,7 @@ async def test_expired_lease_frees_its_slot_while_group_is_paused(shard: Shard):
     await publish_concurrent(shard, 1, width=2)
     await fetch(shard)
     expire_all_leases(shard)
-    await shard.perform(calls.pause, "group", "why")
+    await shard.perform(calls.operations.pause, "group", "why")
 
     assert await fetch(shard) == []
 
@@ -468,7 +465,7 @@ async def test_set_tier_applies_to_subgroups(shard: Shard):
     await publish_concurrent(shard, 4, width=2)
     first, second = await fetch(shard)
 
-    assert (await shard.perform(calls.set_tier, "group", 4)).is_known
+    assert (await shard.perform(calls.operations.set_tier, "group", 4)).is_known
     await settle(shard, Settlement.retry(first, 0, "boom"))
 
     assert {lease.priority for lease in await fetch(shard)} == {4}
@@ -499,7 +496,7 @@ async def test_set_tier_and_resume_work_on_a_concurrent_group_with_over_1000_sta
     assert shard.redis.zcard(shard.keys.ready(4)) == 1001
     assert shard.redis.hget(shard.named("backlog"), "4") == b"1001"
 
-    assert await shard.perform(calls.resume, "group")
+    assert await shard.perform(calls.operations.resume, "group")
     assert [lease.id for lease in await fetch(shard)] == [last.id]
 
 
@@ -509,7 +506,7 @@ async def test_release_ends_all_subgroup_leases(shard: Shard):
             await publish_concurrent(shard, width + 1, width=width)
             leases = await fetch_many(shard, width)
 
-            assert await shard.perform(calls.release, "group")
+            assert await shard.perform(calls.operations.release, "group")
 
             assert in_flight(shard) == 0
             redelivered = await fetch(shard)
@@ -522,7 +519,7 @@ async def test_purge_deletes_subgroups(shard: Shard):
     first, _ = await fetch(shard)
     await settle(shard, Settlement.retry(first, 3600, "boom"), want=5)
 
-    assert await shard.perform(calls.purge, ["group"]) == (1, 6)
+    assert await shard.perform(calls.operations.purge, ["group"]) == (1, 6)
 
     assert leftover_keys(shard) == set()
 
@@ -532,7 +529,7 @@ async def test_explain_inspect_and_peek_support_concurrent_groups(shard: Shard):
     await fetch(shard)
 
     explanation = await explain(shard)
-    snapshot = await shard.perform(calls.inspect, 20, snapshot_decoder(20))
+    snapshot = await shard.perform(calls.inspection.inspect, 20, snapshot_decoder(20))
 
     assert explanation.state == "leased"
     assert (explanation.group.width, explanation.group.in_flight, explanation.group.depth) == (
@@ -545,7 +542,7 @@ async def test_explain_inspect_and_peek_support_concurrent_groups(shard: Shard):
     assert shown == [("group", ids[0], True), ("group", ids[1], True)]
     # Peek lists subgroups before waiting messages.
     for start, limit in ((0, 20), (1, 2), (3, 5)):
-        call = calls.peek(shard.prefix, "group", start, limit, peek_decoder(JSONCodec()))
+        call = calls.inspection.peek(shard.prefix, "group", start, limit, peek_decoder(JSONCodec()))
         page = await shard.transport.perform(call)
         assert (page.depth, [message.id for message in page.messages]) == (5, ids[start:][:limit])
 
@@ -599,24 +596,24 @@ async def test_corrupt_in_progress_message_can_be_skipped(shard: Shard):
     for lease in await fetch(shard):
         await settle(shard, Settlement.halt(lease, "why", "boom"))
 
-    assert await shard.perform(calls.skip, "group", "junk") == "ok"
+    assert await shard.perform(calls.dead_letters.skip, "group", "junk") == "ok"
 
     assert shard.redis.zcard(shard.named("places:group")) == 1
 
 
 async def test_operations_on_a_corrupt_concurrent_group_do_not_affect_other_groups(shard: Shard):
     for build, *arguments in (
-        (calls.purge, ["group"]),
-        (calls.release, "group"),
-        (calls.set_tier, "group", 3),
-        (calls.resume, "group"),
+        (calls.operations.purge, ["group"]),
+        (calls.operations.release, "group"),
+        (calls.operations.set_tier, "group", 3),
+        (calls.operations.resume, "group"),
     ):
         with shard.row(build.__name__):
             await shard.publish("other", b"1", b"2")
             other = await shard.claim()
             await publish_concurrent(shard, 3)
-            await shard.perform(calls.pause, "other", "why")
-            score = 3 if build is calls.resume else 1
+            await shard.perform(calls.operations.pause, "other", "why")
+            score = 3 if build is calls.operations.resume else 1
             shard.redis.zadd(shard.named("places:group"), {"other": score})
             position = shard.place("other")
 
@@ -625,7 +622,7 @@ async def test_operations_on_a_corrupt_concurrent_group_do_not_affect_other_grou
             assert shard.place("other") == position
             assert shard.redis.hexists(shard.named("paused"), "other")
             assert await shard.transport.ack(other) == 1
-            if build is calls.purge:
+            if build is calls.operations.purge:
                 assert not shard.redis.exists(shard.named("wide"), shard.named("places:group"))
 
 
@@ -659,7 +656,7 @@ async def test_no_message_is_lost_if_a_subgroup_key_has_the_wrong_type(shard: Sh
     shard.redis.delete(key)
     shard.redis.sadd(key, "foreign")
     with pytest.raises(WrongKeyType, match=identifier):
-        await shard.perform(calls.peek, "group", 0, 20, len)
+        await shard.perform(calls.inspection.peek, "group", 0, 20, len)
 
 
 async def test_width_increase_writes_nothing_if_ready_set_key_has_wrong_type(shard: Shard):
@@ -709,7 +706,7 @@ async def test_settlement_completes_even_if_group_list_key_has_wrong_type(shard:
             shard.redis.set(shard.keys.fifo("group"), "foreign")
 
             if method == "release":
-                assert await shard.perform(calls.release, "group")
+                assert await shard.perform(calls.operations.release, "group")
             elif method == "ack":
                 await settle(shard, *map(Settlement.ack, leases))
             else:

@@ -90,7 +90,7 @@ async def test_publish_call_is_limited_to_500_messages_if_a_depth_limit_is_set(s
 
 
 async def test_retried_publish_succeeds_even_if_its_first_attempt_filled_the_group(shard: Shard):
-    call = calls.publish(
+    call = calls.publish.publish(
         shard.prefix, [envelope("group")], publisher="me", sequence=1, max_group_depth=1
     )
 
@@ -135,14 +135,14 @@ async def test_publish_succeeds_if_a_delayed_request_arrives_when_the_group_is_n
     set_max_depth(proxied_shard, 1)
     await proxied_shard.publish("group", b"before")
     proxy.hold_request()
-    original = calls.consume_sequence_number
+    original = calls.publish.consume_sequence_number
 
     def deliver_delayed_attempt(rejected: ScriptCall[Any]) -> ScriptCall[bool]:
         proxied_shard.redis.delete(proxied_shard.keys.fifo("group"))
         assert b"ok" in proxy.deliver_held()
         return original(rejected)
 
-    monkeypatch.setattr(calls, "consume_sequence_number", deliver_delayed_attempt)
+    monkeypatch.setattr(calls.publish, "consume_sequence_number", deliver_delayed_attempt)
 
     await proxied_shard.publish("group", b"late")
 
@@ -155,13 +155,13 @@ async def test_publish_to_full_group_reports_unknown_outcome_after_repeated_netw
     set_max_depth(proxied_shard, 1)
     await proxied_shard.publish("group", b"before")
     proxy.lose_request()
-    original = calls.consume_sequence_number
+    original = calls.publish.consume_sequence_number
 
     def lose_reply(rejected: ScriptCall[Any]) -> ScriptCall[bool]:
         proxy.lose_reply()
         return original(rejected)
 
-    monkeypatch.setattr(calls, "consume_sequence_number", lose_reply)
+    monkeypatch.setattr(calls.publish, "consume_sequence_number", lose_reply)
 
     # Another attempt would get the reply "repeated", wrongly implying success.
     with pytest.raises(ServerUnavailable, match="not known"):

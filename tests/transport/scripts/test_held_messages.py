@@ -31,11 +31,11 @@ INFINITY = float("inf")
 
 
 async def pause(shard: Shard) -> None:
-    assert await shard.perform(calls.pause, "group", "why")
+    assert await shard.perform(calls.operations.pause, "group", "why")
 
 
 async def resume(shard: Shard) -> None:
-    assert await shard.perform(calls.resume, "group")
+    assert await shard.perform(calls.operations.resume, "group")
 
 
 async def assert_held_until_due(shard: Shard, identifier: str) -> None:
@@ -112,7 +112,7 @@ async def _expire(shard: Shard, _: str) -> None:
 
 async def _halt_and_skip(shard: Shard, first: str) -> None:
     await shard.transport.settle(Settlement.halt(await shard.claim(), "max_attempts"))
-    assert await shard.perform(calls.skip, "group", first) == "ok"
+    assert await shard.perform(calls.dead_letters.skip, "group", first) == "ok"
 
 
 async def _settle(shard: Shard, make_settlement: Callable[[Lease], Settlement]) -> None:
@@ -123,7 +123,7 @@ async def _settle(shard: Shard, make_settlement: Callable[[Lease], Settlement]) 
 REMOVAL_METHODS: dict[str, Callable[[Shard, str], Awaitable[object]]] = {
     "settled": lambda shard, _: _settle(shard, Settlement.ack),
     "dead": lambda shard, _: _settle(shard, lambda lease: Settlement.dead(lease, "why")),
-    "skipped": lambda shard, first: shard.perform(calls.skip, "group", first),
+    "skipped": lambda shard, first: shard.perform(calls.dead_letters.skip, "group", first),
     "halted and skipped": _halt_and_skip,
     "expired": _expire,
 }
@@ -165,7 +165,7 @@ REQUEUE_METHODS: dict[str, Callable[[Shard, Lease], Awaitable[object]]] = {
     "retry": lambda shard, lease: shard.transport.settle(Settlement.retry(lease, 0)),
     "release": lambda shard, lease: shard.transport.settle(Settlement.release(lease)),
     "recover": lambda shard, _: shard.transport.recover("worker", 0),
-    "operator release": lambda shard, _: shard.perform(calls.release, "group"),
+    "operator release": lambda shard, _: shard.perform(calls.operations.release, "group"),
     "lease expiry": _renew_and_expire,
     "redrive": _dead_letter_and_redrive,
 }
@@ -231,7 +231,7 @@ async def test_group_stays_paused_after_hold_ends(shard: Shard):
 async def test_held_message_still_blocks_group_after_tier_change(shard: Shard):
     [identifier] = await send(shard, held("group"))
 
-    assert (await shard.perform(calls.set_tier, "group", 4)).is_known
+    assert (await shard.perform(calls.operations.set_tier, "group", 4)).is_known
 
     assert shard.place("group")[0] == 4
     await assert_held_until_due(shard, identifier)
@@ -242,7 +242,7 @@ async def test_redriven_message_is_no_longer_held(shard: Shard):
         with shard.row(method):
             first, _ = await send(shard, held("group", b"held"), envelope("group", b"behind"))
             if method == "skipped":
-                assert await shard.perform(calls.skip, "group", first) == "ok"
+                assert await shard.perform(calls.dead_letters.skip, "group", first) == "ok"
                 assert bodies(await handle_all(shard)) == [b"behind"]
             else:
                 shard.make_due("group", 0)
@@ -397,7 +397,7 @@ async def test_purge_unschedules_held_messages(shard: Shard):
     removed, *_ = await send(shard, held("group"), held("group"), scheduled("group"))
     [kept] = await send(shard, held("other"))
 
-    assert (await shard.perform(calls.purge, ["group"])).messages == 2
+    assert (await shard.perform(calls.operations.purge, ["group"])).messages == 2
 
     assert {message.group for message in (await agenda(shard)).messages} == {"group", "other"}
     assert (await agenda(shard)).total == 2
@@ -407,7 +407,7 @@ async def test_purge_unschedules_held_messages(shard: Shard):
 
 async def test_leftover_records_of_purged_held_messages_are_removed_when_due(shard: Shard):
     await send(shard, *(held("group") for _ in range(1500)))
-    assert (await shard.perform(calls.purge, ["group"])).messages == 1500
+    assert (await shard.perform(calls.operations.purge, ["group"])).messages == 1500
     cancelled, *remaining = (
         name.decode() for name in shard.redis.hkeys(shard.named("scheduled:held"))
     )

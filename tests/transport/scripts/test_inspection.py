@@ -6,13 +6,13 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection.group_and_message_details import decode_explanation
+from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot, snapshot_decoder
 from tests.transport.shards import Shard, envelope
 
 
 async def get_snapshot(shard: Shard, limit: int = 20) -> Snapshot:
-    call = calls.inspect(shard.prefix, limit, snapshot_decoder(limit))
+    call = calls.inspection.inspect(shard.prefix, limit, snapshot_decoder(limit))
     return await shard.transport.perform(call)
 
 
@@ -51,7 +51,7 @@ async def test_wait_time_is_measured_from_publish_time_even_if_new_groups_are_se
 ):
     shard = sync_shard
     for number in range(3):
-        call = calls.publish(
+        call = calls.publish.publish(
             shard.prefix,
             [envelope(f"front-{number}", tier=1), envelope(f"front-{number}", tier=1)],
             publisher="p",
@@ -69,7 +69,7 @@ async def test_wait_time_is_measured_from_publish_time_even_if_new_groups_are_se
     assert snapshot.tiers[3].longest_wait_seconds == pytest.approx(3600, abs=60)
     assert snapshot.waiting[0].wait_seconds < 60
     explanation = await shard.transport.perform(
-        calls.explain(shard.prefix, "front-2", decode_explanation)
+        calls.inspection.explain(shard.prefix, "front-2", decode_explanation)
     )
     assert explanation.group.wait_seconds == pytest.approx(3600, abs=60)
 
@@ -78,7 +78,7 @@ async def test_longest_wait_is_correct_when_new_groups_are_queued_at_the_front(s
     shard = sync_shard
     await shard.publish("waiting")
     shard.redis.zadd(shard.keys.ready(0), {"waiting": shard.now_ms() - 7_200_000})
-    call = calls.publish(
+    call = calls.publish.publish(
         shard.prefix, [envelope("front")], publisher="p", sequence=1, arrival="front"
     )
     await shard.transport.perform(call)
@@ -100,7 +100,7 @@ async def test_each_group_is_counted_in_one_state(shard: Shard):
         if state == "halted":
             await shard.transport.settle(Settlement.halt(lease, "max_attempts", "bang"))
     shard.expire_lease("crashed")
-    await shard.transport.perform(calls.pause(shard.prefix, "paused", "data fix"))
+    await shard.transport.perform(calls.operations.pause(shard.prefix, "paused", "data fix"))
 
     snapshot = await get_snapshot(shard)
 
@@ -138,7 +138,7 @@ async def test_snapshot_shows_the_first_message_and_lease_of_a_group(shard: Shar
 async def test_paused_group_counts_as_leased_until_settled(shard: Shard):
     await shard.publish("group", b"1", b"2")
     lease = await shard.transport.claim("worker", 60)
-    await shard.transport.perform(calls.pause(shard.prefix, "group", "why"))
+    await shard.transport.perform(calls.operations.pause(shard.prefix, "group", "why"))
 
     assert tier_counts(await get_snapshot(shard)) == {0: (1, 0, 1, 0, 0, 2)}
     await shard.transport.ack(lease)
@@ -181,7 +181,7 @@ async def test_snapshot_reports_when_there_are_too_many_leases_to_count(shard: S
 
 
 async def test_snapshot_includes_worker_fields(shard: Shard):
-    call = calls.heartbeat(shard.prefix, "w1", {"host": "a", "pid": 3}, kept_ms=60_000)
+    call = calls.worker.heartbeat(shard.prefix, "w1", {"host": "a", "pid": 3}, kept_ms=60_000)
     await shard.transport.perform(call)
 
     [worker] = (await get_snapshot(shard)).workers

@@ -93,8 +93,8 @@ def format_fault(fault: Fault) -> str:
 async def drain(shard: Shard) -> str:
     """Make every message deliverable, drain the queue and return the concatenated bodies."""
     is_concurrent = shard.redis.exists(shard.named("wide"))
-    await shard.transport.perform(calls.resume(shard.prefix, "group"))
-    await shard.transport.perform(calls.start(shard.prefix))
+    await shard.transport.perform(calls.operations.resume(shard.prefix, "group"))
+    await shard.transport.perform(calls.operations.start(shard.prefix))
     set_due(shard, *(i.decode() for i in shard.redis.zrange(shard.named("scheduled"), 0, -1)))
     for tier in range(5):
         for group, due in shard.redis.zrange(shard.keys.ready(tier), 0, -1, withscores=True):
@@ -161,7 +161,8 @@ async def test_repair_replaces_a_malformed_halt_record_of_a_concurrent_message(
 
     assert re.fullmatch(rb"halted \d+ junk", shard.redis.hget(paused, lease.key))
     arguments = {"skip": ("group", lease.id), "purge": (["group"],), "resume": ("group",)}
-    await shard.perform(getattr(calls, operation), *arguments[operation])
+    module = calls.dead_letters if operation == "skip" else calls.operations
+    await shard.perform(getattr(module, operation), *arguments[operation])
     assert not shard.redis.hexists(paused, lease.key)
     assert await get_faults(shard) == []
 
@@ -203,13 +204,15 @@ async def test_expired_lease_passes_audit(sync_shard: Shard):
 
 
 async def test_paused_empty_group_passes_audit(sync_shard: Shard):
-    await sync_shard.transport.perform(calls.pause(sync_shard.prefix, "group", "why"))
+    await sync_shard.transport.perform(calls.operations.pause(sync_shard.prefix, "group", "why"))
 
     assert await get_faults(sync_shard) == []
 
 
 async def test_rate_limited_group_passes_audit_after_crash(sync_shard: Shard):
-    await sync_shard.transport.perform(calls.rate(sync_shard.prefix, "group", "60000000 1"))
+    await sync_shard.transport.perform(
+        calls.operations.rate(sync_shard.prefix, "group", "60000000 1")
+    )
     await leased(sync_shard)
     sync_shard.expire_lease("group")
     assert await sync_shard.transport.claim("worker", 60) is None
@@ -299,7 +302,7 @@ async def test_malformed_and_future_dated_dead_letters_are_reported(sync_shard: 
     await assert_reported_only(
         shard, *((entry, "bad-letter") for entry in entries), (late, "late-letter")
     )
-    assert await shard.transport.perform(calls.redrive(shard.prefix, entries)) == 0
+    assert await shard.transport.perform(calls.dead_letters.redrive(shard.prefix, entries)) == 0
 
 
 async def test_orphaned_corrupt_scheduled_message_is_dead_lettered_by_repair(sync_shard: Shard):
@@ -317,8 +320,8 @@ async def test_orphaned_corrupt_scheduled_message_is_dead_lettered_by_repair(syn
     [(entry, dead_letter)] = shard.redis.xrange(shard.named("dead"))
     assert dead_letter[b"element"] == b"junk"
     assert await get_faults(shard) == [(entry.decode(), "bad-letter")]
-    await shard.transport.perform(calls.pause(shard.prefix, "group", "why"))
-    await shard.transport.perform(calls.resume(shard.prefix, "group"))
+    await shard.transport.perform(calls.operations.pause(shard.prefix, "group", "why"))
+    await shard.transport.perform(calls.operations.resume(shard.prefix, "group"))
     assert await shard.transport.claim("worker", 60) is None
 
 
@@ -426,7 +429,9 @@ async def test_busy_queue_passes_audit(sync_shard: Shard):
         await send(shard, *(concurrent(f"wide-{number % 7}", width=3) for _ in range(4)))
         if number % 3:
             await cancel(shard, later)
-        await shard.transport.perform(calls.purge(shard.prefix, [f"group-{number % 70}"]))
+        await shard.transport.perform(
+            calls.operations.purge(shard.prefix, [f"group-{number % 70}"])
+        )
 
     for _ in range(2):
         report = await run_flow(shard, audit_queue(shard.prefix, limit=1000), work)
@@ -443,7 +448,7 @@ async def test_audit_reads_bounded_data_per_call(sync_shard: Shard, monkeypatch)
         await shard.publish_many([(name, big, 0) for _ in range(60)])
     await shard.publish_many([("long", b"1", 0) for _ in range(3000)])
     done: list[int] = []
-    original = calls.audit
+    original = calls.integrity.audit
 
     def counting_audit(prefix: str, kind: str, names: Any) -> Any:
         call = original(prefix, kind, names)
@@ -456,7 +461,7 @@ async def test_audit_reads_bounded_data_per_call(sync_shard: Shard, monkeypatch)
 
         return calls.ScriptCall(call.script, call.prefix, call.arguments, decode, repeatable=True)
 
-    monkeypatch.setattr(calls, "audit", counting_audit)
+    monkeypatch.setattr(calls.integrity, "audit", counting_audit)
 
     assert await get_faults(shard) == []
     assert sum(done) == 4

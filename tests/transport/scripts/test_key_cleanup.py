@@ -48,7 +48,7 @@ async def test_operations_leak_no_keys(shard: Shard):
         rounds += 1
         assert rounds < 20, f"not drained: {get_groups(shard)}, {get_scheduled_ids(shard)}"
     for entry, _ in shard.redis.xrange(shard.named("dead")):
-        await shard.perform(calls.drop, [entry.decode()])
+        await shard.perform(calls.dead_letters.drop, [entry.decode()])
 
     shard.redis.delete(shard.named("relayed:db"))  # Normally cleaned up by the outbox relay.
     persistent = {name for name in shard.names() if shard.redis.pttl(shard.named(name)) == -1}
@@ -59,12 +59,12 @@ async def test_operations_leak_no_keys(shard: Shard):
 
 async def reset_operator_state(shard: Shard) -> None:
     """Start the queue, resume its groups, clear rate overrides and deregister the worker."""
-    await shard.perform(calls.start)
+    await shard.perform(calls.operations.start)
     for group in shard.redis.hkeys(shard.named("paused")):
-        await shard.perform(calls.resume, group.decode() or "group")
+        await shard.perform(calls.operations.resume, group.decode() or "group")
     for group in shard.redis.hkeys(shard.named("rates")):
-        await shard.perform(calls.rate, group.decode(), "")
-    await shard.perform(calls.depart, "worker")
+        await shard.perform(calls.operations.rate, group.decode(), "")
+    await shard.perform(calls.worker.depart, "worker")
 
 
 def get_groups(shard: Shard) -> list[bytes]:
@@ -97,20 +97,20 @@ async def test_dead_lettering_leaves_no_keys_except_the_dead_letter_stream(shard
     await shard.claim()
     shard.expire_lease("group")
     for identifier in ids[3:]:
-        await shard.perform(calls.skip, "group", identifier)
+        await shard.perform(calls.dead_letters.skip, "group", identifier)
 
     assert leftover_keys(shard) == {"dead"}
     assert shard.redis.xlen(shard.named("dead")) == 6
 
 
 async def test_resuming_a_group_and_deregistering_a_worker_leave_no_keys(shard: Shard):
-    await shard.perform(calls.pause, "group", "why")
+    await shard.perform(calls.operations.pause, "group", "why")
     assert leftover_keys(shard) == {"paused"}
-    await shard.perform(calls.resume, "group")
+    await shard.perform(calls.operations.resume, "group")
     assert leftover_keys(shard) == set()
 
-    await shard.perform(calls.heartbeat, "worker", {"pid": 7}, kept_ms=60_000)
-    await shard.perform(calls.depart, "worker")
+    await shard.perform(calls.worker.heartbeat, "worker", {"pid": 7}, kept_ms=60_000)
+    await shard.perform(calls.worker.depart, "worker")
     assert leftover_keys(shard) == {"meta"}
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from groupqueue.core import calls
-from groupqueue.core.calls import ALL_FETCHES, Settlement
+from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.worker import ALL_FETCHES
 from tests.transport.shards import ONE_HOUR, Shard
 
 HOUR_MS = 3_600_000
@@ -139,8 +140,10 @@ async def test_leases_recovered_from_dead_worker_count_as_crashes(shard: Shard):
         ("together", 1, (), True),
     ]
     assert await shard.transport.recover("worker", 0, ALL_FETCHES, is_dead=True) == 0
-    await shard.perform(calls.heartbeat, "worker", {"pid": 1}, kept_ms=HOUR_MS)
-    assert (await shard.perform(calls.heartbeat, "successor", {"pid": 2}, kept_ms=HOUR_MS))[1] == 1
+    await shard.perform(calls.worker.heartbeat, "worker", {"pid": 1}, kept_ms=HOUR_MS)
+    assert (await shard.perform(calls.worker.heartbeat, "successor", {"pid": 2}, kept_ms=HOUR_MS))[
+        1
+    ] == 1
 
 
 # Late fetches -----------------------------------------------------------------------------

@@ -7,12 +7,8 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.group_and_message_details import (
-    Explanation,
-    MessagePage,
-    decode_explanation,
-    peek_decoder,
-)
+from groupqueue.core.inspection.explanations import Explanation, decode_explanation
+from groupqueue.core.inspection.stored_messages import MessagePage, peek_decoder
 from groupqueue.core.messages import Lease
 from groupqueue.exceptions import StaleLease
 from tests.transport.group_states import STATES, check, create_group_in_state
@@ -24,28 +20,32 @@ CODEC = JSONCodec()
 
 
 async def set_tier(shard: Shard, tier: int, group: str = "group") -> bool:
-    return (await shard.transport.perform(calls.set_tier(shard.prefix, group, tier))).is_known
+    return (
+        await shard.transport.perform(calls.operations.set_tier(shard.prefix, group, tier))
+    ).is_known
 
 
 async def release(shard: Shard, group: str = "group") -> bool:
-    return await shard.transport.perform(calls.release(shard.prefix, group))
+    return await shard.transport.perform(calls.operations.release(shard.prefix, group))
 
 
-async def purge(shard: Shard, *groups: str) -> calls.PurgeResult:
-    return await shard.transport.perform(calls.purge(shard.prefix, groups or ["group"]))
+async def purge(shard: Shard, *groups: str) -> calls.operations.PurgeResult:
+    return await shard.transport.perform(calls.operations.purge(shard.prefix, groups or ["group"]))
 
 
 async def explain(shard: Shard, group: str = "group") -> Explanation:
-    return await shard.transport.perform(calls.explain(shard.prefix, group, decode_explanation))
+    return await shard.transport.perform(
+        calls.inspection.explain(shard.prefix, group, decode_explanation)
+    )
 
 
 async def peek(shard: Shard, start: int = 0, limit: int = 20, group: str = "group") -> MessagePage:
-    call = calls.peek(shard.prefix, group, start, limit, peek_decoder(CODEC))
+    call = calls.inspection.peek(shard.prefix, group, start, limit, peek_decoder(CODEC))
     return await shard.transport.perform(call)
 
 
 async def pause(shard: Shard, group: str = "group") -> bool:
-    return await shard.transport.perform(calls.pause(shard.prefix, group, "why"))
+    return await shard.transport.perform(calls.operations.pause(shard.prefix, group, "why"))
 
 
 async def is_fenced_out(shard: Shard, lease: Lease) -> bool:
@@ -201,7 +201,7 @@ async def test_release_has_no_effect_if_the_token_does_not_match(shard: Shard):
     second = await shard.transport.claim("other", 30)
 
     async def release_token(token: int) -> bool:
-        return await shard.transport.perform(calls.release(shard.prefix, "group", token))
+        return await shard.transport.perform(calls.operations.release(shard.prefix, "group", token))
 
     assert await release_token(first.token) is False
     assert (await explain(shard)).group.token == second.token
@@ -400,7 +400,9 @@ async def test_explain_reports_state_of_empty_group(shard: Shard):
 
 
 async def test_explain_shows_lease_holder(shard: Shard):
-    heartbeat = calls.heartbeat(shard.prefix, "worker", {"host": "a", "pid": 7}, kept_ms=60_000)
+    heartbeat = calls.worker.heartbeat(
+        shard.prefix, "worker", {"host": "a", "pid": 7}, kept_ms=60_000
+    )
     await shard.transport.perform(heartbeat)
     await shard.publish("group")
     before = shard.now_ms()
@@ -479,20 +481,20 @@ async def test_resume_clears_malformed_pause(shard: Shard):
         await pause(shard)
         shard.redis.hset(shard.named("paused"), "group", stored)
 
-        assert await shard.transport.perform(calls.resume(shard.prefix, "group"))
+        assert await shard.transport.perform(calls.operations.resume(shard.prefix, "group"))
 
         assert await shard.transport.ack(await shard.transport.claim("worker", 30)) == 0
-        assert not await shard.transport.perform(calls.resume(shard.prefix, "group"))
+        assert not await shard.transport.perform(calls.operations.resume(shard.prefix, "group"))
         await shard.publish("group")
 
 
 async def test_lease_can_be_acked_after_redrive_despite_a_corrupt_batch_size(shard: Shard):
     ids = await shard.publish("group", b"1", b"2")
-    await shard.transport.perform(calls.skip(shard.prefix, "group", ids[0]))
+    await shard.transport.perform(calls.dead_letters.skip(shard.prefix, "group", ids[0]))
     lease = await shard.transport.claim("worker", 60)
     shard.redis.set(shard.named("batch:group"), f"0 {lease.token}", px=60_000)
     [(entry, _)] = shard.redis.xrange(shard.named("dead"))
 
-    await shard.transport.perform(calls.redrive(shard.prefix, [entry.decode()]))
+    await shard.transport.perform(calls.dead_letters.redrive(shard.prefix, [entry.decode()]))
 
     await shard.transport.ack(lease)

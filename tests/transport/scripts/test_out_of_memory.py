@@ -92,19 +92,19 @@ async def test_worker_and_operator_calls_succeed_when_server_is_out_of_memory(sp
     )
     assert {settled.word for settled in result.settled} == {"ok"}
     assert await shard.transport.recover("worker", f.token) == 1
-    assert await shard.perform(calls.skip, "skipped", ids[0]) == "ok"
-    assert await shard.perform(calls.pause, "skipped", "why") is True
-    assert await shard.perform(calls.resume, "skipped") is True
-    assert (await shard.perform(calls.set_tier, "a", 4)).is_known
-    assert await shard.perform(calls.drop, ["1-0"]) == 0
-    await shard.turn(want=1, preference=calls.Preference(min_tier=4))
-    assert await shard.perform(calls.release, "a") is True
-    assert (await shard.perform(calls.purge, ["a", "b"])).messages == 3
-    heartbeat = await shard.perform(calls.heartbeat, "worker", {"pid": 1}, kept_ms=3_600_000)
+    assert await shard.perform(calls.dead_letters.skip, "skipped", ids[0]) == "ok"
+    assert await shard.perform(calls.operations.pause, "skipped", "why") is True
+    assert await shard.perform(calls.operations.resume, "skipped") is True
+    assert (await shard.perform(calls.operations.set_tier, "a", 4)).is_known
+    assert await shard.perform(calls.dead_letters.drop, ["1-0"]) == 0
+    await shard.turn(want=1, preference=calls.worker.Preference(min_tier=4))
+    assert await shard.perform(calls.operations.release, "a") is True
+    assert (await shard.perform(calls.operations.purge, ["a", "b"])).messages == 3
+    heartbeat = await shard.perform(calls.worker.heartbeat, "worker", {"pid": 1}, kept_ms=3_600_000)
     assert heartbeat.workers == 1
-    snapshot = await shard.perform(calls.inspect, 20, snapshot_decoder(20))
+    snapshot = await shard.perform(calls.inspection.inspect, 20, snapshot_decoder(20))
     assert [worker.id for worker in snapshot.workers] == ["worker"]
-    await shard.perform(calls.depart, "worker")
+    await shard.perform(calls.worker.depart, "worker")
     assert await shard.transport.wait_for_wakeup(2) is True
 
 

@@ -12,15 +12,15 @@ INFINITY = float("inf")
 
 
 async def pause(shard: Shard, reason: str = "why") -> bool:
-    return await shard.perform(calls.pause, "group", reason)
+    return await shard.perform(calls.operations.pause, "group", reason)
 
 
 async def resume(shard: Shard) -> bool:
-    return await shard.perform(calls.resume, "group")
+    return await shard.perform(calls.operations.resume, "group")
 
 
 async def skip(shard: Shard, message_id: str, group: str = "group") -> str:
-    return await shard.perform(calls.skip, group, message_id)
+    return await shard.perform(calls.dead_letters.skip, group, message_id)
 
 
 async def halt(shard: Shard, lease: Lease) -> None:
@@ -224,7 +224,7 @@ async def test_group_paused_before_it_halted_stays_paused_after_skip_or_purge(sh
                     assert await skip(shard, lease.id) == "ok"
                     assert (shard.place("group")[1] == INFINITY) == is_paused
                 else:
-                    await shard.perform(calls.purge, ["group"])
+                    await shard.perform(calls.operations.purge, ["group"])
 
                 stored = shard.redis.hget(shard.named("paused"), "group")
                 assert (stored and stored.split(b" ", 2)[2]) == (b"by alice" if is_paused else None)

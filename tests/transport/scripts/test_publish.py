@@ -195,7 +195,7 @@ async def test_publish_stores_nothing_if_a_key_has_the_wrong_type(shard: Shard):
                 envelope("broken", tier=2),
                 envelope("last"),
             ]
-            call = calls.publish(shard.prefix, envelopes, publisher="me", sequence=7)
+            call = calls.publish.publish(shard.prefix, envelopes, publisher="me", sequence=7)
 
             for _ in range(2):
                 with pytest.raises(WrongKeyType, match=re.escape(name)):

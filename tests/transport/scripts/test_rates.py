@@ -11,7 +11,7 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection.group_and_message_details import Explanation, decode_explanation
+from groupqueue.core.inspection.explanations import Explanation, decode_explanation
 from groupqueue.core.inspection.snapshot import Snapshot, snapshot_decoder
 from groupqueue.core.messages import Lease
 from groupqueue.core.operations.groups import set_group_rate
@@ -39,15 +39,15 @@ async def handle(shard: Shard, rates: Rates = NO_RATES) -> list[Lease]:
 
 async def set_rate(shard: Shard, rate: str, group: str = "") -> str:
     argument = rate if rate in ("", "none") else parse_rate(rate).argument
-    return (await shard.perform(calls.rate, group, argument)).former
+    return (await shard.perform(calls.operations.rate, group, argument)).former
 
 
 async def explain(shard: Shard) -> Explanation:
-    return await shard.perform(calls.explain, "group", decode_explanation)
+    return await shard.perform(calls.inspection.explain, "group", decode_explanation)
 
 
 async def snapshot(shard: Shard) -> Snapshot:
-    return await shard.perform(calls.inspect, 20, snapshot_decoder(20))
+    return await shard.perform(calls.inspection.inspect, 20, snapshot_decoder(20))
 
 
 def get_rate_state(shard: Shard, group: str = "group") -> tuple[int, int]:
@@ -253,8 +253,8 @@ async def test_rate_override_does_not_change_the_group_state(shard: Shard):
             changed = {name for name in before | after if before.get(name) != after.get(name)}
             assert changed == {shard.named("rates"), shard.named("paused")}
             if state.startswith("leased"):
-                await shard.perform(calls.release, "group")
-            await shard.perform(calls.resume, "group")
+                await shard.perform(calls.operations.release, "group")
+            await shard.perform(calls.operations.resume, "group")
             shard.make_due("group", 0)
             assert len(await handle(shard)) == 1
             check(shard)
@@ -288,7 +288,7 @@ async def test_rate_change_does_not_end_backoffs_holds_or_pauses(shard: Shard):
                 shard.make_due("group", 0)
                 assert (await shard.turn()).leases == []
             if reason == "paused":
-                await shard.perform(calls.pause, "group", "why")
+                await shard.perform(calls.operations.pause, "group", "why")
 
             await set_rate(shard, "none", "group")
 

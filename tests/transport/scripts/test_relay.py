@@ -17,9 +17,9 @@ def envelope(group: str, body: bytes = b"1", **options: object) -> Envelope:
 
 async def send(
     shard: Shard, *envelopes: Envelope, age_ms: int = 0, depth: int = 0
-) -> calls.RelayResult:
+) -> calls.publish.RelayResult:
     """Send outbox messages as if their rows had been read `age_ms` milliseconds ago."""
-    call = calls.publish_rows(
+    call = calls.publish.publish_rows(
         shard.prefix,
         envelopes,
         database="db",
@@ -31,8 +31,10 @@ async def send(
 
 async def elect(
     shard: Shard, worker: str, *deleted: str, database: str = "db"
-) -> calls.RelayElection:
-    return await shard.transport.perform(calls.relay(shard.prefix, database, worker, deleted))
+) -> calls.publish.RelayElection:
+    return await shard.transport.perform(
+        calls.publish.relay(shard.prefix, database, worker, deleted)
+    )
 
 
 def get_ids(shard: Shard, group: str) -> list[str]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Preference, Settlement
+from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.worker import Preference
 from groupqueue.core.messages import split_element
 from groupqueue.exceptions import WrongKeyType
 from tests.transport.envelopes import (
@@ -176,7 +177,7 @@ async def test_group_keeps_its_state_when_a_scheduled_message_becomes_due(shard:
 
 
 async def test_paused_empty_group_stays_paused_when_a_scheduled_message_becomes_due(shard: Shard):
-    await shard.perform(calls.pause, "group", "why")
+    await shard.perform(calls.operations.pause, "group", "why")
     [identifier] = await send(shard, scheduled("group"))
     set_due(shard, identifier)
 
@@ -217,7 +218,7 @@ async def test_fetch_claims_nothing_until_all_due_messages_are_enqueued(shard: S
 
     seen = []
     while shard.redis.exists(shard.named("scheduled")):
-        result = await shard.perform(calls.turn, "worker", [], 1, visibility_ms=60_000)
+        result = await shard.perform(calls.worker.turn, "worker", [], 1, visibility_ms=60_000)
         # The worker should fetch again immediately, and a second worker is woken.
         assert (result.wait_ms, shard.redis.llen(shard.named("wake")) > len(seen)) == (0, True)
         remaining = shard.redis.zcard(shard.named("scheduled"))
@@ -411,8 +412,8 @@ SCHEDULE_OPERATIONS = (
     lambda shard, _, __: shard.claim(),
     lambda shard, _, __: promote(shard),
     lambda shard, _, __: shard.transport.recover("worker", 0),
-    lambda shard, _, __: shard.perform(calls.resume, "paused"),
-    lambda shard, _, __: shard.perform(calls.release, "leased"),
+    lambda shard, _, __: shard.perform(calls.operations.resume, "paused"),
+    lambda shard, _, __: shard.perform(calls.operations.release, "leased"),
     lambda shard, _, lease: shard.transport.ack(lease),
     lambda shard, _, lease: shard.transport.nack(lease),
     lambda shard, _, lease: shard.transport.settle(Settlement.ack(lease)),
@@ -429,7 +430,7 @@ async def test_wrong_schedule_key_type_fails_before_writing(sync_shard: Shard):
                 await shard.publish_many(
                     [("leased", b"1", 0), ("leased", b"2", 0), ("paused", b"", 0)]
                 )
-                await shard.perform(calls.pause, "paused", "why")
+                await shard.perform(calls.operations.pause, "paused", "why")
                 lease = await shard.claim()
                 identifier, _ = await send(shard, scheduled("group"), held("held"))
                 if is_due:

@@ -7,8 +7,9 @@ from contextlib import suppress
 import pytest
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Settlement, TaskSuccess
+from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import Lease
+from groupqueue.core.settlements import TaskSuccess
 from groupqueue.exceptions import InvalidArgument, StaleLease
 from tests.transport.envelopes import concurrent, send
 from tests.transport.shards import Shard
@@ -47,7 +48,7 @@ async def test_result_is_stored_as_the_record_script_would(shard: Shard):
             lease = await shard.claim()
             key, records = shard.named(f"result:{lease.id}"), []
             for call in (
-                calls.record(
+                calls.tasks.record(
                     shard.prefix,
                     lease,
                     "SUCCESSFUL",
@@ -55,7 +56,7 @@ async def test_result_is_stored_as_the_record_script_would(shard: Shard):
                     kept_ms=KEPT_MS,
                     unrecorded="start",
                 ),
-                calls.settle(shard.prefix, with_result(Settlement.ack(lease))),
+                calls.worker.settle(shard.prefix, with_result(Settlement.ack(lease))),
             ):
                 shard.redis.delete(key)
                 if earlier_entries is not None:
@@ -94,7 +95,7 @@ async def test_result_in_a_concurrent_group_names_the_group(shard: Shard):
     await shard.turn(with_result(Settlement.ack(lease)))
 
     assert read_record(shard, lease) == get_expected_record(lease)
-    assert (await shard.perform(calls.result, lease.id)).state == "SUCCESSFUL"
+    assert (await shard.perform(calls.tasks.result, lease.id)).state == "SUCCESSFUL"
 
 
 async def test_result_is_stored_after_the_lease_has_expired(shard: Shard):
@@ -150,7 +151,7 @@ async def test_each_result_costs_three_commands_and_the_body_is_not_sent(sync_sh
         await shard.publish_many([(f"group-{number}", b"the body", 0) for number in range(400)])
         acks = list(map(Settlement.ack, (await shard.turn(want=400)).leases))
         settlements = list(map(with_result, acks)) if has_results else acks
-        call = calls.turn(shard.prefix, "worker", settlements, 0, visibility_ms=1)
+        call = calls.worker.turn(shard.prefix, "worker", settlements, 0, visibility_ms=1)
         assert b"the body" not in call.arguments
         totals.append(sum((await shard.count(shard.transport.perform(call))).values()))
 

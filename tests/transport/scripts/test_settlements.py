@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Preference, Settlement
+from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.worker import Preference
 from groupqueue.core.messages import Lease
 from groupqueue.core.operations.integrity import audit_queue
 from groupqueue.exceptions import StaleLease
@@ -31,8 +32,8 @@ SETTLE_METHODS: dict[str, EndLease] = {
 # Ways in which a lease ends without a settlement.
 REVOKE_METHODS: dict[str, EndLease] = {
     "recover": lambda shard, lease: shard.transport.recover("worker", 0),
-    "release": lambda shard, lease: shard.perform(calls.release, "group"),
-    "purge": lambda shard, lease: shard.perform(calls.purge, ["group"]),
+    "release": lambda shard, lease: shard.perform(calls.operations.release, "group"),
+    "purge": lambda shard, lease: shard.perform(calls.operations.purge, ["group"]),
 }
 
 

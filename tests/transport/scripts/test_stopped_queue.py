@@ -21,19 +21,23 @@ from tests.transport.table_cases import collect_failures
 
 
 async def stop(shard: Shard, reason: str = "maintenance window") -> bool:
-    return await shard.transport.perform(calls.stop(shard.prefix, reason))
+    return await shard.transport.perform(calls.operations.stop(shard.prefix, reason))
 
 
 async def start(shard: Shard) -> bool:
-    return await shard.transport.perform(calls.start(shard.prefix))
+    return await shard.transport.perform(calls.operations.start(shard.prefix))
 
 
 async def get_held_groups(shard: Shard) -> HeldGroups:
-    return await shard.transport.perform(calls.held(shard.prefix, "0", 20, decode_held_groups))
+    return await shard.transport.perform(
+        calls.inspection.held(shard.prefix, "0", 20, decode_held_groups)
+    )
 
 
 async def get_snapshot(shard: Shard) -> Snapshot:
-    return await shard.transport.perform(calls.inspect(shard.prefix, 20, snapshot_decoder(20)))
+    return await shard.transport.perform(
+        calls.inspection.inspect(shard.prefix, 20, snapshot_decoder(20))
+    )
 
 
 async def test_stopped_queue_blocks_claims(shard: Shard):
@@ -72,9 +76,9 @@ async def test_retried_stop_and_start_calls_are_idempotent(shard: Shard):
 
         assert shard.dump(without="wake") == before
 
-    await assert_idempotent(calls.stop(shard.prefix, "why", operation="a stop"), start)
+    await assert_idempotent(calls.operations.stop(shard.prefix, "why", operation="a stop"), start)
     await stop(shard)
-    await assert_idempotent(calls.start(shard.prefix, operation="a start"), stop)
+    await assert_idempotent(calls.operations.start(shard.prefix, operation="a start"), stop)
 
 
 async def test_active_leases_can_be_renewed_and_settled(shard: Shard):
@@ -137,7 +141,7 @@ async def test_groups_can_be_paused_and_resumed_while_the_queue_is_stopped(shard
     await pause(shard, "paused")
     await stop(shard)
     await pause(shard, "live")
-    await shard.transport.perform(calls.resume(shard.prefix, "paused"))
+    await shard.transport.perform(calls.operations.resume(shard.prefix, "paused"))
     assert await shard.claim_all() == []
 
     await start(shard)
@@ -198,7 +202,7 @@ async def test_stop_and_rate_flags_are_not_listed_as_paused_groups(shard: Shard)
     await shard.publish_many([("paused", b"1", 0), ("live", b"1", 0)])
     await pause(shard, "paused")
     await stop(shard)
-    await shard.transport.perform(calls.rate(shard.prefix, "live", "6000000 1"))
+    await shard.transport.perform(calls.operations.rate(shard.prefix, "live", "6000000 1"))
 
     page = await get_held_groups(shard)
     snapshot = await get_snapshot(shard)

@@ -7,7 +7,8 @@ from collections import Counter
 
 import pytest
 
-from groupqueue.core.calls import Preference, Settlement
+from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.worker import Preference
 from tests.transport.shards import Shard, envelope
 
 FETCH_SIZE = 20

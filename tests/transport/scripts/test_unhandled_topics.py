@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection.group_and_message_details import decode_explanation
+from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.inspection.snapshot import Snapshot, snapshot_decoder
 from tests.transport.shards import ONE_HOUR, Shard
 
@@ -17,7 +17,7 @@ async def park(shard: Shard, **topics: str) -> None:
 
 
 async def get_snapshot(shard: Shard) -> Snapshot:
-    return await shard.perform(calls.inspect, 20, snapshot_decoder(20))
+    return await shard.perform(calls.inspection.inspect, 20, snapshot_decoder(20))
 
 
 async def test_group_without_a_handler_is_reported_with_its_waiting_time(sync_shard: Shard):
@@ -28,7 +28,7 @@ async def test_group_without_a_handler_is_reported_with_its_waiting_time(sync_sh
     since_ms = int(shard.now_ms()) - 60_000
     shard.redis.hset(shard.named("unhandled"), "a", f"{since_ms} gone")
 
-    explanation = await shard.perform(calls.explain, "a", decode_explanation)
+    explanation = await shard.perform(calls.inspection.explain, "a", decode_explanation)
     snapshot = await get_snapshot(shard)
 
     assert explanation.state == "unhandled"
@@ -50,10 +50,10 @@ async def test_groups_regain_original_order_once_their_topic_has_a_handler(sync_
     for group in ("a", "other", "paused", "b"):
         await shard.publish(group)
     await park(shard, a="gone", other="unknown", paused="gone", b="gone")
-    await shard.perform(calls.pause, "paused", "")
+    await shard.perform(calls.operations.pause, "paused", "")
     await shard.publish("later")
 
-    adopted = await shard.perform(calls.adopt, ["gone", "orders.paid"])
+    adopted = await shard.perform(calls.worker.adopt, ["gone", "orders.paid"])
 
     assert adopted == ("0", 2)
     assert [lease.group for lease in (await shard.turn()).leases] == ["a", "b", "later"]
@@ -66,7 +66,7 @@ async def test_ack_clears_the_missing_handler_record_and_the_transient_error_cou
     shard = sync_shard
     await shard.publish("a", b"1", b"2")
     await park(shard, a="gone")
-    await shard.perform(calls.adopt, ["gone"])
+    await shard.perform(calls.worker.adopt, ["gone"])
     [lease] = (await shard.turn()).leases
     await shard.transport.settle(Settlement.retry(lease, 0, "boom", is_outage=True))
     [lease] = (await shard.turn()).leases

@@ -7,7 +7,8 @@ import math
 import pytest
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Settlement, Survivor
+from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.worker import Survivor
 from groupqueue.core.rate_limits import Rate, Rates
 from groupqueue.exceptions import InvalidArgument
 from tests.transport.envelopes import audit, bodies, concurrent, held, send, stat
@@ -77,7 +78,7 @@ async def test_invalid_place_is_rejected(shard: Shard, place: bytes):
 async def test_unclaimed_group_stays_paused(shard: Shard):
     await shard.publish("group")
     fetched = await shard.turn(with_places=True)
-    await shard.perform(calls.pause, "group", "why")
+    await shard.perform(calls.operations.pause, "group", "why")
 
     await shard.turn(Settlement.unclaim(fetched.leases[0], fetched.places[0]))
 
@@ -144,7 +145,7 @@ async def test_refund_can_be_used_by_the_same_fetch(shard: Shard):
 
 
 async def test_subgroup_is_refunded_to_the_rate_override_of_its_parent(shard: Shard):
-    await shard.perform(calls.rate, "group", f"{DAY_US} 5")
+    await shard.perform(calls.operations.rate, "group", f"{DAY_US} 5")
     await send(shard, concurrent("group"), concurrent("group"))
     first, _ = (await shard.turn()).leases
 
@@ -183,7 +184,9 @@ async def test_release_without_an_id_works_whether_or_not_supersede_ran(
     await publish_groups(shard, "a", depth=3)
     [lease] = (await shard.turn(batch=3, rates=RATES)).leases
     if has_run:
-        await shard.perform(calls.supersede, [Survivor(lease.of(lease.rest[0]), 1, 0)], rates=RATES)
+        await shard.perform(
+            calls.worker.supersede, [Survivor(lease.of(lease.rest[0]), 1, 0)], rates=RATES
+        )
     unknown = lease._replace(id="", rest=lease.rest if keeps_rest else ())
 
     fetched = await shard.turn(Settlement.release(unknown)._replace(unused=3), want=0, rates=RATES)
@@ -215,7 +218,7 @@ async def test_survivor_inherits_crashes_but_no_failures(shard: Shard):
     await shard.transport.nack(await shard.claim())
     survivor = (await shard.claim())._replace(id=newest, deliveries=3)
 
-    await shard.perform(calls.supersede, [Survivor(survivor, 1, 0)])
+    await shard.perform(calls.worker.supersede, [Survivor(survivor, 1, 0)])
 
     [lease] = (await shard.turn(Settlement.release(survivor))).leases
     assert (lease.id, lease.crashes, lease.failures) == (newest, 2, 0)
@@ -248,7 +251,7 @@ async def test_recovery_only_charges_the_started_leases_of_a_dead_worker(
 async def test_recovered_groups_go_to_the_front_in_token_order(shard: Shard):
     await publish_groups(shard, "dcbae")
     await shard.turn(want=4)
-    await shard.perform(calls.pause, "b", "why")
+    await shard.perform(calls.operations.pause, "b", "why")
 
     await shard.transport.recover("worker", 0)
 

@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from groupqueue.core.calls import Preference, Settlement
+from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.worker import Preference
 from groupqueue.transport.driver import client_cloning
 from tests.transport.shards import Shard, until
 

@@ -11,8 +11,9 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection.group_and_message_details import decode_explanation
+from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.inspection.snapshot import decode_held_groups, snapshot_decoder
+from groupqueue.core.settlements import TaskSuccess
 from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.exceptions import WrongKeyType
 from groupqueue.transport import scripts
@@ -43,7 +44,7 @@ async def _two_leases(shard: Shard):
 
 async def _publish(shard: Shard) -> Operation:
     await shard.publish("first")
-    call = calls.publish(
+    call = calls.publish.publish(
         shard.prefix, [envelope("first"), envelope("second")], publisher="p", sequence=7
     )
     return lambda: shard.transport.perform(call)
@@ -52,52 +53,56 @@ async def _publish(shard: Shard) -> Operation:
 async def _publish_with(shard: Shard) -> Operation:
     await send(shard, scheduled("first"))
     messages = [keyed("key", "first"), held("second")]
-    call = calls.publish(shard.prefix, messages, publisher="p", sequence=7)
+    call = calls.publish.publish(shard.prefix, messages, publisher="p", sequence=7)
     return lambda: shard.transport.perform(call)
 
 
 async def _tick(shard: Shard) -> Operation:
     """Prepare a `tick` call that must check whether the previous tick's message is still queued."""
     first, second = (envelope("second")._replace(topic="reports") for _ in range(2))
-    await shard.transport.perform(calls.tick(shard.prefix, "every 1s", first, tick_ms=1))
-    call = calls.tick(
+    await shard.transport.perform(calls.scheduling.tick(shard.prefix, "every 1s", first, tick_ms=1))
+    call = calls.scheduling.tick(
         shard.prefix, "every 1s", second, tick_ms=2, overlap="skip", max_group_depth=9
     )
     return lambda: shard.transport.perform(call)
 
 
 async def _layout(shard: Shard) -> Operation:
-    return lambda: shard.transport.perform(calls.layout(shard.prefix, "1 1"))
+    return lambda: shard.transport.perform(calls.sharding.layout(shard.prefix, "1 1"))
 
 
 async def _ticks(shard: Shard) -> Operation:
-    return lambda: shard.transport.perform(calls.ticks(shard.prefix, ["reports"]))
+    return lambda: shard.transport.perform(calls.scheduling.ticks(shard.prefix, ["reports"]))
 
 
 async def _publish_rows(shard: Shard) -> Operation:
     messages, now_ms = [keyed("key", "first"), held("second")], int(shard.now_ms())
-    call = calls.publish_rows(shard.prefix, messages, database="db", read_ms=now_ms)
+    call = calls.publish.publish_rows(shard.prefix, messages, database="db", read_ms=now_ms)
     return lambda: shard.transport.perform(call)
 
 
 async def _relay(shard: Shard) -> Operation:
     await (await _publish_rows(shard))()
-    return lambda: shard.transport.perform(calls.relay(shard.prefix, "db", "worker"))
+    return lambda: shard.transport.perform(calls.publish.relay(shard.prefix, "db", "worker"))
 
 
 async def _cancel(shard: Shard) -> Operation:
     [identifier] = await send(shard, held("second"))
-    return lambda: shard.transport.perform(calls.cancel(shard.prefix, identifier, operation="p"))
+    return lambda: shard.transport.perform(
+        calls.scheduling.cancel(shard.prefix, identifier, operation="p")
+    )
 
 
 async def _reschedule(shard: Shard) -> Operation:
     [identifier] = await send(shard, held("second"))
-    return lambda: shard.transport.perform(calls.reschedule(shard.prefix, identifier, "+5"))
+    return lambda: shard.transport.perform(
+        calls.scheduling.reschedule(shard.prefix, identifier, "+5")
+    )
 
 
 async def _agenda(shard: Shard) -> Operation:
     await send(shard, scheduled("first"))
-    return lambda: shard.transport.perform(calls.agenda(shard.prefix, 0, 20, len))
+    return lambda: shard.transport.perform(calls.scheduling.agenda(shard.prefix, 0, 20, len))
 
 
 async def _claim(shard: Shard) -> Operation:
@@ -128,24 +133,28 @@ async def _nack(shard: Shard) -> Operation:
 
 async def _extend(shard: Shard) -> Operation:
     requests = [(lease, 5) for lease in await _two_leases(shard)]
-    return lambda: shard.transport.perform(calls.extend(shard.prefix, requests, visibility_ms=300))
+    return lambda: shard.transport.perform(
+        calls.worker.extend(shard.prefix, requests, visibility_ms=300)
+    )
 
 
 async def _supersede(shard: Shard) -> Operation:
     lease, _ = await _two_leases(shard)
     newest = lease._replace(id=(await shard.publish(lease.group))[-1])
-    survivor = calls.Survivor(newest, shard.depth(lease.group) - 1, 5, 3_600_000)
-    return lambda: shard.transport.perform(calls.supersede(shard.prefix, [survivor]))
+    survivor = calls.worker.Survivor(newest, shard.depth(lease.group) - 1, 5, 3_600_000)
+    return lambda: shard.transport.perform(calls.worker.supersede(shard.prefix, [survivor]))
 
 
 async def _open_windows(shard: Shard) -> Operation:
-    call = calls.open_windows(shard.prefix, calls.Window("t", 3_600_000), await _two_leases(shard))
+    call = calls.worker.open_windows(
+        shard.prefix, calls.worker.Window("t", 3_600_000), await _two_leases(shard)
+    )
     return lambda: shard.transport.perform(call)
 
 
 async def _sweep_windows(shard: Shard) -> Operation:
     await (await _open_windows(shard))()
-    call = calls.sweep_windows(shard.prefix, calls.Window("t", 3_600_000, size=1))
+    call = calls.worker.sweep_windows(shard.prefix, calls.worker.Window("t", 3_600_000, size=1))
     return lambda: shard.transport.perform(call)
 
 
@@ -156,13 +165,13 @@ async def _renew(shard: Shard) -> Operation:
 
 async def _blame(shard: Shard) -> Operation:
     _, lease = await _two_leases(shard)
-    call = calls.blame(shard.prefix, lease.key, lease.token, lease.id, "run", error="boom")
+    call = calls.worker.blame(shard.prefix, lease.key, lease.token, lease.id, "run", error="boom")
     return lambda: shard.transport.perform(call)
 
 
 async def _fetch_with_task_result(shard: Shard) -> Operation:
     first, second = await _two_leases(shard)
-    result = calls.TaskSuccess(first, b"value", 9000)
+    result = TaskSuccess(first, b"value", 9000)
     settlements = [Settlement.ack(first)._replace(result=result), Settlement.dead(second, "why")]
     return lambda: shard.transport.fetch("worker", settlements, 0, visibility=30)
 
@@ -176,38 +185,44 @@ async def _adopt(shard: Shard) -> Operation:
     await shard.publish("second")
     [lease] = (await shard.transport.fetch("worker", [], 1, visibility=60)).leases
     await shard.transport.settle(Settlement.unhandled(lease, 60, "gone"))
-    return lambda: shard.transport.perform(calls.adopt(shard.prefix, ["gone"]))
+    return lambda: shard.transport.perform(calls.worker.adopt(shard.prefix, ["gone"]))
 
 
 async def _pause(shard: Shard) -> Operation:
     await shard.publish("second")
     return lambda: shard.transport.perform(
-        calls.pause(shard.prefix, "second", "why", operation="p")
+        calls.operations.pause(shard.prefix, "second", "why", operation="p")
     )
 
 
 async def _resume(shard: Shard) -> Operation:
     await shard.publish("second")
-    await shard.transport.perform(calls.pause(shard.prefix, "second", "why"))
-    return lambda: shard.transport.perform(calls.resume(shard.prefix, "second", operation="p"))
+    await shard.transport.perform(calls.operations.pause(shard.prefix, "second", "why"))
+    return lambda: shard.transport.perform(
+        calls.operations.resume(shard.prefix, "second", operation="p")
+    )
 
 
 async def _stop(shard: Shard) -> Operation:
-    return lambda: shard.transport.perform(calls.stop(shard.prefix, "why", operation="p"))
+    return lambda: shard.transport.perform(
+        calls.operations.stop(shard.prefix, "why", operation="p")
+    )
 
 
 async def _start(shard: Shard) -> Operation:
-    await shard.transport.perform(calls.stop(shard.prefix, "why"))
-    return lambda: shard.transport.perform(calls.start(shard.prefix, operation="p"))
+    await shard.transport.perform(calls.operations.stop(shard.prefix, "why"))
+    return lambda: shard.transport.perform(calls.operations.start(shard.prefix, operation="p"))
 
 
 async def _rate(shard: Shard) -> Operation:
-    return lambda: shard.transport.perform(calls.rate(shard.prefix, "second", "6000000 1"))
+    return lambda: shard.transport.perform(
+        calls.operations.rate(shard.prefix, "second", "6000000 1")
+    )
 
 
 async def _trim(shard: Shard) -> Operation:
     await _two_dead_letters(shard)
-    call = calls.trim(shard.prefix, max_age_ms=None, max_count=1)
+    call = calls.dead_letters.trim(shard.prefix, max_age_ms=None, max_count=1)
     return lambda: shard.transport.perform(call)
 
 
@@ -219,7 +234,7 @@ async def _fetch_with_dead_group(shard: Shard) -> Operation:
 
 async def _fetch_with_flags(shard: Shard) -> Operation:
     await shard.publish_many([("first", b"1", 0), ("first", b"2", 0), ("second", b"1", 3)])
-    await shard.transport.perform(calls.rate(shard.prefix, "other", "6000000 1"))
+    await shard.transport.perform(calls.operations.rate(shard.prefix, "other", "6000000 1"))
     [lease] = (await shard.transport.fetch("worker", [], 1, visibility=60)).leases
     await shard.transport.settle(Settlement.dead_group(lease, "why"))
     await send(shard, concurrent("wide"))
@@ -228,7 +243,9 @@ async def _fetch_with_flags(shard: Shard) -> Operation:
 
 async def _skip(shard: Shard) -> Operation:
     head, _ = await shard.publish("second", b"1", b"2")
-    return lambda: shard.transport.perform(calls.skip(shard.prefix, "second", head, operation="p"))
+    return lambda: shard.transport.perform(
+        calls.dead_letters.skip(shard.prefix, "second", head, operation="p")
+    )
 
 
 async def _halt_second(shard: Shard) -> str:
@@ -239,52 +256,64 @@ async def _halt_second(shard: Shard) -> str:
 
 async def _retry(shard: Shard) -> Operation:
     await _halt_second(shard)
-    return lambda: shard.transport.perform(calls.retry(shard.prefix, "second", operation="p"))
+    return lambda: shard.transport.perform(
+        calls.operations.retry(shard.prefix, "second", operation="p")
+    )
 
 
 async def _edit(shard: Shard) -> Operation:
-    call = calls.edit(shard.prefix, "second", await _halt_second(shard), b"1", b"3", operation="p")
+    call = calls.operations.edit(
+        shard.prefix, "second", await _halt_second(shard), b"1", b"3", operation="p"
+    )
     return lambda: shard.transport.perform(call)
 
 
 async def _purge_upto(shard: Shard) -> Operation:
     await _halt_second(shard)
-    shown = await shard.transport.perform(calls.explain(shard.prefix, "second", decode_explanation))
+    shown = await shard.transport.perform(
+        calls.inspection.explain(shard.prefix, "second", decode_explanation)
+    )
     await shard.publish("second")
-    call = calls.purge_upto(shard.prefix, "second", shown.cutoff, operation="p")
+    call = calls.operations.purge_upto(shard.prefix, "second", shown.cutoff, operation="p")
     return lambda: shard.transport.perform(call)
 
 
 async def _withdraw(shard: Shard) -> Operation:
-    call = calls.withdraw(shard.prefix, "second", "0" * 32, "db", operation="p")
+    call = calls.publish.withdraw(shard.prefix, "second", "0" * 32, "db", operation="p")
     return lambda: shard.transport.perform(call)
 
 
 async def _set_tier(shard: Shard) -> Operation:
     await shard.publish("second")
-    return lambda: shard.transport.perform(calls.set_tier(shard.prefix, "second", 4))
+    return lambda: shard.transport.perform(calls.operations.set_tier(shard.prefix, "second", 4))
 
 
 async def _release(shard: Shard) -> Operation:
     await _two_leases(shard)
-    return lambda: shard.transport.perform(calls.release(shard.prefix, "second", operation="p"))
+    return lambda: shard.transport.perform(
+        calls.operations.release(shard.prefix, "second", operation="p")
+    )
 
 
 async def _purge(shard: Shard) -> Operation:
     await _two_leases(shard)
-    return lambda: shard.transport.perform(calls.purge(shard.prefix, ["first", "second"]))
+    return lambda: shard.transport.perform(
+        calls.operations.purge(shard.prefix, ["first", "second"])
+    )
 
 
 async def _explain(shard: Shard) -> Operation:
     await _two_leases(shard)
     return lambda: shard.transport.perform(
-        calls.explain(shard.prefix, "second", decode_explanation)
+        calls.inspection.explain(shard.prefix, "second", decode_explanation)
     )
 
 
 async def _peek(shard: Shard) -> Operation:
     await shard.publish("second")
-    return lambda: shard.transport.perform(calls.peek(shard.prefix, "second", 0, 20, len))
+    return lambda: shard.transport.perform(
+        calls.inspection.peek(shard.prefix, "second", 0, 20, len)
+    )
 
 
 async def _two_dead_letters(shard: Shard) -> list[str]:
@@ -296,170 +325,188 @@ async def _two_dead_letters(shard: Shard) -> list[str]:
 
 async def _letters(shard: Shard) -> Operation:
     await _two_dead_letters(shard)
-    call = calls.letters(shard.prefix, "-", "+", 100, newest_first=False, decode=len)
+    call = calls.dead_letters.letters(shard.prefix, "-", "+", 100, newest_first=False, decode=len)
     return lambda: shard.transport.perform(call)
 
 
 async def _redrive_to_the_front(shard: Shard) -> Operation:
-    call = calls.redrive(shard.prefix, await _two_dead_letters(shard))
+    call = calls.dead_letters.redrive(shard.prefix, await _two_dead_letters(shard))
     return lambda: shard.transport.perform(call)
 
 
 async def _redrive_to_the_tail(shard: Shard) -> Operation:
-    call = calls.redrive(shard.prefix, await _two_dead_letters(shard), to_tail=True)
+    call = calls.dead_letters.redrive(shard.prefix, await _two_dead_letters(shard), to_tail=True)
     return lambda: shard.transport.perform(call)
 
 
 async def _drop(shard: Shard) -> Operation:
-    call = calls.drop(shard.prefix, await _two_dead_letters(shard))
+    call = calls.dead_letters.drop(shard.prefix, await _two_dead_letters(shard))
     return lambda: shard.transport.perform(call)
 
 
 async def _lookup(shard: Shard) -> Operation:
-    return lambda: shard.transport.perform(calls.lookup(shard.prefix, calls.FIRST_CURSORS))
+    return lambda: shard.transport.perform(
+        calls.inspection.lookup(shard.prefix, calls.inspection.FIRST_CURSORS)
+    )
 
 
 async def _sample(shard: Shard) -> Operation:
     await _two_leases(shard)
-    return lambda: shard.transport.perform(calls.sample(shard.prefix, 20, len))
+    return lambda: shard.transport.perform(calls.inspection.sample(shard.prefix, 20, len))
 
 
 async def _move_history(shard: Shard) -> Operation:
-    return lambda: shard.transport.perform(calls.move_history(shard.prefix, b"9 9 1", [(1, b"0")]))
+    return lambda: shard.transport.perform(
+        calls.history.move_history(shard.prefix, b"9 9 1", [(1, b"0")])
+    )
 
 
 async def _watch(shard: Shard) -> Operation:
     _, second = await _two_leases(shard)
-    return lambda: shard.transport.perform(calls.watch(shard.prefix, [("second", second.id)]))
+    return lambda: shard.transport.perform(
+        calls.history.watch(shard.prefix, [("second", second.id)])
+    )
 
 
 async def _follow(shard: Shard) -> Operation:
     _, second = await _two_leases(shard)
-    call = calls.follow(shard.prefix, [("second", second.id)], len)
+    call = calls.inspection.follow(shard.prefix, [("second", second.id)], len)
     return lambda: shard.transport.perform(call)
 
 
 async def _scan_ids(shard: Shard) -> Operation:
     await _two_leases(shard)
-    call = calls.scan_ids(shard.prefix, "groups", [("second", "")])
+    call = calls.inspection.scan_ids(shard.prefix, "groups", [("second", "")])
     return lambda: shard.transport.perform(call)
 
 
 async def _submit(shard: Shard) -> Operation:
-    call = calls.submit(shard.prefix, "id", "to do")
+    call = calls.operations.submit(shard.prefix, "id", "to do")
     return lambda: shard.transport.perform(call)
 
 
 async def _jobs(shard: Shard) -> Operation:
     await (await _submit(shard))()
-    return lambda: shard.transport.perform(calls.jobs(shard.prefix, "id", "0", len))
+    return lambda: shard.transport.perform(calls.operations.jobs(shard.prefix, "id", "0", len))
 
 
 async def _advance(shard: Shard) -> Operation:
     await (await _submit(shard))()
-    call = calls.advance(shard.prefix, "id", "w", state="running", messages=[("first", "1")])
+    call = calls.operations.advance(
+        shard.prefix, "id", "w", state="running", messages=[("first", "1")]
+    )
     return lambda: shard.transport.perform(call)
 
 
 async def _record(shard: Shard) -> Operation:
-    call = calls.record_published(shard.prefix, "0" * 32, "second", b"body", kept_ms=9000)
+    call = calls.tasks.record_published(shard.prefix, "0" * 32, "second", b"body", kept_ms=9000)
     return lambda: shard.transport.perform(call)
 
 
 async def _result(shard: Shard) -> Operation:
     await (await _record(shard))()
-    return lambda: shard.transport.perform(calls.result(shard.prefix, "0" * 32))
+    return lambda: shard.transport.perform(calls.tasks.result(shard.prefix, "0" * 32))
 
 
 async def _note(shard: Shard) -> Operation:
-    call = calls.note(shard.prefix, {"verb": "pause"}, operation="p")
+    call = calls.operations.note(shard.prefix, {"verb": "pause"}, operation="p")
     return lambda: shard.transport.perform(call)
 
 
 async def _actions(shard: Shard) -> Operation:
     await (await _note(shard))()
-    return lambda: shard.transport.perform(calls.actions(shard.prefix, "", "+", 20, len))
+    return lambda: shard.transport.perform(calls.operations.actions(shard.prefix, "", "+", 20, len))
 
 
 async def _heartbeat(shard: Shard) -> Operation:
-    call = calls.heartbeat(shard.prefix, "w", {"pid": 1, "host": "h"}, kept_ms=60_000)
+    call = calls.worker.heartbeat(shard.prefix, "w", {"pid": 1, "host": "h"}, kept_ms=60_000)
     return lambda: shard.transport.perform(call)
 
 
 async def _depart(shard: Shard) -> Operation:
     await (await _heartbeat(shard))()
-    return lambda: shard.transport.perform(calls.depart(shard.prefix, "w"))
+    return lambda: shard.transport.perform(calls.worker.depart(shard.prefix, "w"))
 
 
 async def _report(shard: Shard) -> Operation:
-    call = calls.report(shard.prefix, [("topic", TopicStats(handled=1))])
+    call = calls.worker.report(shard.prefix, [("topic", TopicStats(handled=1))])
     return lambda: shard.transport.perform(call)
 
 
 async def _trend(shard: Shard) -> Operation:
     await (await _report(shard))()
-    return lambda: shard.transport.perform(calls.trend(shard.prefix, 2, 0, len))
+    return lambda: shard.transport.perform(calls.inspection.trend(shard.prefix, 2, 0, len))
 
 
 async def _held(shard: Shard) -> Operation:
     await shard.publish("second")
-    await shard.transport.perform(calls.pause(shard.prefix, "second", "why"))
-    return lambda: shard.transport.perform(calls.held(shard.prefix, "0", 20, decode_held_groups))
+    await shard.transport.perform(calls.operations.pause(shard.prefix, "second", "why"))
+    return lambda: shard.transport.perform(
+        calls.inspection.held(shard.prefix, "0", 20, decode_held_groups)
+    )
 
 
 async def _errors(shard: Shard) -> Operation:
     operation = await _nack(shard)
     await operation()
-    return lambda: shard.transport.perform(calls.errors(shard.prefix, "0", 20, len))
+    return lambda: shard.transport.perform(calls.inspection.errors(shard.prefix, "0", 20, len))
 
 
 async def _find(shard: Shard) -> Operation:
     await shard.publish("second")
-    call = calls.find(shard.prefix, "prio", "0", 50, pattern=b"*", text="second", limit=20)
+    call = calls.inspection.find(
+        shard.prefix, "prio", "0", 50, pattern=b"*", text="second", limit=20
+    )
     return lambda: shard.transport.perform(call)
 
 
 async def _locate(shard: Shard) -> Operation:
     await _two_dead_letters(shard)
-    call = calls.locate(shard.prefix, "moment", "0", 50, message_id="0" * 32, since_ms=0)
+    call = calls.inspection.locate(shard.prefix, "moment", "0", 50, message_id="0" * 32, since_ms=0)
     return lambda: shard.transport.perform(call)
 
 
 async def _rank(shard: Shard) -> Operation:
     await shard.publish("second")
-    return lambda: shard.transport.perform(calls.rank(shard.prefix, "messages", "0", 50, 20))
+    return lambda: shard.transport.perform(
+        calls.inspection.rank(shard.prefix, "messages", "0", 50, 20)
+    )
 
 
 async def _describe(shard: Shard) -> Operation:
     await shard.publish("second")
-    return lambda: shard.transport.perform(calls.describe(shard.prefix, ["second"]))
+    return lambda: shard.transport.perform(calls.inspection.describe(shard.prefix, ["second"]))
 
 
 async def _inspect(shard: Shard) -> Operation:
     await _two_leases(shard)
     await (await _heartbeat(shard))()
-    return lambda: shard.transport.perform(calls.inspect(shard.prefix, 20, snapshot_decoder(20)))
+    return lambda: shard.transport.perform(
+        calls.inspection.inspect(shard.prefix, 20, snapshot_decoder(20))
+    )
 
 
 async def _survey(shard: Shard) -> Operation:
     await shard.publish("second")
-    return lambda: shard.transport.perform(calls.survey(shard.prefix, "prio"))
+    return lambda: shard.transport.perform(calls.integrity.survey(shard.prefix, "prio"))
 
 
 async def _survey_dead_letters(shard: Shard) -> Operation:
     await _two_dead_letters(shard)
-    return lambda: shard.transport.perform(calls.survey(shard.prefix, "dead"))
+    return lambda: shard.transport.perform(calls.integrity.survey(shard.prefix, "dead"))
 
 
 async def _audit(shard: Shard) -> Operation:
     await _two_leases(shard)
-    return lambda: shard.transport.perform(calls.audit(shard.prefix, "group", ["second"]))
+    return lambda: shard.transport.perform(calls.integrity.audit(shard.prefix, "group", ["second"]))
 
 
 async def _repair(shard: Shard) -> Operation:
     await _two_leases(shard)
     shard.redis.persist(shard.keys.lock("second"))
-    return lambda: shard.transport.perform(calls.repair(shard.prefix, "group", ["second"]))
+    return lambda: shard.transport.perform(
+        calls.integrity.repair(shard.prefix, "group", ["second"])
+    )
 
 
 CASES = {
@@ -621,7 +668,9 @@ async def test_counter_and_wakeup_keys_of_wrong_type_are_tolerated(sync_shard: S
 
                 await operation()
 
-                surveyed = await shard.transport.perform(calls.survey(shard.prefix, "keys"))
+                surveyed = await shard.transport.perform(
+                    calls.integrity.survey(shard.prefix, "keys")
+                )
                 wrong = {fault.name for fault in surveyed.faults if fault.code == "wrong-type"}
                 assert wrong == broken
 
@@ -652,11 +701,15 @@ async def test_non_numeric_counters_are_tolerated(sync_shard: Shard):
 
                     await operation()
 
-                    snapshot = await perform(calls.inspect(shard.prefix, 50, snapshot_decoder(50)))
+                    snapshot = await perform(
+                        calls.inspection.inspect(shard.prefix, 50, snapshot_decoder(50))
+                    )
                     messages = {tier.messages for tier in snapshot.tiers}
                     assert messages - untouched <= {-2, -1, 0, 1, 2, 3}
                     for group in ("first", "second"):
-                        await perform(calls.explain(shard.prefix, group, decode_explanation))
+                        await perform(
+                            calls.inspection.explain(shard.prefix, group, decode_explanation)
+                        )
                     for lease in await shard.claim_all():
                         await shard.transport.ack(lease)
 
@@ -666,10 +719,10 @@ async def test_group_with_invalid_score_can_be_inspected(shard: Shard):
     for score in ("-inf", "1e18", "-1e18"):
         shard.redis.execute_command("ZADD", shard.keys.ready(0), score, "group")
 
-        call = calls.inspect(shard.prefix, 50, snapshot_decoder(50))
+        call = calls.inspection.inspect(shard.prefix, 50, snapshot_decoder(50))
         snapshot = await shard.transport.perform(call)
         explained = await shard.transport.perform(
-            calls.explain(shard.prefix, "group", decode_explanation)
+            calls.inspection.explain(shard.prefix, "group", decode_explanation)
         )
 
         [view] = [*snapshot.waiting, *snapshot.parked]

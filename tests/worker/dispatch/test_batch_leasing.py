@@ -45,7 +45,9 @@ def send(group: str, topics: list[str]) -> None:
 
 def extend(*leases, **options):
     requests = [(lease, 5) for lease in leases]
-    return get_transport().perform(calls.extend(PREFIX, requests, visibility_ms=1, **options))
+    return get_transport().perform(
+        calls.worker.extend(PREFIX, requests, visibility_ms=1, **options)
+    )
 
 
 def test_lease_size_matches_handler_batch_size(leased):
@@ -127,7 +129,7 @@ def test_lost_reply_is_not_mistaken_for_a_crash(leased, monkeypatch):
 
 
 def test_leases_are_extended_in_several_calls_if_needed(monkeypatch):
-    monkeypatch.setattr(calls, "MAX_LEASED_BYTES", 1)
+    monkeypatch.setattr(calls.worker, "MAX_LEASED_BYTES", 1)
     for group in "abc":
         send(group, ["large"] * 3)
     worker = LocalWorker()
@@ -164,7 +166,7 @@ def test_no_messages_are_added_to_a_lease_if_the_group_or_lease_has_changed(chan
     {
         "released": lambda: (get_queue().release("g"), claim()),
         "paused": lambda: get_queue().pause("g"),
-        "stopped": lambda: get_transport().perform(calls.stop(PREFIX, "")),
+        "stopped": lambda: get_transport().perform(calls.operations.stop(PREFIX, "")),
         "widened": lambda: publish_many([Outgoing("large", None, group="g", width=2)]),
         "extended": lambda: extend(lease, max_messages=1),
     }[change]()

@@ -11,7 +11,8 @@ import pytest
 from groupqueue import Delivery, Outgoing, get_queue, handler, handlers, publish_many
 from groupqueue.conf import get_config
 from groupqueue.core import calls
-from groupqueue.core.calls import Settlement, Window
+from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.worker import Window
 from groupqueue.core.operations.resharding import Resharding
 from groupqueue.exceptions import HandlerError, ServerUnavailable
 from groupqueue.testing import run_until_empty
@@ -78,7 +79,7 @@ def heads(items: list[HeldLease]) -> list[int]:
 
 
 def sweep(harness: WorkerHarness, window: Window, **options: int) -> int:
-    call = calls.sweep_windows(get_config(harness.queue).prefix, window, **options)
+    call = calls.worker.sweep_windows(get_config(harness.queue).prefix, window, **options)
     return get_transport(harness.queue).perform(call)
 
 

@@ -59,7 +59,7 @@ def prefix(harness: WorkerHarness, shard: int) -> str:
 def set_layout(harness: WorkerHarness, layout: str) -> None:
     """Store a shard layout on the first four shards."""
     for shard in range(4):
-        get_transport(harness.queue).perform(calls.layout(prefix(harness, shard), layout))
+        get_transport(harness.queue).perform(calls.sharding.layout(prefix(harness, shard), layout))
 
 
 def get_worker_fields(harness: WorkerHarness, field: str, shard: int = 0) -> list[Any]:
@@ -221,9 +221,9 @@ def test_message_near_crash_limit_waits_for_running_handlers_on_other_shards(
 # Many workers --------------------------------------------------------------------------------
 
 
-def beat(harness: WorkerHarness, worker: str, **fields: str) -> calls.Heartbeat:
+def beat(harness: WorkerHarness, worker: str, **fields: str) -> calls.worker.Heartbeat:
     """Send a heartbeat to shard 0."""
-    call = partial(calls.heartbeat, worker_id=worker, fields=fields, kept_ms=3_600_000)
+    call = partial(calls.worker.heartbeat, worker_id=worker, fields=fields, kept_ms=3_600_000)
     flow = conf.get_config(harness.queue).shards.at(0, call)
     return calls.run_flow(flow, get_transport(harness.queue).perform, time.sleep)
 
@@ -289,7 +289,7 @@ def test_worker_that_holds_a_lease_counts_as_alive_before_its_first_heartbeat_on
     beat(harness, "new", pid="1")
 
     get_transport(harness.queue).perform(
-        calls.claim(prefix(harness, 3), "new", visibility_ms=60_000)
+        calls.worker.claim(prefix(harness, 3), "new", visibility_ms=60_000)
     )
 
     assert get_queue(harness.queue).explain(group_in(3)).reason.startswith("new is handling")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from groupqueue import get_queue
-from groupqueue.core.inspection.group_and_message_details import DeadLetterFilter
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.keys import ShardKeys, shard_prefix
 from groupqueue.core.messages import split_element
 from tests.worker.harness import WorkerHarness

@@ -1,36 +1,28 @@
-"""Script calls that workers use to claim, renew and settle leases and to send heartbeats."""
+"""Script calls that workers use to claim, renew and settle leases and to report their status."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from groupqueue.common.compat import accept_old_names
-from groupqueue.core.calls.base import (
+from groupqueue.core.calls.common import (
     Argument,
     Reply,
     ScriptCall,
     decode_count,
     encode_name,
-    truncate_for_storage,
     validate_batch_size,
 )
-from groupqueue.core.calls.settlements import Settled, Settlement
-from groupqueue.core.messages import (
-    HIGHEST_TIER,
-    Lease,
-    Leased,
-    split_element,
-    split_slot,
-)
+from groupqueue.core.messages import HIGHEST_TIER, Lease, Leased, split_element, split_slot
 from groupqueue.core.rate_limits import MAX_DIGITS, NO_RATES, Rates
+from groupqueue.core.settlements import Settled, Settlement
+from groupqueue.core.text_formatting import truncate_for_storage
 from groupqueue.core.topic_statistics import TopicStats, encode_stats
 from groupqueue.core.validators import validate_integer
 from groupqueue.exceptions import InvalidArgument, StaleLease
 
-LeaseRow = list[Any]
-"""A raw lease from a reply. See `decode_lease()`."""
 SCHEMA_VERSION = 2
 """The newest schema version that this version of groupqueue supports. Sharded queues use it."""
 FIRST_SCHEMA_VERSION = 1
@@ -44,10 +36,12 @@ ALL_FETCHES = 2**53
 """A sentinel that is greater than any fetch sequence number."""
 STILL_PROMOTING = -2
 """The wait time that a fetch returns while due messages are still being added to their groups."""
-
 _LEASE_DEFAULTS = tuple(Lease._field_defaults.values())
 _MAX_KEPT_MS = 10**15
 _STAGE = re.compile(r"[A-Za-z0-9_-]{0,32}")
+FIRST_EVIDENCE = "0"
+LeaseRow = list[Any]
+"""A raw lease from a reply. See `decode_lease()`."""
 
 
 class RemovedMessage(NamedTuple):
@@ -160,46 +154,6 @@ def turn(
         arguments.append(history)
     decode = _decode_fetch if decode_leases else _decode_fetch_rows
     return ScriptCall("turn", prefix, arguments, decode, repeatable=False)
-
-
-def _add_settlements(arguments: list[Argument], settlements: Sequence[Settlement]) -> None:
-    for settlement in settlements:
-        outcome, lease, value, error, done, note, details, unused, result = settlement
-        span = settlement.span if lease.rest or lease.is_alone else ""
-        if not span and done != (outcome == "ack"):
-            raise InvalidArgument(
-                f"'done' must be {int(outcome == 'ack')} when the lease has one message and"
-                f" the outcome is {outcome!r}, got {done}"
-            )
-        if unused or result:
-            action = f"{outcome} {span or ' '} {_encode_extras(settlement)}"
-        else:
-            action = f"{outcome} {span}" if span else outcome
-        arguments += (action, _lease_key(lease), lease.token, encode_name(lease.id))
-        if outcome != "ack":
-            arguments += (f"{value} {note}" if note else value, error, details)
-        if result:
-            arguments += (encode_name(result.lease.id), result.detail)
-
-
-def _encode_extras(settlement: Settlement) -> str:
-    """Encode the number of unused messages, and the retention and index of a task's result."""
-    lease, unused, result = settlement.lease, settlement.unused, settlement.result
-    if not 0 <= unused <= MAX_BATCH:
-        raise InvalidArgument(f"'unused' must be from 0 to {MAX_BATCH}, got {unused}")
-    if result is None:
-        return f"{unused:d}"
-    if not 0 <= result.kept_ms <= _MAX_KEPT_MS:
-        raise InvalidArgument(f"'kept_ms' must be from 0 to {_MAX_KEPT_MS}, got {result.kept_ms}")
-    index = 0
-    if result.lease.id != lease.id:
-        ids = [message.id for message in lease.rest]
-        if result.lease.id not in ids:
-            raise InvalidArgument(
-                f"'result' must belong to a message of the settled lease, got {result.lease.id}"
-            )
-        index = 1 + ids.index(result.lease.id)
-    return f"{int(unused) or ''} {result.kept_ms:d} {index}"
 
 
 def settle(prefix: str, settlement: Settlement, *, rates: Rates = NO_RATES) -> ScriptCall[int]:
@@ -429,15 +383,6 @@ def recover(
     )
 
 
-def trim(prefix: str, *, max_age_ms: int | None, max_count: int | None) -> ScriptCall[int]:
-    """Delete up to 500 dead letters that exceed the retention limits.
-
-    The result is the number deleted.
-    """
-    arguments = tuple("" if limit is None else limit for limit in (max_age_ms, max_count))
-    return ScriptCall("trim", prefix, arguments, decode_count, repeatable=True)
-
-
 class Heartbeat(NamedTuple):
     """The server's response to a heartbeat."""
 
@@ -461,9 +406,6 @@ class Heartbeat(NamedTuple):
     """A record of what the shard has confirmed, to send with the next heartbeat."""
     data_lost_ms: int = 0
     """When the shard was found to have lost data, if that was since the previous evidence."""
-
-
-FIRST_EVIDENCE = "0"
 
 
 def heartbeat(
@@ -519,10 +461,6 @@ def validate_min_priority(min_priority: object) -> int:
     return validate_integer("min_priority", min_priority, 0, HIGHEST_TIER)
 
 
-def _lease_key(lease: Lease) -> str | bytes:
-    return lease.key if lease.lane else encode_name(lease.group)
-
-
 def decode_token(row: LeaseRow) -> int:
     """Return the fencing token of a raw lease."""
     return int(row[1])
@@ -563,6 +501,126 @@ def decode_lease(row: LeaseRow) -> Lease:
     return lease
 
 
+class Survivor(NamedTuple):
+    """The message that coalescing keeps. It replaces the earlier messages in its group."""
+
+    lease: Lease
+    """The lease as it will be once this message is the head, including its delivery count."""
+    position: int
+    """The message's index in its group. If it is 0, no messages are removed."""
+    read_limit: int
+    """The number of following messages to read."""
+    window_ms: int = 0
+
+
+class Candidates(NamedTuple):
+    """The messages that may supersede a group's first message. See `supersede.lua`."""
+
+    status: Literal["ok", "more", "moved", "stale"]
+    messages: Sequence[Leased]
+
+
+class Window(NamedTuple):
+    """The period during which a topic's messages accumulate before the handler is called."""
+
+    topic: str
+    duration_ms: int
+    size: int = 0
+    """The message count at which the window closes early, or 0 for no limit."""
+    is_shared: bool = False
+    """Whether a batch combines messages from several groups on the same shard."""
+
+
+def supersede(
+    prefix: str, survivors: Sequence[Survivor], *, rates: Rates = NO_RATES
+) -> ScriptCall[list[Candidates]]:
+    """Coalesce messages by removing those that a newer message (a `Survivor`) replaces.
+
+    Each survivor becomes the first message of its group and takes over the group's lease. The
+    result lists the messages that follow each survivor.
+    """
+    validate_batch_size(survivors, MAX_LEASES_PER_CALL, "leases")
+
+    def decode(reply: Reply) -> list[Candidates]:
+        return [Candidates(row[0].decode(), list(map(Leased, row[1:]))) for row in reply]
+
+    arguments = [*_encode_rates(rates), len(survivors)]
+    for lease, position, limit, window_ms in survivors:
+        arguments += (lease.key, lease.token, position, encode_name(lease.id), limit, window_ms)
+        arguments.append(max(1, lease.deliveries))
+    return ScriptCall("supersede", prefix, arguments, decode, repeatable=False)
+
+
+def open_windows(
+    prefix: str, window: Window, leases: Sequence[Lease], *, rates: Rates = NO_RATES
+) -> ScriptCall[list[bool]]:
+    """Release leases and park their groups until their batching windows close.
+
+    The result has one boolean per lease, which is True if that lease was released.
+    """
+    validate_batch_size(leases, MAX_LEASES_PER_CALL, "leases")
+    arguments = [*_encode_window(window), *_encode_rates(rates), len(leases)]
+    for lease in leases:
+        arguments += (lease.key, lease.token)
+    return ScriptCall(
+        "open_windows", prefix, arguments, lambda reply: list(map(bool, reply)), repeatable=False
+    )
+
+
+def sweep_windows(prefix: str, window: Window, *, interval_ms: int = 0) -> ScriptCall[int]:
+    """Check one page of a topic's batching windows, and close those that have a full batch.
+
+    If the duration of `window` is 0, close the windows even if their batches aren't full. The
+    result is the number of windows that are still open.
+    """
+    arguments = [*_encode_window(window), interval_ms]
+    return ScriptCall("sweep_windows", prefix, arguments, decode_count, repeatable=True)
+
+
+def _add_settlements(arguments: list[Argument], settlements: Sequence[Settlement]) -> None:
+    for settlement in settlements:
+        outcome, lease, value, error, done, note, details, unused, result = settlement
+        span = settlement.span if lease.rest or lease.is_alone else ""
+        if not span and done != (outcome == "ack"):
+            raise InvalidArgument(
+                f"'done' must be {int(outcome == 'ack')} when the lease has one message and"
+                f" the outcome is {outcome!r}, got {done}"
+            )
+        if unused or result:
+            action = f"{outcome} {span or ' '} {_encode_extras(settlement)}"
+        else:
+            action = f"{outcome} {span}" if span else outcome
+        arguments += (action, _lease_key(lease), lease.token, encode_name(lease.id))
+        if outcome != "ack":
+            arguments += (f"{value} {note}" if note else value, error, details)
+        if result:
+            arguments += (encode_name(result.lease.id), result.detail)
+
+
+def _encode_extras(settlement: Settlement) -> str:
+    """Encode the number of unused messages, and the retention and index of a task's result."""
+    lease, unused, result = settlement.lease, settlement.unused, settlement.result
+    if not 0 <= unused <= MAX_BATCH:
+        raise InvalidArgument(f"'unused' must be from 0 to {MAX_BATCH}, got {unused}")
+    if result is None:
+        return f"{unused:d}"
+    if not 0 <= result.kept_ms <= _MAX_KEPT_MS:
+        raise InvalidArgument(f"'kept_ms' must be from 0 to {_MAX_KEPT_MS}, got {result.kept_ms}")
+    index = 0
+    if result.lease.id != lease.id:
+        ids = [message.id for message in lease.rest]
+        if result.lease.id not in ids:
+            raise InvalidArgument(
+                f"'result' must belong to a message of the settled lease, got {result.lease.id}"
+            )
+        index = 1 + ids.index(result.lease.id)
+    return f"{int(unused) or ''} {result.kept_ms:d} {index}"
+
+
+def _lease_key(lease: Lease) -> str | bytes:
+    return lease.key if lease.lane else encode_name(lease.group)
+
+
 def _decode_fetch(reply: Reply) -> FetchResult:
     result = _decode_fetch_rows(reply)
     return result._replace(leases=[decode_lease(row) for row in result.rows], rows=())
@@ -601,3 +659,11 @@ def _backlog_decoder(lease: Lease) -> Callable[[Reply], int]:
         return int(reply[1])
 
     return decode
+
+
+def _encode_window(window: Window) -> list[Argument]:
+    return [window.topic, window.duration_ms, window.size, int(window.is_shared)]
+
+
+def _encode_rates(rates: Rates) -> list[Argument]:
+    return [rate.argument if rate else "" for rate in (rates.queue, rates.group)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from groupqueue.core.calls.base import Argument, Reply, ScriptCall, decode_status, decode_success
+from groupqueue.core.calls.common import Argument, Reply, ScriptCall, decode_status, decode_success
 from groupqueue.core.shard_layout import Layout
 
 

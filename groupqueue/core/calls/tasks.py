@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from groupqueue.core.calls.base import Reply, ScriptCall, encode_name
+from groupqueue.core.calls.common import Reply, ScriptCall, encode_name
 from groupqueue.core.messages import Lease
 from groupqueue.core.task_results import TaskRecord, TaskState, Unrecorded, decode_record
 from groupqueue.core.validators import validate_string

@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from typing import Literal, NamedTuple
 
-from groupqueue.core.calls.base import to_milliseconds, to_single_line, truncate_for_storage
 from groupqueue.core.display_names import split_label, to_label
 from groupqueue.core.messages import Lease
+from groupqueue.core.text_formatting import to_single_line, truncate_for_storage
+from groupqueue.core.validators import to_milliseconds
 from groupqueue.exceptions import InvalidArgument
 
 MAX_TRACEBACK_CHARACTERS = 4000

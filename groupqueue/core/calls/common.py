@@ -2,29 +2,18 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, cast
 
-from groupqueue.common.durations import Duration
-from groupqueue.core.validators import (
-    validate_duration,
-    validate_integer,
-    validate_number,
-    validate_string,
-)
+from groupqueue.core.validators import validate_integer, validate_number
 from groupqueue.exceptions import GroupQueueError
 
 T = TypeVar("T")
 Argument = str | bytes | int
 Reply = Any
-
 MAX_LISTED_PER_CALL = 500
-MAX_ERROR_CHARACTERS = 1000
-MAX_DURATION_SECONDS = 10**9
-# Includes the Unicode line and paragraph separators.
-_CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
+MAX_FOLLOWED_PER_CALL = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,29 +108,6 @@ def validate_per_second(per_second: float | None) -> float | None:
     return None if per_second is None else validate_number("per_second", per_second, 0.001, 10**6)
 
 
-def to_milliseconds(seconds: Duration, name: str, *, positive: bool = False) -> int:
-    """Validate a duration and convert it to whole milliseconds."""
-    low = 0.001 if positive else 0
-    expected = f"a number of seconds from {low} to {MAX_DURATION_SECONDS:,}"
-    return round(
-        validate_duration(name, seconds, low, MAX_DURATION_SECONDS, expected=expected) * 1000
-    )
-
-
-def truncate_for_storage(text: str) -> str:
-    """Truncate text to the storage limit and replace characters that UTF-8 cannot encode."""
-    return text[:MAX_ERROR_CHARACTERS].encode(errors="replace").decode()
-
-
-def to_single_line(text: str) -> str:
-    """Truncate a reason and replace its line breaks with spaces.
-
-    The scripts use a newline to separate a group's halt reason from its pause reason.
-    """
-    validate_string("reason", text)
-    return _CONTROL_CHARACTERS.sub(" ", truncate_for_storage(text)).strip()
-
-
 def chunked(items: Sequence[T], size: int) -> Iterable[Sequence[T]]:
     """Split a sequence into chunks of at most `size` items."""
     return (items[start : start + size] for start in range(0, len(items), size))
@@ -176,3 +142,12 @@ def decode_status(reply: Reply) -> str:
     """Decode a reply's status code, treating "repeated" as "ok"."""
     status: str = reply[0].decode()
     return "ok" if status == "repeated" else status
+
+
+def encode_followed(messages: Sequence[tuple[str, str]]) -> list[Argument]:
+    """Encode (group, id) pairs for `follow` and `watch`."""
+    validate_batch_size(messages, MAX_FOLLOWED_PER_CALL, "messages")
+    arguments: list[Argument] = [len(messages)]
+    for group, message_id in messages:
+        arguments += (encode_name(group), encode_name(message_id))
+    return arguments

@@ -7,12 +7,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.group_and_message_details import (
-    DeadLetterFilter,
-    dead_letters_decoder,
-    decode_explanation,
-    peek_decoder,
-)
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter, dead_letters_decoder
+from groupqueue.core.inspection.explanations import decode_explanation
+from groupqueue.core.inspection.stored_messages import peek_decoder
 from groupqueue.core.messages import from_epoch_ms
 from tests.core.script_replies import HEAD, NOW, group_row, make_reply
 
@@ -84,7 +81,7 @@ def test_explanation_includes_state_and_reason():
         (LEASED | {"heard_ms": b""}, "leased", "^w-1.*not registered.* 30 seconds"),
         (PAUSED, "paused", "operator: data fix$"),
         (PAUSED | paused_without_reason, "paused", "operator$"),
-        (PAUSED | {"paused": b"halted 1796007990000 poison"}, "halted", "poison.*resume.*skip"),
+        (PAUSED | {"paused": b"halted 1796007990000 poison"}, "halted", "poison.*retry.*skip"),
     ]:
         explanation = explain(**overrides)
 

@@ -131,7 +131,7 @@ def find_similar_groups(
     # If the name has a single typo, at least one of these fragments is correct.
     for fragment in filter(None, (group, group[:-2], group[-third:], group[:third])):
         result = yield from find_in_queue(
-            shards, fragment, calls.MAX_GROUPS_LISTED_PER_CALL, skipped=skipped
+            shards, fragment, calls.inspection.MAX_GROUPS_LISTED_PER_CALL, skipped=skipped
         )
         names = {view.group.casefold(): view.group for view in result.groups}
         if similar := difflib.get_close_matches(group.casefold(), names, MAX_SUGGESTIONS):
@@ -161,7 +161,7 @@ class _Search:
         cursor, seen, count, pattern = "0", 0, FIRST_PAGE_SIZE, b"*" + _prefix_pattern(self._query)
         for _ in range(self._calls_left):
             self._calls_left -= 1
-            now_ms, names, next_cursor, omitted, rows = yield calls.find(
+            now_ms, names, next_cursor, omitted, rows = yield calls.inspection.find(
                 self._prefix,
                 source,
                 cursor,
@@ -194,7 +194,7 @@ class _Search:
         since_ms = int(self._query[:_TIMESTAMP_DIGITS].ljust(_TIMESTAMP_DIGITS, "0"), 16)
         for _ in range(min(max_calls, self._calls_left) if cursor else 0):
             self._calls_left -= 1
-            next_cursor, seen, rows, *truncated = yield calls.locate(
+            next_cursor, seen, rows, *truncated = yield calls.inspection.locate(
                 self._prefix,
                 source,
                 cursor,

@@ -1,4 +1,4 @@
-"""Script calls that publish, cancel and reschedule messages."""
+"""Script calls that publish messages, directly or from the outbox."""
 
 from __future__ import annotations
 
@@ -7,18 +7,16 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from groupqueue.core.calls.base import (
+from groupqueue.core.calls.common import (
     Argument,
     Reply,
     ScriptCall,
-    decode_status,
     decode_success,
     encode_name,
     validate_batch_size,
 )
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
-from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import DedupConflict, GroupFull, InvalidMessage
 
 MAX_MESSAGES_PER_CALL = 1000
@@ -87,56 +85,6 @@ def consume_sequence_number(rejected: ScriptCall[Any]) -> ScriptCall[bool]:
         lambda reply: bool(reply[0] == b"ok"),
         repeatable=False,
     )
-
-
-def _order_by_group(envelopes: Iterable[Envelope]) -> Iterable[Envelope]:
-    """Make each group's messages adjacent, keeping groups in order of first appearance."""
-    by_group: dict[str, list[Envelope]] = {}
-    for envelope in envelopes:
-        by_group.setdefault(envelope.group, []).append(envelope)
-    return itertools.chain.from_iterable(by_group.values())
-
-
-def _publish_with_options(
-    prefix: str,
-    envelopes: Sequence[Envelope],
-    header: tuple[str, int | str, str, int, int],
-    route: Sequence[str] = (),
-    committed_ms: Mapping[str, int] | None = None,
-) -> ScriptCall[Duplicates]:
-    validate_batch_size(envelopes, MAX_MESSAGES_WITH_OPTIONS_PER_CALL, "messages")
-    arguments: list[Argument] = [*header]
-    for envelope in envelopes:
-        options = envelope.options or EnvelopeOptions()
-        expires_ms = "" if options.expires_ms is None else options.expires_ms
-        metadata = f"{envelope.id} {envelope.tier} {expires_ms} {options.due} {options.hold:d}"
-        if committed_ms:
-            metadata += f" {committed_ms[envelope.id]}"
-        arguments += (envelope.group, metadata, envelope.body)
-        arguments += (
-            options.dedup_key,
-            "" if options.dedup_ms is None else options.dedup_ms,
-            options.digest,
-            "" if options.width is None else options.width,
-        )
-
-    def decode(reply: Reply) -> Duplicates:
-        status, index, detail = reply[0], reply[1], reply[2]
-        if status == b"conflict":
-            options = envelopes[index].options or EnvelopeOptions()
-            raise DedupConflict(options.dedup_key, detail.decode(errors="replace"))
-        if status == b"full":
-            raise GroupFull(envelopes[index].group, detail, header[3])
-        return _decode_duplicates(detail)
-
-    return ScriptCall("publish_with", prefix, arguments, decode, repeatable=True, route=route)
-
-
-def _decode_duplicates(pairs: Reply) -> Duplicates:
-    duplicates = zip(pairs[::2], pairs[1::2], strict=True)
-    return {
-        index: original_id.decode(errors="surrogateescape") for index, original_id in duplicates
-    }
 
 
 class RelayResult(NamedTuple):
@@ -256,16 +204,59 @@ def relay(
     return ScriptCall("relay", prefix, arguments, decode, repeatable=True, patient=False)
 
 
-def cancel(prefix: str, message_id: str, *, operation: str = "") -> ScriptCall[str]:
-    """Cancel a scheduled message. The result is a status code, "ok" on success."""
-    validate_string("message_id", message_id)
-    arguments = (encode_name(message_id), operation or new_id())
-    return ScriptCall("cancel", prefix, arguments, decode_status, repeatable=True)
+def withdraw(
+    prefix: str, group: str, message_id: str, database: str, *, operation: str = ""
+) -> ScriptCall[bool]:
+    """Prevent an outbox message from being published. The result is False if it is too late."""
+    arguments = (encode_name(group), message_id, database, operation or new_id())
+    return ScriptCall("withdraw", prefix, arguments, decode_success, repeatable=True)
 
 
-def reschedule(prefix: str, message_id: str, due: str) -> ScriptCall[bool]:
-    """Change a message's due time. The result is False if the message isn't scheduled."""
-    validate_string("message_id", message_id)
-    return ScriptCall(
-        "reschedule", prefix, (encode_name(message_id), due), decode_success, repeatable=True
-    )
+def _order_by_group(envelopes: Iterable[Envelope]) -> Iterable[Envelope]:
+    """Make each group's messages adjacent, keeping groups in order of first appearance."""
+    by_group: dict[str, list[Envelope]] = {}
+    for envelope in envelopes:
+        by_group.setdefault(envelope.group, []).append(envelope)
+    return itertools.chain.from_iterable(by_group.values())
+
+
+def _publish_with_options(
+    prefix: str,
+    envelopes: Sequence[Envelope],
+    header: tuple[str, int | str, str, int, int],
+    route: Sequence[str] = (),
+    committed_ms: Mapping[str, int] | None = None,
+) -> ScriptCall[Duplicates]:
+    validate_batch_size(envelopes, MAX_MESSAGES_WITH_OPTIONS_PER_CALL, "messages")
+    arguments: list[Argument] = [*header]
+    for envelope in envelopes:
+        options = envelope.options or EnvelopeOptions()
+        expires_ms = "" if options.expires_ms is None else options.expires_ms
+        metadata = f"{envelope.id} {envelope.tier} {expires_ms} {options.due} {options.hold:d}"
+        if committed_ms:
+            metadata += f" {committed_ms[envelope.id]}"
+        arguments += (envelope.group, metadata, envelope.body)
+        arguments += (
+            options.dedup_key,
+            "" if options.dedup_ms is None else options.dedup_ms,
+            options.digest,
+            "" if options.width is None else options.width,
+        )
+
+    def decode(reply: Reply) -> Duplicates:
+        status, index, detail = reply[0], reply[1], reply[2]
+        if status == b"conflict":
+            options = envelopes[index].options or EnvelopeOptions()
+            raise DedupConflict(options.dedup_key, detail.decode(errors="replace"))
+        if status == b"full":
+            raise GroupFull(envelopes[index].group, detail, header[3])
+        return _decode_duplicates(detail)
+
+    return ScriptCall("publish_with", prefix, arguments, decode, repeatable=True, route=route)
+
+
+def _decode_duplicates(pairs: Reply) -> Duplicates:
+    duplicates = zip(pairs[::2], pairs[1::2], strict=True)
+    return {
+        index: original_id.decode(errors="surrogateescape") for index, original_id in duplicates
+    }

@@ -1,13 +1,26 @@
-"""Script calls for periodic messages."""
+"""Script calls for scheduled and periodic messages."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from groupqueue.core.calls.base import MAX_LISTED_PER_CALL, Reply, ScriptCall, validate_batch_size
+from groupqueue.core.calls.common import (
+    MAX_LISTED_PER_CALL,
+    Reply,
+    ScriptCall,
+    T,
+    decode_status,
+    decode_success,
+    encode_name,
+    validate_batch_size,
+    validate_limit,
+    validate_start,
+)
+from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope
 from groupqueue.core.rate_limits import MAX_DIGITS
+from groupqueue.core.validators import validate_string
 
 
 class TickResult(NamedTuple):
@@ -89,3 +102,24 @@ def ticks(prefix: str, topics: Sequence[str]) -> ScriptCall[LastTicks]:
         return LastTicks(reply[0], tuple(last_ticks))
 
     return ScriptCall("ticks", prefix, (len(topics), *topics), decode, repeatable=True)
+
+
+def agenda(prefix: str, start: int, limit: int, decode: Callable[[Reply], T]) -> ScriptCall[T]:
+    """Read a page of scheduled messages, ordered by due time."""
+    arguments = (validate_start(start), validate_limit(limit))
+    return ScriptCall("agenda", prefix, arguments, decode, repeatable=True)
+
+
+def cancel(prefix: str, message_id: str, *, operation: str = "") -> ScriptCall[str]:
+    """Cancel a scheduled message. The result is a status code, "ok" on success."""
+    validate_string("message_id", message_id)
+    arguments = (encode_name(message_id), operation or new_id())
+    return ScriptCall("cancel", prefix, arguments, decode_status, repeatable=True)
+
+
+def reschedule(prefix: str, message_id: str, due: str) -> ScriptCall[bool]:
+    """Change a message's due time. The result is False if the message isn't scheduled."""
+    validate_string("message_id", message_id)
+    return ScriptCall(
+        "reschedule", prefix, (encode_name(message_id), due), decode_success, repeatable=True
+    )

@@ -1,0 +1,70 @@
+"""Script calls that create, read, redrive and delete dead letters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from groupqueue.core.calls.common import (
+    Argument,
+    Reply,
+    ScriptCall,
+    T,
+    decode_count,
+    decode_status,
+    encode_name,
+    validate_batch_size,
+    validate_limit,
+)
+from groupqueue.core.identifiers import new_id
+from groupqueue.core.validators import validate_string
+
+MAX_REDRIVEN_PER_CALL = 100
+MAX_DROPPED_PER_CALL = 500
+
+
+def skip(prefix: str, group: str, message_id: str, *, operation: str = "") -> ScriptCall[str]:
+    """Move a group's first message to the dead letters.
+
+    The result is "ok" on success, "leased" if a worker holds the message, or "moved" if
+    `message_id` is not the group's first message.
+    """
+    validate_string("message_id", message_id)
+    arguments = (encode_name(group), encode_name(message_id), operation or new_id())
+    return ScriptCall("skip", prefix, arguments, decode_status, repeatable=True)
+
+
+def letters(
+    prefix: str,
+    first: str,
+    last: str,
+    limit: int,
+    *,
+    newest_first: bool,
+    decode: Callable[[Reply], T],
+) -> ScriptCall[T]:
+    """Read the dead letters between two entry ids."""
+    validate_limit(limit)
+    order = "newest" if newest_first else "oldest"
+    return ScriptCall("letters", prefix, (first, last, limit, order), decode, repeatable=True)
+
+
+def redrive(prefix: str, entries: Sequence[str], *, to_tail: bool = False) -> ScriptCall[int]:
+    """Redrive up to 100 dead letters, given oldest first. The result is the number redriven."""
+    validate_batch_size(entries, MAX_REDRIVEN_PER_CALL, "dead letters")
+    arguments: list[Argument] = ["tail" if to_tail else "front", len(entries), *entries]
+    return ScriptCall("redrive", prefix, arguments, decode_count, repeatable=True)
+
+
+def drop(prefix: str, entries: Sequence[str]) -> ScriptCall[int]:
+    """Delete up to 500 dead letters. The result is the number deleted."""
+    validate_batch_size(entries, MAX_DROPPED_PER_CALL, "dead letters")
+    return ScriptCall("drop", prefix, (len(entries), *entries), decode_count, repeatable=True)
+
+
+def trim(prefix: str, *, max_age_ms: int | None, max_count: int | None) -> ScriptCall[int]:
+    """Delete up to 500 dead letters that exceed the retention limits.
+
+    The result is the number deleted.
+    """
+    arguments = tuple("" if limit is None else limit for limit in (max_age_ms, max_count))
+    return ScriptCall("trim", prefix, arguments, decode_count, repeatable=True)

@@ -1,0 +1,200 @@
+"""Script calls that read a shard's state without changing it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Literal, NamedTuple
+
+from groupqueue.core.calls.common import (
+    MAX_LISTED_PER_CALL,
+    Argument,
+    Reply,
+    ScriptCall,
+    T,
+    encode_followed,
+    encode_name,
+    validate_batch_size,
+    validate_limit,
+    validate_start,
+)
+from groupqueue.core.calls.durable import Marker
+
+MAX_GROUPS_LISTED_PER_CALL = 200
+MAX_WORKERS_LISTED_PER_CALL = 200
+MAX_MINUTES_PER_CALL = 120
+MAX_ERRORS_COUNTED_PER_CALL = 10_000
+MAX_LOOKUP_BYTES = 5 * 1024 * 1024
+
+LookupSource = Literal["scheduled", "dead", "history"]
+FIRST_CURSORS: Mapping[LookupSource, bytes] = {"scheduled": b"0", "dead": b"+", "history": b"+inf"}
+ScanSource = Literal["messages", "groups", "dead"]
+
+
+def peek(
+    prefix: str, group: str, start: int, limit: int, decode: Callable[[Reply], T]
+) -> ScriptCall[T]:
+    """Read a page of a group's messages, starting at index `start`."""
+    arguments = (encode_name(group), validate_start(start), validate_limit(limit))
+    return ScriptCall("peek", prefix, arguments, decode, repeatable=True)
+
+
+def explain(
+    prefix: str, group: str, decode: Callable[[Reply], T], holder: str = ""
+) -> ScriptCall[T]:
+    """Read the full state of a group."""
+    return ScriptCall("explain", prefix, (encode_name(group), holder), decode, repeatable=True)
+
+
+def follow(
+    prefix: str, messages: Sequence[tuple[str, str]], decode: Callable[[Reply], T]
+) -> ScriptCall[T]:
+    """Read the status of up to 200 messages, given as (group, id) pairs."""
+    return ScriptCall("follow", prefix, encode_followed(messages), decode, repeatable=True)
+
+
+def inspect(
+    prefix: str,
+    limit: int,
+    decode: Callable[[Reply], T],
+    workers: int = MAX_WORKERS_LISTED_PER_CALL,
+) -> ScriptCall[T]:
+    """Take a snapshot of a shard."""
+    arguments = (validate_limit(limit, MAX_GROUPS_LISTED_PER_CALL), workers)
+    return ScriptCall("inspect", prefix, arguments, decode, repeatable=True)
+
+
+def trend(
+    prefix: str,
+    minutes: int,
+    last: int,
+    decode: Callable[[Reply], T],
+    *,
+    step: int = 1,
+    count_halted: bool = False,
+) -> ScriptCall[T]:
+    """Read per-minute statistics.
+
+    `last` is the final minute to read, counted from the epoch, or 0 for the current minute.
+    `minutes` is the number of rows, each of which covers `step` minutes.
+    """
+    arguments = (validate_limit(minutes, MAX_MINUTES_PER_CALL), last, step, int(count_halted))
+    return ScriptCall("trend", prefix, arguments, decode, repeatable=True)
+
+
+def errors(prefix: str, cursor: str, limit: int, decode: Callable[[Reply], T]) -> ScriptCall[T]:
+    """Read a page of failing groups and their errors."""
+    arguments = (cursor, validate_limit(limit, MAX_ERRORS_COUNTED_PER_CALL))
+    return ScriptCall("errors", prefix, arguments, decode, repeatable=True)
+
+
+def find(
+    prefix: str, source: str, cursor: str, names: int, *, pattern: bytes, text: str, limit: int
+) -> ScriptCall[Any]:
+    """Search a page of group names."""
+    limit = validate_limit(limit, MAX_GROUPS_LISTED_PER_CALL)
+    arguments = (source, cursor, names, pattern, encode_name(text), limit)
+    return ScriptCall("find", prefix, arguments, list, repeatable=True)
+
+
+def locate(
+    prefix: str, source: str, cursor: str, limit: int, *, message_id: str, since_ms: int
+) -> ScriptCall[Any]:
+    """Search one page of `source` for a message id."""
+    arguments = (source, cursor, limit, message_id, since_ms)
+    return ScriptCall("locate", prefix, arguments, list, repeatable=True)
+
+
+def rank(prefix: str, order: str, cursor: str, names: int, limit: int) -> ScriptCall[Any]:
+    """Scan one page of groups and return the top `limit` of them, sorted by `order`.
+
+    `names` is the approximate number of groups to scan.
+    """
+    return ScriptCall("rank", prefix, (order, cursor, names, limit), list, repeatable=True)
+
+
+def describe(prefix: str, groups: Sequence[str]) -> ScriptCall[Any]:
+    """Read the state of up to 200 groups."""
+    validate_batch_size(groups, MAX_GROUPS_LISTED_PER_CALL, "groups")
+    arguments: list[Argument] = [len(groups), *map(encode_name, groups)]
+    return ScriptCall("describe", prefix, arguments, list, repeatable=True)
+
+
+def held(prefix: str, cursor: str, limit: int, decode: Callable[[Reply], T]) -> ScriptCall[T]:
+    """Read a page of paused and halted groups."""
+    arguments = (cursor, validate_limit(limit, MAX_GROUPS_LISTED_PER_CALL))
+    return ScriptCall("held", prefix, arguments, decode, repeatable=True)
+
+
+class SourcePage(NamedTuple):
+    """A page of search results from one source. The last page has an empty cursor."""
+
+    cursor: bytes
+    omitted: int
+    rows: list[Any]
+
+
+class LookupPage(NamedTuple):
+    """A page of results returned by lua/inspection/lookup.lua."""
+
+    now_ms: int
+    oldest_ms: int | None
+    limits: bytes
+    sources: Mapping[LookupSource, SourcePage]
+
+
+def lookup(
+    prefix: str,
+    cursors: Mapping[LookupSource, bytes],
+    *,
+    group: bytes = b"",
+    text: bytes = b"",
+    limit: int = 1,
+    max_bytes: int = MAX_LOOKUP_BYTES,
+) -> ScriptCall[LookupPage]:
+    """Search the next page of each source listed in `cursors`.
+
+    The sources are the scheduled messages, the dead letters and the history.
+    """
+    arguments: list[Argument] = [group, text, limit, max_bytes]
+    arguments += (cursors.get(name, b"") for name in FIRST_CURSORS)
+    return ScriptCall("lookup", prefix, arguments, _decode_lookup, repeatable=True)
+
+
+def sample(prefix: str, size: int, decode: Callable[[Reply], T]) -> ScriptCall[T]:
+    """Read a weighted sample of the messages in a shard's groups."""
+    return ScriptCall("sample", prefix, (size,), decode, repeatable=True)
+
+
+class IdPage(NamedTuple):
+    """A page of message ids returned by lua/inspection/scan_ids.lua."""
+
+    version: bytes
+    ids: list[str]
+    finished: int
+    cursor: str
+
+
+def scan_ids(
+    prefix: str, source: ScanSource, items: Sequence[tuple[str, str]], marker: Marker | None = None
+) -> ScriptCall[IdPage]:
+    """Read one page of message ids. Each entry in `items` is a (group, cursor) pair.
+
+    The call raises ServerUnavailable if the shard lacks the last step of `marker`.
+    """
+    validate_batch_size(items, MAX_LISTED_PER_CALL, "items")
+    parts = (encode_name(part) for item in items for part in item)
+    arguments = (source, len(items), marker.last_step if marker else "", *parts)
+    return ScriptCall("scan_ids", prefix, arguments, _decode_page, repeatable=True)
+
+
+def _decode_lookup(reply: Reply) -> LookupPage:
+    now_ms, oldest_us, limits, *pages = reply
+    sources = dict(zip(FIRST_CURSORS, map(SourcePage._make, pages), strict=True))
+    return LookupPage(now_ms, int(oldest_us[:17]) // 1000 if oldest_us else None, limits, sources)
+
+
+def _decode_page(reply: Reply) -> IdPage:
+    version, ids, finished, cursor = reply
+    Marker.verify(version.decode(errors="replace"))
+    decoded = [message_id.decode(errors="surrogateescape") for message_id in ids]
+    return IdPage(version, decoded, finished, cursor.decode())

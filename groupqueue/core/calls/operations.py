@@ -1,0 +1,246 @@
+"""Script calls for operator actions, bulk jobs and the audit log."""
+
+from __future__ import annotations
+
+import datetime
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from groupqueue.core.calls.common import (
+    Argument,
+    Reply,
+    ScriptCall,
+    T,
+    decode_count,
+    decode_status,
+    decode_success,
+    encode_name,
+    validate_batch_size,
+    validate_limit,
+)
+from groupqueue.core.identifiers import new_id
+from groupqueue.core.rate_limits import format_rate
+from groupqueue.core.text_formatting import to_single_line, truncate_for_storage
+from groupqueue.exceptions import InvalidArgument
+
+MAX_PURGED_PER_CALL = 100
+MAX_TRACKED_PER_CALL = 200
+
+_PURGE_CUTOFF = re.compile(r"\d{1,20}(:\d{1,20}){4}", re.ASCII)
+
+
+def pause(prefix: str, group: str, why: str, *, operation: str = "") -> ScriptCall[bool]:
+    """Pause a group. The result is False if it is already paused or halted."""
+    arguments = (encode_name(group), to_single_line(why), operation or new_id())
+    return ScriptCall("pause", prefix, arguments, decode_success, repeatable=True)
+
+
+def resume(
+    prefix: str, group: str, *, halted_at: datetime.datetime | None = None, operation: str = ""
+) -> ScriptCall[bool]:
+    """Resume a group. The result is False if it is neither paused nor halted.
+
+    If `halted_at` is given, resume the group only if its current halt began at that time.
+    """
+    halted_ms = "" if halted_at is None else round(halted_at.timestamp() * 1000)
+    arguments = (encode_name(group), halted_ms, operation or new_id())
+    return ScriptCall("resume", prefix, arguments, decode_success, repeatable=True)
+
+
+def stop(prefix: str, why: str, *, operation: str = "") -> ScriptCall[bool]:
+    """Stop all deliveries from a shard. The result is False if it is already stopped."""
+    arguments = (to_single_line(why), operation or new_id())
+    return ScriptCall("stop", prefix, arguments, decode_success, repeatable=True)
+
+
+def start(prefix: str, *, operation: str = "") -> ScriptCall[bool]:
+    """Restart deliveries from a shard. The result is False if it isn't stopped."""
+    return ScriptCall("start", prefix, (operation or new_id(),), decode_success, repeatable=True)
+
+
+class RateChange(NamedTuple):
+    """The result of a `rate` call."""
+
+    former: str
+    """The previous rate limit, such as "10/m"."""
+    cursor: str
+    """Cursor for the next page of a concurrent group's in-progress messages; "0" when done."""
+
+
+def rate(
+    prefix: str, group: str, argument: str, cursor: str = "0", *, operation: str = ""
+) -> ScriptCall[RateChange]:
+    """Set the rate limit of a group, or of the queue if `group` is empty."""
+    return ScriptCall(
+        "rate",
+        prefix,
+        (encode_name(group), argument, cursor, operation or new_id()),
+        lambda reply: RateChange(format_rate(reply[0]), reply[1].decode()),
+        repeatable=True,
+    )
+
+
+class TierChange(NamedTuple):
+    """The result of a `set_tier` call."""
+
+    is_known: bool
+    """Whether the group has messages."""
+    cursor: str
+    """Cursor for the next page of a concurrent group's in-progress messages; "0" when done."""
+
+
+def set_tier(prefix: str, group: str, tier: int, cursor: str = "0") -> ScriptCall[TierChange]:
+    """Move a group and its waiting messages to another priority tier.
+
+    A concurrent group's in-progress messages are moved too, one page per call.
+    """
+    arguments = (encode_name(group), tier, cursor)
+    return ScriptCall(
+        "set_tier",
+        prefix,
+        arguments,
+        lambda reply: TierChange(reply[0] == b"ok", reply[1].decode()),
+        repeatable=True,
+    )
+
+
+def release(
+    prefix: str,
+    group: str,
+    token: int | None = None,
+    *,
+    max_token: int | None = None,
+    operation: str = "",
+) -> ScriptCall[bool]:
+    """Release a group's lease.
+
+    The result is False if the group isn't leased or if `token` doesn't match the lease.
+    """
+    arguments = (
+        encode_name(group),
+        "" if token is None else token,
+        "" if max_token is None else max_token,
+        operation or new_id(),
+    )
+    return ScriptCall("release", prefix, arguments, decode_success, repeatable=True)
+
+
+class PurgeResult(NamedTuple):
+    """The number of groups and messages deleted by a purge."""
+
+    groups: int
+    messages: int
+
+
+def purge(prefix: str, groups: Sequence[str]) -> ScriptCall[PurgeResult]:
+    """Delete all messages of up to 100 groups, including leased messages."""
+    validate_batch_size(groups, MAX_PURGED_PER_CALL, "groups")
+    arguments: list[Argument] = [len(groups), *map(encode_name, groups)]
+    return ScriptCall(
+        "purge", prefix, arguments, lambda reply: PurgeResult(*reply), repeatable=True
+    )
+
+
+def retry(prefix: str, group: str, *, operation: str = "") -> ScriptCall[bool]:
+    """Retry a group's first message now, ahead of the other groups in its tier.
+
+    The result is False if the group has nothing to retry.
+    """
+    arguments = (encode_name(group), operation or new_id())
+    return ScriptCall("retry", prefix, arguments, decode_success, repeatable=True)
+
+
+def edit(
+    prefix: str, group: str, message_id: str, old: bytes, new: bytes, *, operation: str = ""
+) -> ScriptCall[str]:
+    """Replace a halted message's body.
+
+    The result is "ok", "not halted", "changed" or "expired".
+    """
+    arguments = (encode_name(group), encode_name(message_id), old, new, operation or new_id())
+    return ScriptCall("edit", prefix, arguments, decode_status, repeatable=True)
+
+
+def purge_upto(prefix: str, group: str, cutoff: str, *, operation: str = "") -> ScriptCall[int]:
+    """Delete a group's messages up to `cutoff`. The result is the number deleted."""
+    if not isinstance(cutoff, str) or not _PURGE_CUTOFF.fullmatch(cutoff):
+        raise InvalidArgument(f"the cutoff must be one returned by explain(), got {cutoff!r}")
+    arguments = (encode_name(group), cutoff, operation or new_id())
+    return ScriptCall("purge_upto", prefix, arguments, decode_count, repeatable=True)
+
+
+def submit(prefix: str, job_id: str, definition: str, upto: str = "") -> ScriptCall[bool]:
+    """Submit a bulk job. The result is False if there are too many unfinished jobs."""
+    return ScriptCall(
+        "submit",
+        prefix,
+        (job_id, definition, upto),
+        lambda reply: reply[0] == b"ok",
+        repeatable=True,
+    )
+
+
+def jobs(prefix: str, job_id: str, cursor: str, decode: Callable[[Reply], T]) -> ScriptCall[T]:
+    """Read a bulk job, or all bulk jobs if `job_id` is empty.
+
+    For a single job, also read a page of the messages whose outcomes it tracks.
+    """
+    return ScriptCall("jobs", prefix, (encode_name(job_id), cursor), decode, repeatable=True)
+
+
+def advance(
+    prefix: str,
+    job_id: str,
+    worker_id: str,
+    *,
+    state: str = "",
+    progress: str = "",
+    error: str = "",
+    messages: Sequence[tuple[str, str]] = (),
+) -> ScriptCall[str]:
+    """Claim a job or record its progress.
+
+    `messages` holds the (group, id) pairs of additional messages whose outcomes the job tracks.
+
+    The result is "ok" if the worker may continue, "taken" if another worker has claimed the job, or
+    "ended" if the job is over.
+    """
+    arguments: list[Argument] = [
+        encode_name(job_id),
+        worker_id,
+        state,
+        progress,
+        truncate_for_storage(error),
+    ]
+    for group, message_id in messages:
+        arguments += (encode_name(message_id), encode_name(group))
+    return ScriptCall("advance", prefix, arguments, decode_status, repeatable=True)
+
+
+def stop_job(prefix: str, job_id: str) -> ScriptCall[bool]:
+    """Stop a job. The result is False if it has already finished or doesn't exist."""
+    call = advance(prefix, job_id, "", state="stopped")
+    return ScriptCall(
+        call.script,
+        prefix,
+        call.arguments,
+        lambda reply: reply[0] == b"ok" or reply[1] == b"stopped",
+        repeatable=True,
+    )
+
+
+def note(prefix: str, fields: Mapping[str, str], *, operation: str = "") -> ScriptCall[bool]:
+    """Append an entry to the audit log."""
+    arguments: list[Argument] = [operation or new_id()]
+    for name, value in fields.items():
+        arguments += (name, truncate_for_storage(value))
+    return ScriptCall("note", prefix, arguments, decode_success, repeatable=True)
+
+
+def actions(
+    prefix: str, target: str, start: str, limit: int, decode: Callable[[Reply], T]
+) -> ScriptCall[T]:
+    """Read a page of the audit log, newest first."""
+    arguments = (truncate_for_storage(target), start, validate_limit(limit))
+    return ScriptCall("actions", prefix, arguments, decode, repeatable=True)

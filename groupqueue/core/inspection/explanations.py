@@ -1,0 +1,181 @@
+"""Explain why a group is or isn't running."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal
+
+from groupqueue.core.calls.common import pairs_to_dict
+from groupqueue.core.inspection.group_status import describe_abandoned_delivery, describe_state
+from groupqueue.core.inspection.snapshot import (
+    GroupState,
+    GroupView,
+    WorkerView,
+    decode_group,
+    decode_int,
+    decode_stop,
+    decode_text,
+    decode_worker,
+    heartbeat_age_seconds,
+)
+from groupqueue.core.messages import MILLISECOND, from_epoch_ms
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Explanation:
+    """A group's state and the reason for it, returned by `Queue.explain()`.
+
+    Attributes:
+        group: The group's details.
+        state: As in `GroupView`, or "empty" if the group has no messages and is neither paused nor
+            halted.
+        reason: A human-readable explanation of the state.
+        groups_ahead: Number of due groups, in any tier, that have waited longer. 0 unless the group
+            is due.
+        groups_above: Number of due groups in higher tiers. 0 unless the group is due.
+        leased_since: When the current lease began, if there is one.
+        holder: The lease holder's `WorkerView.fields`. Empty if the group isn't leased.
+        stopped_since: When the queue was stopped, or None if it is running.
+        stopped_reason: The reason given for stopping the queue.
+        failed_at: When the head last failed, or None if no failure details were recorded.
+        traceback: The end of the traceback of the last failure.
+        abandoned: Workers still handling a delivery whose lease has ended, for example after
+            `Queue.release()`. Their results will be rejected. Each worker's `running` attribute
+            lists only that delivery.
+        shard: The group's shard, or None if the queue isn't sharded.
+        cutoff: A value for `Queue.purge(cutoff=…)` that excludes messages added later.
+        last_token: The shard's latest fencing token. Later leases have greater tokens.
+        halted_id: The id of the halted head, or of a concurrent group's first halted message.
+    """
+
+    group: GroupView
+    state: GroupState | Literal["empty"]
+    reason: str
+    groups_ahead: int
+    groups_above: int
+    leased_since: datetime.datetime | None
+    holder: Mapping[str, str]
+    stopped_since: datetime.datetime | None
+    stopped_reason: str
+    failed_at: datetime.datetime | None = None
+    traceback: str = field(default="", repr=False)
+    abandoned: tuple[WorkerView, ...] = ()
+    shard: int | None = None
+    cutoff: str = ""
+    last_token: int = 0
+    halted_id: str = ""
+
+
+def decode_explanation(reply: Any, shard: int | None = None, registry: Any = None) -> Explanation:
+    """Decode an `explain` reply.
+
+    `registry` is the reply from shard 0, which contains the workers' heartbeats.
+    """
+    fields = pairs_to_dict(reply)
+    now_ms, queue_free_us = fields["now_ms"], fields["queue_free_us"]
+    view = decode_group(fields["group"], now_ms)
+    workers = {
+        worker.id: worker for worker in (decode_worker(row, now_ms) for row in fields["at_it"])
+    }
+    if registry:
+        registry_fields = pairs_to_dict(registry)
+        heartbeat_age = heartbeat_age_seconds(
+            registry_fields["heard_ms"], registry_fields["now_ms"]
+        )
+        view, fields["holder"] = (
+            replace(view, holder_silent_seconds=heartbeat_age),
+            registry_fields["holder"],
+        )
+        # Only the lease holder keeps its entry on the group's shard current. Prefer that entry,
+        # since its timestamps need no clock adjustment.
+        workers = {name: worker for name, worker in workers.items() if name == view.holder}
+        workers |= {
+            worker.id: worker
+            for worker in _decode_remote_workers(registry_fields, now_ms)
+            if worker.id != view.holder
+        }
+    details_ms = decode_int(fields["details"].partition(b" ")[0])
+    stopped_since, stopped_reason = decode_stop(fields["stopped"])
+    reason = describe_state(view)
+    if fields["doomed"]:
+        count, _, head_id = decode_text(fields["doomed"]).partition(" ")
+        reason += (
+            f"; {count} of the group's messages will be dead-lettered along with message {head_id}"
+        )
+    if stopped_since is not None:
+        suffix = f": {stopped_reason}" if stopped_reason else ""
+        scope = "the queue" if shard is None else "its shard"
+        reason = f"{reason}; {scope} is stopped{suffix}"
+    elif view.state == "due" and decode_int(queue_free_us) > now_ms * 1000:
+        wait_seconds = int(queue_free_us) / 1_000_000 - now_ms / 1000
+        reason += (
+            f"; the queue's rate limit blocks deliveries for another {wait_seconds:.1f} seconds"
+        )
+    abandoned = tuple(_find_abandoned(workers.values(), view, details_ms))
+    reason += "".join(map(describe_abandoned_delivery, abandoned))
+    return Explanation(
+        group=view,
+        state=_get_state(view),
+        reason=reason,
+        groups_ahead=fields["ahead"],
+        groups_above=fields["above"],
+        # A fencing token is approximately the server time of the claim, in microseconds.
+        leased_since=None if view.token is None else from_epoch_ms(view.token // 1000),
+        holder={
+            name: decode_text(value) for name, value in pairs_to_dict(fields["holder"]).items()
+        },
+        stopped_since=stopped_since,
+        stopped_reason=stopped_reason,
+        failed_at=from_epoch_ms(details_ms) if details_ms else None,
+        traceback=decode_text(fields["details"].partition(b"\n")[2]),
+        abandoned=abandoned,
+        shard=shard,
+        cutoff=decode_text(fields.get("cutoff", b"")),
+        last_token=decode_int(fields.get("last_token")),
+        halted_id=decode_text(fields.get("halted_id", b""))
+        or (view.head_id if view.state == "halted" else ""),
+    )
+
+
+def _decode_remote_workers(fields: Mapping[str, Any], now_ms: int) -> Iterator[WorkerView]:
+    """Decode workers from another shard's reply, adjusting timestamps to this shard's clock."""
+    clock_offset = (now_ms - fields["now_ms"]) * MILLISECOND
+    for worker in (decode_worker(row, fields["now_ms"]) for row in fields["at_it"]):
+        running = tuple(
+            replace(delivery, since=delivery.since + clock_offset) for delivery in worker.running
+        )
+        yield replace(worker, seen_at=worker.seen_at + clock_offset, running=running)
+
+
+def _find_abandoned(
+    workers: Iterable[WorkerView], view: GroupView, failed_ms: int
+) -> Iterator[WorkerView]:
+    """Yield the workers that are still handling one of the group's messages without a lease.
+
+    Such a delivery is recognised by having started before the group's latest state change.
+    """
+    ended_at = [from_epoch_ms(view.token // 1000)] if view.token else [from_epoch_ms(failed_ms)]
+    if view.state == "due" and view.due_at:
+        ended_at.append(view.due_at)
+    for worker in workers:
+        running = tuple(
+            delivery
+            for delivery in worker.running
+            # Allow for drift between the worker's clock and the server's.
+            if delivery.group == view.group
+            and delivery.since + 0.001 * (worker.seen_at - delivery.since) + MILLISECOND
+            < max(ended_at)
+        )
+        # An older heartbeat may describe a delivery that has since finished.
+        if running and not view.width and worker.seen_at >= max(ended_at):
+            yield replace(worker, running=running)
+
+
+def _get_state(view: GroupView) -> GroupState | Literal["empty"]:
+    if view.held_since is not None:
+        return view.state
+    if view.in_flight:
+        return "leased"
+    return view.state if view.depth or view.started else "empty"
