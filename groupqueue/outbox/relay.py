@@ -38,7 +38,7 @@ log = logging.getLogger("groupqueue.worker")
 RENEWAL_INTERVAL_SECONDS = 1.0
 RETRY_INTERVAL_SECONDS = 0.25
 MAX_POLL_SECONDS = 5.0
-"""The time limit for one poll, so that other databases are not starved."""
+"""The time limit that the polls of all busy outboxes share, so that each is served regularly."""
 # An idle connection might otherwise stay with a former primary indefinitely.
 MAX_CONNECTION_AGE_SECONDS = 60.0
 
@@ -100,7 +100,9 @@ class Relay(ServiceThread):
         self._add_tables()  # A task with `once` may have been imported since the last poll.
         for table in self._tables.values():
             mark_busy()
-            self._has_sent |= table.poll(leader_only=leader_only, if_due=if_due) > 0
+            busy = sum(other.is_busy or other is table for other in self._tables.values())
+            sent = table.poll(leader_only=leader_only, if_due=if_due, share=1 / busy)
+            self._has_sent |= sent > 0
         for connection in connections.all(initialized_only=True):
             if not (leader_only and self._keep_open(connection)):
                 # The next poll reports any error.
@@ -153,6 +155,8 @@ class TableRelay:
         self._has_database_failed = self._is_unconfirmed = False
         self.is_failing = False
         """Whether the last poll failed."""
+        self.is_busy = False
+        """Whether the last poll ran out of time while it was sending or maintaining rows."""
         self.is_pruning = False
         """Whether the last poll ran out of time while it was pruning the inbox."""
 
@@ -166,17 +170,17 @@ class TableRelay:
         """The longest time until the next call to `poll`."""
         return min(self._interval_seconds, RETRY_INTERVAL_SECONDS if self.is_failing else math.inf)
 
-    def poll(self, *, leader_only: bool = True, if_due: bool = False) -> int:
+    def poll(self, *, leader_only: bool = True, if_due: bool = False, share: float = 1) -> int:
         """Send pending rows, restore lost ones, and return how many were sent or restored.
 
         Unless the poll fails, the result is never 0 while lost rows may remain. Errors are
         logged once per outage. With `if_due`, an idle outbox is read once per RELAY_INTERVAL, and
-        the other calls only renew the relay role.
+        the other calls only renew the relay role. All time limits are multiplied by `share`.
         """
         if self.is_failing or not if_due:
             self._next_poll_at = 0.0
         sender, restored = None, self._keeper.restorer.restored
-        self.is_pruning = False
+        self.is_busy = self.is_pruning = False
         try:
             if self._transport is None:
                 self._transport = new_transport(self._queue)
@@ -187,7 +191,7 @@ class TableRelay:
                 cursor=self._cursor,
                 unconfirmed=self._unconfirmed,
             )
-            self._poll(self._transport, sender, leader_only=leader_only)
+            self._poll(self._transport, sender, share, leader_only=leader_only)
         except Exception as error:  # No error may stop the relay; the next poll retries.
             self._has_database_failed = not isinstance(error, GroupQueueError)
             if self._has_database_failed:
@@ -211,8 +215,10 @@ class TableRelay:
         count = sender.sent + sender.kept + self._keeper.restorer.restored - restored
         return count or int(not self.is_failing and self._keeper.has_more)
 
-    def _poll(self, transport: RedisTransport, sender: Sender, *, leader_only: bool) -> None:
-        deadline = time.monotonic() + MAX_POLL_SECONDS
+    def _poll(
+        self, transport: RedisTransport, sender: Sender, share: float, *, leader_only: bool
+    ) -> None:
+        deadline = time.monotonic() + MAX_POLL_SECONDS * share
         # After a database error, don't acquire the relay role until sending succeeds again. A
         # healthy worker can then take over, and this worker still recovers if it is the only one.
         is_leader = not self._has_database_failed and self._acquire_leadership(transport)
@@ -227,26 +233,26 @@ class TableRelay:
             return
         with autocommit(self._using):
             while True:
-                self._run_slice(transport, sender)  # Then the role has to be renewed.
-                has_more = sender.has_more or self._deleted or self._keeper.has_more
-                if time.monotonic() > deadline or not has_more:
+                self._run_slice(transport, sender, share)  # Then the role has to be renewed.
+                self.is_busy = sender.has_more or bool(self._deleted) or self._keeper.has_more
+                if time.monotonic() > deadline or not self.is_busy:
                     break
                 is_leader = is_leader and self._acquire_leadership(transport)
             if is_leader:
                 self._prune(transport, deadline)
         # Blocked groups are retried soon, because their handlers may be about to make room.
-        if not (has_more or sender.has_blocked_groups or self.is_pruning):
+        if not (self.is_busy or sender.has_blocked_groups or self.is_pruning):
             self._next_poll_at = started_at + self._interval_seconds
 
-    def _run_slice(self, transport: RedisTransport, sender: Sender) -> None:
+    def _run_slice(self, transport: RedisTransport, sender: Sender, share: float) -> None:
         failure = None
         try:
-            sender.send_all(RENEWAL_INTERVAL_SECONDS)
+            sender.send_all(RENEWAL_INTERVAL_SECONDS * share)
         except GroupQueueError as error:  # Finished rows must be deleted even if Redis is full.
             failure = error
         if not isinstance(failure, ServerUnavailable) or self._shards.layout.in_use > 1:
             broken = sender.broken_groups
-            self._keeper.run(transport, broken, is_server_tracking=self._is_server_tracking)
+            self._keeper.run(transport, broken, share, is_server_tracking=self._is_server_tracking)
             sender.retry_restored(broken - self._keeper.restorer.broken_groups)
         if failure:
             raise failure

@@ -88,6 +88,26 @@ def test_sweep_keeps_the_rows_that_another_primary_lacks(snapshots) -> None:
     assert count_rows() == (0, 2)
 
 
+def test_sweep_keeps_a_row_that_only_another_primary_has_dead_lettered(snapshots) -> None:
+    [message_id] = publish_range(1)
+    database, prefix = KeptRows("default", "default").database, get_queue().prefix
+
+    def scan_groups_on_another_primary(call: calls.ScriptCall[Any]) -> Any:
+        if call.script != "scan_ids" or call.arguments[0] != "groups":
+            return get_queue().perform(call)
+        saved = snapshots.save()
+        get_queue().perform(calls.dead_letters.skip(prefix, "group", message_id))
+        reply = get_queue().perform(call)
+        snapshots.restore(saved)
+        return reply
+
+    with pytest.raises(ServerUnavailable):
+        calls.run_flow(sweep_shard(prefix, database), scan_groups_on_another_primary, time.sleep)
+    relay()
+
+    assert (payloads(), count_rows()) == ([0], (0, 1))
+
+
 def test_purge_also_deletes_messages_that_are_lost_or_not_yet_kept(
     snapshots, lose, monkeypatch
 ) -> None:

@@ -6,6 +6,8 @@ import datetime
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,7 +22,7 @@ from groupqueue.outbox import queries
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.inbox_pruning import InboxPruner
 from groupqueue.outbox.models import InboxRecord, KeptMessage
-from groupqueue.outbox.relay import TableRelay
+from groupqueue.outbox.relay import Relay, TableRelay
 from groupqueue.outbox.sender import Sender
 from groupqueue.queues import get_queue
 from groupqueue.testing import run_until_empty
@@ -560,6 +562,32 @@ def test_group_that_a_sender_is_waiting_for_is_replayed_once(snapshots, monkeypa
     wait_until(lambda: table.poll() >= 0 and count_rows() == (0, 31), "the last row to be sent")
 
     assert (payloads(), len(pages)) == (list(range(31)), 10)
+
+
+@pytest.mark.usefixtures("small_pages")
+def test_busy_queues_take_turns_before_their_markers_expire(
+    settings, snapshots, monkeypatch
+) -> None:
+    names = ["default", *"abcdefg"]
+    settings.GROUPQUEUE = dict.fromkeys(names, settings.GROUPQUEUE["default"])
+    for queue in names:
+        publish_many((Outgoing("t", number, group="group") for number in range(36)), queue=queue)
+    worker = Relay("relay")
+    worker.catch_up()
+    snapshots.flush()
+    read, turns = KeptRows.read, []
+    monkeypatch.setattr(KeptRows, "read", lambda *args: turns.append(args[0]) or read(*args))
+    clock = SimpleNamespace(monotonic=lambda: len(turns) / 2)  # Each page takes half a second.
+    for module in ("relay", "sliced_flows", "durable.keeper"):
+        monkeypatch.setattr(f"groupqueue.outbox.{module}.time", clock)
+
+    while worker.catch_up():
+        pass
+
+    assert {len(get_queue(name).peek("group", limit=50).messages) for name in names} == {36}
+    for rows in set(turns):
+        seconds = [number / 2 for number, other in enumerate(turns) if other is rows]
+        assert max(later - earlier for earlier, later in pairwise(seconds)) < 30
 
 
 def test_finished_rows_are_deleted_while_redis_is_full(default_client) -> None:

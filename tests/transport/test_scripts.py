@@ -675,7 +675,6 @@ def test_only_scripts_that_add_messages_are_rejected_when_redis_is_out_of_memory
             "lookup",
             "sample",
             "move_status",
-            "scan_ids",
             "peek",
             "rank",
             "result",

@@ -21,15 +21,13 @@ ACTION_SCRIPTS = frozenset(
 
 
 class Marker:
-    """Numbers the calls of a sequence, so that a shard can tell if it has lost an earlier one."""
+    """Numbers the calls of a sequence, so that a shard can tell if it has lost an earlier one.
+
+    A step that reads is never retried: two primaries could record it, but only one would reply.
+    """
 
     def __init__(self) -> None:
         self._id, self._step = new_id(), 0
-
-    @property
-    def last_step(self) -> str:
-        """The argument with which a read-only call verifies that the shard has every step."""
-        return f"{self._id} {self._step}"
 
     def advance(self) -> tuple[str, int]:
         """Return the arguments that identify the next call."""
@@ -186,7 +184,7 @@ def scan_kept(
         return KeptIds("ok", reply[1].decode(), messages, *reply[3:])
 
     arguments = (*marker.advance(), database, cursor, " ".join(ids))
-    return ScriptCall("scan_kept", prefix, arguments, decode, repeatable=True, patient=False)
+    return ScriptCall("scan_kept", prefix, arguments, decode, repeatable=False, patient=False)
 
 
 def finish_kept(

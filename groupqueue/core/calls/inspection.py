@@ -179,12 +179,13 @@ def scan_ids(
 ) -> ScriptCall[IdPage]:
     """Read one page of message ids. Each entry in `items` is a (group, cursor) pair.
 
-    The call raises ServerUnavailable if the shard lacks the last step of `marker`.
+    With `marker`, the call is the sequence's next step, and raises ServerUnavailable after a loss.
     """
     validate_batch_size(items, MAX_LISTED_PER_CALL, "items")
     parts = (encode_name(part) for item in items for part in item)
-    arguments = (source, len(items), marker.last_step if marker else "", *parts)
-    return ScriptCall("scan_ids", prefix, arguments, _decode_page, repeatable=True)
+    step = "{} {}".format(*marker.advance()) if marker else ""
+    arguments = (source, len(items), step, *parts)
+    return ScriptCall("scan_ids", prefix, arguments, _decode_page, repeatable=not marker)
 
 
 def _decode_lookup(reply: Reply) -> LookupPage:

@@ -50,8 +50,6 @@ def find_stored(
             page = yield calls.inspection.scan_ids(
                 prefix, source, items[: calls.common.MAX_LISTED_PER_CALL], marker
             )
-            if marker:
-                Marker.verify((yield calls.durable.mark(prefix, marker)))
             if version not in (None, page.version):
                 return None
             version = page.version

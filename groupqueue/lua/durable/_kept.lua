@@ -181,8 +181,10 @@ local function forget_kept(shard, database, ids)
   for index, value in ipairs(redis.call("HMGET", kept, unpack(ids))) do
     if value then
       members[#members + 1], members[#members + 2] = expires_ms, ids[index]
-      local _, group = parse_kept(ids[index], value)
-      if shard.move then mark_for_migration(shard, group, "relayed " .. ids[index] .. database) end
+      if shard.move then
+        local _, group = parse_kept(ids[index], value)
+        mark_for_migration(shard, group, "relayed " .. ids[index] .. database)
+      end
     end
   end
   if members[1] then redis.call("ZADD", shard.prefix .. ":relayed:" .. database, unpack(members)) end

@@ -1,29 +1,30 @@
 -- scan_ids: read the ids of stored messages, one page per call; see core/inspection/message_existence.py.
--- FLAGS no-writes
+-- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] source  messages | groups | dead
 -- ARGV[2] count   integer  number of items, 1..500
--- ARGV[3] marker  string   "<id> <step>" that the shard must have, or ""; see advance_marker in durable/_kept.lua
+-- ARGV[3] marker  string   "<id> <step>" to record, or ""; see advance_marker in durable/_kept.lua
 -- then per item: group, cursor
 -- Reply {version, {id, …}, items finished, cursor of the next item or ""}; the version changes with every redrive
 --   and every step of resharding, and is "lost" if the marker is missing. The cursor depends on the source:
 --   messages: an id, which is returned if the message is scheduled or in a subgroup
 --   groups: how many messages at the front of the list are unread, or "" for all; lists are read backwards
 --   dead: the last entry that was read, or "" for none; the group is ignored
--- Invariants: read-only. A call stops after about 2,000 messages or 4 MB.
+-- Invariants: only the marker is written. A call stops after about 2,000 messages or 4 MB.
 --@include open_shard
 --@include reset_read_budget
 --@include format_int
 --@include get_scan_version
 --@include try_read
 --@include get_lease_name
+--@lazy advance_marker
 local PAGE_SIZE = 32
 
 local source, count = ARGV[1], tonumber(ARGV[2])
 local marker, step = string.match(ARGV[3], "^(%S+) (%d+)$")
 local shard = open_shard(KEYS[1], { "paused", "dead", "scheduled:data" })
 local prefix, ids = shard.prefix, {}
-if marker and try_read("GET", prefix .. ":marker:" .. marker) ~= step then return { "lost", ids, 0, "" } end
+if marker and not advance_marker(shard, marker, tonumber(step)) then return { "lost", ids, 0, "" } end
 reset_read_budget(shard)
 
 local function collect(element)

@@ -37,16 +37,15 @@ def apply_journal(rows: KeptRows, prefix: str) -> Flow[Applied]:
 def _apply(rows: KeptRows, changes: Sequence[Change]) -> set[str]:
     """Apply changes, except those of pending rows, whose ids are returned."""
     finished = {change.message_id for change in changes if change.kind == FINISHED}
+    others = [change for change in changes if change.kind != FINISHED]
     # Look here first: a row that is no longer pending has been kept, and can't be kept later.
-    pending = rows.find_pending({change.message_id for change in changes})
+    pending = rows.find_pending(finished.union(change.message_id for change in others))
     if keys := [pending.pop(message_id) for message_id in finished.intersection(pending)]:
         envelopes = queries.read_headers(rows.using, keys)
         if queries.delete_keys(rows.using, keys):  # Its sender only signals after keeping a row.
             send_published_signals(rows.config.name, list(envelopes.values()), ())
-    for change in changes:
-        if change.kind != FINISHED and not (
-            change.message_id in finished or change.message_id in pending
-        ):
+    for change in others:
+        if change.message_id not in finished and change.message_id not in pending:
             _update(rows, change)
     rows.delete(finished)
     return set(pending)

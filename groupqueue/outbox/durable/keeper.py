@@ -51,9 +51,14 @@ class Keeper:
         return any(flow.is_suspended for flow in self._flows)
 
     def run(
-        self, transport: RedisTransport, broken_groups: set[str], *, is_server_tracking: bool
+        self,
+        transport: RedisTransport,
+        broken_groups: set[str],
+        share: float,
+        *,
+        is_server_tracking: bool,
     ) -> None:
-        """Do a slice of each kind of work.
+        """Do each kind of work for `share` times SLICE_SECONDS.
 
         `broken_groups` are those that a sender found to be incomplete but couldn't restore.
         `is_server_tracking` is whether any shard has the ids of kept rows.
@@ -63,7 +68,7 @@ class Keeper:
         failure = None
         for flow in self._flows:
             try:
-                flow.run(transport, time.monotonic() + SLICE_SECONDS)
+                flow.run(transport, time.monotonic() + SLICE_SECONDS * share)
             except GroupQueueError as error:  # The other flows may still serve other shards.
                 failure = failure or error
         if not self.has_more:
