@@ -10,13 +10,12 @@ import argparse
 import contextlib
 import json
 import sys
-import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from benchmarks.metrics import BODY, VISIBILITY_SECONDS, drain
-from benchmarks.server import Meter, Server
+from benchmarks.server import Meter, Server, running_server
 from benchmarks.workloads.costs import COUNTED_WORKLOADS, count_costs
 from benchmarks.workloads.measurement import temporary_database
 from groupqueue.core.messages import Envelope, EnvelopeOptions
@@ -84,10 +83,7 @@ def compare(baseline: Mapping[str, Any], current: Mapping[str, Any]) -> tuple[li
 
 def count_all() -> Costs:
     """Start temporary servers and count the resources used by each operation and workload."""
-    with (
-        tempfile.TemporaryDirectory(prefix="groupqueue-guard-") as folder,
-        Server("valkey", "tcp", Path(folder)) as server,
-    ):
+    with running_server() as server:
         costs = {name: _count(server, setup, work) for name, (setup, work) in OPERATIONS.items()}
         return costs | _count_workloads(server)
 

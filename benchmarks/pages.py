@@ -11,21 +11,17 @@ import argparse
 import os
 import statistics
 import sys
-import tempfile
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from pathlib import Path
 
-import django
-from django.conf import settings  # noqa: TID251 - changed before groupqueue reads them
 from django.contrib.auth import get_user_model
 from django.core.management import call_command
 from django.test import Client
 from django.urls import reverse
 
-from benchmarks.server import Server, add_server_options
+from benchmarks.server import add_server_options, temporary_server
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id
@@ -52,18 +48,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     add_server_options(parser)
     options = parser.parse_args(arguments)
-    with (
-        tempfile.TemporaryDirectory(prefix="groupqueue-benchmark-") as folder,
-        Server(options.server, options.connect, Path(folder)) as server,
-    ):
-        os.environ |= {
-            "DJANGO_SETTINGS_MODULE": "tests.browser.settings",
-            "SHOP_DIRECTORY": folder,
-            "SHOP_REDIS": server.url(),
-            "SHOP_SHARDS": str(options.shards),
-        }
-        settings.GROUPQUEUE["default"]["HISTORY"] = {"count": GROUPS}
-        django.setup()
+    os.environ["GROUPQUEUE_BENCHMARK_ADMIN"] = "1"
+    os.environ["GROUPQUEUE_BENCHMARK_SHARDS"] = str(options.shards)
+    with temporary_server(options.server, options.connect):
         _fill(options.scale, options.workers)
         missed = 0
         print(f"{'page':80} {'ms':>4} {'round trips':>11}")

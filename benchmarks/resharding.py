@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import tempfile
 import time
-from pathlib import Path
 from typing import Any
 
-import redis
-
+from benchmarks.server import running_server
 from groupqueue import RedisTransport
 from groupqueue.core import calls
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope
 from groupqueue.core.operations.resharding import Resharding
 from groupqueue.core.shard_router import Batch, Shards
-from support.servers import start_server
 
 GROUPS, GROUP_DEPTH, BODY = 100_000, 10, b"x" * 200
 
@@ -45,9 +41,5 @@ def measure(transport: RedisTransport) -> None:
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as directory:
-        server = start_server("valkey", Path(directory))
-        try:
-            measure(RedisTransport(redis.Redis.from_url(server.url), "gq:{default:0}"))
-        finally:
-            server.stop()
+    with running_server() as server:
+        measure(RedisTransport(server.client(), "gq:{default:0}"))

@@ -5,26 +5,19 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-import shutil
 import signal
-import socket
-import subprocess
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Literal, NamedTuple, Self
+from typing import Literal, NamedTuple
 
 import django
 import redis
 
-from groupqueue.transport.embedded import server_binary
+from support.servers import KINDS, Kind, start_server
 
-Kind = Literal["valkey", "redis"]
 SocketType = Literal["tcp", "unix"]
 
-START_SECONDS = 20.0
-STOP_SECONDS = 10.0
 # Clients send only these commands. All others are attributed to scripts.
 SENT_BY_CLIENTS = ("evalsha", "eval", "blpop")
 # Connection and measurement commands are excluded from the counts.
@@ -33,18 +26,28 @@ NOT_COUNTED = ("client", "config", "flushdb", "hello", "info", "ping", "script",
 
 def add_server_options(parser: argparse.ArgumentParser) -> None:
     """Add the `--server` and `--connect` options."""
-    parser.add_argument("--server", choices=("valkey", "redis"), default="valkey")
+    parser.add_argument("--server", choices=KINDS, default="valkey")
     parser.add_argument("--connect", choices=("tcp", "unix"), default="tcp")
 
 
 @contextlib.contextmanager
+def running_server(kind: Kind = "valkey", socket_type: SocketType = "tcp") -> Iterator[Server]:
+    """Run a server without persistence."""
+    with tempfile.TemporaryDirectory(prefix="groupqueue-benchmark-") as folder:
+        socket = Path(folder, "server.sock") if socket_type == "unix" else None
+        options = ["--appendonly", "no", *(["--unixsocket", str(socket)] if socket else [])]
+        process = start_server(kind, Path(folder), extra_args=options)
+        try:
+            yield Server(process.port, socket)
+        finally:
+            process.kill()
+
+
+@contextlib.contextmanager
 def temporary_server(kind: Kind, socket_type: SocketType) -> Iterator[Server]:
-    """Run a temporary server and set up Django to use it."""
+    """Run a server and set up Django to use it."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with (
-        tempfile.TemporaryDirectory(prefix="groupqueue-benchmark-") as folder,
-        Server(kind, socket_type, Path(folder)) as server,
-    ):
+    with running_server(kind, socket_type) as server:
         os.environ["GROUPQUEUE_BENCHMARK_URL"] = server.url()
         os.environ["DJANGO_SETTINGS_MODULE"] = "benchmarks.settings"
         django.setup()
@@ -71,34 +74,16 @@ class ServerCost(NamedTuple):
         }
 
 
-class Server:
-    """A dedicated server process without persistence."""
+class Server(NamedTuple):
+    """A running server without persistence, and the way in which clients connect to it."""
 
-    def __init__(self, kind: Kind, socket_type: SocketType, directory: Path) -> None:
-        self.socket_type = socket_type
-        self._port = _free_port() if socket_type == "tcp" else 0
-        self._socket = directory / "server.sock"
-        self._log = directory / "server.log"
-        with self._log.open("wb") as log:
-            self._process = subprocess.Popen(
-                [_binary(kind), *self._options(directory)],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                # Only the benchmark should receive Ctrl-C. It then stops the server.
-                start_new_session=True,
-                env={**os.environ, "LC_ALL": "C"},
-            )
-        try:
-            self._wait_until_up()
-        except BaseException:
-            self.stop()
-            raise
+    port: int
+    socket: Path | None
 
     def url(self, database: int = 0) -> str:
-        if self.socket_type == "unix":
-            return f"unix://{self._socket}?db={database}"
-        return f"redis://127.0.0.1:{self._port}/{database}"
+        if self.socket:
+            return f"unix://{self.socket}?db={database}"
+        return f"redis://127.0.0.1:{self.port}/{database}"
 
     def describe(self) -> dict[str, str]:
         """Return the server's name, version and configuration."""
@@ -108,53 +93,13 @@ class Server:
         return {
             "name": "Valkey" if is_valkey else "Redis",
             "version": str(info["valkey_version" if is_valkey else "redis_version"]),
-            "reach": "unix socket" if self.socket_type == "unix" else "loopback TCP",
+            "reach": "unix socket" if self.socket else "loopback TCP",
             "persistence": "none",
         }
 
     def client(self, database: int = 0) -> redis.Redis:
         """Return a redis-py client for this server."""
         return redis.Redis.from_url(self.url(database))
-
-    def stop(self) -> None:
-        """Stop the server, killing it if it does not exit in time."""
-        self._process.terminate()
-        try:
-            self._process.wait(STOP_SECONDS)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.stop()
-
-    def _options(self, directory: Path) -> list[str]:
-        options = {
-            "port": str(self._port),
-            "bind": "127.0.0.1",
-            "dir": str(directory),
-            "save": "",
-            "appendonly": "no",
-        }
-        if self.socket_type == "unix":
-            options |= {"unixsocket": str(self._socket), "unixsocketperm": "600"}
-        return [arg for name, value in options.items() for arg in (f"--{name}", value)]
-
-    def _wait_until_up(self) -> None:
-        deadline = time.monotonic() + START_SECONDS
-        with self.client() as client:
-            while True:
-                with contextlib.suppress(redis.RedisError):
-                    client.ping()
-                    return
-                if self._process.poll() is not None or time.monotonic() > deadline:
-                    raise RuntimeError(
-                        f"the benchmark's server did not start:\n{self._log.read_text()}"
-                    )
-                time.sleep(0.02)
 
 
 class Meter:
@@ -184,18 +129,3 @@ class Meter:
             name = key.removeprefix("cmdstat_")
             if name.partition("|")[0] not in NOT_COUNTED:
                 yield name, stats
-
-
-def _binary(kind: Kind) -> str:
-    if kind == "valkey":
-        return str(server_binary())
-    path = shutil.which("redis-server")
-    if path is None:
-        raise FileNotFoundError("--server redis requires redis-server on the PATH")
-    return path
-
-
-def _free_port() -> int:
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return int(listener.getsockname()[1])

@@ -23,3 +23,30 @@ GROUPQUEUE = {
 if os.environ.get("GROUPQUEUE_BENCHMARK_TASKS"):
     INSTALLED_APPS += [] if find_spec("django.tasks") else ["django_tasks"]
     TASKS = {"default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend"}}
+
+if os.environ.get("GROUPQUEUE_BENCHMARK_ADMIN"):
+    _CONTRIB = ("contenttypes", "auth", "sessions", "messages", "admin")
+    INSTALLED_APPS += [*(f"django.contrib.{name}" for name in _CONTRIB), "groupqueue.outbox"]
+    ALLOWED_HOSTS = ["127.0.0.1"]
+    ROOT_URLCONF = "benchmarks.urls"
+    STATIC_URL = "static/"
+    MIDDLEWARE = [
+        "django.contrib.sessions.middleware.SessionMiddleware",
+        "django.middleware.csrf.CsrfViewMiddleware",
+        "django.contrib.auth.middleware.AuthenticationMiddleware",
+        "django.contrib.messages.middleware.MessageMiddleware",
+    ]
+    _PROCESSORS = [
+        "django.template.context_processors.request",
+        "django.contrib.auth.context_processors.auth",
+        "django.contrib.messages.context_processors.messages",
+    ]
+    TEMPLATES = [
+        {
+            "BACKEND": "django.template.backends.django.DjangoTemplates",
+            "APP_DIRS": True,
+            "OPTIONS": {"context_processors": _PROCESSORS},
+        }
+    ]
+    GROUPQUEUE["default"]["HISTORY"] = {"count": 100_000}
+    GROUPQUEUE["mail"] = {"CONNECTION": GROUPQUEUE["default"]["CONNECTION"], "OUTBOX": True}

@@ -12,10 +12,10 @@ from benchmarks.metrics import MESSAGES_PER_SECOND, Bench, Reading
 from benchmarks.peers.base_program import Job
 from benchmarks.peers.environments import Environment
 from benchmarks.peers.processes import running
-from benchmarks.workloads import latency
 from benchmarks.workloads.catalogue import BATCH_SIZE, WORKLOADS, Workload
 from benchmarks.workloads.project import get_environment
 from support.databases import PostgreSQL
+from support.proxy import Proxy
 
 TIMEOUT_SECONDS = 120.0
 # Measure between these fractions of the backlog, to exclude worker startup and idle time.
@@ -46,7 +46,9 @@ def measure(
     with contextlib.ExitStack() as stack:
         url = job.url
         if workload.latency_seconds:
-            url = stack.enter_context(latency.delayed(url, workload.latency_seconds))
+            proxy = stack.enter_context(Proxy(bench.server.port, raw=True))
+            proxy.delay(workload.latency_seconds, ["requests"])
+            url = proxy.url
         result = run_program(environment, job._replace(role="work", url=url))
     name, messages = workload.name, result["messages"]
     rate = messages / result["seconds"]

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import redis
 
 from proof.event_log import Recorder
-from proof.soak.proxy import Direction
 from proof.soak.system import System
+from support.proxy import Direction
 from support.servers import guardian
 
 # Time between faults. It is reduced for short runs.
@@ -205,7 +205,7 @@ def _stop_worker(system: System, rng: random.Random, _: float) -> Iterator[dict[
 
 @contextlib.contextmanager
 def _cut_connections(system: System, *_: Any) -> Iterator[dict[str, Any]]:
-    count = system.proxy.cut()
+    count = system.proxy.disconnect(reset=True)
     if not count:
         raise NoTarget("no client is connected")
     yield {"connections": count}

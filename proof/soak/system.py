@@ -15,7 +15,7 @@ from groupqueue.transport.redis import RedisTransport
 from proof.event_log import has_succeeded
 from proof.soak.config import RunConfig
 from proof.soak.processes import Processes
-from proof.soak.proxy import Proxy
+from support.proxy import Proxy
 from support.servers import Kind, Server, start_server, wait_until
 
 SERVER_OPTIONS = (
@@ -41,7 +41,7 @@ class System:
         self._failed_over_ns = 0
         self.prefix = shard_prefix(config.queue)
         self.server = self._new_server()
-        self.proxy = Proxy(self.server.port)
+        self.proxy = Proxy(self.server.port, raw=True)
         self.config = replace(config, url=self.proxy.url)
         self.config.write()
         self.processes = Processes(self.config)
@@ -92,7 +92,8 @@ class System:
         self._replication.close()
         self.server, self._replica, self._replication = new, None, None
         self.send_command("REPLICAOF", "NO", "ONE")
-        self.proxy.redirect(new.port)
+        self.proxy.redirect_to(new.port)
+        self.proxy.disconnect(reset=True)
         shutil.rmtree(old.directory)
         self._add_replica()
         self._failed_over_ns = time.time_ns()
@@ -121,7 +122,7 @@ class System:
         return start_server(self._kind, directory, extra_args=(*SERVER_OPTIONS, *options))
 
     def _add_replica(self) -> None:
-        self._replication = Proxy(self.server.port)
+        self._replication = Proxy(self.server.port, raw=True)
         primary = f"127.0.0.1 {self._replication.port}"
         self._replica = self._new_server("--replicaof", *primary.split())
 

@@ -20,7 +20,7 @@ from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.execution import database_connections, executor
-from proof.soak.proxy import Proxy
+from support.proxy import Proxy
 from support.servers import wait_until
 from tests.outbox.test_durations import unsent
 from tests.outbox.test_exactly_once import claim, work
@@ -46,7 +46,7 @@ SHOW_IDLE_TIMEOUT = "SHOW idle_in_transaction_session_timeout"
 def proxy(database: Database) -> Iterator[Proxy]:  # noqa: F811
     """A proxy between Django and the database."""
     connection.close()
-    with contextlib.closing(Proxy(int(connection.settings_dict["PORT"]))) as proxy:
+    with Proxy(int(connection.settings_dict["PORT"]), raw=True) as proxy:
         connection.settings_dict["PORT"] = proxy.port
         yield proxy
         connection.close()

@@ -33,7 +33,7 @@ django.setup()
 
 def publish() -> None:
     if "tasks" in OPTIONS:
-        from benchmarks.tasks import handle_peer_task  # noqa: PLC0415 - requires TASKS
+        from benchmarks.peer_task import handle_peer_task  # noqa: PLC0415 - requires TASKS
 
         for group, payload in base_program.iter_messages():
             handle_peer_task.enqueue(group, payload)

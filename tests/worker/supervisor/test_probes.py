@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import socket
@@ -12,7 +11,7 @@ from typing import NamedTuple
 
 import pytest
 
-from proof.soak.proxy import Proxy
+from support.proxy import Proxy
 from support.servers import Server, free_port
 from tests.worker.harness import WorkerHarness
 from tests.worker.traces import wait_until
@@ -73,18 +72,20 @@ def test_busy_worker_fails_readiness_probe_while_cut_off_from_redis(harness: Wor
     }
     harness.configure(VISIBILITY_TIMEOUT=3600)
     port = harness.client.connection_pool.connection_kwargs["port"]
-    with contextlib.closing(Proxy(port)) as proxy:
+    with Proxy(port, raw=True) as proxy:
         harness.connect_workers_via(proxy.url)
         harness.publish("gate", "g1")
         worker = HttpWorker(harness, "--concurrency", 1)
         harness.traces.wait_for("started")
         worker.wait_for("/readyz", 200)
 
-        proxy.redirect(free_port())
+        proxy.redirect_to(free_port())
+        proxy.disconnect()
         worker.wait_for("/readyz", 503, f"server for {harness.queue}")
         assert worker.get("/healthz").status == 200
 
-        proxy.redirect(port)
+        proxy.redirect_to(port)
+        proxy.disconnect()
         worker.wait_for("/readyz", 200)
         harness.open_gate()
         worker.worker.signal()

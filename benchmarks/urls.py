@@ -1,0 +1,6 @@
+"""URLconf for the benchmark of the admin pages."""
+
+from django.contrib import admin
+from django.urls import path
+
+urlpatterns = [path("admin/", admin.site.urls)]
