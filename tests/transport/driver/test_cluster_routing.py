@@ -23,9 +23,9 @@ from groupqueue import (
     RedisTransport,
     apublish,
     conf,
-    key_prefix_for_tests,
     publish,
 )
+from groupqueue.common import key_prefix_for_tests
 from groupqueue.core import calls
 from groupqueue.exceptions import ConfigurationError, ServerRefused, ServerUnavailable
 from groupqueue.transport import cleanup_after_tests, connections
