@@ -51,6 +51,15 @@ assert page.status_code == 200
 print("acknowledged" in page.content.decode().lower())
 """
 
+PUBLISH_BYTES = """
+from groupqueue import handler
+from groupqueue.testing import run_until_empty
+
+show = handler("images.show")(lambda delivery: print(delivery.payload, dict(delivery.headers)))
+show.publish(b"PNG", group=None, headers={"source": "camera"})
+run_until_empty()
+"""
+
 DEPOSIT_TEN_TIMES = """
 from shop.handlers import deposit
 from shop.models import Account
@@ -172,6 +181,15 @@ def test_publishing_examples_store_the_expected_messages(
     assert topics("order-18") == ["orders.paid"]
 
 
+def test_codec_example_delivers_bytes(project: Project):
+    project.create()
+    project.write(*blocks(section(DOCS / "how-to/publishing.md", "Custom codecs"), "python"))
+
+    output = project.shell(PUBLISH_BYTES)
+
+    assert output.strip() == "b'PNG' {'source': 'camera'}"
+
+
 def test_handler_examples_register_the_expected_topics(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(handlers, "_handlers", {})
 
@@ -181,8 +199,6 @@ def test_handler_examples_register_the_expected_topics(monkeypatch: pytest.Monke
     assert set(handlers.registered()) == {
         "books.build",
         "cards.charge",
-        "devices.reported",
-        "meters.read",
         "orders.paid",
         "partners.notified",
         "payments.due",
@@ -217,12 +233,14 @@ def test_installation_steps_start_a_worker(
     text = (DOCS / "installation.md").read_text()
     assert "redis://localhost:6379/0" in text
     text = text.replace("redis://localhost:6379/0", default_server.url)
-    migrate, worker = blocks(text, "sh")[1].text.splitlines()
+    _, first_queue, second_queue = blocks(text, "sh")
+    migrate, worker = first_queue.text.splitlines()
     project.run("django-admin startproject mysite .")
     project.write(*blocks(text, "python"))
 
     project.run(migrate)
     project.run(worker, "--burst")
+    project.run(second_queue.text, "--burst")
 
 
 def test_operations_examples_produce_the_expected_output(
