@@ -157,5 +157,5 @@ def _to_json_value(value: Any) -> Any:
     if isinstance(value, datetime.datetime):
         return value.isoformat(timespec="milliseconds")
     if isinstance(value, tuple):
-        return [to_dict(item) for item in value]
+        return [item if isinstance(item, str) else to_dict(item) for item in value]
     return dict(value) if isinstance(value, Mapping) else value

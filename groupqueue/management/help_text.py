@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from django.core.management.base import DjangoHelpFormatter
 
 SECTIONS = {
-    "Monitor a queue": ("stats", "watch", "groups", "topics", "errors", "log"),
+    "Monitor a queue": ("stats", "watch", "workers", "groups", "topics", "errors", "log"),
     "Inspect groups and messages": ("find", "explain", "peek", "history"),
     "Manage groups": ("pause", "resume", "retry", "edit", "skip", "release", "set-tier", "purge"),
     "Manage dead letters and bulk jobs": ("dead", "redrive", "drop", "jobs", "stop-job"),

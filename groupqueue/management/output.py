@@ -63,7 +63,7 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[Cell]], *, empty: str 
         max(_width(name), *(_width(row[index]) for row in texts))
         for index, name in enumerate(columns)
     ]
-    is_number = [isinstance(cell, int) for cell in rows[0]]
+    is_number = [any(isinstance(cell, int) for cell in cells) for cells in zip(*rows, strict=True)]
 
     def format_row(cells: Sequence[str]) -> str:
         padded = (

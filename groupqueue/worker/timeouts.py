@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from traceback import FrameSummary
+from types import FrameType
 
 from groupqueue import integrations
 from groupqueue.core import calls
@@ -98,8 +100,24 @@ def restore(blame: calls.worker.Blame) -> HandlerTimeout:
 
 def get_thread_stack(thread: int) -> list[FrameSummary]:
     """Return the stack of a thread of this process, outermost frame first."""
-    frame = sys._current_frames().get(thread)
-    return list(traceback.extract_stack(frame)) if frame else []
+    # Before Python 3.11.9, a garbage collection inside `_current_frames()` can deadlock.
+    should_pause = sys.version_info < (3, 11, 9) and gc.isenabled()
+    if should_pause:
+        gc.disable()
+    try:
+        frame = sys._current_frames().get(thread)
+    finally:
+        if should_pause:
+            gc.enable()
+    return summarize_frames(traceback.walk_stack(frame))[::-1] if frame else []
+
+
+def summarize_frames(frames: Iterable[tuple[FrameType, int]]) -> list[FrameSummary]:
+    """Summarise frames and their line numbers without reading the source files."""
+    return [
+        FrameSummary(frame.f_code.co_filename, line, frame.f_code.co_name, lookup_line=False)
+        for frame, line in frames
+    ]
 
 
 def get_group(entry: Entry) -> str:

@@ -110,7 +110,7 @@ class Watchdog(ServiceThread):
 
     def _report(self, call: HandlerCall) -> None:
         if call.handler.is_async:
-            frames = self._loop.get_stack(call)
+            frames = self._loop.get_stack_reader()(call)
             next_step = f"cancelling it unless it ends within {GRACE_SECONDS:g} s"
         else:
             frames = timeouts.get_thread_stack(call.thread)

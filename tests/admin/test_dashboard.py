@@ -229,7 +229,6 @@ def test_worker_list_flags_stale_heartbeat(
     }
 
     alive = {column: cell.text for column, cell in rows["web-1:a"].items()}
-    assert alive["Name"] == "mail"
     assert alive["Host"] == "web-1"
     assert alive["Process"] == "4711"
     assert alive["Queues"] == "default,invoices"
@@ -238,7 +237,8 @@ def test_worker_list_flags_stale_heartbeat(
     assert alive["Processed"] == "12,345"
     assert alive["Failed"] == "3"
     assert alive["Last heartbeat"].endswith("ago")
-    assert rows["web-1:b"]["Last heartbeat"].text.startswith("no heartbeat for 1 min")
+    assert rows["web-1:b"]["State"].text == "unresponsive"
+    assert rows["web-1:b"]["Last heartbeat"].text.startswith("1 min")
 
 
 def test_worker_with_missing_fields_is_listed(viewer: Client, shard: RedisTransport) -> None:

@@ -20,6 +20,7 @@ from django.core.management import call_command  # noqa: E402
 from groupqueue import Outgoing, get_queue, publish, publish_many  # noqa: E402
 from groupqueue.actions import bulk  # noqa: E402
 from groupqueue.core import calls  # noqa: E402
+from groupqueue.core.inspection.running_calls import RunningCall, StackFrame, encode_report  # noqa: E402
 from groupqueue.core.operations.halted_group_search import HaltFilter  # noqa: E402
 from groupqueue.management.base import get_action_context  # noqa: E402
 
@@ -75,7 +76,23 @@ def _fill_remaining_pages() -> None:
     publish("stock.sync", {}, group="order-1000000", priority=4)
     queue = get_queue()
     fields = {"host": "worker-7c9f8d6b5-x2x4q.eu-west-1.example.com", "pid": 4242}
-    queue.perform(calls.worker.heartbeat(queue.prefix, "killed", fields, kept_ms=60_000))
+    stack = (
+        StackFrame("/srv/shop/orders/handlers.py", 41, "charge"),
+        StackFrame("/usr/lib/python3/ssl.py", 1134, "read"),
+    )
+    call = RunningCall(
+        topic="orders.paid",
+        name="orders.paid",
+        groups=("order-17", "order-18"),
+        group_count=2,
+        messages=2,
+        seconds=2700,
+        stack=stack,
+    )
+    report = (1, encode_report([call]))
+    queue.perform(
+        calls.worker.heartbeat(queue.prefix, "killed", fields, kept_ms=60_000, report=report)
+    )
     queue.perform(calls.worker.depart(queue.prefix, "killed", is_lost=True))
 
 

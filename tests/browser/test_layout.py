@@ -24,7 +24,7 @@ CONTENT = {
     "now": ("#topics td", "#held td", ".bar", ".graph"),
     "groups": ("#held td",),
     "outbox": ("#rejected td", "#waiting td"),
-    "workers": ("#workers td", "#lost-workers td"),
+    "workers": ("#workers .sample", "#calls"),
     "find": ("#groups-default td", "#history-default td"),
     "group": ("#messages td", "#traceback"),
     "edit": ("textarea",),

@@ -77,6 +77,7 @@ def _run_all_scripts(transport: RedisTransport) -> None:
         transport.perform(
             calls.inspection.locate(prefix, source, "0", 10, message_id="0", since_ms=0)
         )
+    transport.perform(calls.inspection.running(prefix, ["worker"], max_bytes=99))
     transport.perform(calls.worker.depart(prefix, "worker"))
     transport.wait_for_wakeup(0.01)
 

@@ -149,6 +149,6 @@ def keys_in_code() -> set[str]:
     """Return every key used in the Lua code, in the README's notation."""
     names = {name for script in script_names() for name in own_keys(script)} - {"minute"}
     text = "\n".join(map(read_code, parts()))
-    names |= set(re.findall(r'":(\w+(?::state|:logged|:lost)?)"', text))
+    names |= set(re.findall(r'":(\w+(?::state|:logged|:lost)?)"', text)) - {"calls"}  # A suffix.
     names |= {f"{name}:" for name in re.findall(r'"(?::)?(\w+):"', text)}
     return {re.sub(r"^ready:\d?$", "ready:", name) for name in names}

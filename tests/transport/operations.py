@@ -296,6 +296,7 @@ OPERATIONS: dict[str, Prepare] = {
         lambda prefix: calls.worker.heartbeat(prefix, "worker", {"pid": 1}, kept_ms=9000)
     ),
     "layout": _script_call(lambda prefix: calls.sharding.layout(prefix, "1 1")),
+    "running": _script_call(lambda prefix: calls.inspection.running(prefix, ["w"], max_bytes=99)),
     "depart": _script_call(lambda prefix: calls.worker.depart(prefix, "worker")),
     "report": _script_call(
         lambda prefix: calls.worker.report(prefix, [("topic", TopicStats(handled=1))])

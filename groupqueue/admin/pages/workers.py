@@ -1,42 +1,45 @@
-"""The page that lists a queue's workers and their running handlers."""
+"""The page that lists a queue's workers and the calls that they are running."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import PurePath
+
 from django.utils.translation import gettext as _
+from django.utils.translation import pgettext
 
 from groupqueue.admin import formatting
-from groupqueue.admin.components import Block, Column, Notice, Row, Table, numeric
+from groupqueue.admin.components import Block, Column, Controls, Notice, Row, Table, Text, numeric
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.common.time_formats import format_exact_time
+from groupqueue.core.inspection.running_calls import (
+    STACK_AFTER_SECONDS,
+    CallReport,
+    RunningCall,
+    read_reports,
+)
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
-from groupqueue.core.inspection.worker_status import is_unresponsive
-from groupqueue.core.text_formatting import printable
+from groupqueue.core.inspection.worker_status import get_state, is_unresponsive
+
+# These limits don't apply to the page of a single worker.
+MAX_CALLS_SHOWN = 100
+MAX_GROUPS_SHOWN = 5
+
+Reports = Sequence[tuple[WorkerView, CallReport]]
 
 
 def get_blocks(context: PageContext) -> list[Block]:
-    """Return the tables of registered and lost workers."""
-    snapshot = context.queue.snapshot(limit=1)
-    note = ""
-    if snapshot.worker_count > len(snapshot.workers):
-        note = _("Showing %(shown)s of %(total)s workers, oldest heartbeat first.") % {
-            "shown": formatting.format_number(len(snapshot.workers)),
-            "total": formatting.format_number(snapshot.worker_count),
-        }
-    empty = _("No workers are running for this queue. Start one with: manage.py run_group_workers")
-    if not snapshot.has_worker_registry:
-        empty = _("Workers can't be listed while shard 0 is unavailable.")
-    blocks: list[Block] = [
-        Table(
-            id="workers",
-            caption=_("Workers"),
-            columns=_columns(),
-            rows=[_worker_row(worker, snapshot, context) for worker in snapshot.workers],
-            note=note,
-            empty=empty,
-        )
-    ]
-    if snapshot.has_worker_registry and any(map(is_unresponsive, snapshot.workers)):
+    """Return the workers, their calls and the stacks of long-running calls."""
+    queue, worker_id = context.queue, context.params.get("worker", "")
+    snapshot = queue.snapshot(limit=1)
+    reports = queue.run(read_reports(queue.shards, snapshot, worker_id))
+    blocks: list[Block] = [_workers_table(reports, snapshot, context)]
+    if worker_id:
+        links = [Cell(_("Show all workers"), link=context.url("workers"))]
+        blocks.insert(0, Controls(buttons=(), links=links))
+    if any(get_state(worker, snapshot) == "unresponsive" for worker, _report in reports):
         text = _(
             "An unresponsive worker may have been killed, may be frozen, or may be unable to reach"
             " Redis."
@@ -45,82 +48,180 @@ def get_blocks(context: PageContext) -> list[Block]:
             _("The messages it was handling will be delivered again when its leases expire.")
         ]
         blocks.insert(0, Notice(text=text, details=details))
-    if snapshot.lost_workers:
-        blocks.append(
-            Table(
-                id="lost-workers",
-                caption=_("Workers lost in the last hour"),
-                columns=_columns(),
-                rows=[_worker_row(worker, snapshot, context) for worker in snapshot.lost_workers],
-                note=_(
-                    "These workers died or stopped sending heartbeats, and never shut down cleanly."
-                ),
+    if not worker_id:
+        reports = [item for item in reports if not _is_silent(item[0], snapshot)]
+    return [*blocks, *_call_blocks(reports, snapshot, context)] if reports else blocks
+
+
+def _is_silent(worker: WorkerView, snapshot: Snapshot) -> bool:
+    return get_state(worker, snapshot) == "lost" or is_unresponsive(worker)
+
+
+# Workers ----------------------------------------------------------------------------------
+
+
+def _workers_table(reports: Reports, snapshot: Snapshot, context: PageContext) -> Table:
+    notes = []
+    if not snapshot.has_worker_registry:
+        empty = _("Workers can't be listed while shard 0 is unavailable.")
+    elif context.params.get("worker"):
+        empty = _("This worker is not listed. It may have exited.")
+    else:
+        empty = _(
+            "No workers are running for this queue. Start one with: manage.py run_group_workers"
+        )
+        if reports and not snapshot.workers:
+            notes.append(empty)
+    if snapshot.worker_count > len(snapshot.workers):
+        notes.append(
+            _("Showing %(shown)s of %(total)s workers, oldest heartbeat first.")
+            % _format_counts(len(snapshot.workers), snapshot.worker_count)
+        )
+    if any(_is_silent(worker, snapshot) for worker, _report in reports):
+        notes.append(
+            _(
+                "A lost worker died or stopped sending heartbeats in the last hour. The groups"
+                " under a lost or unresponsive worker are the last that it was known to be running."
             )
         )
-    return blocks
-
-
-def _columns() -> tuple[Column, ...]:
-    return (
-        Column(_("Worker")),
-        Column(_("State")),
-        Column(_("Last heartbeat")),
-        Column(_("Longest running")),
-        numeric(_("Processed")),
-        numeric(_("Failed")),
-        numeric(_("Concurrency")),
-        Column(_("Queues")),
-        Column(_("Name")),
-        Column(_("Host")),
-        Column(_("Process")),
+    return Table(
+        id="workers",
+        caption=_("Workers"),
+        columns=(
+            Column(_("Worker")),
+            Column(_("State")),
+            Column(_("Host")),
+            numeric(_("Process")),
+            Column(_("Queues")),
+            numeric(_("Last heartbeat")),
+            numeric(_("Calls")),
+            numeric(_("Concurrency")),
+            numeric(_("Processed")),
+            numeric(_("Failed")),
+        ),
+        rows=[_worker_row(worker, report, snapshot, context) for worker, report in reports],
+        note=" ".join(notes),
+        empty=empty,
     )
 
 
-def _worker_row(worker: WorkerView, snapshot: Snapshot, context: PageContext) -> Row:
-    fields = worker.fields
-    is_stale = is_unresponsive(worker)
-    template = _("no heartbeat for %(time)s") if is_stale else _("%(time)s ago")
+def _worker_row(
+    worker: WorkerView, report: CallReport, snapshot: Snapshot, context: PageContext
+) -> Row:
+    fields, link = worker.fields, context.url("workers", worker=worker.id)
+    age = _("%(time)s ago") % {"time": formatting.format_duration(worker.silent_seconds)}
+    count = formatting.count(report.call_count or len(report.calls), link=link)
+    if report.call_count is None and not report.is_complete:
+        count = replace(count, text=f"{count.text}+")
     cells = (
-        _state_cell(worker, snapshot),
-        Cell(
-            template % {"time": formatting.format_duration(worker.silent_seconds)},
-            format_exact_time(worker.seen_at),
-        ),
-        _longest_running_cell(worker, context),
-        *(_number_cell(fields.get(name, "")) for name in ("processed", "failed", "concurrency")),
-        *(formatting.plain(fields.get(name, "")) for name in ("queues", "name", "host", "pid")),
+        _state_cell(get_state(worker, snapshot)),
+        formatting.plain(fields.get("host", "")),
+        replace(formatting.plain(fields.get("pid", "")), style="number"),
+        formatting.plain(fields.get("queues", "")),
+        Cell(age, format_exact_time(worker.seen_at), "number"),
+        count,
+        *(_number_cell(fields.get(name, "")) for name in ("concurrency", "processed", "failed")),
     )
-    return Row(formatting.identifier(worker.id), cells)
+    samples = []
+    if _is_silent(worker, snapshot):
+        samples = _group_links(report.groups[:MAX_GROUPS_SHOWN], context)
+        if len(samples) < len(report.groups) or not report.is_complete:
+            samples.append(Cell(_("More groups"), link=link))
+    return Row(formatting.identifier(worker.id, link=link), cells, samples=samples)
 
 
-def _state_cell(worker: WorkerView, snapshot: Snapshot) -> Cell:
-    if worker in snapshot.lost_workers:
-        return Cell(_("lost"), badge="badge halted")
-    if not is_unresponsive(worker):
-        return formatting.plain(worker.fields.get("state", ""))
-    if not snapshot.has_worker_registry:  # Other shards don't receive every heartbeat.
-        return Cell(_("unknown"), style="quiet")
-    return Cell(_("unresponsive"), badge="badge halted")
-
-
-def _longest_running_cell(worker: WorkerView, context: PageContext) -> Cell:
-    """Return a cell for the worker's longest running delivery as of its last heartbeat."""
-    if not worker.running or is_unresponsive(worker):
-        return Cell(formatting.EMPTY_VALUE, style="quiet")
-    running = worker.running[0]
-    seconds = (worker.seen_at - running.since).total_seconds()
-    return Cell(
-        f"{formatting.identifier(running.name).text}, {formatting.format_duration(seconds)}",
-        "\n".join(
-            f"{printable(delivery.name)} {printable(delivery.group)}" for delivery in worker.running
-        ),
-        link=context.url("group", group=running.group),
-    )
+def _state_cell(state: str) -> Cell:
+    return {
+        "lost": Cell(_("lost"), badge="badge halted"),
+        "unresponsive": Cell(_("unresponsive"), badge="badge halted"),
+        "unknown": Cell(_("unknown"), style="quiet"),
+    }.get(state) or formatting.plain(state)
 
 
 def _number_cell(text: str) -> Cell:
-    """Return a cell for a numeric field of a worker.
+    """Return a cell for a numeric field, which other versions of groupqueue may fill with text."""
+    if text.isdecimal():
+        return formatting.count(int(text))
+    return replace(formatting.plain(text), style="number quiet")
 
-    Other versions of groupqueue may store text in the field, which is then shown as is.
-    """
-    return formatting.count(int(text)) if text.isdecimal() else formatting.plain(text)
+
+# Calls ------------------------------------------------------------------------------------
+
+
+def _call_blocks(reports: Reports, snapshot: Snapshot, context: PageContext) -> Iterator[Block]:
+    running = [(worker, call) for worker, report in reports for call in report.calls]
+    running.sort(key=lambda item: -item[1].seconds)
+    if not context.params.get("worker"):
+        del running[MAX_CALLS_SHOWN:]
+    stacks: dict[str, Text] = {}
+    rows = [_call_row(worker, call, stacks, context) for worker, call in running]
+    notes = []
+    total = sum(report.call_count or len(report.calls) for _worker, report in reports)
+    if total > len(rows):
+        notes.append(_("Showing %(shown)s of %(total)s calls.") % _format_counts(len(rows), total))
+        if len(reports) > 1:
+            notes.append(_("Select a worker to see more of its calls."))
+    if any(report.call_count is None and not report.is_complete for _worker, report in reports):
+        notes.append(_("Some workers report only their longest-running messages."))
+    first_worker, first_report = reports[0]
+    if first_report.is_final:
+        caption = _("Calls that were running when the worker died")
+    elif _is_silent(first_worker, snapshot):
+        caption = _("Calls that were running at the last heartbeat")
+    else:
+        caption = _("Running calls")
+        notes.append(_("Calls are as of the last heartbeat. Stacks are shown after a minute."))
+    yield Table(
+        id="calls",
+        caption=caption,
+        columns=(
+            Column(_("Group")),
+            Column(_("Topic")),
+            numeric(pgettext("in a queue", "Messages")),
+            numeric(_("Running for")),
+            Column(_("Worker")),
+            Column(_("Stack")),
+        ),
+        rows=rows,
+        note=" ".join(notes),
+        empty="" if total else _("No calls."),
+    )
+    yield from stacks.values()
+
+
+def _call_row(
+    worker: WorkerView, call: RunningCall, stacks: dict[str, Text], context: PageContext
+) -> Row:
+    """Return the row for a call, and add its stack to `stacks` unless it is already there."""
+    link = context.url("workers", worker=worker.id)
+    limit = None if context.params.get("worker") else MAX_GROUPS_SHOWN
+    groups = _group_links(call.groups[:limit], context) or [formatting.plain("")]
+    if (omitted := call.group_count - len(groups)) > 0:
+        groups.append(Cell(_("and %s more") % formatting.format_number(omitted), link=link))
+    topic, is_slow = formatting.plain(call.name), call.seconds > STACK_AFTER_SECONDS
+    location = Cell(_("not reported") if is_slow else formatting.EMPTY_VALUE, style="quiet")
+    if text := call.format_stack():
+        caption = _("Stack of %(topic)s in group %(group)s (innermost call last)") % {
+            "topic": topic.text,
+            "group": groups[0].text,
+        }
+        block = stacks.setdefault(text, Text(id=f"stack-{len(stacks)}", caption=caption, text=text))
+        frame = call.stack[-1]
+        location = formatting.plain(f"{PurePath(frame.file).name}:{frame.line} {frame.function}")
+        location = replace(location, link=f"#{block.id}")
+    cells = (
+        topic,
+        _number_cell(str(call.messages or "")),
+        formatting.duration(call.seconds, warn=is_slow),
+        formatting.identifier(worker.id, link=link),
+        location,
+    )
+    return Row(groups[0], cells, samples=groups[1:])
+
+
+def _group_links(groups: Sequence[str], context: PageContext) -> list[Cell]:
+    return [formatting.identifier(name, link=context.url("group", group=name)) for name in groups]
+
+
+def _format_counts(shown: int, total: int) -> dict[str, str]:
+    return {"shown": formatting.format_number(shown), "total": formatting.format_number(total)}

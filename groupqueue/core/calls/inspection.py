@@ -38,6 +38,15 @@ def peek(
     return ScriptCall("peek", prefix, arguments, decode, repeatable=True)
 
 
+def running(
+    prefix: str, worker_ids: Sequence[str], *, max_bytes: int
+) -> ScriptCall[list[list[bytes]]]:
+    """Read the calls that up to 200 workers last reported."""
+    validate_batch_size(worker_ids, MAX_WORKERS_LISTED_PER_CALL, "workers")
+    arguments: list[Argument] = [max_bytes, len(worker_ids), *worker_ids]
+    return ScriptCall("running", prefix, arguments, list, repeatable=True)
+
+
 def explain(
     prefix: str, group: str, decode: Callable[[Reply], T], holder: str = ""
 ) -> ScriptCall[T]:

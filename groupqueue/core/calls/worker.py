@@ -39,6 +39,8 @@ STILL_PROMOTING = -2
 _LEASE_DEFAULTS = tuple(Lease._field_defaults.values())
 _MAX_KEPT_MS = 10**15
 _STAGE = re.compile(r"[A-Za-z0-9_-]{0,32}")
+NO_REPORT = (0, "")
+"""Leaves the stored list of a worker's running calls unchanged."""
 FIRST_EVIDENCE = "0"
 LeaseRow = list[Any]
 """A raw lease from a reply. See `decode_lease()`."""
@@ -415,12 +417,15 @@ def heartbeat(
     *,
     kept_ms: int,
     evidence: str = "",
+    report: tuple[int, str] = NO_REPORT,
 ) -> ScriptCall[Heartbeat]:
     """Register a worker or refresh its registration.
 
     To check for lost data, pass FIRST_EVIDENCE at first, and then the last reply's `evidence`.
+    `report` is the number of running calls and their encoded list.
     """
-    arguments: list[Argument] = [worker_id, kept_ms, FIRST_SCHEMA_VERSION, evidence, len(fields)]
+    arguments: list[Argument] = [worker_id, kept_ms, FIRST_SCHEMA_VERSION, evidence]
+    arguments += (*report, len(fields))
     for name, value in fields.items():
         arguments += (name, value)
 
@@ -446,13 +451,18 @@ def report(prefix: str, topic_stats: Sequence[tuple[str, TopicStats]]) -> Script
 
 
 def depart(
-    prefix: str, worker_id: str, *, is_lost: bool = False, evidence: str = ""
+    prefix: str,
+    worker_id: str,
+    *,
+    is_lost: bool = False,
+    evidence: str = "",
+    report: tuple[int, str] = NO_REPORT,
 ) -> ScriptCall[int]:
     """Unregister a worker. Pass `is_lost=True` if it died instead of shutting down.
 
     The result is the same as a heartbeat's `data_lost_ms`.
     """
-    arguments = (worker_id, int(is_lost), evidence)
+    arguments = (worker_id, int(is_lost), evidence, *report)
     return ScriptCall("depart", prefix, arguments, lambda reply: int(reply[1]), repeatable=True)
 
 

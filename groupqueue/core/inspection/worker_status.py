@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from groupqueue.core.inspection.snapshot import WorkerView
+from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 
 HEARTBEAT_TIMEOUT_SECONDS = 15.0
 """The heartbeat age at which a worker is unresponsive: three intervals, as in inspect.lua."""
@@ -13,3 +13,12 @@ MAX_LOST_WORKERS = 100
 def is_unresponsive(worker: WorkerView) -> bool:
     """Return whether the worker has stopped sending heartbeats, leaving its details outdated."""
     return worker.silent_seconds >= HEARTBEAT_TIMEOUT_SECONDS
+
+
+def get_state(worker: WorkerView, snapshot: Snapshot) -> str:
+    """Return "lost", "unresponsive", "unknown" or the state that the worker reported."""
+    state = worker.fields.get("state", "")
+    if state == "lost" or not is_unresponsive(worker):
+        return state
+    # Other shards don't receive every heartbeat.
+    return "unresponsive" if snapshot.has_worker_registry else "unknown"

@@ -29,6 +29,15 @@ local function record_lost_workers(shard, entries)
   redis.call("PEXPIRE", key, format_int(RETENTION_MS))
 end
 
+--@define store_calls
+-- Replace the report of a worker's running calls. It lasts as long as the record of a lost worker.
+local function store_calls(shard, worker, call_count, report)
+  local RETENTION_MS, key = "3600000", shard.prefix .. ":worker:" .. worker .. ":calls"
+  redis.call("DEL", key)
+  redis.call("HSET", key, "count", call_count, "report", report)
+  redis.call("PEXPIRE", key, RETENTION_MS)
+end
+
 --@define sample_peers
 -- Return what a worker needs to choose its shards: the estimated number of live workers with the same `peer`
 -- field (including itself), and the shards that other workers report in `behind`.

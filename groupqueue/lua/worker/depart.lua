@@ -4,19 +4,25 @@
 -- ARGV[1] worker    string
 -- ARGV[2] is_lost   0 | 1   1 if the worker died without unregistering
 -- ARGV[3] evidence  string  from the worker's last heartbeat, or ""
+-- ARGV[4] calls     integer the number of calls that a lost worker was running
+-- ARGV[5] report    string  the list of those calls, or "" to keep the one from its last heartbeat
 -- Reply {"ok", time of a newly detected loss or 0}; see check_evidence in worker/_data_loss.lua.
--- Invariants: the registry entry is deleted. The worker's hash is deleted too, unless the worker is lost. Its
+-- Invariants: the registry entry is deleted. The worker's hashes are deleted too, unless the worker is lost. Its
 -- checkpoint is kept, because a delayed heartbeat would mistake the deletion for a loss.
 --@include open_shard
 --@include check_evidence
 --@lazy record_lost_workers
+--@lazy store_calls
 local worker, is_lost, evidence = ARGV[1], ARGV[2] == "1", ARGV[3]
+local call_count, report = ARGV[4], ARGV[5]
 local shard = open_shard(KEYS[1], { "workers", "meta" })
+local worker_key = shard.prefix .. ":worker:" .. worker
 local seen_ms = redis.call("ZSCORE", shard.prefix .. ":workers", worker)
 redis.call("ZREM", shard.prefix .. ":workers", worker)
 if not is_lost then
-  redis.call("DEL", shard.prefix .. ":worker:" .. worker)
+  redis.call("DEL", worker_key, worker_key .. ":calls")
 elseif seen_ms then
   record_lost_workers(shard, { worker, seen_ms })
 end
+if report ~= "" and redis.call("EXISTS", worker_key) == 1 then store_calls(shard, worker, call_count, report) end
 return { "ok", check_evidence(shard, worker, evidence) }

@@ -5,7 +5,9 @@
 -- ARGV[2] ttl_ms    integer  how long the registration lasts without another heartbeat
 -- ARGV[3] schema    integer  the schema version that the worker supports
 -- ARGV[4] evidence  string   from the last reply, "0" at first, or "" to skip the check for lost data
--- ARGV[5] fields    integer  number of pairs
+-- ARGV[5] calls     integer  the number of running calls
+-- ARGV[6] report    string   the list of those calls, or "" to leave it unchanged
+-- ARGV[7] fields    integer  number of pairs
 -- then per field: name, value
 -- Reply {"ok", stored schema version, live workers, groups without a handler, clock jump, {unclaimed job, …},
 --   next evidence, time of a newly detected loss or 0}; see worker/_data_loss.lua for the last two.
@@ -23,6 +25,7 @@
 --@include get_unclaimed_jobs
 --@include check_evidence
 --@include renew_evidence
+--@include store_calls
 --@lazy record_lost_workers
 --@lazy sample_peers
 --@lazy review_snoozes
@@ -31,7 +34,8 @@ local MAX_SILENT = "100"
 local ALL_FETCHES = "9007199254740992" -- Stored by `recover` when a worker has exited.
 
 local worker, ttl_ms = ARGV[1], ARGV[2]
-local schema, evidence, field_count = ARGV[3], ARGV[4], tonumber(ARGV[5])
+local schema, evidence = ARGV[3], ARGV[4]
+local call_count, report, field_count = ARGV[5], ARGV[6], tonumber(ARGV[7])
 local shard = open_shard(KEYS[1], { "workers", "meta", "fence" })
 local prefix, worker_key = shard.prefix, shard.prefix .. ":worker:" .. worker
 read("HLEN", worker_key)
@@ -55,14 +59,15 @@ if latest and tonumber(latest) > shard.now_ms then
 end
 if try_read("GET", prefix .. ":turn:" .. worker) ~= ALL_FETCHES then
   redis.call("ZADD", prefix .. ":workers", format_int(shard.now_ms), worker)
-  redis.call("HSET", worker_key, unpack(ARGV, 6, 5 + field_count * 2))
+  redis.call("HSET", worker_key, unpack(ARGV, 8, 7 + field_count * 2))
   redis.call("PEXPIRE", worker_key, ttl_ms)
+  if report ~= "" then store_calls(shard, worker, call_count, report) end
 end
 local lost_ms = check_evidence(shard, worker, evidence)
 local next_evidence = evidence ~= "" and renew_evidence(shard, worker, evidence) or ""
 local jump_ms = string.match(try_read("GET", prefix .. ":clock") or "", "^%d+ (%d+) ")
 local peers, behind
-for offset = 6, #ARGV, 2 do
+for offset = 8, #ARGV, 2 do
   if ARGV[offset] == "peer" then peers, behind = sample_peers(shard, worker) end
 end
 local snoozes = (try_read("ZCARD", prefix .. ":snoozed") or 0) > 0 and review_snoozes(shard) or nil

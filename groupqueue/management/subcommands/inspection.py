@@ -37,6 +37,7 @@ from groupqueue.management.subcommands.outbox import OUTBOX
 from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, get_effective_rates, status_lines
 from groupqueue.management.subcommands.topics import TOPICS
+from groupqueue.management.subcommands.workers import WORKERS
 from groupqueue.queues import MAX_PAGE_SIZE, Queue
 
 STATES = {"due": "waiting", "leased": "leased", "parked": "parked", "held": "held"}
@@ -202,6 +203,7 @@ def _add_dead_arguments(parser: CommandParser) -> None:
 
 READ_SUBCOMMANDS = (
     STATS,
+    WORKERS,
     Subcommand(
         name="groups",
         help="List due, leased, parked, paused and halted groups.",

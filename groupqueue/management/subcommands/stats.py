@@ -10,16 +10,15 @@ from django.core.management.base import CommandParser
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
 from groupqueue.core import json_output
-from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
-from groupqueue.core.inspection.worker_status import is_unresponsive
+from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_EXCEEDED, Options, Output, Subcommand, allow_partial
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
+from groupqueue.management.subcommands.workers import format_workers
 from groupqueue.outbox.backlog import Backlog, get_backlog
 from groupqueue.queues import Queue
 
 _TIER_COLUMNS = ("tier", "groups", "due", "leased", "parked", "held", "messages", "longest wait")
-_WORKER_FIELDS = ("name", "host", "pid", "state", "processed", "failed")
 
 
 @allow_partial
@@ -152,15 +151,7 @@ def _format_stats(
             *_shard_table(document.get("shards", ())),
             f"halted groups: {snapshot.halted:,}, dead letters: {snapshot.dead_letters:,}\n"
             + (counters or ("" if snapshot.unavailable_shards else "nothing published yet")),
-            output.table(
-                ("worker", *_WORKER_FIELDS, "last seen", "longest running"),
-                [
-                    _worker_row(worker, snapshot)
-                    for worker in (*snapshot.workers, *snapshot.lost_workers)
-                ],
-                empty="no workers" if snapshot.has_worker_registry else "workers unknown",
-            )
-            + _workers_footer(snapshot),
+            format_workers([*snapshot.workers, *snapshot.lost_workers], snapshot),
         )
     )
 
@@ -181,15 +172,6 @@ def _resharding_lines(queue: Queue) -> list[str]:
     return [f"{text}; run `{queue.shards.reshard_command}` to finish"] if layout.is_changing else []
 
 
-def _workers_footer(snapshot: Snapshot) -> str:
-    if not snapshot.has_worker_registry:
-        return "\nworker data may be incomplete or outdated while shard 0 is unavailable"
-    shown, count = len(snapshot.workers), snapshot.worker_count
-    return (
-        f"\nshowing {shown:,} of {count:,} workers, oldest heartbeat first" if count > shown else ""
-    )
-
-
 def _clock_warning_lines(snapshot: Snapshot) -> list[str]:
     if not snapshot.clock_back_seconds:
         return []
@@ -202,23 +184,3 @@ def _clock_warning_lines(snapshot: Snapshot) -> list[str]:
 
 def _format_wait(longest_seconds: float, due: int) -> str:
     return format_duration(longest_seconds) if due or longest_seconds else EMPTY_VALUE
-
-
-def _worker_row(worker: WorkerView, snapshot: Snapshot) -> tuple[str, ...]:
-    values = dict(worker.fields)
-    if is_unresponsive(worker) and worker not in snapshot.lost_workers:
-        values["state"] = "unresponsive" if snapshot.has_worker_registry else "unknown"
-    fields = (excerpt(values.get(name, ""), 30) or EMPTY_VALUE for name in _WORKER_FIELDS)
-    longest = EMPTY_VALUE
-    if worker.running and not is_unresponsive(worker):
-        first = worker.running[0]
-        seconds = (worker.seen_at - first.since).total_seconds()
-        longest = (
-            f"{identifier(first.name)} in {identifier(first.group)}, {format_duration(seconds)}"
-        )
-    return (
-        identifier(worker.id),
-        *fields,
-        f"{format_duration(worker.silent_seconds)} ago",
-        longest,
-    )

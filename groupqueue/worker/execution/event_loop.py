@@ -7,7 +7,6 @@ import logging
 import math
 import threading
 import time
-import traceback
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context, copy_context
@@ -25,7 +24,7 @@ from groupqueue.worker.execution.sync_to_async_threads import (
     SyncThreads,
     ThreadWork,
 )
-from groupqueue.worker.timeouts import get_thread_stack
+from groupqueue.worker.timeouts import get_thread_stack, summarize_frames
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -64,7 +63,7 @@ class EventLoop:
         self._pending: deque[HandlerCall] = deque()
         """Calls submitted by other threads, to be started when the loop next wakes up."""
         self._is_notified = False
-        self._tasks: set[asyncio.Task[CallResult]] = set()
+        self._tasks: dict[asyncio.Task[CallResult], tuple[HandlerCall, CallExecutor]] = {}
         """The loop only keeps weak references to its tasks."""
         self._timed: dict[HandlerCall, _TimedCall] = {}
         self._sync_threads = SyncThreads()
@@ -106,20 +105,10 @@ class EventLoop:
         self._loop.call_soon_threadsafe(timed.respond)
         return lag
 
-    def get_stack(self, call: HandlerCall) -> list[FrameSummary]:
-        """Return where a call with a timeout is waiting, including its threads. Thread-safe."""
-        timed = self._timed.get(call)
-        if timed is None or timed.task is None:
-            return []
-        in_thread = next(map(get_thread_stack, list(timed.work.threads)), [])
-        if asyncio.current_task(self._loop) is timed.task:
-            return get_thread_stack(call.thread) + in_thread
-        frames = []
-        awaited: Any = timed.task.get_coro()
-        while frame := getattr(awaited, "cr_frame", None):
-            frames.append((frame, frame.f_lineno))
-            awaited = getattr(awaited, "cr_await", None)
-        return [*traceback.StackSummary.extract(iter(frames)), *in_thread]
+    def get_stack_reader(self) -> Callable[[HandlerCall], list[FrameSummary]]:
+        """Return a function that returns a call's stack, including its threads. Thread-safe."""
+        tasks = {call: (task, executor) for task, (call, executor) in self._tasks.copy().items()}
+        return lambda call: self._get_stack(call, *tasks[call]) if call in tasks else []
 
     def is_blocked_for(self, call: HandlerCall) -> bool:
         """Return whether another task is keeping the loop from running a call. Thread-safe."""
@@ -127,6 +116,22 @@ class EventLoop:
         if timed is None or asyncio.current_task(self._loop) is timed.task:
             return False
         return (timed.is_late or timed.is_due or call.is_held_up) and not timed.is_cancelled
+
+    def _get_stack(
+        self, call: HandlerCall, task: asyncio.Task[CallResult], executor: CallExecutor
+    ) -> list[FrameSummary]:
+        if timed := self._timed.get(call):  # Only these calls track all of their threads.
+            in_thread = next(map(get_thread_stack, list(timed.work.threads)), [])
+        else:
+            in_thread = executor.get_stack()
+        if asyncio.current_task(self._loop) is task:
+            return get_thread_stack(call.thread) + in_thread
+        frames = []
+        awaited: Any = task.get_coro()
+        while frame := getattr(awaited, "cr_frame", None):
+            frames.append((frame, frame.f_lineno))
+            awaited = getattr(awaited, "cr_await", None)
+        return summarize_frames(frames) + in_thread
 
     def _ensure_thread(self) -> None:
         with self._start_lock:
@@ -154,8 +159,8 @@ class EventLoop:
         except Exception as error:  # For example, from a task factory that a handler installed.
             self._loop.call_soon(self._on_result, call, get_internal_error_result(call, error))
             return
-        self._tasks.add(task)
-        task.add_done_callback(partial(self._release_thread, call, executor), context=self._context)
+        self._tasks[task] = call, executor
+        task.add_done_callback(self._release_thread, context=self._context)
 
     async def _run(self, call: HandlerCall, executor: CallExecutor) -> CallResult:
         # Begin only now, so that a call isn't charged while an earlier one blocks the loop.
@@ -165,13 +170,12 @@ class EventLoop:
         timed = self._timed[call] = _TimedCall(call)
         return await arun(call, executor.check_transactions, timed.wrap)
 
-    def _release_thread(
-        self, call: HandlerCall, executor: CallExecutor, task: asyncio.Task[CallResult]
-    ) -> None:
+    def _release_thread(self, task: asyncio.Task[CallResult]) -> None:
         """Release the thread that a finished task used for sync calls, and end the handler call.
 
         This runs outside the task, so that it also runs if the task is cancelled.
         """
+        call, executor = self._tasks[task]
         if cleanup := executor.release():
             cleanup.add_done_callback(
                 lambda _: self._loop.call_soon_threadsafe(
@@ -182,7 +186,7 @@ class EventLoop:
             self._end_call(call, task)
 
     def _end_call(self, call: HandlerCall, task: asyncio.Task[CallResult]) -> None:
-        self._tasks.discard(task)
+        del self._tasks[task]
         self._timed.pop(call, None)
         try:
             result = task.result()

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextvars import Context, ContextVar
 from functools import partial
+from traceback import FrameSummary
 from typing import Any, TypeVar, cast
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
 from groupqueue.worker.execution.database_connections import acheck_transactions, clean_connections
 from groupqueue.worker.execution.thread_state import ThreadState
+from groupqueue.worker.timeouts import get_thread_stack
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -73,21 +76,32 @@ class DefaultExecutor(TrackingExecutor):
         return super().submit(run, function, *args, **kwargs)
 
 
+class SyncThread(TrackingExecutor):
+    """A thread for the sync calls of one async handler at a time."""
+
+    def __init__(self) -> None:
+        super().__init__(1, "groupqueue-sync", initializer=self._record_ident)
+        self.ident = 0
+
+    def _record_ident(self) -> None:
+        self.ident = threading.get_ident()
+
+
 class SyncThreads:
     """A pool of threads shared by all `CallExecutor` instances on one event loop."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
-        self.idle: list[Executor] = []
+        self.idle: list[SyncThread] = []
         self.background = ThreadPoolExecutor(1, "groupqueue-background")
         """The executor for asyncio tasks that outlive their handler.
 
         It keeps their queries out of a later handler's transaction.
         """
 
-    def acquire(self) -> Executor:
+    def acquire(self) -> SyncThread:
         """Return the most recently used idle thread, or a new one. The caller holds `lock`."""
-        thread = self.idle.pop() if self.idle else TrackingExecutor(1, "groupqueue-sync")
+        thread = self.idle.pop() if self.idle else SyncThread()
         thread.submit(_clean_connections)
         return thread
 
@@ -101,7 +115,7 @@ class CallExecutor(Executor):
     def __init__(self, threads: SyncThreads, context: Context) -> None:
         """Register this executor for the thread-sensitive calls made in `context`."""
         self._threads = threads
-        self._thread: Executor | None = None
+        self._thread: SyncThread | None = None
         self._is_released = False
         # Older versions of asgiref have no `executor` argument, and newer ones reject calls from
         # tasks that outlive it. The key is weak, so the entry lasts as long as the context.
@@ -118,6 +132,12 @@ class CallExecutor(Executor):
                 self._thread = self._threads.acquire()
             return self._thread.submit(function, *args, **kwargs)
 
+    def get_stack(self) -> list[FrameSummary]:
+        """Return the stack of the sync call that is running, if any. Thread-safe."""
+        frames = get_thread_stack(self._thread.ident) if self._thread else []
+        is_idle = frames and frames[-1].filename == inspect.getfile(ThreadPoolExecutor)
+        return [] if is_idle else frames
+
     async def check_transactions(self) -> None:
         """Raise TransactionManagementError if a sync call left a transaction open."""
         if self._thread is not None:
@@ -132,7 +152,7 @@ class CallExecutor(Executor):
             self._is_released = True
         return self._thread.submit(self._return_thread, self._thread) if self._thread else None
 
-    def _return_thread(self, thread: Executor) -> None:
+    def _return_thread(self, thread: SyncThread) -> None:
         _clean_connections()
         self._threads.idle.append(thread)
 

@@ -21,6 +21,7 @@ from groupqueue.common.time_formats import format_duration
 from groupqueue.conf.schema import Retention
 from groupqueue.core import calls
 from groupqueue.core.display_names import to_label
+from groupqueue.core.inspection.running_calls import MAX_RUNNING_IN_STATUS
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.inspection.snoozes import decode_snoozes
 from groupqueue.core.topic_statistics import encode_stats
@@ -30,6 +31,7 @@ from groupqueue.handlers import registered
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.handler_metrics import HandlerMetrics
 from groupqueue.worker.logs import OutageLogger, describe_shard
+from groupqueue.worker.services.call_reports import build_report
 from groupqueue.worker.services.data_loss import DataLossMonitor
 from groupqueue.worker.services.periodic_scheduler import Scheduler
 from groupqueue.worker.shard_threads import ShardThreads
@@ -42,8 +44,6 @@ log = logging.getLogger("groupqueue.worker")
 HEARTBEAT_SECONDS = 5.0
 # A worker is removed from the registry after twelve missed heartbeats.
 REGISTRY_TTL_MS = 60_000
-# Only the longest-running messages are reported.
-MAX_REPORTED_RUNNING = 10
 # Each trim deletes about 500 dead letters. The limit keeps it from delaying lease renewals.
 MAX_TRIMS_PER_HEARTBEAT = 10
 
@@ -147,6 +147,9 @@ class HeartbeatSender:
             calls.worker.heartbeat,
             worker_id=self._worker_id,
             fields=self._fields(name, shard),
+            report=calls.worker.NO_REPORT
+            if shard
+            else build_report(self._table, self._dispatcher.pool.loop, name),
             kept_ms=REGISTRY_TTL_MS,
             evidence=self._data_loss.get_evidence(name, shard),
         )
@@ -181,7 +184,7 @@ class HeartbeatSender:
         fields["shards"] = self._shard_counts[name]
         fields["running"] = encode_running(
             (to_label(delivery.topic, delivery.name), delivery.group, seconds)
-            for delivery, seconds in longest[:MAX_REPORTED_RUNNING]
+            for delivery, seconds in longest[:MAX_RUNNING_IN_STATUS]
         )
         if not shard:
             fields |= self._dispatcher.rotations[name].get_peer_fields(

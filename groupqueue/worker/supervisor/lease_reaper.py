@@ -6,12 +6,14 @@ Their groups can then be claimed immediately instead of after the visibility tim
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Collection, Sequence
 from functools import partial
 
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.display_names import split_label
+from groupqueue.core.inspection.running_calls import RunningCall, encode_report
 from groupqueue.exceptions import GroupQueueError, HandlerTimeout
 from groupqueue.transport.connections import new_transport
 from groupqueue.worker import subprocesses, timeouts
@@ -40,6 +42,7 @@ class Reaper:
         # The process only lists the queues that have more shards than their SHARDS setting.
         shards = slot.status.get("shards", {})
         for index, queue in enumerate(self._queues):
+            report = calls.worker.NO_REPORT if entries is None else _build_report(entries, index)
             for shard in range(shards.get(queue) or conf.get_config(queue).shards.setting):
                 own = [
                     entry for entry in entries or () if (entry.queue, entry.shard) == (index, shard)
@@ -47,8 +50,15 @@ class Reaper:
                 hangs = [hang for hang in slot.hangs if hang[0] in own]
                 started = None if entries is None else [entry.token for entry in own]
                 key, name = (queue, shard, worker_id), f"groupqueue-reaper-{queue}-{shard}"
+                reap = partial(
+                    _reap_shard,
+                    *key,
+                    started,
+                    hangs,
+                    report=calls.worker.NO_REPORT if shard else report,
+                )
                 try:
-                    self._threads.start(key, partial(_reap_shard, *key, started, hangs), name=name)
+                    self._threads.start(key, reap, name=name)
                 except RuntimeError as error:  # The thread limit has been reached.
                     _log_failure(queue, shard, worker_id, error)
 
@@ -75,12 +85,38 @@ class Reaper:
             )
 
 
+def _build_report(entries: Sequence[Entry], queue_index: int) -> tuple[int, str]:
+    """Return the number of calls that a dead process was running for a queue, and their report.
+
+    Its last heartbeat would miss a message that crashed the process soon after it started.
+    """
+    now = time.monotonic()
+    groups: dict[tuple[float, int, str], dict[str, None]] = {}
+    for entry in entries:  # The leases of a call have the same start time, thread and label.
+        if entry.queue == queue_index and entry.activity is not Activity.RAN:
+            key = (entry.started_at or now, entry.thread, entry.label)
+            groups.setdefault(key, {})[timeouts.get_group(entry)] = None
+    running = (
+        RunningCall(
+            topic=split_label(label)[0],
+            name=split_label(label)[1],
+            groups=tuple(names),
+            group_count=len(names),
+            seconds=now - started_at,
+        )
+        for (started_at, _, label), names in sorted(groups.items())
+    )
+    return len(groups), encode_report(running, is_final=True)
+
+
 def _reap_shard(
     queue: str,
     shard: int,
     worker_id: str,
     started: Collection[int] | None,
     hangs: Sequence[tuple[Entry, HandlerTimeout, bool]],
+    *,
+    report: tuple[int, str],
 ) -> None:
     """End a dead worker's leases on one shard, and unregister the worker.
 
@@ -103,7 +139,7 @@ def _reap_shard(
                 started=started,
                 rates=config.rates,
             )
-            transport.perform(calls.worker.depart(prefix, worker_id, is_lost=True))
+            transport.perform(calls.worker.depart(prefix, worker_id, is_lost=True, report=report))
         finally:
             transport.close()
     except (GroupQueueError, OSError) as error:

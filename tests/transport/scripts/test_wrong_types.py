@@ -423,6 +423,11 @@ async def _heartbeat(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(call)
 
 
+async def _running(shard: Shard) -> Operation:
+    call = calls.inspection.running(shard.prefix, ["w"], max_bytes=99)
+    return lambda: shard.transport.perform(call)
+
+
 async def _depart(shard: Shard) -> Operation:
     await (await _heartbeat(shard))()
     return lambda: shard.transport.perform(calls.worker.depart(shard.prefix, "w"))
@@ -572,6 +577,7 @@ CASES = {
     "result": Case("result", _result, ("result:" + "0" * 32,)),
     "heartbeat": Case("heartbeat", _heartbeat, ("worker:w",)),
     "layout": Case("layout", _layout, ("layout",)),
+    "running": Case("running", _running, ()),
     "depart": Case("depart", _depart, ("workers",)),
     "report": Case("report", _report),
     "trend": Case("trend", _trend),

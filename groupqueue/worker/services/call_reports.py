@@ -1,0 +1,57 @@
+"""Describe a process's running calls for its heartbeats."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import time
+from collections.abc import Iterator, Sequence
+from traceback import FrameSummary
+
+import groupqueue
+from groupqueue.core.inspection import running_calls
+from groupqueue.core.inspection.running_calls import RunningCall, StackFrame
+from groupqueue.worker.call import HandlerCall
+from groupqueue.worker.execution import executor
+from groupqueue.worker.execution.event_loop import EventLoop
+from groupqueue.worker.lease_table import LeaseTable
+from groupqueue.worker.timeouts import get_thread_stack
+
+_PACKAGE_PATH = os.path.dirname(groupqueue.__file__) + os.sep
+
+
+def build_report(table: LeaseTable, loop: EventLoop, queue: str) -> tuple[int, str]:
+    """Return the number of running calls for a queue, and the report that lists them."""
+    running = [call for call in list(table.running) if call.started_at and call.queue.name == queue]
+    running.sort(key=lambda call: call.started_at)
+    return len(running), running_calls.encode_report(_describe_calls(running, table, loop))
+
+
+def _describe_calls(
+    running: Sequence[HandlerCall], table: LeaseTable, loop: EventLoop
+) -> Iterator[RunningCall]:
+    now, get_task_stack = time.monotonic(), loop.get_stack_reader()
+    for call in running:
+        frames: Sequence[FrameSummary] = ()
+        if now - call.started_at > running_calls.STACK_AFTER_SECONDS:
+            frames = (
+                get_task_stack(call) if call.handler.is_async else get_thread_stack(call.thread)
+            )
+        groups = tuple(dict.fromkeys(delivery.group for delivery in call.deliveries))
+        yield RunningCall(
+            topic=call.deliveries[0].topic,
+            name=call.deliveries[0].name,
+            groups=groups,
+            group_count=len(groups),
+            messages=len(call.deliveries),
+            seconds=now - call.started_at,
+            # If the call has just ended, its thread may already be running another.
+            stack=_trim_stack(frames) if frames and call in table.running else (),
+        )
+
+
+def _trim_stack(frames: Sequence[FrameSummary]) -> tuple[StackFrame, ...]:
+    """Remove the worker's own outer frames, which are the same for every call."""
+    inner = itertools.dropwhile(lambda frame: frame.filename != executor.__file__, frames)
+    inner = itertools.dropwhile(lambda frame: frame.filename.startswith(_PACKAGE_PATH), inner)
+    return tuple(StackFrame(at.filename, at.lineno or 0, at.name) for at in list(inner) or frames)
