@@ -7,6 +7,7 @@ import datetime
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.common.durations import Duration
 from groupqueue.periodic import run_now
 
 
@@ -19,7 +20,11 @@ def cancel(context: ActionContext, message_id: str) -> ActionResult:
 
 
 def reschedule(
-    context: ActionContext, message_id: str, *, delay: float | None, eta: datetime.datetime | None
+    context: ActionContext,
+    message_id: str,
+    *,
+    delay: Duration | None,
+    eta: datetime.datetime | None,
 ) -> ActionResult:
     """Change when a scheduled message is due."""
     if not context.queue.reschedule(message_id, delay=delay, eta=eta):

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
+from django import forms
+from django.core.exceptions import ValidationError
 from django.utils.translation import gettext as _
 
 from groupqueue.actions import bulk, edit_payload, groups, outbox, queues, scheduled_messages
@@ -103,6 +105,17 @@ def _edit(context: ActionContext, form: ActionForm) -> ActionResult:
     return edit_payload.edit(context, form.group, text, message_id=form.message_id, digest=digest)
 
 
+def _reschedule(context: ActionContext, form: ActionForm) -> ActionResult:
+    message_id, delay, eta = form.get_required("id"), form.get_text("delay"), None
+    try:
+        if not delay:
+            eta = forms.DateTimeField().clean(form.get_text("eta"))
+    except ValidationError as error:
+        raise InvalidArgument(_("The due time is invalid. %s") % error.messages[0]) from None
+    duration = f"{delay}s" if delay.isdecimal() else delay or None
+    return scheduled_messages.reschedule(context, message_id, delay=duration, eta=eta)
+
+
 def _reason_with_user(context: ActionContext) -> str:
     author = _("by %(operator)s") % {"operator": context.user}
     return f"{context.reason} ({author})" if context.reason else author
@@ -165,6 +178,11 @@ QUEUE_ACTIONS: Actions = {
         lambda context, form: outbox.delete(
             context, form.get_required("ids").split(), form.get_required("state")
         ),
+        "act_in_bulk",
+    ),
+    "reschedule": AdminAction(_reschedule),
+    "cancel": AdminAction(
+        lambda context, form: scheduled_messages.cancel(context, form.get_required("id")),
         "act_in_bulk",
     ),
     "run-now": AdminAction(

@@ -259,7 +259,7 @@ class GroupQueueAdmin(_ModelAdmin):
                 url = self._page_url(queue, "group", group=form.group, **params)
             case "groups":
                 url = self._page_url(queue, "groups", order=form.get_text("order"))
-            case "jobs" | "periodic" | "outbox" as page:
+            case "jobs" | "periodic" | "outbox" | "scheduled" as page:
                 url = self._page_url(queue, page)
             case _:
                 url = self._page_url(queue, DASHBOARD)

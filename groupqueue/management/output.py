@@ -8,9 +8,10 @@ from __future__ import annotations
 import contextlib
 import datetime
 import itertools
+import json
 import os
 import unicodedata
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -25,6 +26,7 @@ Cell = str | int
 EMPTY_VALUE = "-"
 MAX_ID_LENGTH = 60
 MAX_EXCERPT_LENGTH = 80
+MAX_PAYLOAD_LENGTH = 200
 _GAP = "  "
 
 
@@ -90,6 +92,14 @@ def identifier(text: str) -> str:
 def excerpt(text: str, max_length: int = MAX_EXCERPT_LENGTH) -> str:
     """Escape text and truncate it to a single line."""
     return truncate(printable(" ".join(text.split())), max_length)
+
+
+def payload_excerpt(data: Mapping[str, Any]) -> str:
+    """Format the "payload" of a serialized message as one line of JSON."""
+    if "payload" not in data:
+        return "(hidden)"
+    text = truncate(json.dumps(data["payload"], ensure_ascii=False), MAX_PAYLOAD_LENGTH)
+    return truncate(printable(text), MAX_PAYLOAD_LENGTH)
 
 
 def pluralize(count: int, noun: str) -> str:

@@ -102,3 +102,18 @@ def test_action_reports_an_unavailable_database(post: Post, action: str) -> None
     [message] = get_messages(response.wsgi_request)
     assert (message.level_tag, "nothing was changed" in message.message) == ("error", True)
     assert (dead_payloads(), payloads()) == UNCHANGED
+
+
+def test_rescheduling_and_cancelling_survive_a_loss(
+    post: Post, admin_client: Client, default_client: redis.Redis
+) -> None:
+    kept, cancelled = (publish("t", number, group="later", delay="1h") for number in range(2))
+
+    fields = {"queue": "default", "eta": "2099-06-01T12:00"}
+    admin_client.post(control_url("reschedule"), fields | {"id": kept})
+    admin_client.post(control_url("cancel"), fields | {"id": cancelled})
+    default_client.flushdb()
+    relay()
+
+    [message] = get_queue().scheduled().messages
+    assert (message.id, message.due_at.year) == (kept, 2099)

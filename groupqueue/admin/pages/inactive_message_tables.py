@@ -55,7 +55,7 @@ def _outbox_table(rows: Sequence[OutboxRow], context: PageContext) -> Table:
             Row(
                 formatting.timestamp(row.published_at),
                 (
-                    formatting.message_id(row.id),
+                    formatting.message_id(row.id, link=context.url("outbox", id=row.id)),
                     formatting.plain(row.topic),
                     formatting.identifier(row.group, link=context.url("group", group=row.group)),
                     formatting.long_text(

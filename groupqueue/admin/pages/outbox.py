@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from groupqueue.admin import formatting
+from groupqueue.admin import formatting, payload_display
 from groupqueue.admin.components import (
     Block,
     Button,
@@ -22,56 +23,85 @@ from groupqueue.admin.components import (
 from groupqueue.admin.group_tables import reason_field
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
+from groupqueue.core.codec import Content
 from groupqueue.core.text_formatting import printable
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.listing import STATES, OutboxRow, OutboxUnavailable, list_rows
+from groupqueue.outbox.row_details import explain_rows, read_contents
 
 PAGE_SIZE = 25
 
 
 def get_blocks(context: PageContext) -> list[Block]:
-    """Return a table of rejected rows and a table of waiting rows."""
+    """Return the rejected and the waiting rows, or the single row that `id` selects."""
     if not get_outbox_databases(context.queue_name):
         return [Notice(text=_("This queue doesn't use the outbox."), style="quiet")]
-    group = context.params.get("group", "")
-    field = Field(name="group", label=_("Group"), value=group)
-    form = Filter(fields=[field], label=_("Filter"), clear_url=context.url("outbox"))
     try:
-        return [form, *(block for state in STATES for block in _section(state, group, context))]
+        return list(_detail_blocks(context) if context.params.get("id") else _list_blocks(context))
     except OutboxUnavailable as error:
         return [Notice(text=printable(str(error)), style="error")]
 
 
-def _section(state: str, group: str, context: PageContext) -> Iterator[Block]:
-    start, is_rejected = get_start(context, state), state == "rejected"
-    total, rows = list_rows(
-        context.queue_name, state=state, group=group, start=start, limit=PAGE_SIZE
-    )
-    columns = [_("Message"), _("Group"), _("Topic"), _("Published")]
-    table = Table(
+def _list_blocks(context: PageContext) -> Iterator[Block]:
+    group = context.params.get("group", "")
+    field = Field(name="group", label=_("Group"), value=group)
+    yield Filter(fields=[field], label=_("Filter"), clear_url=context.url("outbox"))
+    for state in STATES:
+        start = get_start(context, state)
+        page = list_rows(context.queue_name, state=state, group=group, start=start, limit=PAGE_SIZE)
+        table = _table(state, page.rows, _read_contents(page.rows, context), context)
+        if page.total:
+            note = _("Total messages: %(count)s.") % {"count": formatting.format_number(page.total)}
+            table = replace(table, note=note)
+        yield paginate(table, context, "outbox", size=PAGE_SIZE, total=page.total, param=state)
+        if len(page.rows) > 1 and context.permissions.act_in_bulk:
+            yield Controls(buttons=list(_buttons(page.rows, context)))
+
+
+def _detail_blocks(context: PageContext) -> Iterator[Block]:
+    rows = list_rows(context.queue_name, ids=[context.params["id"]], limit=1).rows
+    if not rows:
+        yield Notice(text=_("This message is no longer in the outbox. It was sent or deleted."))
+        return
+    contents = _read_contents(rows, context)
+    yield _table(rows[0].state, rows, contents, context)
+    yield from payload_display.payload_blocks(contents[rows[0]], context)
+
+
+def _read_contents(rows: Sequence[OutboxRow], context: PageContext) -> dict[OutboxRow, Content]:
+    if context.permissions.see_payloads:
+        return read_contents(context.queue_name, rows)
+    return {row: Content(row.topic, None, {}) for row in rows}
+
+
+def _table(
+    state: str,
+    rows: Sequence[OutboxRow],
+    contents: Mapping[OutboxRow, Content],
+    context: PageContext,
+) -> Table:
+    reasons = explain_rows(context.queue, rows)
+    labels = (_("Message"), _("Group"), _("Topic"), _("Published"), _("Payload"), _("Reason"))
+    return Table(
         id=state,
-        caption=_("Rejected by the queue") if is_rejected else _("Waiting to be sent"),
-        columns=[Column(text) for text in ([*columns, _("Reason")] if is_rejected else columns)],
-        rows=[_row(row, context) for row in rows],
-        note=_("Total messages: %(count)s.") % {"count": formatting.format_number(total)}
-        if total
-        else "",
+        caption=_("Rejected by the queue") if state == "rejected" else _("Waiting to be sent"),
+        columns=list(map(Column, labels)),
+        rows=[
+            Row(
+                formatting.message_id(row.id, link=context.url("outbox", id=row.id)),
+                (
+                    formatting.identifier(row.group, link=context.url("group", group=row.group)),
+                    formatting.plain(row.topic),
+                    formatting.timestamp(row.published_at),
+                    payload_display.payload_preview(contents[row], context),
+                    formatting.long_text(reasons[row]),
+                ),
+                list(_buttons([row], context)),
+            )
+            for row in rows
+        ],
         empty=_("No messages."),
     )
-    yield paginate(table, context, "outbox", size=PAGE_SIZE, total=total, param=state)
-    if len(rows) > 1 and context.permissions.act_in_bulk:
-        yield Controls(buttons=list(_buttons(rows, context)))
-
-
-def _row(row: OutboxRow, context: PageContext) -> Row:
-    cells = [
-        formatting.identifier(row.group, link=context.url("group", group=row.group)),
-        formatting.plain(row.topic),
-        formatting.timestamp(row.published_at),
-    ]
-    if row.rejection:
-        cells.append(formatting.long_text(row.rejection))
-    return Row(formatting.message_id(row.id), cells, list(_buttons([row], context)))
 
 
 def _buttons(rows: Sequence[OutboxRow], context: PageContext) -> Iterator[Button]:

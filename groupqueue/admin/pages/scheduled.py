@@ -1,13 +1,15 @@
-"""The page that lists messages scheduled for later delivery."""
+"""The page that lists, cancels and reschedules messages scheduled for later delivery."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
+from django.utils import timezone
 from django.utils.translation import gettext as _
 
-from groupqueue.admin import formatting
-from groupqueue.admin.components import Block, Column, Row, Table
+from groupqueue.admin import formatting, payload_display
+from groupqueue.admin.components import Block, Button, Column, Field, Row, Table
+from groupqueue.admin.group_tables import reason_field
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.stored_messages import Scheduled
@@ -30,7 +32,7 @@ def scheduled_table(
     return Table(
         id="scheduled",
         caption=_("Scheduled messages, soonest first"),
-        columns=(Column(_("Due")), Column(_("Message")), Column(_("Topic")), Column(_("Group"))),
+        columns=list(map(Column, (_("Due"), _("Message"), _("Topic"), _("Group"), _("Payload")))),
         rows=[_row(message, context) for message in messages],
         note=note,
         empty=_("No scheduled messages."),
@@ -38,9 +40,49 @@ def scheduled_table(
 
 
 def _row(scheduled: Scheduled, context: PageContext) -> Row:
-    group = formatting.identifier(scheduled.group, link=context.url("group", group=scheduled.group))
-    topic = formatting.plain(scheduled.message.name if scheduled.message else "")
-    return Row(
-        formatting.timestamp(scheduled.due_at),
-        (formatting.message_id(scheduled.id), topic, group),
+    message = scheduled.message  # A held message is stored in its group.
+    cells = (
+        formatting.message_id(scheduled.id),
+        formatting.plain(message.name if message else ""),
+        formatting.identifier(scheduled.group, link=context.url("group", group=scheduled.group)),
+        payload_display.payload_preview(message, context) if message else formatting.plain(""),
     )
+    return Row(formatting.timestamp(scheduled.due_at), cells, list(_buttons(scheduled, context)))
+
+
+def _buttons(scheduled: Scheduled, context: PageContext) -> Iterator[Button]:
+    params = {"id": formatting.identifier(scheduled.id).text}
+    hidden = {"id": scheduled.id, "back": "scheduled"}
+    if context.permissions.act:
+        due = timezone.localtime(scheduled.due_at).replace(tzinfo=None)
+        yield Button(
+            action="reschedule",
+            label=_("Reschedule"),
+            description=_("Reschedule message %(id)s") % params,
+            confirmation=_("Enter a new due time, or a delay from now."),
+            fields=[
+                Field(
+                    name="eta",
+                    label=_("Due (%s)") % timezone.get_current_timezone_name(),
+                    kind="datetime-local",
+                    value=due.isoformat(timespec="minutes"),
+                ),
+                Field(
+                    name="delay",
+                    label=_("Delay"),
+                    help_text=_("For example, 2h, or 0 for now. A delay overrides the due time."),
+                ),
+                reason_field(),
+            ],
+            hidden=hidden,
+            is_safe=True,
+        )
+    if context.permissions.act_in_bulk:
+        yield Button(
+            action="cancel",
+            label=_("Cancel message"),
+            description=_("Cancel message %(id)s") % params,
+            confirmation=_("The message will be permanently deleted without being delivered."),
+            fields=[reason_field()],
+            hidden=hidden,
+        )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 from typing import get_args
 
@@ -17,7 +16,7 @@ from groupqueue.core.inspection.group_ranking import Order
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.inspection.stored_messages import Scheduled, StoredMessage
-from groupqueue.core.text_formatting import printable, truncate
+from groupqueue.core.text_formatting import printable
 from groupqueue.management import arguments, output
 from groupqueue.management.base import (
     EXIT_NOT_DONE,
@@ -41,7 +40,6 @@ from groupqueue.management.subcommands.workers import WORKERS
 from groupqueue.queues import MAX_PAGE_SIZE, Queue
 
 STATES = {"due": "waiting", "leased": "leased", "parked": "parked", "held": "held"}
-MAX_PAYLOAD_LENGTH = 200
 MAX_RELATED = 10
 
 _DEAD_LETTER_COLUMNS = ("entry", "group", "topic", "reason", "time", "deliveries", "error")
@@ -318,8 +316,7 @@ def _message_cells(message: StoredMessage) -> tuple[str | int, ...]:
 
 
 def _format_payload(message: StoredMessage) -> str:
-    text = json.dumps(json_output.json_or_repr(message.payload), ensure_ascii=False)
-    return truncate(printable(text), MAX_PAYLOAD_LENGTH)
+    return output.payload_excerpt(json_output.message_to_dict(message, with_payload=True))
 
 
 def _dead_letter_row(dead_letter: DeadLetter) -> tuple[str | int, ...]:

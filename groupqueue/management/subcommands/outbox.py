@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Any
+
 from django.core.management.base import CommandParser
 
 from groupqueue.actions import outbox
@@ -9,9 +12,13 @@ from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
 from groupqueue.management import arguments, output
 from groupqueue.management.base import Options, Output, Subcommand, action_handler
-from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier, pluralize
-from groupqueue.outbox.listing import STATES, list_rows
-from groupqueue.queues import Queue
+from groupqueue.management.output import excerpt, identifier, pluralize
+from groupqueue.outbox.listing import STATES, OutboxRow, list_rows
+from groupqueue.outbox.row_details import explain_rows, read_contents
+from groupqueue.payloads.visibility import get_visible_data
+from groupqueue.queues import PartialQueue, Queue
+
+MAX_PROMPT_ROWS = 20
 
 _COLUMNS = ("id", "group", "topic", "published", "state", "reason")
 
@@ -19,6 +26,8 @@ _COLUMNS = ("id", "group", "topic", "published", "state", "reason")
 def _list(queue: Queue, options: Options) -> Output:
     filters = {name: options[name] for name in ("state", "group", "start", "limit")}
     total, rows = list_rows(queue.name, **filters)
+    reasons = explain_rows(PartialQueue(queue.name, fail_fast=True), rows)
+    data = _read_payloads(queue, rows) if options["payloads"] else {}
     cells = [
         (
             identifier(row.id),
@@ -26,7 +35,8 @@ def _list(queue: Queue, options: Options) -> Output:
             identifier(row.topic),
             format_time(row.published_at),
             row.state,
-            excerpt(row.rejection) or EMPTY_VALUE,
+            excerpt(reasons[row]),
+            *([output.payload_excerpt(data[row])] if data else []),
         )
         for row in rows
     ]
@@ -34,20 +44,35 @@ def _list(queue: Queue, options: Options) -> Output:
         document={
             "total": total,
             "start": options["start"],
-            "messages": list(map(json_output.to_dict, rows)),
+            "messages": [
+                json_output.to_dict(row) | {"reason": reasons[row]} | data.get(row, {})
+                for row in rows
+            ],
         },
-        text=output.table(_COLUMNS, cells, empty="no messages")
+        text=output.table((*_COLUMNS, "payload") if data else _COLUMNS, cells, empty="no messages")
         + f"\n{len(rows):,} of {total:,} messages",
     )
 
 
-def _delete_prompt(_: Queue, options: Options) -> str:
-    return f"Permanently delete {pluralize(len(set(options['ids'])), 'message')} from the outbox?"
+def _read_payloads(queue: Queue, rows: Sequence[OutboxRow]) -> dict[OutboxRow, dict[str, Any]]:
+    contents = read_contents(queue.name, rows)
+    return {row: get_visible_data(queue.name, content) for row, content in contents.items()}
+
+
+def _delete_prompt(queue: Queue, options: Options) -> str:
+    rows = list_rows(queue.name, ids=options["ids"], limit=MAX_PROMPT_ROWS).rows
+    lines = [
+        f"{identifier(row.id)}  {identifier(row.topic)}  {output.payload_excerpt(data)}\n"
+        for row, data in _read_payloads(queue, rows).items()
+    ]
+    count = pluralize(len(set(options["ids"])), "message")
+    return f"{''.join(lines)}Permanently delete {count} from the outbox?"
 
 
 def _add_list_arguments(parser: CommandParser) -> None:
     parser.add_argument("--state", choices=STATES, help="Only list messages in this state.")
     parser.add_argument("--group", help="Only list messages for this group.")
+    parser.add_argument("--payloads", action="store_true", help="Include payloads and headers.")
     arguments.add_start(parser, "message")
     arguments.add_limit(parser, "messages")
 
