@@ -12,13 +12,7 @@ class GroupQueueConfig(AppConfig):
     verbose_name = _("Group queues")
 
     def ready(self) -> None:
-        # Importing `publishing` enables Handler.publish().
-        from groupqueue import (  # noqa: PLC0415
-            checks,  # noqa: F401
-            conf,
-            handlers,
-            publishing,  # noqa: F401
-        )
+        from groupqueue import checks, conf, handlers  # noqa: F401, PLC0415 - registers the checks
         from groupqueue.integrations import django_test_hooks  # noqa: PLC0415
 
         django_test_hooks.install()

@@ -201,7 +201,7 @@ def check_retry_limits(**_kwargs: Any) -> Messages:
             messages += get_retry_warnings(f"queue {config.name!r}", [config.policy])
         for handler in handlers.registered().values():
             if handler.queue == config.name:
-                policies = handlers.get_time_limited_policies(vars(handler), config.policy)
+                policies = handler.options.get_time_limited_policies(config.policy)
                 messages += get_retry_warnings(repr(handler), policies)
     return messages
 

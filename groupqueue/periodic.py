@@ -23,9 +23,10 @@ from groupqueue.core.periodic_schedules import Schedule, ScheduleState, Schedule
 from groupqueue.core.shard_router import Shards
 from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import GroupFull, GroupQueueError, InvalidArgument, ServerUnavailable
-from groupqueue.handlers import Handler, registered, send_published_signals
+from groupqueue.handlers import Handler, registered
 from groupqueue.middleware import installed, with_headers
 from groupqueue.queues import PartialQueue, Queue
+from groupqueue.signals import send_published_signals
 
 log = logging.getLogger("groupqueue.worker")
 

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 from django.dispatch import Signal
@@ -32,6 +32,8 @@ from groupqueue.common import fork_safety
 from groupqueue.common.trace_suppression import resume_tracing
 from groupqueue.core.calls.worker import RemovedMessage
 from groupqueue.core.exception_chains import get_exc_info
+from groupqueue.core.messages import Envelope
+from groupqueue.handlers import get_handler
 
 log = logging.getLogger("groupqueue")
 
@@ -155,6 +157,34 @@ def send(signal: Signal, sender: object, **arguments: Any) -> None:
             _log_errors(signal.send_robust(_get_sender(sender), **arguments))
     except Exception as error:  # For example, an async receiver called inside an event loop.
         _log_error(None, error)
+
+
+def send_published_signals(
+    queue: str, envelopes: Sequence[Envelope], skipped: Collection[int]
+) -> None:
+    """Send `message_published` for each stored message."""
+    for sender, arguments in published_signal_arguments(queue, envelopes, skipped):
+        send(message_published, sender, **arguments)
+
+
+def published_signal_arguments(
+    queue: str, envelopes: Sequence[Envelope], skipped: Collection[int]
+) -> Iterator[tuple[object, dict[str, str]]]:
+    """Yield the sender and arguments of `message_published` for each stored message.
+
+    Yields nothing if the signal has no receivers.
+    """
+    if not message_published.receivers:
+        return
+    for index, envelope in enumerate(envelopes):
+        if index not in skipped:
+            arguments = {
+                "message_id": envelope.id,
+                "group": envelope.group,
+                "topic": envelope.topic,
+                "queue": queue,
+            }
+            yield get_handler(envelope.topic), arguments
 
 
 def send_expired(queue: str, expired: Iterable[RemovedMessage]) -> None:

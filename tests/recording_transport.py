@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from groupqueue import publishing
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.messages import Envelope
+from groupqueue.publishing import sending, transactions
 
 
 class Recorder:
@@ -73,10 +75,12 @@ class AsyncTransport(Transport):
 def recording(monkeypatch: pytest.MonkeyPatch) -> Recorder:
     """Replace the publishing transports with fakes, and return their recorder."""
     recorder = Recorder()
-    monkeypatch.setattr(publishing, "get_transport", lambda queue: Transport(recorder, queue))
-    monkeypatch.setattr(
-        publishing, "get_async_transport", lambda queue: AsyncTransport(recorder, queue)
+    connections = SimpleNamespace(
+        get_transport=partial(Transport, recorder),
+        get_async_transport=partial(AsyncTransport, recorder),
     )
+    for module in (sending, transactions):
+        monkeypatch.setattr(module, "transport", SimpleNamespace(connections=connections))
     return recorder
 
 

@@ -29,9 +29,9 @@ def test_settings_accept_duration_strings():
         *("VISIBILITY_TIMEOUT", "MAX_BLOCK", "RETRY_FOR", "TRANSIENT_RETRY_FOR", "DEDUP_WINDOW"),
         *("HANDLER_TIMEOUT", "INBOX_RETENTION", "FAILOVER_TIMEOUT", "RELAY_INTERVAL"),
     ):
-        assert conf.validate_option(key, key, "1.5m") == 90
+        assert conf.KEYS[key].check(key, "1.5m") == 90
     for key in ("DEAD_RETENTION", "HISTORY"):
-        assert conf.validate_option(key, key, {"age": "3 days"}).max_age_seconds == 259_200
+        assert conf.KEYS[key].check(key, {"age": "3 days"}).max_age_seconds == 259_200
     assert conf.TASK_KEYS["RESULT_RETENTION"].check("", "2h") == 7200
 
 

@@ -457,9 +457,9 @@ async def test_handler_publishes_to_its_own_queue_by_default(settings: Settings)
 async def test_publish_functions_forward_every_option(monkeypatch: pytest.MonkeyPatch) -> None:
     prepare = mock.Mock()
     dispatch, adispatch = mock.Mock(return_value={}), mock.AsyncMock(return_value={})
-    monkeypatch.setattr(publishing, "_prepare", prepare)
-    monkeypatch.setattr(publishing, "_dispatch", dispatch)
-    monkeypatch.setattr(publishing, "_adispatch", adispatch)
+    monkeypatch.setattr(publishing, "prepare", prepare)
+    monkeypatch.setattr(publishing, "dispatch", dispatch)
+    monkeypatch.setattr(publishing, "adispatch", adispatch)
     options = {name: object() for name in inspect.signature(Outgoing).parameters if name != "topic"}
     commit_options = {"on_commit": False, "using": "other"}
     instance = handler("orders.paid")(noop)
@@ -471,13 +471,6 @@ async def test_publish_functions_forward_every_option(monkeypatch: pytest.Monkey
         Outgoing("orders.paid", **options)
     ] * 2
     assert dispatch.call_args.kwargs == adispatch.call_args.kwargs == commit_options
-
-
-def test_handler_publish_requires_installed_app(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers, "_publish_functions", None)
-
-    with pytest.raises(HandlerError, match="'groupqueue' in INSTALLED_APPS"):
-        handler("orders.paid")(noop).publish(17, group="order-17")
 
 
 def get_parameters(function: Callable[..., Any], *ignored: str) -> list[inspect.Parameter]:

@@ -20,6 +20,7 @@ from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.operations.audit_log import Action
 from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.core.retries import LIMIT_REASONS
 from groupqueue.queues import PartialQueue
 
 T = TypeVar("T")
@@ -29,8 +30,8 @@ log = logging.getLogger("groupqueue")
 _ERROR_FIELDS = frozenset({"error", "error_kind", "last_error", "traceback"})
 # These reasons are safe to show. Other reasons may contain the text of a `Reject` exception.
 _BUILT_IN_REASONS = frozenset({
-    "", "codec", "corrupt", "group", "max_attempts", "max_block", "outage", "payload", "poison",
-    "rejected", "retry_for", "skipped", "timeout",
+    "", "codec", "corrupt", "group", "outage", "payload", "poison", "rejected", "skipped",
+    "timeout", *LIMIT_REASONS,
 })  # fmt: skip
 # Audit log entries for these actions include the filter, which may contain exception text.
 _BULK_ACTIONS = ("resume", "resume-many", "redrive", "drop")

@@ -1,13 +1,12 @@
 """Load, validate and cache the GROUPQUEUE setting.
 
-This is the only module that reads Django's settings, and it never opens a connection. The
+This is the only package that reads Django's settings, and it never opens a connection. The
 available options are defined in `conf.schema`.
 """
 
 from __future__ import annotations
 
 import functools
-import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
@@ -17,6 +16,14 @@ from django.core.signals import setting_changed
 
 from groupqueue.common import compat, key_prefix_for_tests
 from groupqueue.conf import schema
+from groupqueue.conf.django_settings import OUTBOX_HINT
+from groupqueue.conf.django_settings import cache_backends as cache_backends
+from groupqueue.conf.django_settings import cache_locations as cache_locations
+from groupqueue.conf.django_settings import has_outbox as has_outbox
+from groupqueue.conf.django_settings import has_outbox_per_tenant as has_outbox_per_tenant
+from groupqueue.conf.django_settings import is_aware as is_aware
+from groupqueue.conf.django_settings import is_debug as is_debug
+from groupqueue.conf.handler_options import RETRY_OPTIONS, parse_options
 from groupqueue.conf.schema import (
     MAX_DURABLE_RELAY_INTERVAL_SECONDS,
     REQUIRED,
@@ -30,9 +37,9 @@ from groupqueue.core.keys import shard_prefix
 from groupqueue.core.message_history import HistoryLimits
 from groupqueue.core.messages import DedupBy
 from groupqueue.core.rate_limits import Rates
-from groupqueue.core.retries import OUTAGE_SECONDS, UNLIMITED_ATTEMPTS, RetryPolicy
+from groupqueue.core.retries import RetryPolicy
 from groupqueue.core.shard_router import Shards
-from groupqueue.exceptions import ConfigurationError, UnknownQueue
+from groupqueue.exceptions import ConfigurationError, HandlerError, UnknownQueue
 
 KEYS = {
     **schema.KEYS,
@@ -158,15 +165,6 @@ def on_reset(callback: ResetCallback) -> ResetCallback:
     return callback
 
 
-def validate_option(key: str, path: str, value: object) -> Any:
-    """Validate an override of the queue option `key`, and return the cleaned value.
-
-    Raises:
-        ConfigurationError: If the value is invalid. The message refers to it as `path`.
-    """
-    return KEYS[key].check(path, value)
-
-
 def connection_kind(connection: Connection) -> ConnectionKind:
     """Classify a CONNECTION value. A name without a dot is a cache alias."""
     if not isinstance(connection, str):
@@ -174,21 +172,6 @@ def connection_kind(connection: Connection) -> ConnectionKind:
     if "://" in connection:
         return "embedded" if connection.startswith("embedded://") else "url"
     return "dotted path" if "." in connection else "alias"
-
-
-def cache_backends() -> dict[str, str]:
-    """Map each cache alias to the dotted path of its backend."""
-    caches: Mapping[str, Mapping[str, Any]] = settings.CACHES
-    return {alias: str(cache.get("BACKEND", "")) for alias, cache in caches.items()}
-
-
-def cache_locations(alias: str) -> list[tuple[str, Mapping[str, Any]]]:
-    """Return a cache's (URL, OPTIONS) pairs, or an empty list for an unknown alias."""
-    cache: Mapping[str, Any] = settings.CACHES.get(alias, {})
-    location = cache.get("LOCATION") or ()
-    # Both Django's backend and django-redis accept several URLs in one string.
-    urls = re.split("[;,]", location) if isinstance(location, str) else location
-    return [(str(url), cache.get("OPTIONS") or {}) for url in urls]
 
 
 def monitoring_token() -> str:
@@ -263,34 +246,8 @@ def _get_tasks_setting() -> Mapping[str, Mapping[str, Any]]:
     return setting if isinstance(setting, Mapping) else {}
 
 
-def has_outbox_per_tenant() -> bool:
-    """Return whether django-tenants creates the outbox's tables in the tenants' schemas."""
-    apps = list(getattr(settings, "TENANT_APPS", ()))
-    if getattr(settings, "HAS_MULTI_TYPE_TENANTS", False):
-        public = getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
-        types = getattr(settings, "TENANT_TYPES", {})
-        apps = [app for name in types if name != public for app in types[name].get("APPS", ())]
-    return any(str(app).startswith("groupqueue.outbox") for app in apps)
-
-
-def has_outbox() -> bool:
-    """Return whether the outbox app is installed."""
-    return any(str(app).startswith("groupqueue.outbox") for app in settings.INSTALLED_APPS)
-
-
-def is_aware() -> bool:
-    """Return whether USE_TZ is enabled."""
-    return bool(settings.USE_TZ)
-
-
-def is_debug() -> bool:
-    """Return whether DEBUG is enabled."""
-    return bool(settings.DEBUG)
-
-
 # Parsing ------------------------------------------------------------------------------
 
-OUTBOX_HINT = "add 'groupqueue.outbox' to INSTALLED_APPS and run migrate"
 _EXAMPLE = 'GROUPQUEUE = {"default": {"CONNECTION": "default"}}'
 _configs: dict[str, QueueConfig] = {}
 _reset_callbacks: list[ResetCallback] = []
@@ -360,25 +317,30 @@ def _parse_queue(name: object, options: object) -> tuple[QueueConfig | None, lis
             cleaned[key] = spec.check(f"{path}[{spelling!r}]", value)
         except ConfigurationError as error:
             errors.append(SettingProblem(str(error), f"{key}: {spec.description}."))
-    if not errors:
-        errors += _find_conflicts(path, cleaned, options.keys())
-    return (None if errors else _build_config(name, cleaned, options.keys())), errors
+    if errors:
+        return None, errors
+    errors += _find_conflicts(path, cleaned)
+    try:
+        policy = _build_policy(path, options, cleaned)
+    except HandlerError as error:
+        return None, [*errors, SettingProblem(str(error), "Remove one of them.")]
+    return (None if errors else _build_config(name, cleaned, policy, options.keys())), errors
 
 
-def _find_conflicts(
-    path: str, options: Mapping[str, Any], explicit_keys: Collection[str]
-) -> Iterable[SettingProblem]:
+def _build_policy(path: str, options: Mapping[str, Any], cleaned: Mapping[str, Any]) -> RetryPolicy:
+    retry_options = {name: options.get(name.upper()) for name in RETRY_OPTIONS}
+    parsed = parse_options(retry_options, lambda name: f"{path}[{name!r}]", spell=str.upper)
+    changes = dict(parsed.policy_changes, outage_errors=cleaned["TRANSIENT_ERRORS"])
+    if cleaned["TRANSIENT_RETRY_FOR"] is not None:
+        changes["outage_seconds"] = cleaned["TRANSIENT_RETRY_FOR"]
+    return RetryPolicy(**changes)
+
+
+def _find_conflicts(path: str, options: Mapping[str, Any]) -> Iterable[SettingProblem]:
     """Yield errors for options that are valid individually but not in combination."""
     if (options["HIGH_RATIO"] is None) != (options["PRIORITY_THRESHOLD"] is None):
         text = f"{path} must set both 'HIGH_RATIO' and 'PRIORITY_THRESHOLD', or neither"
         yield SettingProblem(text, f"HIGH_RATIO: {KEYS['HIGH_RATIO'].description}.")
-    for key in ("MAX_ATTEMPTS", "MAX_BLOCK"):
-        if options["RETRY_FOR"] and key in explicit_keys and options[key]:
-            yield SettingProblem(
-                f"{path}['RETRY_FOR'] cannot be combined with {key!r} (set to {options[key]!r})",
-                "Remove one of them. To limit both the time and the number of attempts, use"
-                " MAX_BLOCK and MAX_ATTEMPTS.",
-            )
     if options["DURABLE"] and not options["OUTBOX"]:
         yield SettingProblem(f"{path}['DURABLE'] requires OUTBOX", "Set OUTBOX to True.")
     if options["DURABLE"] and options["RELAY_INTERVAL"] > MAX_DURABLE_RELAY_INTERVAL_SECONDS:
@@ -394,16 +356,12 @@ def _find_conflicts(
 
 
 def _build_config(
-    name: str, options: Mapping[str, Any], explicit_keys: Collection[str]
+    name: str, options: Mapping[str, Any], policy: RetryPolicy, explicit_keys: Collection[str]
 ) -> QueueConfig:
     """Build a configuration from validated options.
 
     `explicit_keys` names the options that the user set explicitly.
     """
-    max_block_seconds = options["RETRY_FOR"] or options["MAX_BLOCK"]
-    outage_seconds = options["TRANSIENT_RETRY_FOR"]
-    if outage_seconds is None and "MAX_ATTEMPTS" not in explicit_keys:
-        outage_seconds = max_block_seconds or OUTAGE_SECONDS
     return QueueConfig(
         name=name,
         connection=options["CONNECTION"],
@@ -414,15 +372,7 @@ def _build_config(
         priority_share=options["PRIORITY_SHARE"],
         high_ratio=options["HIGH_RATIO"],
         priority_threshold=options["PRIORITY_THRESHOLD"],
-        policy=RetryPolicy(
-            max_attempts=UNLIMITED_ATTEMPTS if options["RETRY_FOR"] else options["MAX_ATTEMPTS"],
-            max_crashes=options["MAX_CRASHES"],
-            max_block_seconds=max_block_seconds,
-            outage_seconds=outage_seconds,
-            outage_errors=options["TRANSIENT_ERRORS"],
-            on_exhausted=options["ON_EXHAUSTED"],
-            **options["BACKOFF"],
-        ),
+        policy=policy,
         has_explicit_max_attempts="MAX_ATTEMPTS" in explicit_keys,
         arrival=options["ARRIVAL"],
         max_group_depth=options["MAX_GROUP_DEPTH"],

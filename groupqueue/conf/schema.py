@@ -14,14 +14,16 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.utils.module_loading import import_string
 
 from groupqueue.common.durations import to_seconds
+from groupqueue.conf.handler_options import RETRY_OPTIONS
 from groupqueue.core import validators
 from groupqueue.core.codec import Codec
 from groupqueue.core.keys import DEFAULT_PREFIX, NAME_PATTERN, NAME_RULE
 from groupqueue.core.message_options import DEDUP_BY
 from groupqueue.core.messages import HIGHEST_TIER, LOWEST_TIER
 from groupqueue.core.rate_limits import Rate, Rates, parse_rate
-from groupqueue.core.retries import EXHAUSTED_POLICIES, FAILOVER_SECONDS, MAX_FAILOVER_SECONDS
+from groupqueue.core.retries import FAILOVER_SECONDS, MAX_FAILOVER_SECONDS
 from groupqueue.core.shard_layout import MAX_SHARDS
+from groupqueue.core.validators import Key
 from groupqueue.exceptions import ConfigurationError, InvalidArgument
 
 Connection = str | Callable[..., Any]
@@ -41,14 +43,6 @@ class Retention(NamedTuple):
     """The maximum age of a dead letter, or None for no limit."""
     max_count: int | None = None
     """The maximum number of dead letters, or None for no limit."""
-
-
-class Key(NamedTuple):
-    """The definition of a queue option."""
-
-    default: object
-    check: validators.Validator
-    description: str
 
 
 def _clean_connection(path: str, value: object) -> Connection:
@@ -256,7 +250,7 @@ def _clean_retention(path: str, value: object) -> Retention:
     age, count = value.get("age"), value.get("count")
     return Retention(
         None if age is None else validators.long_seconds(f"{path}['age']", age),
-        None if count is None else _positive_integer(f"{path}['count']", count),
+        None if count is None else validators.positive_integer(f"{path}['count']", count),
     )
 
 
@@ -273,7 +267,6 @@ _tier = validators.integer(
     f"an integer from {LOWEST_TIER} to {HIGHEST_TIER}", low=LOWEST_TIER, high=HIGHEST_TIER
 )
 _share = validators.number("a number from 0 to 1", low=0, high=1)
-_positive_integer = validators.integer("an integer of at least 1", low=1)
 
 KEYS: Mapping[str, Key] = {
     "CONNECTION": Key(
@@ -315,35 +308,7 @@ KEYS: Mapping[str, Key] = {
     "PRIORITY_THRESHOLD": Key(
         None, validators.optional(_tier), "lowest tier that counts as high priority for HIGH_RATIO"
     ),
-    "MAX_ATTEMPTS": Key(
-        5, _positive_integer, "number of failed attempts before ON_EXHAUSTED applies"
-    ),
-    "MAX_CRASHES": Key(
-        3,
-        _positive_integer,
-        "number of times that workers may crash while handling a message before ON_EXHAUSTED"
-        " applies",
-    ),
-    "BACKOFF": Key((1, 300), validators.backoff, "initial and maximum retry delay, in seconds"),
-    "ON_EXHAUSTED": Key(
-        "halt",
-        validators.one_of(EXHAUSTED_POLICIES),
-        "action to take when a message exhausts its attempts; 'halt' halts its group,"
-        " 'dead_letter' dead-letters the message, and 'dead_letter_group' dead-letters the whole"
-        " group",
-    ),
-    "MAX_BLOCK": Key(
-        None,
-        validators.optional(validators.seconds),
-        "number of seconds that a failing message may block its group before ON_EXHAUSTED applies;"
-        " None for no time limit",
-    ),
-    "RETRY_FOR": Key(
-        None,
-        validators.optional(validators.long_seconds),
-        "how long to keep retrying a failing message, regardless of the number of attempts (for"
-        " example, '3d'); use it instead of MAX_ATTEMPTS and MAX_BLOCK",
-    ),
+    **{name.upper(): key for name, key in RETRY_OPTIONS.items()},
     "TRANSIENT_RETRY_FOR": Key(
         None,
         validators.optional(validators.seconds),
@@ -382,7 +347,7 @@ KEYS: Mapping[str, Key] = {
     ),
     "MAX_GROUP_DEPTH": Key(
         None,
-        validators.optional(_positive_integer),
+        validators.optional(validators.positive_integer),
         "maximum number of messages waiting in a group; None for no limit",
     ),
     "DEDUP_WINDOW": Key(

@@ -40,6 +40,13 @@ def call_sites(frame: FrameType) -> tuple[CallSite, CallSite]:
     return CallSite(frame.f_code, frame.f_lineno), CallSite(outer.f_code, outer.f_lineno)
 
 
+def get_dotted_path(function: object) -> str:
+    """Return the dotted path of a function, or the repr of an object without one."""
+    module = getattr(function, "__module__", None)
+    name = getattr(function, "__qualname__", None)
+    return f"{module}.{name}" if module and name else repr(function)
+
+
 def wrapped_callables(wrapper: object) -> set[object]:
     """Return identifiers for the callables in a function's closure, including nested closures."""
     identities: set[object] = set()

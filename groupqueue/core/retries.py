@@ -13,6 +13,8 @@ EXHAUSTED_POLICIES: tuple[OnExhausted, ...] = ("halt", "dead_letter", "dead_lett
 
 UNLIMITED_ATTEMPTS = sys.maxsize
 """The attempt limit used with `retry_for`, which allows any number of attempts."""
+LIMIT_REASONS = ("max_attempts", "max_block", "retry_for")
+"""The reasons that are recorded when a message reaches a limit set by one of these options."""
 OUTAGE_SECONDS = 3600.0
 FAILOVER_SECONDS, MAX_FAILOVER_SECONDS = 30, 300
 """How long a call waits for a new primary. The server deduplicates retries for ten minutes."""
@@ -33,6 +35,11 @@ class RetryPolicy:
     outage_errors: tuple[type[BaseException], ...] = ()
     """Exception classes to treat as transient in addition to the built-in ones."""
     on_exhausted: OnExhausted = "halt"
+
+    @property
+    def time_limit_reason(self) -> str:
+        """The option that set `max_block_seconds`."""
+        return "retry_for" if self.max_attempts == UNLIMITED_ATTEMPTS else "max_block"
 
     def backoff_seconds(self, failures: int, jitter: float) -> float:
         """Return the retry delay after the given number of failures.

@@ -12,7 +12,7 @@ import math
 import reprlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
-from typing import Any, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 
 from groupqueue.common.durations import DURATION_HINT, UNIT_SECONDS, Duration, to_seconds
 from groupqueue.core.unknown_options import suggest_option
@@ -132,6 +132,14 @@ def invalid_value(
 # Settings and handler options ---------------------------------------------------------------
 
 
+class Key(NamedTuple):
+    """The definition of a setting."""
+
+    default: object
+    check: Validator
+    description: str
+
+
 def number(expected: str, *, low: float, high: float) -> Validator:
     """Return a validator for a number in a range."""
     return partial(validate_number, low=low, high=high, expected=expected, error=ConfigurationError)
@@ -142,6 +150,11 @@ def integer(expected: str, *, low: int, high: float = math.inf) -> Validator:
     return partial(
         validate_integer, low=low, high=high, expected=expected, error=ConfigurationError
     )
+
+
+def positive_integer(path: str, value: object) -> int:
+    """Accept an integer of at least 1."""
+    return validate_integer(path, value, 1, error=ConfigurationError)
 
 
 def boolean(path: str, value: object) -> bool:

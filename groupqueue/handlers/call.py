@@ -55,6 +55,8 @@ class Scope:
 
 
 current_scope: ContextVar[Scope | None] = ContextVar("groupqueue_scope", default=None)
+once_database: ContextVar[str] = ContextVar("groupqueue_once_database", default="")
+"""The database alias of the running `once` handler, used for the messages that it publishes."""
 
 
 def check_scope() -> None:

@@ -20,7 +20,7 @@ from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.exceptions import Snooze, StaleLease
-from groupqueue.handlers import once_database
+from groupqueue.handlers.call import once_database
 from groupqueue.outbox import inbox_queries
 from groupqueue.outbox.inbox_transaction import autocommit, handler_transaction
 from groupqueue.queues import get_queue

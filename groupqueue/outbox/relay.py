@@ -19,7 +19,7 @@ from groupqueue import conf
 from groupqueue.common.service_threads import ServiceThread, mark_busy, mark_idle
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError, NotConfirmed, ServerUnavailable
-from groupqueue.handlers import once_database_finders
+from groupqueue.handlers import has_variants
 from groupqueue.outbox import queries
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.connection_recovery import discard_if_broken
@@ -60,7 +60,7 @@ class Relay(ServiceThread):
 
     def run(self) -> None:
         """Renew the relay role every second, and poll each outbox when it is due."""
-        while self._tables or once_database_finders:
+        while self._tables or has_variants():
             waits = [table.wait_seconds for table in list(self._tables.values())]
             mark_idle()
             is_stopping = self._stopping.wait(min([RENEWAL_INTERVAL_SECONDS, *waits]))

@@ -25,7 +25,6 @@ from groupqueue.core.shard_layout import MessagesMigrating
 from groupqueue.core.shard_router import Batch
 from groupqueue.core.shared_timeouts import SharedWaits, shared_waits
 from groupqueue.exceptions import DedupConflict, GroupQueueError, WrongShards
-from groupqueue.handlers import send_published_signals
 from groupqueue.outbox import commit_times_for_delays, due_time_sorting, queries
 from groupqueue.outbox.connection_recovery import discard_if_broken
 from groupqueue.outbox.durable.restoring import Restorer
@@ -33,6 +32,7 @@ from groupqueue.outbox.durable.rows import Accepted, KeptRows
 from groupqueue.outbox.queries import Row
 from groupqueue.outbox.server_time_conversion import ClockReading
 from groupqueue.outbox.unconfirmed_rows import UnconfirmedRows
+from groupqueue.signals import send_published_signals
 from groupqueue.transport.deadlines import time_limit
 from groupqueue.transport.driver.write_confirmation import Unconfirmed
 from groupqueue.transport.redis import RedisTransport

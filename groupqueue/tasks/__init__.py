@@ -6,8 +6,9 @@ the Tasks framework isn't installed.
 
 from __future__ import annotations
 
-import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from groupqueue.common.lazy_exports import export_lazily
 
 if TYPE_CHECKING:
     from groupqueue.tasks.backends import DummyBackend as DummyBackend
@@ -16,22 +17,7 @@ if TYPE_CHECKING:
     from groupqueue.tasks.decorators import GroupTask as GroupTask
     from groupqueue.tasks.decorators import task as task
 
-_EXPORTS = {
-    "DummyBackend": "groupqueue.tasks.backends",
-    "GroupQueueBackend": "groupqueue.tasks.backends",
-    "GroupTask": "groupqueue.tasks.decorators",
-    "ImmediateBackend": "groupqueue.tasks.backends",
-    "task": "groupqueue.tasks.decorators",
-}
-
-__all__ = ["DummyBackend", "GroupQueueBackend", "GroupTask", "ImmediateBackend", "task"]
-
-
-def __getattr__(name: str) -> Any:
-    if name not in _EXPORTS:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(_EXPORTS[name]), name)
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+export_lazily(
+    globals(),
+    {"backends": "DummyBackend GroupQueueBackend ImmediateBackend", "decorators": "GroupTask task"},
+)

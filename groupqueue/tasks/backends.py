@@ -22,8 +22,9 @@ from groupqueue.core.inspection.message_existence import find_stored
 from groupqueue.core.messages import Outgoing
 from groupqueue.core.task_results import TaskRecord
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, UnknownTask
-from groupqueue.handlers import once_database
+from groupqueue.handlers.call import once_database
 from groupqueue.outbox import backlog
+from groupqueue.publishing import sending
 from groupqueue.tasks import (
     compat,
     running,  # noqa: F401 - registers handlers
@@ -226,9 +227,7 @@ class GroupQueueBackend(_BaseGroupBackend):
             return replace(call, patient=not config.outbox)
 
         try:
-            publishing.run(
-                config.name, config.shards.run_for_group(group, record, append_only=True)
-            )
+            sending.run(config.name, config.shards.run_for_group(group, record, append_only=True))
         except GroupQueueError as error:
             # The task is already queued. Raising could make the caller enqueue it twice.
             log.warning(
@@ -360,7 +359,7 @@ def _may_be_waiting(queue: str, record: TaskRecord, message_id: str) -> bool:
     search = partial(find_stored, messages=[(record.group, message_id)], include_dead=False)
     shards = conf.get_config(queue).shards
     for _ in range(MAX_SEARCHES):
-        found = publishing.run(queue, shards.run_for_group(record.group, search))
+        found = sending.run(queue, shards.run_for_group(record.group, search))
         if found is not None:
             return bool(found)
     # Redrives kept invalidating the search. Only report a failure that was recorded.
@@ -369,6 +368,6 @@ def _may_be_waiting(queue: str, record: TaskRecord, message_id: str) -> bool:
 
 def _read_record(queue: str, message_id: str) -> TaskRecord | None:
     make_call = partial(calls.tasks.result, message_id=message_id)
-    return publishing.run(
+    return sending.run(
         queue, conf.get_config(queue).shards.run_for_message(message_id, make_call, bool)
     )

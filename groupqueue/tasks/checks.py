@@ -12,7 +12,6 @@ from groupqueue import conf
 from groupqueue.checks import TAG, get_retry_warnings
 from groupqueue.core.validators import reject_unknown_keys
 from groupqueue.exceptions import ConfigurationError, HandlerError, UnknownTask
-from groupqueue.handlers import get_time_limited_policies, parse_variant_options
 from groupqueue.tasks.compat import InvalidTask
 from groupqueue.tasks.decorators import validate_templates
 from groupqueue.tasks.loading import load_task
@@ -22,8 +21,7 @@ from groupqueue.tasks.options import (
     find_time_limited_tasks,
     get_options,
     has_time_limit,
-    import_error_classes,
-    select_handler_options,
+    parse_handler_options,
     validate_options,
 )
 
@@ -69,10 +67,8 @@ def check_task_retry_limits(**_kwargs: Any) -> list[checks.CheckMessage]:
 
 
 def _check_limits(name: str, queue: str, options: Mapping[str, Any]) -> list[checks.CheckMessage]:
-    attributes = parse_variant_options(
-        name, import_error_classes(name, select_handler_options(options))
-    )
-    policies = get_time_limited_policies(attributes, conf.get_config(queue).policy)
+    parsed = parse_handler_options(name, options)
+    policies = parsed.get_time_limited_policies(conf.get_config(queue).policy)
     return get_retry_warnings(f"task {name!r}", policies)
 
 

@@ -12,13 +12,13 @@ from datetime import datetime
 from typing import Any, Concatenate, Generic, Literal, Never, ParamSpec, TypeVar, overload
 
 from groupqueue.common.durations import Duration
+from groupqueue.conf.handler_options import Backoff, ErrorPolicy
 from groupqueue.core.retries import OnExhausted
 from groupqueue.core.unknown_options import hide_unknown, reject_keywords, reject_options
-from groupqueue.handlers import Backoff, ErrorPolicy
 from groupqueue.tasks import compat
 from groupqueue.tasks.backport_interop import shared_exceptions
 from groupqueue.tasks.compat import GenericTask, InvalidTask, Task, TaskContext, TaskResult
-from groupqueue.tasks.options import get_options
+from groupqueue.tasks.options import HANDLER_OPTIONS, get_options
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -230,23 +230,13 @@ def task(
     Raises:
         InvalidTask: If an option is invalid, or the backend doesn't support groups.
     """
-
+    arguments = locals()
+    extras = {
+        name: arguments[name] for name in ("group", *HANDLER_OPTIONS) if arguments[name] is not None
+    }
     options.update(
         priority=priority, queue_name=queue_name, backend=backend, takes_context=takes_context
     )
-
-    extras = {
-        "group": group,
-        "max_attempts": max_attempts,
-        "backoff": backoff,
-        "max_block": max_block,
-        "retry_for": retry_for,
-        "on_exhausted": on_exhausted,
-        "on_error": on_error,
-        "timeout": timeout,
-        "once": once,
-    }
-    extras = {name: value for name, value in extras.items() if value is not None}
 
     @shared_exceptions()
     def decorator(function: Callable[..., Any]) -> Any:

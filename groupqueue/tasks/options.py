@@ -10,21 +10,16 @@ from typing import Any
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from groupqueue import conf
+from groupqueue.conf import handler_options
+from groupqueue.conf.handler_options import HandlerOptions, merge_options, parse_options
 from groupqueue.core.message_options import build_envelope_options
 from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import HandlerError, InvalidMessage
-from groupqueue.handlers import Handler, discover, parse_variant_options
+from groupqueue.handlers import Handler, discover
 from groupqueue.tasks.compat import InvalidTask, Task
 
-HANDLER_OPTIONS = (
-    "max_attempts",
-    "backoff",
-    "max_block",
-    "retry_for",
-    "on_exhausted",
-    "on_error",
-    "timeout",
-    "once",
+HANDLER_OPTIONS = tuple(
+    name for name in handler_options.OPTIONS if name not in handler_options.QUEUE_AND_HANDLER_ONLY
 )
 """The options that a worker reads from its own code and settings, not from the message."""
 OPTIONS = ("group", "dedup_key", "expires_in", *HANDLER_OPTIONS)
@@ -78,8 +73,8 @@ def apply_settings(path: str, alias: str, declared: Mapping[str, Any]) -> dict[s
     options: dict[str, Any] = {}
     for pattern in sorted(entries, key=len):
         if fnmatchcase(path, pattern):
-            options = _override(options, entries[pattern])
-    options = _override(_override(options, declared), entries.get(path, {}))
+            options = merge_options(options, entries[pattern])
+    options = merge_options(merge_options(options, declared), entries.get(path, {}))
     return {name: value for name, value in options.items() if value is not None}
 
 
@@ -91,35 +86,23 @@ def validate_options(where: str, options: Mapping[str, Any]) -> None:
             key = None if callable(key) else key
             message = Outgoing("", None, group=None, dedup_key=key, expires_in=expires_in)
             build_envelope_options(message, b"", default_dedup_window=1, aware_only=False)
-        if selected := select_handler_options(options):
-            parse_variant_options("", import_error_classes(where, selected))
-    except (HandlerError, InvalidMessage) as error:
-        text = str(error).replace("@handler('', ", "@task(")
-        raise InvalidTask(f"{where}: {text}") from None
+        if select_handler_options(options):
+            parse_handler_options(where, options)
+    except InvalidMessage as error:
+        raise InvalidTask(f"{where}: {error}") from None
+    except HandlerError as error:
+        raise InvalidTask(str(error)) from None
+
+
+def parse_handler_options(where: str, options: Mapping[str, Any]) -> HandlerOptions:
+    """Parse the options that workers apply, or raise HandlerError or InvalidTask."""
+    selected = _import_error_classes(where, select_handler_options(options))
+    return parse_options(selected, lambda name: f"{where}: @task({name}=…)")
 
 
 def select_handler_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the subset of options that workers apply."""
     return {name: options[name] for name in HANDLER_OPTIONS if options.get(name) is not None}
-
-
-def import_error_classes(where: str, options: dict[str, Any]) -> dict[str, Any]:
-    """Import the exception classes that `on_error` lists as dotted paths.
-
-    Paths are supported because a settings module cannot import models.
-    """
-    if not isinstance(options.get("on_error"), Mapping):
-        return options
-    policies = {}
-    for key, policy in options["on_error"].items():
-        try:
-            policies[pkgutil.resolve_name(key) if isinstance(key, str) else key] = policy
-        except (AttributeError, ImportError, ValueError) as error:
-            raise InvalidTask(
-                f"{where}: on_error takes exception classes or their dotted paths, but {key!r}"
-                f" cannot be imported: {error}"
-            ) from error
-    return options | {"on_error": policies}
 
 
 def build_variant(
@@ -130,10 +113,9 @@ def build_variant(
     options: Mapping[str, Any],
 ) -> Handler[Any]:
     """Create the handler for one task."""
-    selected = import_error_classes(name, select_handler_options(options))
-    if once := selected.get("once"):
-        selected["once"] = _get_once_database(once, alias)
-    return handler.variant(name, function, **selected)
+    if once := options.get("once"):
+        options = {**options, "once": _get_once_database(once, alias)}
+    return handler.variant(name, function, parse_handler_options(name, options))
 
 
 def find_once_databases() -> list[str]:
@@ -166,17 +148,23 @@ def find_time_limited_tasks() -> list[Task[..., Any]]:
     return list(_time_limited_tasks.values())
 
 
-def _override(options: dict[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge two sets of options.
+def _import_error_classes(where: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Import the exception classes that `on_error` lists as dotted paths.
 
-    Setting `retry_for` clears `max_attempts` and `max_block`. Setting either of those clears
-    `retry_for`.
+    Paths are supported because a settings module cannot import models.
     """
-    if overrides.get("retry_for"):
-        options = options | {"max_attempts": None, "max_block": None}
-    elif overrides.get("max_attempts") or overrides.get("max_block"):
-        options = options | {"retry_for": None}
-    return {**options, **overrides}
+    if not isinstance(options.get("on_error"), Mapping):
+        return options
+    policies = {}
+    for key, policy in options["on_error"].items():
+        try:
+            policies[pkgutil.resolve_name(key) if isinstance(key, str) else key] = policy
+        except (AttributeError, ImportError, ValueError) as error:
+            raise InvalidTask(
+                f"{where}: on_error takes exception classes or their dotted paths, but {key!r}"
+                f" cannot be imported: {error}"
+            ) from error
+    return options | {"on_error": policies}
 
 
 def _get_once_database(once: Any, alias: str) -> Any:

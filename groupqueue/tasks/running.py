@@ -18,12 +18,13 @@ from django.core.signals import setting_changed
 from django.dispatch import receiver
 
 from groupqueue import signals
+from groupqueue.conf.handler_options import HandlerOptions
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import get_name
 from groupqueue.core.exception_chains import get_message
 from groupqueue.core.task_results import Unrecorded
 from groupqueue.exceptions import GroupQueueError, HandlerError, HandlerTimeout, UnknownTask
-from groupqueue.handlers import Handler, handler, once_database_finders
+from groupqueue.handlers import Handler, handler
 from groupqueue.tasks import checks, options  # noqa: F401 - registers a system check
 from groupqueue.tasks.attempt_status import Attempt, recover_result, store_result
 from groupqueue.tasks.backport_interop import has_custom_receivers
@@ -99,7 +100,7 @@ def _build_failing_variant(base: Handler[Any], payload: Any, error: Exception) -
             base, name, fail, alias, options.apply_settings(name, alias, {})
         )
     except Exception:  # The payload or the settings are invalid.
-        return base.variant(name, fail)
+        return base.variant(name, fail, HandlerOptions())
 
 
 def _run(
@@ -266,4 +267,4 @@ run.set_resolver(itemgetter("task"), partial(_resolve, run))
 arun.set_resolver(itemgetter("task"), partial(_resolve, arun))
 run.check_arguments = arun.check_arguments = _check_arguments
 run.get_result = arun.get_result = recover_result
-once_database_finders.append(options.find_once_databases)
+run.find_once_databases = options.find_once_databases  # These include the async tasks' databases.

@@ -7,19 +7,13 @@ import datetime
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, TypedDict, Unpack, overload
-from unittest import mock
 
-from groupqueue import publishing
 from groupqueue.common.durations import Duration, to_seconds
 from groupqueue.conf import get_config
-from groupqueue.core.calls import ScriptCall
-from groupqueue.core.calls.publish import Duplicates
 from groupqueue.core.message_options import encode_due_time
 from groupqueue.core.messages import DedupBy, Envelope, Outgoing, from_epoch_ms
+from groupqueue.publishing.sending import captures
 from groupqueue.testing import simulated_commits
-from groupqueue.transport.async_redis import AsyncRedisTransport
-from groupqueue.transport.connections import get_async_transport, get_transport
-from groupqueue.transport.redis import RedisTransport
 
 MAX_DESCRIPTION_LENGTH = 300
 
@@ -232,22 +226,15 @@ def capture_published(queue: str | None = None) -> Iterator[PublishedMessages]:
     if queue is not None:
         get_config(queue)
     published = PublishedMessages(queue)
-    _captures.append(published)
+    captures.append(published)
     try:
-        with (
-            mock.patch.object(publishing, "get_transport", _get_transport),
-            mock.patch.object(publishing, "get_async_transport", _get_async_transport),
-        ):
-            yield published
+        yield published
     finally:
         # Compare by identity: list.remove() could match another capture with equal messages.
-        _captures[:] = [capture for capture in _captures if capture is not published]
+        captures[:] = [capture for capture in captures if capture is not published]
 
 
 # Helpers ---------------------------------------------------------------------------------
-
-_captures: list[PublishedMessages] = []
-"""The active captures. When they are nested, each one receives the message."""
 
 
 def _field_matches(message: PublishedMessage, name: str, value: Any) -> bool:
@@ -270,45 +257,6 @@ def _normalize_option(name: str, value: Any) -> Any:
     if name == "eta" and isinstance(value, datetime.datetime):
         return from_epoch_ms(int(encode_due_time(None, value, aware_only=False)))
     return value
-
-
-class _CaptureTransport:
-    """Replaces a queue's transport while its messages are captured."""
-
-    def __init__(self, queue: str) -> None:
-        self._queue = queue
-
-    def publish_envelopes(self, envelopes: Sequence[Envelope], **_shard: object) -> Duplicates:
-        for capture in _get_captures(self._queue):
-            capture.add(self._queue, envelopes)
-        return {}
-
-    def perform(self, call: ScriptCall[Any]) -> None:
-        """Ignore other calls, such as those that record task results."""
-
-
-class _AsyncCaptureTransport:
-    """Replaces a queue's async transport while its messages are captured."""
-
-    def __init__(self, queue: str) -> None:
-        self._capture = _CaptureTransport(queue)
-
-    async def publish_envelopes(
-        self, envelopes: Sequence[Envelope], **_shard: object
-    ) -> Duplicates:
-        return self._capture.publish_envelopes(envelopes)
-
-
-def _get_transport(queue: str) -> RedisTransport | _CaptureTransport:
-    return _CaptureTransport(queue) if _get_captures(queue) else get_transport(queue)
-
-
-def _get_async_transport(queue: str) -> AsyncRedisTransport | _AsyncCaptureTransport:
-    return _AsyncCaptureTransport(queue) if _get_captures(queue) else get_async_transport(queue)
-
-
-def _get_captures(queue: str) -> list[PublishedMessages]:
-    return [capture for capture in _captures if capture.queue in (None, queue)]
 
 
 def _describe(topic: str, details: Mapping[str, Any]) -> str:

@@ -12,10 +12,10 @@ from typing import Any, cast
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from groupqueue import publishing
 from groupqueue.conf import get_config
 from groupqueue.core.calls import run_flow
 from groupqueue.outbox.backlog import get_outbox_databases
+from groupqueue.publishing import transactions
 from groupqueue.transport.connections import get_transport
 
 log = logging.getLogger("groupqueue")
@@ -103,4 +103,4 @@ def _only_testcase_is_open(connection: BaseDatabaseWrapper) -> bool:
 
 def _publishing_hooks(connection: BaseDatabaseWrapper) -> list[Callable[[], object]]:
     hooks = [entry[1] for entry in connection.run_on_commit]
-    return [hook for hook in hooks if getattr(hook, "__module__", "") == publishing.__name__]
+    return [hook for hook in hooks if getattr(hook, "__module__", "") == transactions.__name__]

@@ -12,7 +12,7 @@ from typing import Any
 import django
 from django.db import transaction
 
-from groupqueue import Outgoing, apublish, apublish_many, publish, publish_many, publishing
+from groupqueue import Outgoing, apublish, apublish_many, publish, publish_many
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.shard_layout import colocate_id
 from groupqueue.exceptions import (
@@ -22,6 +22,7 @@ from groupqueue.exceptions import (
     PartlyPublished,
     ServerOutOfMemory,
 )
+from groupqueue.publishing import encoding
 from groupqueue.transport.error_translation import CommandNotExecuted
 from proof.event_log import Recorder
 from proof.soak.config import RunConfig, StopSignal, get_run_config
@@ -93,7 +94,7 @@ class Publisher:
     def _send(self, call: PublishCall, message_ids: Sequence[str]) -> list[str]:
         """Publish messages with the given ids and return the ids of the stored messages."""
         # The ids were logged before the call, so the library must use the same ones.
-        publishing.new_id = iter(message_ids).__next__  # type: ignore[attr-defined]
+        encoding.new_id = iter(message_ids).__next__  # type: ignore[attr-defined]
         queue, outgoing = self._config.queue, [_outgoing(message) for message in call.messages]
         first = outgoing[0]
         options: dict[str, Any] = {

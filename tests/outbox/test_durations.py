@@ -15,20 +15,12 @@ from django.db import connection, transaction
 from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 
-from groupqueue import (
-    Delivery,
-    Outgoing,
-    get_queue,
-    handler,
-    handlers,
-    publish,
-    publish_many,
-    publishing,
-)
+from groupqueue import Delivery, Outgoing, get_queue, handler, handlers, publish, publish_many
 from groupqueue.core.identifiers import get_timestamp_ms, new_id
 from groupqueue.outbox import commit_times_for_delays, queries, sender
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.outbox.server_time_conversion import ClockReading
+from groupqueue.publishing import encoding
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from tests.outbox.conftest import Configure
@@ -56,7 +48,7 @@ def publish_earlier(payload: object, **options: Any) -> str:
     """Publish a message with a timestamp two hours in the past, to simulate a late commit."""
     message_id = f"{time.time_ns() // 1_000_000 - 2 * HOUR_MS:012x}{new_id()[12:]}"
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(publishing, "new_id", lambda: message_id)
+        patch.setattr(encoding, "new_id", lambda: message_id)
         publish("t", payload, group="group", **options)
     OutgoingMessage.objects.filter(message_id=message_id).update(
         published_ms=get_timestamp_ms(message_id)

@@ -267,7 +267,6 @@ def test_system_check_rejects_unsupported_database(
     feature: str | None, configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handlers, "_handlers", {})
-    monkeypatch.setattr(handlers, "once_database_finders", [])
     configure(OUTBOX=feature == "outbox")
     handlers.handler("t", once=feature == "once")(lambda delivery: None)
     assert check_outbox_databases() == []

@@ -34,12 +34,12 @@ UNSAFE_FUNCTIONS = {"__import__", "compile", "eval", "exec"}
 ALLOWED_DYNAMIC_IMPORTS = {
     "__init__.py": "import_module",
     "checks.py": "import_string",
+    "common/lazy_exports.py": "import_module",
     "core/payload_types.py": "import_module",
     "core/periodic_schedules.py": "import_module",
     "handlers/discovery.py": "import_module",
     "integrations/django_test_hooks.py": "import_module",
     "conf/schema.py": "import_string",
-    "tasks/__init__.py": "import_module",
     "tasks/loading.py": "import_string",
     "transport/connections.py": "import_string",
 }

@@ -8,9 +8,9 @@ from typing import NamedTuple
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.durable import Change
-from groupqueue.handlers import send_published_signals
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable.rows import KeptRows
+from groupqueue.signals import send_published_signals
 
 FINISHED, DEAD, TO_FRONT, TO_TAIL, EDITED, RESCHEDULED = b"F", b"D", b"R", b"T", b"E", b"S"
 

@@ -164,7 +164,7 @@ def _decide_retry(
         return "max_attempts", None
     remaining = policy.block_left_seconds(_seconds_since(lease.failing_since_ms, lease, seconds))
     if remaining <= 0:
-        return "retry_for" if policy.max_attempts == UNLIMITED_ATTEMPTS else "max_block", None
+        return policy.time_limit_reason, None
     if is_outage:
         elapsed = _seconds_since(lease.outage_since_ms, lease, seconds)
         remaining = min(remaining, policy.outage_left_seconds(elapsed))

@@ -25,7 +25,7 @@ from groupqueue.core import calls
 from groupqueue.core.messages import Envelope, from_epoch_ms
 from groupqueue.core.periodic_schedules import Schedule
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
-from groupqueue.handlers import Handler, published_signal_arguments
+from groupqueue.handlers import Handler
 from groupqueue.periodic import (
     ON_TIME_SECONDS,
     build_tick_envelope,
@@ -34,6 +34,7 @@ from groupqueue.periodic import (
     status_flow,
     tick_flow,
 )
+from groupqueue.signals import published_signal_arguments
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.execution.database_connections import clean_connections
 from groupqueue.worker.logs import OutageLogger

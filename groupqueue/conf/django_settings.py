@@ -1,0 +1,51 @@
+"""Read the settings that belong to Django and to other apps."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from django.conf import settings
+
+OUTBOX_HINT = "add 'groupqueue.outbox' to INSTALLED_APPS and run migrate"
+
+
+def cache_backends() -> dict[str, str]:
+    """Map each cache alias to the dotted path of its backend."""
+    caches: Mapping[str, Mapping[str, Any]] = settings.CACHES
+    return {alias: str(cache.get("BACKEND", "")) for alias, cache in caches.items()}
+
+
+def cache_locations(alias: str) -> list[tuple[str, Mapping[str, Any]]]:
+    """Return a cache's (URL, OPTIONS) pairs, or an empty list for an unknown alias."""
+    cache: Mapping[str, Any] = settings.CACHES.get(alias, {})
+    location = cache.get("LOCATION") or ()
+    # Both Django's backend and django-redis accept several URLs in one string.
+    urls = re.split("[;,]", location) if isinstance(location, str) else location
+    return [(str(url), cache.get("OPTIONS") or {}) for url in urls]
+
+
+def has_outbox_per_tenant() -> bool:
+    """Return whether django-tenants creates the outbox's tables in the tenants' schemas."""
+    apps = list(getattr(settings, "TENANT_APPS", ()))
+    if getattr(settings, "HAS_MULTI_TYPE_TENANTS", False):
+        public = getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
+        types = getattr(settings, "TENANT_TYPES", {})
+        apps = [app for name in types if name != public for app in types[name].get("APPS", ())]
+    return any(str(app).startswith("groupqueue.outbox") for app in apps)
+
+
+def has_outbox() -> bool:
+    """Return whether the outbox app is installed."""
+    return any(str(app).startswith("groupqueue.outbox") for app in settings.INSTALLED_APPS)
+
+
+def is_aware() -> bool:
+    """Return whether USE_TZ is enabled."""
+    return bool(settings.USE_TZ)
+
+
+def is_debug() -> bool:
+    """Return whether DEBUG is enabled."""
+    return bool(settings.DEBUG)

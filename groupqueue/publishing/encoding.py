@@ -1,0 +1,110 @@
+"""Validate messages and encode them as envelopes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from groupqueue import handlers
+from groupqueue.conf import QueueConfig, is_aware
+from groupqueue.core.display_names import get_name
+from groupqueue.core.identifiers import new_id
+from groupqueue.core.message_options import build_envelope_options
+from groupqueue.core.message_validation import priority_to_tier, validate_group, validate_topic
+from groupqueue.core.messages import Envelope, EnvelopeOptions, Outgoing
+from groupqueue.core.shard_layout import colocate_id
+from groupqueue.exceptions import (
+    InvalidMessage,
+    PayloadTooLarge,
+)
+from groupqueue.middleware import installed, trace_send, with_headers
+
+
+def prepare(config: QueueConfig, message: Outgoing) -> Envelope:
+    """Validate a message, add the middleware's headers and encode it."""
+    topic, group = validate_topic(message.topic), message.group
+    handlers.warn_if_unhandled(topic)
+    tier = (
+        config.default_priority if message.priority is None else priority_to_tier(message.priority)
+    )
+    if message.headers is not None:
+        _validate_headers(topic, message.headers)
+    if group is not None:
+        validate_group(group)
+    if not (middleware := installed(config)):
+        return _encode(config, message, tier)
+    message = with_headers(middleware, message, config.name)
+    name = get_name(topic, message.payload)
+    try:
+        return _encode(config, message, tier, name, message.headers)
+    except InvalidMessage:
+        # The message may already have a span, so its trace must show that it wasn't sent.
+        rejected = Envelope("", "", tier, b"", topic=topic, name=name, headers=message.headers)
+        with trace_send(config, [rejected]):
+            raise
+
+
+def prepare_all(config: QueueConfig, messages: Iterable[Outgoing]) -> list[Envelope]:
+    """Prepare the messages of `publish_many`. An error names the index of its message."""
+    envelopes = []
+    for index, message in enumerate(messages):
+        if not isinstance(message, Outgoing):
+            raise InvalidMessage(
+                f"message {index} of publish_many must be an Outgoing, got {type(message).__name__}"
+            )
+        try:
+            envelopes.append(prepare(config, message))
+        except InvalidMessage as error:
+            error_class = PayloadTooLarge if isinstance(error, PayloadTooLarge) else InvalidMessage
+            raise error_class(f"message {index} of publish_many: {error}") from error
+    return envelopes
+
+
+def _encode(
+    config: QueueConfig,
+    message: Outgoing,
+    tier: int,
+    name: str = "",
+    headers: Mapping[str, Any] | None = None,
+) -> Envelope:
+    topic, group = message.topic, message.group
+    body = config.codec.encode(topic, message.payload, message.headers)
+    if len(body) > config.max_payload_bytes:
+        raise PayloadTooLarge(
+            f"the encoded message for topic {topic!r} is {len(body)} bytes; the limit is"
+            f" {config.max_payload_bytes} (GROUPQUEUE[{config.name!r}]['MAX_PAYLOAD_BYTES'])"
+        )
+    raw_options = message.options
+    options = _build_options(config, message, body) if raw_options else None
+    message_id = new_id()
+    if group is None and message.dedup_key is not None:
+        # Messages with the same dedup key must go to the same shard.
+        message_id = colocate_id(message_id, message.dedup_key)
+    elif group is not None and config.shards.setting > 1:
+        # Lets a lookup by id try the right shard first.
+        message_id = colocate_id(message_id, group)
+    group_name = message_id if group is None else group
+    return Envelope(message_id, group_name, tier, body, options, topic, raw_options, name, headers)
+
+
+def _build_options(config: QueueConfig, message: Outgoing, body: bytes) -> EnvelopeOptions:
+    content = body
+    if message.dedup_key is not None and message.headers:
+        # Headers such as trace ids can change when a message is republished, so they are
+        # excluded from conflict detection.
+        content = config.codec.encode(message.topic, message.payload, None)
+    return build_envelope_options(
+        message,
+        content,
+        default_dedup_window=config.dedup_window,
+        default_dedup_by=config.dedup_by,
+        aware_only=is_aware(),
+    )
+
+
+def _validate_headers(topic: str, headers: object) -> None:
+    # JSON converts other keys to strings, which could make two keys collide.
+    if not isinstance(headers, Mapping) or not all(isinstance(name, str) for name in headers):
+        raise InvalidMessage(
+            f"the headers of the message for topic {topic!r} must be a mapping with str keys"
+        )

@@ -1,0 +1,195 @@
+"""Send encoded messages to Redis, or to the tests that capture them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from groupqueue import signals, transport
+from groupqueue.conf import get_config
+from groupqueue.core.calls import Flow, ScriptCall, arun_flow, run_flow
+from groupqueue.core.calls.publish import Duplicates
+from groupqueue.core.messages import Envelope
+from groupqueue.core.shard_router import Batch
+from groupqueue.core.shared_timeouts import shared_waits
+from groupqueue.exceptions import (
+    GroupQueueError,
+    NotConfirmed,
+    PartlyPublished,
+    WrongShards,
+)
+from groupqueue.middleware import trace_send
+
+if TYPE_CHECKING:
+    from groupqueue.testing import PublishedMessages
+
+T = TypeVar("T")
+
+MAX_MESSAGES_PER_CALL = 500
+MAX_BYTES_PER_CALL = 4 * 1024 * 1024
+
+captures: list[PublishedMessages] = []
+"""The active `capture_published` blocks. When they are nested, each one receives the message."""
+
+
+def is_captured(queue: str) -> bool:
+    """Return whether a test captures the queue's messages, which then bypass Redis."""
+    return any(capture.queue in (None, queue) for capture in captures)
+
+
+def send_now(queue: str, envelopes: Sequence[Envelope], outbox_db: str) -> Duplicates:
+    """Send messages immediately and return the duplicates."""
+    with trace_send(get_config(queue), envelopes):
+        if not outbox_db:
+            return _send(queue, envelopes)
+        from groupqueue.outbox.sender import Sender  # noqa: PLC0415 - needs the outbox app
+
+        # Outbox rows use the real transport, even if a capture has started since they were written.
+        sender = Sender(queue, outbox_db, transport.connections.get_transport(queue))
+        return sender.send_committed(envelopes)
+
+
+async def asend(queue: str, envelopes: Sequence[Envelope]) -> Duplicates:
+    """Async version of `send_now`, for messages that are not in the outbox."""
+    if captures and is_captured(queue):
+        with trace_send(get_config(queue), envelopes):
+            _capture(queue, envelopes)
+            await _asend_signals(queue, envelopes, {})
+        return {}
+    operation = _SendOperation(queue, envelopes)
+    queue_transport = transport.connections.get_async_transport(queue)
+
+    async def perform_step(step: Batch | ScriptCall[Any]) -> Any:
+        if isinstance(step, ScriptCall):
+            return await queue_transport.perform(step)
+        try:
+            duplicates = await queue_transport.publish_envelopes(
+                step.envelopes, prefix=step.prefix, route=step.route
+            )
+        except NotConfirmed as error:
+            duplicates = operation.defer_unconfirmed(step.envelopes, error)
+        operation.stored.append((step.envelopes, duplicates))
+        if signals.message_published.receivers:
+            await _asend_signals(queue, step.envelopes, duplicates)
+        return None
+
+    with trace_send(get_config(queue), envelopes), shared_waits():
+        return await arun_flow(operation.flow(), perform_step, asyncio.sleep)
+
+
+def run(queue: str, flow: Flow[T]) -> T | None:
+    """Run a flow on the queue's transport. Inside `capture_published`, the result is None."""
+    if captures and is_captured(queue):
+        return None
+    return run_flow(flow, transport.connections.get_transport(queue).perform, time.sleep)
+
+
+def _send(queue: str, envelopes: Sequence[Envelope]) -> Duplicates:
+    if captures and is_captured(queue):
+        _capture(queue, envelopes)
+        signals.send_published_signals(queue, envelopes, ())
+        return {}
+    queue_transport, config = transport.connections.get_transport(queue), get_config(queue)
+    if len(envelopes) == 1 and config.shards.layout.is_single and not config.confirm:
+        try:  # Fast path for the common case. A flow is about 10% slower.
+            duplicates = queue_transport.publish_envelopes(envelopes)
+        except WrongShards:
+            pass
+        else:
+            signals.send_published_signals(queue, envelopes, duplicates)
+            return duplicates
+    operation = _SendOperation(queue, envelopes)
+
+    def perform_step(step: Batch | ScriptCall[Any]) -> Any:
+        if isinstance(step, ScriptCall):
+            return queue_transport.perform(step)
+        try:
+            duplicates = queue_transport.publish_envelopes(
+                step.envelopes, prefix=step.prefix, route=step.route
+            )
+        except NotConfirmed as error:
+            duplicates = operation.defer_unconfirmed(step.envelopes, error)
+        operation.stored.append((step.envelopes, duplicates))
+        return signals.send_published_signals(queue, step.envelopes, duplicates)
+
+    with shared_waits():
+        return run_flow(operation.flow(), perform_step, time.sleep)
+
+
+def _capture(queue: str, envelopes: Sequence[Envelope]) -> None:
+    for capture in list(captures):
+        if capture.queue in (None, queue):
+            capture.add(queue, envelopes)
+
+
+async def _asend_signals(queue: str, envelopes: Sequence[Envelope], duplicates: Duplicates) -> None:
+    for sender, arguments in signals.published_signal_arguments(queue, envelopes, duplicates):
+        await signals.asend(signals.message_published, sender, **arguments)
+
+
+class _SendOperation:
+    """Tracks the progress of sending messages to their shards."""
+
+    def __init__(self, queue: str, envelopes: Sequence[Envelope]) -> None:
+        self._queue = queue
+        self._envelopes = envelopes
+        self.stored: list[tuple[Sequence[Envelope], Duplicates]] = []
+        """The messages stored by each call, with the duplicates among them."""
+        self._unconfirmed: NotConfirmed | None = None
+
+    def defer_unconfirmed(self, batch: Sequence[Envelope], error: NotConfirmed) -> Duplicates:
+        """Save a NotConfirmed error so that it can be raised once all messages are stored.
+
+        Return a dict that maps the index of each duplicate in the batch to the original's id.
+        """
+        self._unconfirmed = error
+        return {
+            index: stored_id
+            for index, stored_id in enumerate(error.ids)
+            if stored_id != batch[index].id
+        }
+
+    def flow(self) -> Flow[Duplicates]:
+        """Store all messages."""
+        shards = get_config(self._queue).shards
+        try:
+            for chunk in _chunks(self._envelopes):
+                yield from shards.spread(chunk)
+        except GroupQueueError as error:
+            if self.stored:
+                partial_error = PartlyPublished.of(
+                    self._get_stored_ids(), len(self._envelopes), error
+                )
+                if self._unconfirmed is not None:
+                    partial_error.add_note(f"Earlier error: {self._unconfirmed}")
+                raise partial_error from error
+            raise
+        if self._unconfirmed is not None:
+            raise NotConfirmed(self._unconfirmed.reason, list(self._get_stored_ids().values()))
+        return self.stored[0][1] if len(self.stored) == 1 else self._get_stored_ids()
+
+    def _get_stored_ids(self) -> dict[int, str]:
+        """Return the ids of the stored messages, keyed by their index in the call."""
+        ids = {
+            envelope.id: duplicates.get(index, envelope.id)
+            for batch, duplicates in self.stored
+            for index, envelope in enumerate(batch)
+        }
+        indexed = enumerate(self._envelopes)
+        return {index: ids[envelope.id] for index, envelope in indexed if envelope.id in ids}
+
+
+def _chunks(envelopes: Sequence[Envelope]) -> Iterator[Sequence[Envelope]]:
+    """Split messages into chunks that each fit in one call. An oversized message is sent alone."""
+    start = size = 0
+    for index, envelope in enumerate(envelopes):
+        length = len(envelope.body)
+        full = index - start == MAX_MESSAGES_PER_CALL or size + length > MAX_BYTES_PER_CALL
+        if full and index > start:
+            yield envelopes[start:index]
+            start, size = index, 0
+        size += length
+    if start < len(envelopes):
+        yield envelopes[start:]
