@@ -11,6 +11,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.common.time_formats import format_time
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall, run_flow
 from groupqueue.core.calls.common import T
@@ -200,7 +201,8 @@ def _format_value(value: str | datetime.datetime | Collection[str]) -> str:
         return repr(value)
     if isinstance(value, datetime.datetime):
         # Converting to the current time zone would overflow for the years 1 and 9999.
-        return value.isoformat(sep=" ", timespec="seconds")
+        is_convertible = value.tzinfo and datetime.MINYEAR < value.year < datetime.MAXYEAR
+        return format_time(value) if is_convertible else value.isoformat(" ", "seconds")
     entries = list(dict.fromkeys(value))
     text, omitted = ", ".join(entries[:MAX_ENTRIES_SHOWN]), len(entries) - MAX_ENTRIES_SHOWN
     if omitted > 0:

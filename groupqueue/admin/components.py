@@ -64,6 +64,14 @@ class Column(NamedTuple):
     """The glossary term that the heading uses, if any. It is defined below the table."""
 
 
+class Segment(NamedTuple):
+    """A part of a stacked bar. Its offset and width are SVG percentages."""
+
+    style: str
+    offset: str
+    width: str
+
+
 @dataclass(frozen=True, slots=True)
 class Row:
     """A table row: a header cell followed by data cells."""
@@ -73,6 +81,8 @@ class Row:
     buttons: Sequence[Button] = ()
     samples: Sequence[Cell] = ()
     """Links to examples, listed under the header."""
+    bar: Sequence[Segment] = ()
+    """A stacked bar that is drawn along the bottom of the row."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,6 +100,8 @@ class Table:
     next_link: Cell | None = None
     empty: str = ""
     """Shown in place of the table when it has no rows."""
+    is_compact: bool = False
+    """Whether the table fits in half of the page, and scrolls if it is long."""
 
     @property
     def has_buttons(self) -> bool:
@@ -97,7 +109,7 @@ class Table:
         return any(row.buttons for row in self.rows)
 
     @property
-    def legend(self) -> list[tuple[str, str]]:
+    def legend(self) -> list[tuple[str, str, str]]:
         """The definitions of the terms that the table uses."""
         cells = (cell for row in self.rows for cell in row.cells)
         return get_legend(item.term for items in (self.columns, cells) for item in items)
@@ -133,7 +145,7 @@ class DefinitionList:
     empty: str = ""
 
     @property
-    def legend(self) -> list[tuple[str, str]]:
+    def legend(self) -> list[tuple[str, str, str]]:
         """The definitions of the terms that the list uses."""
         return get_legend(cell.term for _label, cell in self.rows)
 
@@ -196,6 +208,13 @@ class Line(NamedTuple):
     style: str
     points: str
 
+    @property
+    def area(self) -> str:
+        """The points of the polygon between the line and the time axis."""
+        points = self.points.split()
+        left, right = (point.partition(",")[0] for point in (points[0], points[-1]))
+        return f"{left},{GRAPH_HEIGHT} {self.points} {right},{GRAPH_HEIGHT}"
+
 
 class Plot(NamedTuple):
     """Data series that share a vertical axis. `ticks` lists the axis labels from top to bottom."""
@@ -212,7 +231,7 @@ class Graph:
     template: ClassVar = "groupqueue/admin/graph.html"
     id: str
     caption: str
-    ranges: Sequence[Cell]
+    ranges: Sequence[Tab]
     """Links to the available time ranges."""
     plots: Sequence[Plot]
     intervals: Sequence[tuple[str, str]]
@@ -226,35 +245,67 @@ class Graph:
         return f"0 0 {GRAPH_WIDTH} {GRAPH_HEIGHT}"
 
 
-class Segment(NamedTuple):
-    """A part of a bar. Its offset and width are SVG percentages."""
+class ProblemRow(NamedTuple):
+    """An entry in a list of problems. `queue` is set if the list covers several queues."""
 
+    level: str
+    level_label: str
     text: str
-    style: str
-    offset: str
-    width: str
-
-
-class Bar(NamedTuple):
-    """A horizontal stacked bar."""
-
-    label: str
-    summary: str
-    segments: Sequence[Segment]
+    hint: str
+    link: str
+    queue: Cell | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BarChart:
-    """Bars that share a scale."""
+class ProblemList:
+    """The conditions that need an operator's attention."""
 
-    template: ClassVar = "groupqueue/admin/bar_chart.html"
-    id: str
-    caption: str
-    bars: Sequence[Bar]
+    template: ClassVar = "groupqueue/admin/problems.html"
+    rows: Sequence[ProblemRow]
     empty: str
+    buttons: Sequence[Button] = ()
 
 
-Block = BarChart | Table | DefinitionList | Notice | Text | Controls | Editor | Filter | Graph
+class Tab(NamedTuple):
+    """A navigation link."""
+
+    label: str
+    url: str
+    is_current: bool
+    count_text: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Switch:
+    """Links to the alternative views of a page."""
+
+    template: ClassVar = "groupqueue/admin/switch.html"
+    label: str
+    tabs: Sequence[Tab]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Columns:
+    """Blocks that are shown two to a row if there is room."""
+
+    template: ClassVar = "groupqueue/admin/columns.html"
+    blocks: Sequence[Block]
+    style: str = ""
+
+
+Block = (
+    Columns
+    | ProblemList
+    | Switch
+    | Table
+    | DefinitionList
+    | Notice
+    | Text
+    | Controls
+    | Editor
+    | Filter
+    | Graph
+)
 
 
 def numeric(text: str, term: str = "") -> Column:

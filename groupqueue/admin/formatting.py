@@ -59,6 +59,11 @@ def duration(seconds: float, *, warn: bool = False) -> Cell:
     return Cell(format_duration(seconds), exact, "number", "badge warning" if warn else "")
 
 
+def optional_duration(seconds: float) -> Cell:
+    """Return a cell for a duration, or a dash for zero."""
+    return duration(seconds) if seconds else Cell(EMPTY_VALUE, style="number quiet")
+
+
 def since(then: datetime.datetime | None, now: datetime.datetime, *, suffix: str = "") -> Cell:
     """Return a cell for the time elapsed since `then`, with the timestamp as its tooltip."""
     if then is None:

@@ -17,7 +17,7 @@ def get_glossary() -> dict[str, tuple[str, str]]:
             pgettext("state of a group", "parked"),
             _("waiting for a retry, delay or rate limit"),
         ),
-        "held": (pgettext("state of a group", "held"), _("paused or halted until resumed")),
+        "held": (pgettext("state of a group", "held"), _("paused or halted")),
         "unhandled": (
             pgettext("state of a group", "unhandled"),
             _("no worker has a handler for the first message"),
@@ -38,7 +38,7 @@ def get_glossary() -> dict[str, tuple[str, str]]:
     }
 
 
-def get_legend(terms: Iterable[str]) -> list[tuple[str, str]]:
-    """Return the label and the definition of the given terms, in the glossary's order."""
-    used = set(terms) - {""}
-    return [entry for term, entry in get_glossary().items() if term in used] if used else []
+def get_legend(terms: Iterable[str]) -> list[tuple[str, str, str]]:
+    """Return the given terms with their labels and definitions, in the glossary's order."""
+    used = set(terms)
+    return [(term, *entry) for term, entry in get_glossary().items() if term in used]

@@ -17,54 +17,50 @@ from groupqueue.admin.components import (
     Line,
     Plot,
     Row,
+    Tab,
     Table,
     numeric,
 )
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.common.time_formats import format_exact_time
-from groupqueue.core.inspection.trends import DAY_STEP_MINUTES, Minute, Trend, read_day
+from groupqueue.core.inspection.trends import DAY_STEP_MINUTES, Minute, read_day
 
 
-def trend_graph(trend: Trend, context: PageContext, page: str, *, index: int = 0) -> Graph:
-    """Return a graph of the queue's throughput and backlog.
+def trend_graph(context: PageContext, page: str, *, index: int = 0) -> Graph:
+    """Return a graph of the queue's throughput and backlog in the last hour or 24 hours.
 
-    By default, the graph shows the last hour, using the data in `trend`. If the user has selected
-    the last 24 hours, the data is read from Redis instead.
+    Published messages have their own axis, because a burst would flatten the other lines.
     """
     name, queue = f"trend-{index}", context.queue
     hours = "24" if context.params.get("hours") == "24" else "1"
     if hours == "24":
         minutes, tick_minutes = queue.run(read_day(queue.shards, queue.skipped)), 6 * 60
-        caption = _("%(queue)s: the last 24 hours")
-        unit = _("Messages per %(minutes)s minutes") % {"minutes": DAY_STEP_MINUTES}
+        unit = _("per %(minutes)s minutes") % {"minutes": DAY_STEP_MINUTES}
     else:
-        minutes, tick_minutes = trend.minutes, 15
-        caption, unit = _("%(queue)s: the last hour"), _("Messages per minute")
+        minutes, tick_minutes = queue.trend().minutes, 15
+        unit = _("per minute")
     minutes = minutes[:-1]  # The current interval is incomplete.
-    throughput = {"published": _("Published"), "finished": _("Handled"), "failed": _("Failed")}
-    backlog = {"backlog": _("Backlog")}
-    table = _table(name, minutes, throughput | backlog)
+    published, backlog = {"published": _("Published")}, {"backlog": _("Backlog")}
+    outcomes = {"finished": _("Handled"), "failed": _("Failed")}
+    table = _table(name, minutes, published | outcomes | backlog)
     return Graph(
         id=name,
-        caption=caption % {"queue": context.queue_name},
+        caption=_("Activity of %(queue)s") % {"queue": context.queue_name},
         ranges=[
-            Cell(
-                label,
-                style="current" if value == hours else "",
-                link=f"{context.url(page, hours=value)}#{name}",
-            )
+            Tab(label, f"{context.url(page, hours=value)}#{name}", value == hours)
             for value, label in (("1", _("1 hour")), ("24", _("24 hours")))
         ],
         plots=[
-            _plot(unit, minutes, throughput),
-            _plot(_("Estimated backlog, including scheduled messages"), minutes, backlog),
+            _plot(unit, minutes, outcomes),
+            _plot(unit, minutes, published),
+            _plot(_("estimated, with scheduled messages"), minutes, backlog),
         ],
         intervals=[
             (_time_tick(minute, tick_minutes), _tooltip(row, table.columns))
             for minute, row in zip(minutes, reversed(table.rows), strict=True)
         ],
-        time_label=_("Time (%(zone)s)") % {"zone": timezone.get_current_timezone_name()},
+        time_label=_("Times are in %(zone)s") % {"zone": timezone.get_current_timezone_name()},
         table=table,
     )
 
@@ -106,7 +102,7 @@ def _tooltip(row: Row, columns: Sequence[Column]) -> str:
 def _table(name: str, minutes: Sequence[Minute], labels: dict[str, str]) -> Table:
     return Table(
         id=f"{name}-table",
-        caption=_("Data table, newest first"),
+        caption=_("Data table"),
         columns=(Column(_("Time")), *map(numeric, labels.values())),
         rows=[
             Row(
@@ -115,6 +111,7 @@ def _table(name: str, minutes: Sequence[Minute], labels: dict[str, str]) -> Tabl
             )
             for minute in reversed(minutes)
         ],
+        is_compact=True,
     )
 
 

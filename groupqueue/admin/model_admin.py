@@ -36,9 +36,10 @@ from groupqueue.admin.action_forms import (
     AdminAction,
 )
 from groupqueue.admin.error_redaction import RedactingQueue, reject_error_filters, should_redact
+from groupqueue.admin.language import PageResponse, single_language
 from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES
 from groupqueue.admin.request_state import PageContext, Permissions
-from groupqueue.admin.template_context import get_layout_context, get_page_blocks
+from groupqueue.admin.template_context import get_layout_context, get_live_context
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
 from groupqueue.models import GroupQueue
@@ -149,16 +150,11 @@ class GroupQueueAdmin(_ModelAdmin):
             raise Http404(f"The {name!r} parameter is required.")
         if (read := PAGES[page].get_json) and request.GET.get("format") == "json":
             return _json_response(partial(read, context))
-        blocks, is_available = get_page_blocks(PAGES[page], context)
-        template_context = {"queue": context.queue_name, "blocks": blocks}
+        live = get_live_context(page, context)
         if is_fragment:
-            status = HTTPStatus.OK if is_available else HTTPStatus.SERVICE_UNAVAILABLE
-            return TemplateResponse(
-                request, "groupqueue/admin/live.html", template_context, status=status
-            )
-        return self._render_page(
-            request, template_context | get_layout_context(page, context, queues), extra_context
-        )
+            status = HTTPStatus.OK if live["is_available"] else HTTPStatus.SERVICE_UNAVAILABLE
+            return PageResponse(request, "groupqueue/admin/live.html", live, status=status)
+        return self._render_page(request, live | get_layout_context(page, context), extra_context)
 
     def _render_page(
         self, request: HttpRequest, context: dict[str, Any], extra: dict[str, Any] | None
@@ -167,7 +163,7 @@ class GroupQueueAdmin(_ModelAdmin):
         title = capfirst(self.opts.verbose_name_plural)
         site = self.admin_site.each_context(request)
         context = {**site, "title": title, "opts": self.opts, **context, **(extra or {})}
-        return TemplateResponse(request, "groupqueue/admin/page.html", context)
+        return PageResponse(request, "groupqueue/admin/page.html", context)
 
     def entry_view(self, _request: HttpRequest, object_id: str) -> HttpResponse:
         """Redirect from an admin log entry ("queue/group") to the group's or queue's page."""
@@ -225,9 +221,8 @@ class GroupQueueAdmin(_ModelAdmin):
         """Show the edit page with the submitted payload, for the user to review or correct."""
         params = {"group": form.group, "message": form.message_id}
         context = replace(self._get_page_context(request, queue), params=params, draft=form.data)
-        layout = get_layout_context("edit", context, conf.configured_queues())
-        blocks, _is_available = get_page_blocks(PAGES["edit"], context)
-        return self._render_page(request, {"queue": queue, "blocks": blocks, **layout}, None)
+        page = get_live_context("edit", context) | get_layout_context("edit", context)
+        return self._render_page(request, page, None)
 
     def _run_action(
         self, request: HttpRequest, action: AdminAction, context: ActionContext, form: ActionForm
@@ -301,7 +296,8 @@ class GroupQueueAdmin(_ModelAdmin):
                 raise PermissionDenied
             # Make {% url %} resolve to this admin site.
             request.current_app = self.admin_site.name
-            return view(request, *args, **kwargs)
+            with single_language():
+                return view(request, *args, **kwargs)
 
         return self.admin_site.admin_view(wrapper)
 

@@ -10,14 +10,55 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Notice
-from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES, SEARCH, Page
+from groupqueue.admin.navigation import page_tabs, queue_tabs
+from groupqueue.admin.pages import OVERVIEW, PAGES, SEARCH, Page
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, InvalidMessage, WrongShards
 from groupqueue.transport import connections
 
 
-def get_page_blocks(page: Page, context: PageContext) -> tuple[Sequence[Block], bool]:
+def get_live_context(page: str, context: PageContext) -> dict[str, Any]:
+    """Return the template context for the part of a page that is refreshed."""
+    blocks, is_available = _get_blocks(PAGES[page], context)
+    label = context.queue_name
+    if page == OVERVIEW:
+        label = str(PAGES[page].label)
+    elif not PAGES[page].required_param:
+        label = f"{label} › {PAGES[page].label}"  # noqa: RUF001 - as in the breadcrumbs
+    return {
+        "queue": context.queue_name,
+        "blocks": blocks,
+        "is_available": is_available,
+        "menu_label": label,
+        "tabs": queue_tabs(page, context),
+        "pages": page_tabs(page, context, is_available=is_available),
+    }
+
+
+def get_layout_context(page: str, context: PageContext) -> dict[str, Any]:
+    """Return the template context for a page's title, toolbar and auto-refresh."""
+    current = PAGES[page]
+    titles = {
+        "subtitle": current.label if page == OVERVIEW else f"{current.label} ({context.queue_name})"
+    }
+    if current.required_param:
+        titles["title"] = (
+            f"{current.label} {formatting.identifier(context.params[current.required_param]).text}"
+        )
+    return {
+        **titles,
+        "search_url": context.url(SEARCH),
+        "search_text": context.params.get(PAGES[SEARCH].required_param, ""),
+        "json_url": current.get_json and context.url(page, **{**context.params, "format": "json"}),
+        "page_url": context.url(page, **context.params),
+        "live_url": context.url(page, **context.params, part="live"),
+        # Refresh faster while the user is waiting for the result of an action.
+        "refresh_seconds": 1 if context.params.get("follow") else current.refresh_seconds,
+    }
+
+
+def _get_blocks(page: Page, context: PageContext) -> tuple[Sequence[Block], bool]:
     """Return a page's blocks, and whether the queue could be read.
 
     Waits up to two seconds for each unavailable node. Server errors are returned as notices.
@@ -40,44 +81,6 @@ def get_page_blocks(page: Page, context: PageContext) -> tuple[Sequence[Block], 
         )
         return [notice], False
     return [*_partial_notices(context), *blocks], True
-
-
-def get_layout_context(page: str, context: PageContext, queues: Sequence[str]) -> dict[str, Any]:
-    """Return the template context for a page's title, navigation and auto-refresh."""
-    current = PAGES[page]
-    titles = {"subtitle": f"{context.queue_name}: {current.label}"}
-    if current.required_param:
-        titles["title"] = (
-            f"{current.label} {formatting.identifier(context.params[current.required_param]).text}"
-        )
-    tabs = [
-        (
-            name,
-            context.for_queue(name).url(DASHBOARD),
-            name == context.queue_name and page != OVERVIEW,
-        )
-        for name in queues
-    ]
-    if len(queues) > 1:
-        tabs.insert(0, (str(PAGES[OVERVIEW].label), context.url(OVERVIEW), page == OVERVIEW))
-    return {
-        **titles,
-        "menu_label": context.queue_name if current.required_param else titles["subtitle"],
-        "tabs": tabs,
-        # The overview has no page tabs, because they would link to an arbitrary queue.
-        "pages": [
-            (definition.label, context.url(name), name == page)
-            for name, definition in PAGES.items()
-            if not definition.required_param and OVERVIEW not in (name, page)
-        ],
-        "search_url": context.url(SEARCH),
-        "search_text": context.params.get(PAGES[SEARCH].required_param, ""),
-        "json_url": current.get_json and context.url(page, **{**context.params, "format": "json"}),
-        "page_url": context.url(page, **context.params),
-        "live_url": context.url(page, **context.params, part="live"),
-        # Refresh faster while the user is waiting for the result of an action.
-        "refresh_seconds": 1 if context.params.get("follow") else current.refresh_seconds,
-    }
 
 
 def _partial_notices(context: PageContext) -> Iterator[Notice]:

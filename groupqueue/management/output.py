@@ -16,9 +16,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from groupqueue.common.time_formats import format_duration, format_time
-from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic
-from groupqueue.core.inspection.snoozes import SnoozeSummary
+from groupqueue.common.time_formats import format_duration
 from groupqueue.core.text_formatting import printable, truncate
 
 Cell = str | int
@@ -113,43 +111,6 @@ def relative_time(then: datetime.datetime | None, now: datetime.datetime) -> str
         return EMPTY_VALUE
     elapsed = (now - then).total_seconds()
     return f"in {format_duration(-elapsed)}" if elapsed < 0 else f"{format_duration(elapsed)} ago"
-
-
-def describe_snoozed(snoozed: SnoozeSummary) -> str:
-    """Describe how many groups are snoozed, and for how long."""
-    return (
-        f"snoozing groups: {'' if snoozed.is_complete else 'at least '}{snoozed.groups:,}; group"
-        f" {identifier(snoozed.longest_group)} has been snoozing the longest"
-        f" ({format_duration(snoozed.longest_seconds)})"
-    )
-
-
-def describe_unhandled(topic: UnhandledTopic) -> str:
-    """Describe the groups that are waiting because their topic has no handler."""
-    return (
-        f"no handler for topic '{identifier(topic.topic)}': {pluralize(topic.groups, 'group')}"
-        f" waiting since {format_time(topic.since)}"
-    )
-
-
-def describe_stopped(snapshot: Snapshot) -> str:
-    """Describe when the queue was stopped, naming the shards if only some are stopped."""
-    shards = ", ".join(map(str, snapshot.stopped_only_in))
-    where = f", but only in shards {shards}" if shards else ""
-    return f"stopped since {format_time(snapshot.stopped_since)}{where}"
-
-
-def describe_data_loss(snapshot: Snapshot, *, is_durable: bool) -> str:
-    """Describe when Redis was found to have lost data, naming the shards of a sharded queue."""
-    shards = ", ".join(str(shard.shard) for shard in snapshot.shards if shard.data_lost_at)
-    where = f" in shards {shards}" if shards else ""
-    text = f"Redis lost data{where} (detected at {format_time(snapshot.data_lost_at)})"
-    return f"{text}; {describe_replayed(snapshot)}" if is_durable or snapshot.replayed else text
-
-
-def describe_replayed(snapshot: Snapshot) -> str:
-    """Describe how many lost messages a durable queue has recently restored."""
-    return f"messages restored from the database: {snapshot.replayed:,}"
 
 
 def _width(text: str) -> int:

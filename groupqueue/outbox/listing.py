@@ -93,6 +93,21 @@ def list_rows(
     return OutboxPage(total, rows)
 
 
+def count_rows(queue: str, limit: int) -> int:
+    """Count up to `limit` waiting and rejected rows.
+
+    Raises:
+        OutboxUnavailable: If a database can't be queried.
+    """
+    total = 0
+    for using in get_outbox_databases(queue):
+        from groupqueue.outbox.queries import get_queue_rows  # noqa: PLC0415 - imports models
+
+        with translate_errors(using), query_timeout(connections[using]):
+            total += get_queue_rows(using, queue).order_by()[:limit].count()
+    return min(total, limit)
+
+
 @contextlib.contextmanager
 def translate_errors(using: str) -> Iterator[None]:
     """Translate database errors raised in the block into OutboxUnavailable."""

@@ -140,6 +140,11 @@ def get_page(client: Client, url: str, **query: str) -> Page:
     return Page(response)
 
 
+def get_groups(client: Client, order: str, **query: str) -> Page:
+    """Fetch and parse one of the lists on the Groups page."""
+    return get_page(client, admin_url("groups"), order=order, **query)
+
+
 def admin_url(page: str) -> str:
     """Return the URL of the named page."""
     return reverse("admin:groupqueue_groupqueue_page", args=[page])

@@ -22,6 +22,7 @@ from tests.admin.conftest import (
     act_url,
     admin_url,
     control_url,
+    get_groups,
     get_page,
     publish_and_claim,
 )
@@ -50,9 +51,9 @@ def get_levels(response: HttpResponse) -> list[str]:
     return [level for level, _ in get_messages(response)]
 
 
-def test_pause_records_user(manager: Client, shard: RedisTransport, page_url: str) -> None:
+def test_pause_records_user(manager: Client, shard: RedisTransport) -> None:
     shard.publish("order-17", b"")
-    form = get_page(manager, page_url).action("pause", "order-17")
+    form = get_groups(manager, "waiting").action("pause", "order-17")
 
     response = manager.post(form.action, form.fields, follow=True)
 
@@ -63,9 +64,9 @@ def test_pause_records_user(manager: Client, shard: RedisTransport, page_url: st
     assert shard.claim("worker-1", visibility=30) is None
 
 
-def test_resume_resets_attempt_count(manager: Client, shard: RedisTransport, page_url: str) -> None:
+def test_resume_resets_attempt_count(manager: Client, shard: RedisTransport) -> None:
     head = halt(shard, "order-17", messages=2)
-    form = get_page(manager, page_url).action("resume", "order-17")
+    form = get_groups(manager, "held").action("resume", "order-17")
 
     response = manager.post(form.action, form.fields, follow=True)
 
@@ -76,10 +77,10 @@ def test_resume_resets_attempt_count(manager: Client, shard: RedisTransport, pag
 
 
 def test_skip_moves_first_message_to_dead_letters(
-    manager: Client, shard: RedisTransport, default_client: redis.Redis, page_url: str
+    manager: Client, shard: RedisTransport, default_client: redis.Redis
 ) -> None:
     head = halt(shard, "order-17", messages=2)
-    form = get_page(manager, page_url).action("skip", "order-17")
+    form = get_groups(manager, "held").action("skip", "order-17")
     assert form.fields["message"] == head
 
     response = manager.post(form.action, form.fields, follow=True)
@@ -94,11 +95,11 @@ def test_skip_moves_first_message_to_dead_letters(
 
 
 def test_corrupt_message_can_be_skipped(
-    manager: Client, shard: RedisTransport, default_client: redis.Redis, page_url: str
+    manager: Client, shard: RedisTransport, default_client: redis.Redis
 ) -> None:
     default_client.rpush(f"{shard.prefix}:q:order-17", b"\xff\n junk")
     halt(shard, "order-17", messages=1)
-    form = get_page(manager, page_url).action("skip", "order-17")
+    form = get_groups(manager, "held").action("skip", "order-17")
 
     response = manager.post(form.action, form.fields, follow=True)
 
@@ -109,10 +110,10 @@ def test_corrupt_message_can_be_skipped(
 
 
 def test_submitting_skip_form_twice_skips_only_one_message(
-    manager: Client, shard: RedisTransport, default_client: redis.Redis, page_url: str
+    manager: Client, shard: RedisTransport, default_client: redis.Redis
 ) -> None:
     halt(shard, "order-17", messages=3)
-    form = get_page(manager, page_url).action("skip", "order-17")
+    form = get_groups(manager, "held").action("skip", "order-17")
 
     manager.post(form.action, form.fields)
     response = manager.post(form.action, form.fields, follow=True)
@@ -155,9 +156,9 @@ def test_no_op_group_action_shows_warning_and_creates_no_log_entry(
     assert not LogEntry.objects.exists()
 
 
-def test_action_creates_log_entry(manager: Client, shard: RedisTransport, page_url: str) -> None:
+def test_action_creates_log_entry(manager: Client, shard: RedisTransport) -> None:
     head = halt(shard, "order-17", messages=2)
-    form = get_page(manager, page_url).action("skip", "order-17")
+    form = get_groups(manager, "held").action("skip", "order-17")
 
     manager.post(form.action, form.fields)
 
@@ -259,11 +260,9 @@ def test_log_entry_links_to_group_page(manager: Client, shard: RedisTransport) -
     assert response["Location"] == f"{admin_url('group')}?queue=default&group=order%2F17"
 
 
-def test_special_characters_survive_form_submission(
-    manager: Client, shard: RedisTransport, page_url: str
-) -> None:
+def test_special_characters_survive_form_submission(manager: Client, shard: RedisTransport) -> None:
     shard.publish(UNUSUAL_NAME, b"")
-    (form,) = get_page(manager, page_url).actions()
+    (form,) = get_groups(manager, "waiting").actions()
     # Browsers normalise line endings and drop NULs, so the value must contain neither.
     assert form.fields["group"].isascii()
     assert form.fields["group"].isprintable()

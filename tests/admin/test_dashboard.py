@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 from typing import get_args
 
 import pytest
@@ -11,17 +12,20 @@ from django.test import Client
 
 from groupqueue import publish
 from groupqueue.admin.group_tables import state_cell
-from groupqueue.admin.pages.queue_dashboard import ROWS_PER_LIST, counter_rows, tiers_table
+from groupqueue.admin.pages.group_list import GROUPS_PER_PAGE
+from groupqueue.admin.pages.queue_dashboard import counter_rows
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
+from groupqueue.core.display_names import to_label
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.snapshot import GroupState
 from groupqueue.core.messages import Envelope, EnvelopeOptions
+from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.queues import get_queue
 from groupqueue.transport import connections
 from groupqueue.transport.redis import RedisTransport, raw_envelope
 from support.servers import Server
-from tests.admin.conftest import Configure, admin_url, get_page, publish_and_claim
+from tests.admin.conftest import Configure, admin_url, get_groups, get_page, publish_and_claim
 from tests.transport import lua_files
 
 pytestmark = pytest.mark.django_db
@@ -35,28 +39,21 @@ def test_counts_are_shown_for_each_tier(
 ) -> None:
     page = get_page(viewer, page_url)
 
-    counts = [
-        [
-            int(row[column].text)
-            for column in (
-                "Tier", "Groups", "Due", "Leased", "Parked", "Paused or halted", "Messages"
-            )
-        ]
-        for row in page.tables["tiers"]
-    ]  # fmt: skip
-    assert counts == [
-        [4, 3, 1, 1, 0, 1, 6],
-        [3, 0, 0, 0, 0, 0, 0],
-        [2, 1, 0, 0, 1, 0, 2],
-        [1, 0, 0, 0, 0, 0, 0],
-        [0, 2, 1, 0, 0, 1, 5],
+    rows = [[cell.text for cell in row.values()][:-1] for row in page.tables["tiers"]]
+    assert list(page.totals["tiers"])[:-1] == [
+        "Tier",
+        "Due",
+        "Leased",
+        "Parked",
+        "Held",
+        "Messages",
     ]
-    total = {column: cell.text for column, cell in page.totals["tiers"].items()}
-    assert total["Tier"] == "All"
-    assert [total[column] for column in ("Groups", "Due", "Leased", "Parked")] == [
-        "6", "2", "1", "1",
+    assert [" ".join(row) for row in rows] == [
+        "4 1 1 0 1 6", "3 0 0 0 0 0", "2 0 0 1 0 2", "1 0 0 0 0 0", "0 1 0 0 1 5",
     ]  # fmt: skip
-    assert (total["Paused or halted"], total["Messages"]) == ("2", "13")
+    assert " ".join([cell.text for cell in page.totals["tiers"].values()][:-1]) == "All 2 1 1 2 13"
+    for term in ("Due", "Leased", "Parked", "Held"):
+        assert f"<dfn>{term}:</dfn>" in page.html
 
 
 def test_longest_wait_tooltip_shows_exact_value(
@@ -71,17 +68,18 @@ def test_longest_wait_tooltip_shows_exact_value(
     assert lowest.title.startswith("3,6")
     assert lowest.title.endswith(" s")
     assert page.totals["tiers"]["Longest wait"].text == "1 h 0 min"
+    page = get_groups(viewer, "waiting")
     assert page.groups("waiting") == ["due-2", "due-1"]
     assert page.tables["waiting"][0]["Wait time"].text == "1 h 0 min"
     assert page.tables["waiting"][0]["Messages"].text == "4"
 
 
 def test_leased_group_row_shows_worker_token_and_lease_expiry(
-    viewer: Client, busy_shard: RedisTransport, default_client: redis.Redis, page_url: str
+    viewer: Client, busy_shard: RedisTransport, default_client: redis.Redis
 ) -> None:
     token = default_client.get(f"{busy_shard.prefix}:lock:leased-1")
 
-    (row,) = get_page(viewer, page_url).tables["leased"]
+    (row,) = get_groups(viewer, "leased").tables["leased"]
 
     assert row["Group"].text == "leased-1"
     assert row["State"].text == "leased"
@@ -91,9 +89,9 @@ def test_leased_group_row_shows_worker_token_and_lease_expiry(
 
 
 def test_halted_and_paused_group_rows_show_state_and_reason(
-    viewer: Client, busy_shard: RedisTransport, page_url: str
+    viewer: Client, busy_shard: RedisTransport
 ) -> None:
-    page = get_page(viewer, page_url)
+    page = get_groups(viewer, "held")
 
     rows = {row["Group"].text: row for row in page.tables["held"]}
     assert rows.keys() == {"halted-1", "paused-1"}
@@ -108,9 +106,9 @@ def test_halted_and_paused_group_rows_show_state_and_reason(
 
 
 def test_parked_group_row_shows_due_time_and_last_error(
-    viewer: Client, busy_shard: RedisTransport, page_url: str
+    viewer: Client, busy_shard: RedisTransport
 ) -> None:
-    (row,) = get_page(viewer, page_url).tables["parked"]
+    (row,) = get_groups(viewer, "parked").tables["parked"]
 
     assert row["Group"].text == "parked-1"
     assert row["State"].text == "parked"
@@ -119,12 +117,12 @@ def test_parked_group_row_shows_due_time_and_last_error(
 
 
 def test_group_paused_while_leased_shows_both_states_and_resume_button(
-    manager: Client, shard: RedisTransport, page_url: str
+    manager: Client, shard: RedisTransport
 ) -> None:
     publish_and_claim(shard, "order-17", 1, messages=2)
     get_queue().pause("order-17")
 
-    page = get_page(manager, page_url)
+    page = get_groups(manager, "leased")
 
     assert page.tables["leased"][0]["State"].text == "leased, pause pending"
     # A message can't be skipped while it is leased.
@@ -132,7 +130,7 @@ def test_group_paused_while_leased_shows_both_states_and_resume_button(
 
 
 def test_rate_limited_and_scheduled_groups_are_labelled_in_parked_table(
-    viewer: Client, shard: RedisTransport, page_url: str
+    viewer: Client, shard: RedisTransport
 ) -> None:
     get_queue().set_rate("1/h", "limited")
     for _ in range(2):
@@ -143,7 +141,7 @@ def test_rate_limited_and_scheduled_groups_are_labelled_in_parked_table(
     assert shard.claim("worker-1", visibility=300) is None
     publish("note", 1, group="held", delay=7200, hold=True, on_commit=False)
 
-    first, second = get_page(viewer, page_url).tables["parked"]
+    first, second = get_groups(viewer, "parked").tables["parked"]
 
     assert (first["Group"].text, first["State"].text) == ("limited", "rate-limited, rate 1/h")
     assert first["Due in"].text.startswith(("59 min", "1 h 0 min"))
@@ -169,22 +167,19 @@ def test_stopped_queue_shows_notice(
     for url in (page_url, live_url):
         page = get_page(viewer, url)
 
-        assert "Queue “default” has been stopped since 20" in page.html
+        assert "The queue has been stopped since 20" in page.html
         assert "moving &lt;script&gt;" in page.html
         assert "<script>alert" not in page.html
-        # Waiting groups are still listed.
-        assert page.groups("waiting") == ["order-17"]
-        assert ("div", "status") in [(tag, attributes.get("role")) for tag, attributes in page.tags]
 
 
 def test_rate_limited_queue_shows_notice(
     viewer: Client, shard: RedisTransport, page_url: str
 ) -> None:
-    assert "Queue rate limit" not in get_page(viewer, page_url).html
+    assert "rate limit to" not in get_page(viewer, page_url).html
 
     get_queue().set_rate("100/s")
 
-    assert "Queue rate limit: 100/s" in get_page(viewer, page_url).html
+    assert "rate limit to 100/s" in get_page(viewer, page_url).html
 
 
 def test_configured_rates_are_shown(
@@ -278,19 +273,18 @@ def test_empty_queue_shows_placeholders(
 ) -> None:
     page = get_page(viewer, page_url)
 
-    assert "waiting" not in page.tables
     for section in ("waiting", "leased", "held", "parked"):
-        assert "No groups" in page.texts[section]
+        assert "No groups" in get_groups(viewer, section).texts[section]
     assert "run_group_workers" in get_page(viewer, admin_url("workers")).texts["workers"]
     assert "Nothing has been published yet." in page.texts["counters"]
     assert page.totals["tiers"]["Longest wait"].text == "—"
 
 
-def test_untrusted_text_is_escaped(manager: Client, shard: RedisTransport, page_url: str) -> None:
+def test_untrusted_text_is_escaped(manager: Client, shard: RedisTransport) -> None:
     lease = publish_and_claim(shard, HOSTILE, 1, messages=2)
     shard.settle(Settlement.halt(lease, "<i>reason</i>", f"<b>{HOSTILE}</b>"))
 
-    page = get_page(manager, page_url)
+    page = get_groups(manager, "held")
 
     (row,) = page.tables["held"]
     assert row["Group"].text == row["Group"].title == HOSTILE_ESCAPED
@@ -312,13 +306,11 @@ def test_worker_fields_are_escaped(viewer: Client, shard: RedisTransport) -> Non
     assert "<b>" not in page.html
 
 
-def test_long_text_is_truncated_with_tooltip(
-    viewer: Client, shard: RedisTransport, page_url: str
-) -> None:
+def test_long_text_is_truncated_with_tooltip(viewer: Client, shard: RedisTransport) -> None:
     lease = publish_and_claim(shard, "g" * 512, 0, messages=1)
     shard.settle(Settlement.halt(lease, "max_attempts", "e" * 900))
 
-    (row,) = get_page(viewer, page_url).tables["held"]
+    (row,) = get_groups(viewer, "held").tables["held"]
 
     assert row["Group"].text.endswith("…")
     assert len(row["Group"].text) < 60
@@ -327,23 +319,47 @@ def test_long_text_is_truncated_with_tooltip(
     assert row["Last error"].title == "e" * 900
 
 
-def test_truncated_list_shows_total(viewer: Client, shard: RedisTransport, page_url: str) -> None:
+def test_truncated_list_shows_total(viewer: Client, shard: RedisTransport) -> None:
     shard.publish_envelopes(
-        [raw_envelope(f"order-{number}", b"", 0) for number in range(ROWS_PER_LIST + 5)]
+        [raw_envelope(f"order-{number}", b"", 0) for number in range(GROUPS_PER_PAGE + 5)]
     )
 
-    page = get_page(viewer, page_url)
+    page = get_groups(viewer, "waiting")
 
-    assert len(page.tables["waiting"]) == ROWS_PER_LIST
-    assert f"{ROWS_PER_LIST} of {ROWS_PER_LIST + 5}" in page.texts["waiting"]
+    assert len(page.tables["waiting"]) == GROUPS_PER_PAGE
+    assert f"{GROUPS_PER_PAGE} of {GROUPS_PER_PAGE + 5}" in page.texts["waiting"]
 
 
-def test_approximate_lease_count_is_flagged(shard: RedisTransport) -> None:
-    complete = get_queue().snapshot()
-    partial = dataclasses.replace(complete, leases_counted_fully=False)
+def test_approximate_lease_count_is_flagged(
+    viewer: Client, busy_shard: RedisTransport, page_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "too many leases" not in get_page(viewer, page_url).texts["tiers"]
 
-    assert tiers_table(complete).note == ""
-    assert "too many leases" in tiers_table(partial).note
+    monkeypatch.setattr("groupqueue.core.inspection.snapshot.MAX_LEASES_COUNTED", 1)
+
+    assert "too many leases" in get_page(viewer, page_url).texts["tiers"]
+
+
+def test_tasks_are_counted_once(viewer: Client, shard: RedisTransport, page_url: str) -> None:
+    def report(name: str, handled: int) -> dict[str, str]:
+        work = [(to_label("tasks", name), TopicStats({"handled": handled, 40: handled}))]
+        shard.perform(calls.worker.report(shard.prefix, work))
+        rows = get_page(viewer, page_url).tables["topics"]
+        return {row["Topic"].text: row["Handled"].text for row in rows}
+
+    assert report("shop.mail", 5) == {"shop.mail": "5"}
+    # A task whose name can't be read is counted under its topic.
+    assert report("tasks", 2) == {"shop.mail": "5", "tasks": "2"}
+
+
+def test_tabs_show_counts(viewer: Client, busy_shard: RedisTransport) -> None:
+    publish("note", 1, group="later", delay=600, on_commit=False)
+    busy_shard.settle(Settlement.dead(busy_shard.claim("worker-1", visibility=300), "rejected"))
+
+    html = get_page(viewer, admin_url("jobs"), part="live").html
+
+    counts = dict(re.findall(r'>([\w ]+) <span class="count">(\d+)<', html))
+    assert counts == {"Errors": "1", "Groups": "5", "Dead letters": "1", "Scheduled": "1"}
 
 
 @pytest.mark.failure_mode(row=30)
@@ -358,10 +374,8 @@ def test_number_of_redis_calls_is_independent_of_group_count(
 
     page = get_page(viewer, page_url)
 
-    assert calls_made == ["inspect", "trend", "trend", "sample"]
-    assert page.totals["tiers"]["Groups"].text == "100,000"
+    assert calls_made == ["inspect", "trend", "sample", "trend", "inspect"]
     assert page.totals["tiers"]["Due"].text == "100,000"
-    assert len(page.tables["waiting"]) == ROWS_PER_LIST
 
 
 # Several queues -----------------------------------------------------------------------
@@ -375,8 +389,8 @@ def test_dashboard_reads_only_the_selected_queue(
 
     page = get_page(viewer, page_url, queue="invoices")
 
-    assert calls_made == ["inspect", "trend", "trend", "sample"]
-    assert page.groups("waiting") == ["invoice-9"]
+    assert calls_made == ["inspect", "trend", "sample", "trend", "inspect"]
+    assert page.counters["Messages"] == "1"
     tabs = [
         (attributes["href"], attributes.get("aria-current"))
         for tag, attributes in page.tags
@@ -390,8 +404,8 @@ def test_dashboard_reads_only_the_selected_queue(
     assert {href.partition("queue=")[2].partition("&")[0] for href, _ in links} == {"invoices"}
 
 
-def test_dashboard_lists_each_started_message_of_a_concurrent_group(
-    manager: Client, shard: RedisTransport, page_url: str
+def test_groups_page_lists_each_started_message_of_a_concurrent_group(
+    manager: Client, shard: RedisTransport
 ) -> None:
     options = EnvelopeOptions(width=3)
     ids = [new_id() for _ in range(3)]
@@ -402,15 +416,15 @@ def test_dashboard_lists_each_started_message_of_a_concurrent_group(
         if number == 0:
             shard.settle(Settlement.halt(lease, "max_attempts", "boom"))
 
-    page = get_page(manager, page_url)
+    waiting, leased, page = (get_groups(manager, name) for name in ("waiting", "leased", "held"))
 
-    assert [row["Group"].text for row in page.tables["waiting"]] == ["wide (1 of 3 in flight)"]
-    assert [row["Group"].text for row in page.tables["leased"]] == [f"wide {ids[1]}"]
+    assert [row["Group"].text for row in waiting.tables["waiting"]] == ["wide (1 of 3 in flight)"]
+    assert [row["Group"].text for row in leased.tables["leased"]] == [f"wide {ids[1]}"]
     assert [row["Group"].text for row in page.tables["held"]] == [f"wide {ids[0]}"]
-    assert page.groups("held") == page.groups("leased") == ["wide"]
+    assert page.groups("held") == leased.groups("leased") == ["wide"]
     skip = page.action("skip", "wide")
     manager.post(skip.action, skip.fields)
-    assert get_page(manager, page_url).groups("held") == []
+    assert get_groups(manager, "held").groups("held") == []
     assert get_queue().dead_letters().letters[0].message.id == ids[0]
 
 
@@ -445,7 +459,7 @@ def test_overview_lists_all_queues(viewer: Client, two_queues: None, page_url: s
         "invoices": "0",
     }
     get_queue("invoices").stop("a refund")
-    assert "Queue “invoices” has been stopped" in get_page(viewer, page_url).html
+    assert re.search(r"invoices\s+The queue has been", get_page(viewer, page_url).texts["problems"])
     # The overview has no page tabs, because no queue is selected.
     assert 'class="tabs pages"' not in get_page(viewer, page_url).html
     assert 'class="tabs pages"' in get_page(viewer, page_url, queue="default").html

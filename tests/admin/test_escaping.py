@@ -25,7 +25,7 @@ from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.queues import get_queue
 from groupqueue.transport.redis import RedisTransport
-from tests.admin.conftest import act_url, publish_and_claim
+from tests.admin.conftest import act_url, admin_url, publish_and_claim
 from tests.admin.html_parser import Page
 
 pytestmark = pytest.mark.django_db
@@ -112,20 +112,16 @@ def assert_same_structure(
 def test_page_and_fragment_are_escaped(
     manager: Client, shard: RedisTransport, default_client: redis.Redis
 ) -> None:
-    for query in ("", "?part=live"):
-        url = reverse("admin:groupqueue_groupqueue_changelist") + query
-        for marker in (MARKUP, INVISIBLE):
-            html = assert_same_structure(
-                shard, default_client, marker, lambda _, url=url: manager.get(url)
-            )
+    check = partial(assert_same_structure, shard, default_client, MARKUP + INVISIBLE)
+    for part in ("", "live"):
+        check(lambda _, part=part: manager.get(admin_url("now"), {"part": part}))
+        for order, count in {"waiting": 2, "leased": 2, "held": 3, "parked": 2}.items():
+            query = {"order": order, "part": part}
+            html = check(lambda _, query=query: manager.get(admin_url("groups"), query))
 
-            tables = Page(HttpResponse(html)).tables
-            counts = {
-                table: len(tables[table]) for table in ("waiting", "leased", "held", "parked")
-            }
-            assert counts == {"waiting": 2, "leased": 2, "held": 3, "parked": 2}
-            for table in counts:
-                assert formatting.printable(marker) in tables[table][0]["Group"].title
+            rows = Page(HttpResponse(html)).tables[order]
+            assert len(rows) == count
+            assert formatting.printable(MARKUP + INVISIBLE) in rows[0]["Group"].title
 
 
 def test_action_messages_and_log_entries_are_escaped(
@@ -162,7 +158,8 @@ def test_server_error_is_escaped(
     def act(text: str) -> HttpResponse:
         group = f"wrong {text}"
         default_client.set(f"{shard.prefix}:q:{group}", "foreign")
-        return manager.post(act_url("pause"), {"queue": "default", "group": group}, follow=True)
+        form = {"queue": "default", "group": group, "back": "groups", "order": "held"}
+        return manager.post(act_url("pause"), form, follow=True)
 
     html = assert_same_structure(shard, default_client, MARKUP + INVISIBLE, act)
 

@@ -6,6 +6,7 @@ import pytest
 import redis
 from django.test import Client
 
+from groupqueue.admin.components import GRAPH_HEIGHT
 from groupqueue.transport.redis import RedisTransport
 from tests.admin.conftest import admin_url, get_page
 
@@ -34,3 +35,19 @@ def test_graph_shows_data_for_the_selected_time_range(
         assert any("Published: 7" in (attrs.get("data-tooltip") or "") for _, attrs in page.tags)
         links = [attrs.get("href") for _, attrs in page.tags]
         assert any(link.endswith("hours=24#trend-0") for link in links if link)
+
+
+def test_publishing_spike_does_not_flatten_the_other_lines(
+    viewer: Client, shard: RedisTransport, default_client: redis.Redis
+) -> None:
+    key = f"{shard.prefix}:stats:{int(default_client.time()[0]) // 60 - 20}"
+    default_client.hset(key, mapping={"published": 1_000_000, "acked": 40, "retried": 20})
+
+    page = get_page(viewer, admin_url("now"))
+
+    peaks = {
+        attrs["class"]: min(float(point.split(",")[1]) for point in attrs["points"].split())
+        for tag, attrs in page.tags
+        if tag == "polyline"
+    }
+    assert (peaks["series-finished"], peaks["series-failed"]) == (0, GRAPH_HEIGHT / 2)

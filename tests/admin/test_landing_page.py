@@ -1,4 +1,4 @@
-"""Tests for the notices and backlog bars on the landing page."""
+"""Tests for the problems and backlog bars on the landing page."""
 
 from __future__ import annotations
 
@@ -7,40 +7,39 @@ import redis
 from django.test import Client
 
 from groupqueue.core import calls
+from groupqueue.core.calls import Settlement
+from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.transport.redis import RedisTransport
-from tests.admin.conftest import admin_url, get_page
+from tests.admin.conftest import admin_url, get_page, publish_and_claim
+from tests.management.conftest import run_cli
 
 
 @pytest.mark.parametrize("name", ["overview", "now"])
-def test_problem_notices_are_shown_above_backlog_bars(
+def test_problems_are_shown_before_backlog_bars(
     viewer: Client, busy_shard: RedisTransport, name: str
 ) -> None:
     page = get_page(viewer, admin_url(name), part="live")
 
-    assert (
-        page.html.index("Halted groups: 1")
-        < page.html.index("tier-bars")
-        < page.html.index("<table")
-    )
-    assert "notice success" not in page.html
+    assert page.html.index("Halted groups: 1") < page.html.index("<rect")
+    assert "Nothing needs attention" not in page.html
     segments = [
         (attrs["class"], attrs["x"], attrs["width"])
         for tag, attrs in page.tags
         if tag == "rect" and "class" in attrs
     ]
     assert segments[:4] == [
-        ("leased", "0.00%", "33.33%"),
-        ("due", "33.33%", "33.33%"),
-        ("held", "66.67%", "33.33%"),
-        ("parked", "0.00%", "33.33%"),
+        ("term-due", "0.00%", "33.33%"),
+        ("term-leased", "33.33%", "33.33%"),
+        ("term-held", "66.67%", "33.33%"),
+        ("term-parked", "0.00%", "33.33%"),
     ]
 
 
 def test_idle_queues_need_no_attention(viewer: Client, two_queues: None, page_url: str) -> None:
     page = get_page(viewer, page_url)
 
-    assert "notice success" in page.html
-    assert "invoices" in page.texts["tier-bars-1"]
+    assert "Nothing needs attention" in page.texts["problems"]
+    assert "invoices" in page.texts["tiers-1"]
 
 
 def test_killed_worker_is_flagged_and_not_counted(
@@ -54,3 +53,26 @@ def test_killed_worker_is_flagged_and_not_counted(
     assert page.counters["Workers"] == "0"
     assert "No workers" in page.html
     assert "Unresponsive workers: 1" in page.html
+
+
+@pytest.mark.parametrize("name", ["overview", "now"])
+def test_admin_and_doctor_list_the_same_problems(
+    viewer: Client, shard: RedisTransport, name: str
+) -> None:
+    shard.settle(Settlement.dead(publish_and_claim(shard, "order-1", 0, messages=1), "rejected"))
+    # Dead letters don't fail a check that passed before they were listed.
+    assert run_cli("doctor", "--fail-level=warning").code == 0
+    fields = {"running": encode_running([("stock.sync", "<b>partner", 45 * 60)])}
+    shard.perform(calls.worker.heartbeat(shard.prefix, "w", fields, kept_ms=600_000))
+
+    [report] = run_cli("doctor", "--json").document["queues"]
+    page = get_page(viewer, admin_url(name))
+
+    [hung], [dead] = report["server"], report["notices"]
+    assert (hung["id"], dead["id"]) == ("long-running", "dead-letters")
+    assert "45 min" in hung["text"]
+    assert dead["text"] in run_cli("doctor").stdout
+    assert page.html.count('<li class="level-') == 2
+    for problem in (hung, dead):
+        assert problem["text"] in page.texts["problems"].lower()
+    assert "<b>" not in page.html

@@ -10,21 +10,19 @@ from django.contrib.staticfiles import finders
 from django.test import Client
 
 from groupqueue.transport.redis import RedisTransport
-from tests.admin.conftest import get_page
+from tests.admin.conftest import get_groups, get_page
 from tests.admin.html_parser import Page
 
 pytestmark = pytest.mark.django_db
 
 
 def test_auto_refresh_fragment_lists_the_same_groups_as_the_full_page(
-    manager: Client, busy_shard: RedisTransport, page_url: str, live_url: str, calls_made: list[str]
+    manager: Client, busy_shard: RedisTransport
 ) -> None:
-    page = get_page(manager, page_url)
-    calls_made.clear()
+    page = get_groups(manager, "waiting")
 
-    live = get_page(manager, live_url)
+    live = get_groups(manager, "waiting", part="live")
 
-    assert calls_made == ["inspect", "trend", "trend", "sample"]
     assert live.groups("waiting") == page.groups("waiting") == ["due-1", "due-2"]
     assert [form.fields["group"] for form in live.actions()] == [
         form.fields["group"] for form in page.actions()

@@ -40,7 +40,7 @@ def halted(shard: RedisTransport) -> str:
 def test_group_page_shows_halt_reason(admin_client: Client, halted: str) -> None:
     link = next(
         attributes["href"] or ""
-        for tag, attributes in get_page(admin_client, admin_url("now")).tags
+        for tag, attributes in get_page(admin_client, admin_url("groups"), order="held").tags
         if tag == "a" and "group=" in (attributes.get("href") or "")
     )
 

@@ -12,7 +12,7 @@ from django.urls import NoReverseMatch, reverse
 from groupqueue.admin.action_forms import GROUP_ACTIONS, QUEUE_ACTIONS
 from groupqueue.queues import get_queue
 from groupqueue.transport.redis import RedisTransport
-from tests.admin.conftest import SignIn, act_url, control_url, get_page
+from tests.admin.conftest import SignIn, act_url, control_url, get_groups, get_page
 
 pytestmark = pytest.mark.django_db
 
@@ -63,10 +63,10 @@ def test_viewer_sees_sidebar_link(viewer: Client, page_url: str) -> None:
     assert "Group queues" in index
 
 
-def test_viewer_sees_no_buttons(viewer: Client, shard: RedisTransport, page_url: str) -> None:
+def test_viewer_sees_no_buttons(viewer: Client, shard: RedisTransport) -> None:
     shard.publish("order-17", b"")
 
-    page = get_page(viewer, page_url)
+    page = get_groups(viewer, "waiting")
 
     assert page.groups("waiting") == ["order-17"]
     assert page.actions() == []
@@ -84,10 +84,10 @@ def test_viewer_cannot_perform_actions(viewer: Client, shard: RedisTransport) ->
     assert not LogEntry.objects.exists()
 
 
-def test_manager_sees_buttons(manager: Client, shard: RedisTransport, page_url: str) -> None:
+def test_manager_sees_buttons(manager: Client, shard: RedisTransport) -> None:
     shard.publish("order-17", b"")
 
-    page = get_page(manager, page_url)
+    page = get_groups(manager, "waiting")
 
     assert [form.name() for form in page.actions()] == ["pause"]
     assert page.action("pause", "order-17").method == "post"
@@ -109,10 +109,10 @@ def test_actions_require_post(manager: Client, shard: RedisTransport) -> None:
     assert get_queue().snapshot().held == ()
 
 
-def test_actions_require_csrf_token(sign_in: SignIn, shard: RedisTransport, page_url: str) -> None:
+def test_actions_require_csrf_token(sign_in: SignIn, shard: RedisTransport) -> None:
     shard.publish("order-17", b"")
     client = sign_in("manage_groupqueue", enforce_csrf_checks=True)
-    form = get_page(client, page_url).action("pause", "order-17")
+    form = get_groups(client, "waiting").action("pause", "order-17")
 
     without_token = {name: value for name, value in form.fields.items() if "csrf" not in name}
     assert client.post(form.action, without_token).status_code == 403

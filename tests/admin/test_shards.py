@@ -48,7 +48,7 @@ def test_round_trips_and_connections_are_bounded(
             part="live",
             **({page.required_param: params[page.required_param]} if page.required_param else {}),
         )
-        assert len(calls_made) <= 4 * SHARDS, name
+        assert len(calls_made) <= 5 * SHARDS, name
         assert len(opened) <= 4, name
 
 

@@ -95,19 +95,26 @@ class Site:
 
 
 @contextlib.contextmanager
-def running_site(directory: Path, scale: float) -> Iterator[Site]:
-    """Start and seed a site, and wait for its failing groups to halt."""
+def seeded_site(directory: Path, *seed_command: str) -> Iterator[Site]:
+    """Start a site without workers, and seed it by running a module."""
     server = start_server(available_kinds()[0], directory / "redis")
     site = Site(directory, server.url)
     try:
-        site.run("tests.browser.seed_data", str(scale))
-        site.start("run_group_workers", "--concurrency", "4")
+        site.run(*seed_command)
         site.serve()
-        wait_until(lambda: site.halted() > 3000 * scale, "the failing groups to halt")
         yield site
     finally:
         site.close()
         server.kill()
+
+
+@contextlib.contextmanager
+def running_site(directory: Path, scale: float) -> Iterator[Site]:
+    """Start and seed a site, and wait for its failing groups to halt."""
+    with seeded_site(directory, "tests.browser.seed_data", str(scale)) as site:
+        site.start("run_group_workers", "--concurrency", "4")
+        wait_until(lambda: site.halted() > 3000 * scale, "the failing groups to halt")
+        yield site
 
 
 if __name__ == "__main__":

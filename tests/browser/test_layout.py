@@ -21,7 +21,7 @@ QUERIES = {
 # Elements that prove that a page has content. The default is a table named after the page.
 CONTENT = {
     "overview": ("#queues td", ".bar", ".graph"),
-    "now": ("#topics td", "#held td", ".bar", ".graph"),
+    "now": ("#topics td", "#problems li", ".bar", ".graph"),
     "groups": ("#held td",),
     "outbox": ("#rejected td", "#waiting td"),
     "workers": ("#workers .sample", "#calls"),

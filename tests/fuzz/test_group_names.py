@@ -69,7 +69,7 @@ def with_edge_cases(test: Any) -> Any:
 def test_group_lifecycle_works_with_any_valid_name(
     queue_url: str, redis_client: redis.Redis, superuser_client: Client
 ) -> None:
-    page_url = reverse("admin:groupqueue_groupqueue_changelist")
+    page_url = reverse("admin:groupqueue_groupqueue_page", args=["groups"])
 
     @given(GROUPS)
     @fuzzed(20)
@@ -92,7 +92,7 @@ def test_group_lifecycle_works_with_any_valid_name(
         )
         assert run_cli("explain", "--", group).stdout.replace("\n", "").isprintable()
 
-        page = get_page(superuser_client, page_url)
+        page = get_page(superuser_client, page_url, order="held")
         [row] = page.tables["held"]
         # Compare titles, because the HTML parser collapses whitespace in text.
         assert row["Group"].title == formatting.identifier(group).title

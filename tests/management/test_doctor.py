@@ -37,6 +37,7 @@ def test_healthy_queue_has_no_faults(helper: QueueHelper) -> None:
             {
                 "queue": "default",
                 "server": [],
+                "notices": [],
                 "faults": [],
                 "groups": 1,
                 "complete": True,
@@ -132,6 +133,14 @@ def test_halted_groups_stopped_queue_and_missing_workers_cause_warnings(
     assert "halted groups: 2" in result.stdout
     assert "no problems" not in result.stdout
     assert run_cli("doctor", "--fail-level", "warning").code == 4
+
+
+def test_clock_rollback_is_reported(helper: QueueHelper) -> None:
+    now_us = helper.client.time()[0] * 1_000_000
+    for seconds, findings in ((-3600, []), (3, []), (10**10, []), (3600, ["clock-back"])):
+        helper.client.set(KEYS.named("fence"), now_us + seconds * 1_000_000)
+        [report] = run_cli("doctor", "--json").document["queues"]
+        assert [finding["id"] for finding in report["server"]] == findings
 
 
 def test_fault_list_is_truncated(helper: QueueHelper) -> None:

@@ -8,38 +8,41 @@ from typing import cast
 from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
-from groupqueue.admin.components import Block, Field, Filter, Notice
+from groupqueue.admin.components import Block, Notice, Switch, Tab
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.group_tables import HELD, LARGEST, WAITING, groups_table
+from groupqueue.admin.group_tables import HELD, LARGEST, LEASED, PARKED, WAITING, groups_table
 from groupqueue.admin.request_state import PageContext
-from groupqueue.core.inspection.group_ranking import Order
+from groupqueue.core.inspection.group_ranking import Order, RankedGroups
+from groupqueue.core.inspection.snapshot_merging import sum_tiers
 
 GROUPS_PER_PAGE = 50
-LISTINGS = {"waiting": WAITING, "messages": LARGEST, "held": HELD}
+LISTINGS = {
+    "waiting": WAITING,
+    "leased": LEASED,
+    "parked": PARKED,
+    "held": HELD,
+    "messages": LARGEST,
+}
 
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return a page of groups in the requested order."""
-    order = context.params.get("order", "waiting")
-    listing = LISTINGS.get(order, WAITING)
-    order = next(name for name, candidate in LISTINGS.items() if candidate is listing)
-    cursor = context.params.get("cursor", "")
-    page = context.queue.groups(order=cast(Order, order), cursor=cursor, limit=GROUPS_PER_PAGE)
+    order = context.params.get("order", "")
+    order = order if order in LISTINGS else "waiting"
+    page = _read_page(order, context)
     next_link = None
     if page.cursor:
         url = context.url("groups", order=order, cursor=page.cursor)
         next_link = Cell(_("Next page"), link=url)
-    choices = [("waiting", _("longest waiting")), ("messages", _("most messages"))]
-    field = Field(
-        name="order",
-        label=_("Sort by"),
-        value=order,
-        choices=[*choices, ("held", _("longest paused or halted"))],
-    )
+    labels = (_("Due"), _("Leased"), _("Parked"), _("Held"), _("Most messages"))
+    tabs = [
+        Tab(label, context.url("groups", order=name), name == order)
+        for name, label in zip(LISTINGS, labels, strict=True)
+    ]
     blocks: list[Block] = [
-        Filter(fields=[field], label=_("Show"), clear_url=context.url("groups")),
+        Switch(label=_("Groups to list"), tabs=tabs),
         groups_table(
-            listing,
+            LISTINGS[order],
             page.groups,
             context,
             now=datetime.datetime.now(datetime.UTC),
@@ -57,3 +60,12 @@ def get_blocks(context: PageContext) -> list[Block]:
             Notice(text=text % {"count": formatting.format_number(page.total)}, style="quiet")
         )
     return blocks
+
+
+def _read_page(order: str, context: PageContext) -> RankedGroups:
+    if order in ("leased", "parked"):  # These lists have a single page.
+        snapshot = context.queue.snapshot(limit=GROUPS_PER_PAGE)
+        total = sum_tiers(snapshot.tiers)[order]
+        return RankedGroups(total, "", getattr(snapshot, order), is_complete=True)
+    cursor = context.params.get("cursor", "")
+    return context.queue.groups(order=cast(Order, order), cursor=cursor, limit=GROUPS_PER_PAGE)

@@ -9,11 +9,8 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from groupqueue.actions.base import ActionResult
-from groupqueue.common.time_formats import format_duration
-from groupqueue.conf import get_config
+from groupqueue.actions.problems import Problem, find_problems
 from groupqueue.core import json_output
-from groupqueue.core.inspection.group_status import STALE_HEARTBEAT_SECONDS
-from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.operations.integrity import Fault, IntegrityReport, Level
 from groupqueue.core.shard_router import Shards
 from groupqueue.core.text_formatting import printable
@@ -28,18 +25,12 @@ from groupqueue.management.base import (
     get_action_context,
 )
 from groupqueue.outbox.backlog import get_backlog
-from groupqueue.periodic import HALTED_HINT, upcoming
 from groupqueue.queues import Queue
 from groupqueue.transport.diagnostics import doctor
 from groupqueue.transport.diagnostics.preflight import Finding
 from groupqueue.transport.shard_placement import Placement, get_placement
 
 MAX_FAULTS_SHOWN = 50
-WAIT_WARNING_SECONDS = 60.0
-"""Warn about messages that wait longer than this. The value allows for a restart of all workers."""
-SLOW_MESSAGE_SECONDS = 600.0
-"""Warn about a message that has been running or snoozing for this long."""
-MAX_HANDLERS_SHOWN = 10
 
 _FAULT_COLUMNS = ("level", "fault", "location", "description")
 
@@ -49,8 +40,8 @@ class Report:
     """The results of checking one queue."""
 
     queue: str
-    findings: Sequence[Finding] = ()
-    """Problems with the server or the queue's operation."""
+    findings: Sequence[Finding | Problem] = ()
+    """Problems with the server, followed by those that the admin lists too."""
     audit: IntegrityReport | None = None
     """The result of the data integrity check."""
     repaired: IntegrityReport | None = None
@@ -87,23 +78,24 @@ def check(queue: Queue) -> Report:
     """Check the queue's server and data without changing anything."""
     view = queue.partial()
     findings: list[Finding] = []
-    audit, placement = None, None
+    audit, placement, outbox = None, None, get_backlog(queue.name)
     try:
         findings += doctor.check_queue(queue.name)
         audit = _audit(view)
         faults = audit.faults if audit else ()
         placement = get_placement(queue.name)
         findings += [*_check_shards(queue.shards, faults), *_check_placement(queue, placement)]
-        if not any(fault.code == "wrong-type" for fault in faults):  # Groups can be read.
-            snapshot = view.snapshot(limit=1)
-            findings += [*_check_data_loss(queue, snapshot), *_check_progress(snapshot)]
-            findings += _check_schedules(view)
-        problem = describe_skipped(view.skipped) if view.skipped else ""
+        is_readable = not any(fault.code == "wrong-type" for fault in faults)
+        problems = find_problems(view, view.snapshot(limit=1) if is_readable else None, outbox)
+        failure = describe_skipped(view.skipped) if view.skipped else ""
     except GroupQueueError as error:
-        problem = str(error)
-    findings += _check_outbox(queue)
+        problems, failure = find_problems(view, None, outbox), str(error)
     return Report(
-        queue=queue.name, findings=findings, audit=audit, error=problem, placement=placement
+        queue=queue.name,
+        findings=[*findings, *problems],
+        audit=audit,
+        error=failure,
+        placement=placement,
     )
 
 
@@ -122,14 +114,6 @@ def _audit(queue: Queue) -> IntegrityReport | None:
 
 def _check_shards(shards: Shards, faults: Sequence[Fault]) -> Iterator[Finding]:
     layout, command = shards.layout, f"`{shards.reshard_command}`"
-    change = f"resharding from {layout.former} to {layout.shards} shards"
-    if layout.is_changing:
-        text = f"{change} is in progress, so the data was not checked"
-        yield Finding("resharding", "warning", text, f"Run {command} to finish it.")
-    elif layout.phase:
-        text = f"{change} has finished, but processes with the old shard count are still accepted"
-        hint = f"Once all processes use the new count, run {command}."
-        yield Finding("resharded", "warning", text, hint)
     if any(fault.code == "wrong-shard" for fault in faults):
         text = "some groups are in the wrong shard, so their messages may be delivered out of order"
         hint = (
@@ -149,130 +133,6 @@ def _check_placement(queue: Queue, placement: Placement | None) -> Iterator[Find
             hint = f"To use every primary, reshard to at least {needed} shards or move hash slots."
         text = f"these primaries hold none of this queue's shards: {', '.join(unused)}"
         yield Finding("unused-primaries", "warning", text, hint)
-
-
-def _check_schedules(queue: Queue) -> Iterator[Finding]:
-    try:
-        statuses = upcoming(queue)
-    except ServerUnavailable:
-        if queue.shards.layout.is_changing:  # A group is being migrated to another shard.
-            return
-        raise
-    for status in statuses:
-        if status.state == "halted":
-            text = (
-                f"schedule {status.topic!r} is halted;"
-                f" messages waiting in group {status.group!r}: {status.backlog:,}"
-            )
-            yield Finding("schedule-halted", "warning", text, HALTED_HINT)
-
-
-def _check_data_loss(queue: Queue, snapshot: Snapshot) -> Iterator[Finding]:
-    if not snapshot.data_lost_at:
-        return
-    if is_durable := get_config(queue.name).durable:
-        hint = (
-            "Workers restore the messages that were published through the outbox, so don't publish"
-            " them again. Handlers without once=True may repeat messages. Check whether any pauses"
-            " or rate limits need to be set again."
-        )
-    else:
-        hint = (
-            "Messages may be missing, repeated or out of order. Check whether the server was"
-            " flushed, restarted, restored or failed over, and publish the missing messages again."
-        )
-    text = output.describe_data_loss(snapshot, is_durable=is_durable)
-    yield Finding("data-lost", "error", text, f"{hint} This error is reported for a day.")
-
-
-def _check_progress(snapshot: Snapshot) -> Iterator[Finding]:
-    """Yield warnings for conditions that block messages even though the data is intact."""
-    for topic in snapshot.unhandled:
-        yield Finding(
-            "unhandled",
-            "warning",
-            output.describe_unhandled(topic),
-            "Start a worker that has a handler for this topic. The groups will then resume"
-            " automatically. If the topic is misspelled, skip the messages instead.",
-        )
-    if snapshot.snoozed and snapshot.snoozed.longest_seconds >= SLOW_MESSAGE_SECONDS:
-        hint = "Later messages in these groups are blocked. Check what the handler is waiting for."
-        yield Finding("snoozing", "warning", output.describe_snoozed(snapshot.snoozed), hint)
-    yield from _check_running_handlers(snapshot)
-    if snapshot.halted:
-        yield Finding(
-            "halted",
-            "warning",
-            f"halted groups: {snapshot.halted:,}",
-            "Run `group_queues errors` to see why they halted, then resume the groups or skip their"
-            " failed messages.",
-        )
-    if snapshot.stopped_since:
-        text = f"the queue is {output.describe_stopped(snapshot)}"
-        yield Finding("stopped", "warning", text, "Run `group_queues start` to resume delivery.")
-    if len({shard.rate for shard in snapshot.shards}) > 1:
-        text = "the queue's rate limit is not the same in all of its shards"
-        yield Finding(
-            "rates-differ", "warning", text, "Set the rate limit again with `group_queues rate`."
-        )
-    waited = max(tier.longest_wait_seconds for tier in snapshot.tiers)
-    if (
-        waited > WAIT_WARNING_SECONDS
-        and snapshot.has_worker_registry
-        and not _has_live_worker(snapshot)
-    ):
-        text = (
-            "no workers are running, and groups have been waiting for up to"
-            f" {format_duration(waited)}"
-        )
-        yield Finding("no-worker", "warning", text, "Start a worker with run_group_workers.")
-
-
-def _has_live_worker(snapshot: Snapshot) -> bool:
-    if snapshot.worker_count > len(snapshot.workers):
-        return snapshot.workers_alive > 0
-    return any(worker.silent_seconds < STALE_HEARTBEAT_SECONDS for worker in snapshot.workers)
-
-
-def _check_running_handlers(snapshot: Snapshot) -> Iterator[Finding]:
-    slow = [
-        (seconds, delivery.name, delivery.group, worker.id)
-        for worker in snapshot.workers
-        if worker.silent_seconds < STALE_HEARTBEAT_SECONDS
-        for delivery in worker.running
-        if (seconds := (worker.seen_at - delivery.since).total_seconds()) >= SLOW_MESSAGE_SECONDS
-    ]
-    for seconds, name, group, worker_id in sorted(slow, reverse=True)[:MAX_HANDLERS_SHOWN]:
-        text = (
-            f"handler {name!r} has been running for {format_duration(seconds)} in group {group!r}"
-            f" on worker {worker_id}"
-        )
-        hint = "If the handler is stuck, restart its worker process and set a handler timeout."
-        yield Finding("long-running", "warning", text, hint)
-
-
-def _check_outbox(queue: Queue) -> list[Finding]:
-    backlog = get_backlog(queue.name)
-    if backlog is None:
-        return []
-    if backlog.trouble:
-        return [Finding("outbox", "error", backlog.trouble, "Have you run migrate?")]
-    findings = []
-    if backlog.longest_wait_seconds > WAIT_WARNING_SECONDS:
-        since = format_duration(backlog.longest_wait_seconds)
-        hint = (
-            "Start a worker or run `group_queues relay`. If a group is full, its messages stay in"
-            " the outbox until the group has room for them."
-        )
-        text = f"messages waiting in the outbox: {backlog.waiting:,} (longest wait: {since})"
-        findings.append(Finding("outbox-waits", "warning", text, hint))
-    if backlog.refused:
-        text = f"outbox messages rejected because of dedup key conflicts: {backlog.refused:,}"
-        hint = (
-            "Retry them with `relay --rejected retry` or delete them with `relay --rejected drop`."
-        )
-        findings.append(Finding("outbox-refused", "warning", text, hint))
-    return findings
 
 
 def repair(queue: Queue, report: Report) -> Report:
@@ -350,9 +210,13 @@ def add_arguments(parser: CommandParser) -> None:
 
 def _report_to_dict(report: Report) -> dict[str, Any]:
     audit = report.audit or IntegrityReport((), 0, 0, is_complete=False)
+    findings = [
+        {name: getattr(finding, name) for name in Finding._fields} for finding in report.findings
+    ]
     return {
         "queue": report.queue,
-        "server": [finding._asdict() for finding in report.findings],
+        "server": [finding for finding in findings if finding["level"] != "notice"],
+        "notices": [finding for finding in findings if finding["level"] == "notice"],
         "faults": [json_output.fault_to_dict(fault) for fault in audit.faults],
         "groups": audit.groups,
         "complete": audit.is_complete,

@@ -7,6 +7,7 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
+from groupqueue.actions import problems
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
 from groupqueue.core import json_output
@@ -58,8 +59,7 @@ def status_lines(snapshot: Snapshot, document: dict[str, Any]) -> list[str]:
     """Return lines that describe whether the queue is stopped or rate-limited."""
     lines = []
     if snapshot.stopped_since is not None:
-        reason = f": {excerpt(snapshot.stopped_reason)}" if snapshot.stopped_reason else ""
-        lines.append(output.describe_stopped(snapshot) + reason)
+        lines.append(problems.describe_stopped(snapshot))
     if document["rate"]:
         suffix = " (reached; deliveries are being delayed)" if snapshot.is_rate_limited else ""
         lines.append(f"queue rate limit: {excerpt(document['rate'])}{suffix}")
@@ -112,8 +112,8 @@ def _get_exceeded_limits(document: dict[str, Any], options: Options) -> list[dic
 
 def _data_loss_lines(queue: Queue, snapshot: Snapshot) -> list[str]:
     if snapshot.data_lost_at:
-        return [output.describe_data_loss(snapshot, is_durable=get_config(queue.name).durable)]
-    return [output.describe_replayed(snapshot)] if snapshot.replayed else []
+        return [problems.describe_data_loss(snapshot, is_durable=get_config(queue.name).durable)]
+    return [problems.describe_replayed(snapshot)] if snapshot.replayed else []
 
 
 def _outbox_lines(backlog: Backlog) -> list[str]:
@@ -142,8 +142,8 @@ def _format_stats(
                     *_data_loss_lines(queue, snapshot),
                     *_resharding_lines(queue),
                     *_clock_warning_lines(snapshot),
-                    *map(output.describe_unhandled, snapshot.unhandled),
-                    *([output.describe_snoozed(snapshot.snoozed)] if snapshot.snoozed else []),
+                    *map(problems.describe_unhandled, snapshot.unhandled),
+                    *([problems.describe_snoozed(snapshot.snoozed)] if snapshot.snoozed else []),
                     *_outbox_lines(backlog or Backlog()),
                 )
             ),
@@ -173,13 +173,7 @@ def _resharding_lines(queue: Queue) -> list[str]:
 
 
 def _clock_warning_lines(snapshot: Snapshot) -> list[str]:
-    if not snapshot.clock_back_seconds:
-        return []
-    behind = format_duration(snapshot.clock_back_seconds)
-    return [
-        f"the server's clock moved backwards: it is now {behind} earlier than when a worker last"
-        " claimed a group"
-    ]
+    return [problems.describe_clock_rollback(snapshot)] if snapshot.clock_back_seconds else []
 
 
 def _format_wait(longest_seconds: float, due: int) -> str:

@@ -124,21 +124,19 @@ async function fetchFragment(url) {
 function replaceContent(html) {
   const scrollPositions = new Map();
   for (const element of region.querySelectorAll(".scroll")) {
-    scrollPositions.set(element.id, element.scrollLeft);
+    scrollPositions.set(element.id, [element.scrollLeft, element.scrollTop]);
   }
-  const focused = region.contains(document.activeElement) ? document.activeElement.id : "";
+  const focused = region.contains(document.activeElement) ? document.activeElement : null;
   const { scrollX, scrollY } = window;
 
   region.innerHTML = html;
 
-  for (const [id, left] of scrollPositions) {
-    const element = document.getElementById(id);
-    if (element) {
-      element.scrollLeft = left;
-    }
+  for (const [id, position] of scrollPositions) {
+    document.getElementById(id)?.scrollTo(...position);
   }
   if (focused) {
-    document.getElementById(focused)?.focus({ preventScroll: true });
+    const link = [...region.querySelectorAll("a")].find((link) => link.href === focused.href);
+    (document.getElementById(focused.id) ?? link)?.focus({ preventScroll: true });
   }
   window.scrollTo(scrollX, scrollY);
 }

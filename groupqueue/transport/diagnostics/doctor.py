@@ -11,7 +11,6 @@ import redis
 
 from groupqueue import conf
 from groupqueue.core.calls.worker import SCHEMA_VERSION
-from groupqueue.core.inspection.snapshot import clock_rollback_seconds
 from groupqueue.core.keys import ShardKeys
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.diagnostics import preflight
@@ -79,7 +78,6 @@ def _check_server(
 
     extra = (
         _check_clock_skew(client, clock),
-        first_finding(_check_clock_rollback),
         _check_memory(client, prefixes),
         _check_split_protection(client, is_durable=is_durable),
         first_finding(_check_schema),
@@ -103,24 +101,6 @@ def _check_clock_skew(client: redis.Redis, clock: Clock) -> Finding | None:
         f"the server's clock is {abs(skew):.0f} seconds {direction} this machine's",
         "Synchronise both clocks with NTP. Otherwise, messages published with an eta may be"
         " delivered early or late.",
-    )
-
-
-def _check_clock_rollback(client: redis.Redis, prefix: str) -> Finding | None:
-    fence = ShardKeys(prefix).named("fence")
-    if client.type(fence) != b"string":
-        return None
-    last_token: Any = client.get(fence)  # Always bytes: decode_responses is off.
-    seconds = clock_rollback_seconds(last_token or b"", client.time()[0] * 1000)
-    if not seconds:
-        return None
-    return Finding(
-        "clock-back",
-        "warning",
-        f"the server's clock moved backwards: it is now {seconds:.0f} seconds earlier than when a"
-        " worker last claimed a group",
-        "Messages that were already due will still be delivered. Scheduled messages will become"
-        " due according to the server's new time.",
     )
 
 

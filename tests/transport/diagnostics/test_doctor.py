@@ -20,7 +20,6 @@ from support.servers import Server, free_port, start_server, wait_until
 from tests.transport.shards import row
 
 META = "gq:{default:0}:meta"
-FENCE = "gq:{default:0}:fence"
 
 
 def run_checks(raw_client: redis.Redis, **options) -> list[Finding]:
@@ -50,22 +49,6 @@ def test_clock_skew_is_reported_but_latency_is_not(raw_client: redis.Redis):
     for seconds in (3, 30):
         readings = iter([time.time() - seconds, time.time() + seconds])
         assert run_checks(raw_client, clock=lambda readings=readings: next(readings)) == []
-
-
-def test_clock_rollback_is_reported(raw_client: redis.Redis):
-    now_us = raw_client.time()[0] * 1_000_000
-    for seconds in (-3600, 3, 10**10):
-        raw_client.set(FENCE, now_us + seconds * 1_000_000)
-        assert run_checks(raw_client) == []
-
-    raw_client.set(FENCE, now_us + 3_600_000_000)
-    [finding] = run_checks(raw_client)
-    assert (finding.id, finding.level) == ("clock-back", "warning")
-    assert re.search(r" is now (3600|359\d) seconds earlier than when a worker", finding.text)
-
-    raw_client.delete(FENCE)
-    raw_client.rpush(FENCE, "wrong type")
-    assert run_checks(raw_client) == []
 
 
 def test_high_memory_usage_is_reported(raw_client: redis.Redis):

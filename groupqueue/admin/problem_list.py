@@ -1,0 +1,45 @@
+"""Present the problems of one or more queues as a list."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from django.utils.text import capfirst
+from django.utils.translation import gettext as _
+
+from groupqueue.actions.problems import SEVERITIES, Problem
+from groupqueue.admin.components import Button, ProblemList, ProblemRow
+from groupqueue.admin.formatting import Cell
+from groupqueue.admin.request_state import PageContext
+from groupqueue.core.text_formatting import printable
+
+
+def problem_list(
+    found: Sequence[tuple[PageContext, Sequence[Problem]]], *, buttons: Sequence[Button] = ()
+) -> ProblemList:
+    """Return a list of each queue's problems, most severe first.
+
+    Further problems of the same kind come last, so that they don't push others out of view.
+    """
+    labels = {"error": _("Error"), "warning": _("Warning"), "notice": _("Notice")}
+    ranked, seen = [], Counter[tuple[str, str]]()
+    for context, problems in found:
+        queue = Cell(context.queue_name, link=context.url("now")) if len(found) > 1 else None
+        for problem in problems:
+            row = ProblemRow(
+                problem.level,
+                labels[problem.level],
+                str(capfirst(printable(problem.text))),
+                printable(problem.hint),
+                problem.page and context.url(problem.page, **problem.params),
+                queue,
+            )
+            kind = context.queue_name, problem.id
+            ranked.append(((seen[kind] > 0, SEVERITIES.index(problem.level)), row))
+            seen[kind] += 1
+    empty = _("Nothing needs attention.")
+    if any(context.queue.skipped for context, _problems in found):
+        empty = _("No problems were found in the available shards.")
+    rows = [row for _rank, row in sorted(ranked, key=lambda item: item[0])]
+    return ProblemList(rows=rows, empty=empty, buttons=buttons)
