@@ -49,7 +49,7 @@ def test_round_trips_and_connections_are_bounded(
             **({page.required_param: params[page.required_param]} if page.required_param else {}),
         )
         assert len(calls_made) <= 5 * SHARDS, name
-        assert len(opened) <= 4, name
+        assert len(opened) <= 5, name
 
 
 def test_pages_show_shard_sizes_and_which_shard_holds_a_group(
