@@ -9,7 +9,7 @@ import re
 
 from django.dispatch import Signal
 
-from groupqueue import checks, conf, signals
+from groupqueue import checks, conf, handler, signals
 from tests.markdown import DOCS, PAGES, ROOT, anchors, blocks, coded, links, rows
 
 SETTINGS = DOCS / "reference/settings.md"
@@ -42,6 +42,34 @@ def test_settings_and_defaults_are_documented():
             assert default == "required"
         else:
             assert ast.literal_eval(coded(default)[0]) == conf.KEYS[key].default, key
+
+
+def test_handler_options_are_documented():
+    documented = [
+        name for names, _ in rows(DOCS / "how-to/handlers.md", "Options") for name in coded(names)
+    ]
+    parameters = inspect.signature(handler).parameters.values()
+
+    assert sorted(documented) == sorted(
+        parameter.name for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY
+    )
+
+
+def test_log_actions_are_documented():
+    table = rows(DOCS / "reference/log-actions.md", "Actions")
+    documented = [name for names, _ in table for name in coded(names)]
+    sources = [path.read_text() for path in PACKAGE.rglob("*.py")]
+    logging_code = "\n".join(source for source in sources if "extra=" in source)
+    # An action is a dict value, or the first argument of a function that builds the log fields.
+    logged = re.findall(r'(?:"action": |_fields\(\s*|_log_exhausted\(\s*)"(\w+)"', logging_code)
+
+    assert sorted(documented) == sorted(set(logged))
+
+
+def test_every_page_is_in_the_index():
+    index = DOCS / "index.md"
+
+    assert {DOCS / link for link in links(index)} == set(DOCS.rglob("*.md")) - {index}
 
 
 def test_signals_and_arguments_are_documented():
