@@ -25,12 +25,12 @@ from groupqueue.core.shard_layout import MessagesMigrating
 from groupqueue.core.shard_router import Batch
 from groupqueue.core.shared_timeouts import SharedWaits, shared_waits
 from groupqueue.exceptions import DedupConflict, GroupQueueError, WrongShards
-from groupqueue.outbox import commit_times_for_delays, due_time_sorting, queries
+from groupqueue.outbox import commit_times, queries
+from groupqueue.outbox.commit_times import ClockReading
 from groupqueue.outbox.connection_recovery import discard_if_broken
 from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import Accepted, KeptRows
 from groupqueue.outbox.queries import Row
-from groupqueue.outbox.server_time_conversion import ClockReading
 from groupqueue.outbox.unconfirmed_rows import UnconfirmedRows
 from groupqueue.signals import send_published_signals
 from groupqueue.transport.deadlines import time_limit
@@ -138,10 +138,8 @@ class Sender:
         if not envelopes:
             return {}
         self._own = envelopes
-        if timed := [
-            envelope.id for envelope in envelopes if commit_times_for_delays.is_timed(envelope)
-        ]:
-            time_ms = commit_times_for_delays.local_time_ms(timed[0]) or queries.commit_time_ms()
+        if timed := [envelope.id for envelope in envelopes if commit_times.is_timed(envelope)]:
+            time_ms = commit_times.local_time_ms(timed[0]) or queries.commit_time_ms()
             self._own_times = dict.fromkeys(timed, time_ms)
         try:
             with shared_waits() as self._waits:
@@ -153,7 +151,7 @@ class Sender:
             discard_if_broken(self._using, error)
             self._report_outage(error)
         if self._own_times:
-            commit_times_for_delays.record(self._using, self._own_times, time_ms)
+            commit_times.record(self._using, self._own_times, time_ms)
         return {
             index: self._original_ids[envelope.id]
             for index, envelope in enumerate(envelopes)
@@ -292,16 +290,16 @@ class Sender:
         if self._get_page_size(entries) == len(entries):
             return entries, set()
         headers = self._read(entries, bodies=False)
-        due = {row.key: due_ms for row in headers if (due_ms := due_time_sorting.due_ms(row))}
+        due = {row.key: due_ms for row in headers if (due_ms := commit_times.due_ms(row))}
         if not due:
             return entries, set()
         by_key, now_ms = {row.key: row for row in entries}, queries.now_ms()
         overdue = {by_key[key].group_key for key, due_ms in due.items() if due_ms <= now_ms}
-        return [by_key[row.key] for row in due_time_sorting.sort_by_enqueue_time(headers)], overdue
+        return [by_key[row.key] for row in commit_times.sort_by_enqueue_time(headers)], overdue
 
     def _read(self, entries: Sequence[queries.RowInfo], *, bodies: bool = True) -> list[Row]:
         rows = queries.read(self._using, entries, self._own, bodies=bodies)
-        return commit_times_for_delays.resolve(self._using, rows, self._own_times)
+        return commit_times.resolve(self._using, rows, self._own_times)
 
     def _read_with_tails(self, entries: list[queries.RowInfo], *, has_tails: bool) -> list[Row]:
         """Read a page of a durable queue, and the kept rows that its messages must follow."""
@@ -361,7 +359,7 @@ class Sender:
 
     def _send_batch(self, batch: Batch, by_id: Mapping[str, Row]) -> tuple[RelayResult, str]:
         """Return the shard's reply and, if the replicas didn't confirm the call, its marker."""
-        is_timed = any(map(commit_times_for_delays.is_timed, batch.envelopes))
+        is_timed = any(map(commit_times.is_timed, batch.envelopes))
         clock = self._clock(
             batch.prefix, OFFSET_MAX_AGE_SECONDS if is_timed else CLOCK_MAX_AGE_SECONDS
         )

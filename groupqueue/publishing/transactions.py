@@ -293,9 +293,9 @@ def _send_after_commit(
         break
     commit = None
     if outbox_db and any(envelope.options for envelope in envelopes):
-        from groupqueue.outbox import commit_times_for_delays  # noqa: PLC0415 - needs the outbox app
+        from groupqueue.outbox import commit_times  # noqa: PLC0415 - needs the outbox app
 
-        commit = commit_times_for_delays.track(transaction, envelopes)
+        commit = commit_times.track(transaction, envelopes)
     previous = predecessor or _get_last_hook(transaction)
     # A TestCase keeps the hooks that it has run.
     if previous and not previous.confirmations.has_committed:

@@ -17,9 +17,9 @@ from django.test.utils import CaptureQueriesContext
 
 from groupqueue import Delivery, Outgoing, get_queue, handler, handlers, publish, publish_many
 from groupqueue.core.identifiers import get_timestamp_ms, new_id
-from groupqueue.outbox import commit_times_for_delays, queries, sender
+from groupqueue.outbox import commit_times, queries, sender
+from groupqueue.outbox.commit_times import ClockReading
 from groupqueue.outbox.models import OutgoingMessage
-from groupqueue.outbox.server_time_conversion import ClockReading
 from groupqueue.publishing import encoding
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
@@ -59,7 +59,7 @@ def publish_earlier(payload: object, **options: Any) -> str:
 def relay_elsewhere() -> None:
     """Send outbox rows as another process would, without this process's recorded commit times."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(commit_times_for_delays, "_by_message_id", weakref.WeakValueDictionary())
+        patch.setattr(commit_times, "_by_message_id", weakref.WeakValueDictionary())
         relay()
 
 
@@ -122,9 +122,7 @@ def test_relay_uses_publish_time_if_commit_time_is_never_recorded(
         return stored_times(*arguments)
 
     monkeypatch.setattr(queries, "stored_times", poll)
-    monkeypatch.setattr(
-        commit_times_for_delays, "PUBLISHER_TIMEOUT_SECONDS", 60 if is_alive else 0.02
-    )
+    monkeypatch.setattr(commit_times, "PUBLISHER_TIMEOUT_SECONDS", 60 if is_alive else 0.02)
     relay_elsewhere()
 
     assert payloads() == [1]
@@ -134,7 +132,7 @@ def test_relay_uses_publish_time_if_commit_time_is_never_recorded(
 def test_short_transaction_needs_no_extra_query_to_record_commit_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(commit_times_for_delays, "TOLERANCE_MS", HOUR_MS)
+    monkeypatch.setattr(commit_times, "TOLERANCE_MS", HOUR_MS)
     queries.get_database_name("default")
     with CaptureQueriesContext(connection) as captured, transaction.atomic():
         publish("t", 1, group="group", delay=HOUR)

@@ -53,7 +53,7 @@ end
 
 --@define order_rows
 -- Sort new outbox messages into the order in which they would have joined their groups if each had been sent
--- on commit. outbox/due_time_sorting.py applies the same rule across calls. Return the members and scores that the
+-- on commit. outbox/commit_times.py applies the same rule across calls. Return the members and scores that the
 -- caller must add to `relayed`.
 -- Invariants: within a group, a message never overtakes an earlier one that is unscheduled or has the same
 -- delay, even if the publishers' clocks disagree. To ensure this, `relayed` keeps the last commit time per

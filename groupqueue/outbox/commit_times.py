@@ -1,4 +1,4 @@
-"""Track commit times, from which delays, expiry and deduplication windows are measured.
+"""Track and apply commit times, from which delays, expiry and deduplication windows are measured.
 
 A row is inserted before its commit time is known, so it initially holds the time of the publish
 call. The publisher knows the commit time, but writes it to the row only if another process is
@@ -8,10 +8,11 @@ likely to need it: after a long transaction, or when it cannot send the row itse
 from __future__ import annotations
 
 import logging
+import math
 import time
 import weakref
 from collections.abc import Collection, Iterable, Sequence
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -29,6 +30,8 @@ TOLERANCE_MS = 50
 # A publisher is presumed dead if it doesn't send a row or record its commit time within this time.
 PUBLISHER_TIMEOUT_SECONDS = 0.5
 POLL_SECONDS = 0.01
+# Rounding gives all senders the same converted commit time despite their different latencies.
+OFFSET_STEP_MS = 100
 
 _by_message_id: weakref.WeakValueDictionary[str, Commit] = weakref.WeakValueDictionary()
 
@@ -46,6 +49,29 @@ class Commit:
         self.time_ms = queries.commit_time_ms()
         if self.time_ms - get_timestamp_ms(self.message_ids[0]) > TOLERANCE_MS:
             record(self._using, self.message_ids, self.time_ms)
+
+
+class ClockReading(NamedTuple):
+    """A server timestamp, with the local monotonic times before and after it was read."""
+
+    server_ms: int
+    sent_at: float
+    received_at: float
+
+    def before_ms(self, local_time: float) -> int:
+        """Convert a local monotonic time to server time, erring on the early side."""
+        return self.server_ms - max(0, math.ceil((self.received_at - local_time) * 1000))
+
+    def offset_ms(self) -> int:
+        """Return the offset of the server's clock from the local wall clock.
+
+        Because of network latency, the offset is only known to lie within a range. The value in
+        that range that is closest to zero is returned.
+        """
+        before, wall_ms, after = time.monotonic(), time.time() * 1000, time.monotonic()
+        lowest = self.server_ms + (before - self.received_at) * 1000 - wall_ms
+        highest = self.server_ms + (after - self.sent_at) * 1000 - wall_ms
+        return round(min(max(0, lowest), highest) / OFFSET_STEP_MS) * OFFSET_STEP_MS
 
 
 def track(connection: BaseDatabaseWrapper, envelopes: Iterable[Envelope]) -> Commit | None:
@@ -117,3 +143,44 @@ def resolve(using: str, rows: Sequence[Row], own_times: dict[str, int]) -> list[
         pending = {key: time_ms for key, time_ms in pending.items() if stored.get(key) == time_ms}
     queries.keep_publish_time(using, pending)
     return [row._replace(committed_ms=times[row.key]) if row.key in times else row for row in rows]
+
+
+def due_ms(row: Row) -> int | None:
+    """Return a scheduled message's due time, or None if it is enqueued on commit."""
+    options = row.envelope.options
+    if options is None or not options.due or options.hold:
+        return None
+    due = int(options.due) + (row.committed_ms if options.due.startswith("+") else 0)
+    return due if due > row.committed_ms else None
+
+
+def sort_by_enqueue_time(backlog: Sequence[Row]) -> list[Row]:
+    """Sort rows by the time at which they would have been enqueued without an outage.
+
+    The rows must be passed in insertion order. The result only determines which rows go in which
+    call. Within each call, they are sorted by `order_rows` in lua/publish/_outbox.lua.
+    """
+    floors: dict[str, int] = {}
+    last_due: dict[tuple[str, str], int] = {}
+    earliest: dict[int, tuple[int, int]] = {}
+    ranks: dict[int, tuple[int, int]] = {}
+    for row in backlog:
+        group, options = row.envelope.group, row.envelope.options
+        # Even if the publishers' clocks differ, a message is never placed before an earlier message
+        # that has the same delay or is unscheduled.
+        floor = max(floors.get(group, 0), row.committed_ms)
+        ranks[row.key] = earliest[row.key] = (floor, floor)
+        if options and (due := due_ms(row)):
+            due = last_due[group, options.due] = max(due, last_due.get((group, options.due), 0))
+            ranks[row.key] = (floor + 1, due) if due <= floor else (due, due)
+        else:
+            floors[group] = floor
+    # The first use of a dedup key must reach the server before its duplicates.
+    next_use: dict[str, Row] = {}
+    for row in reversed(backlog):
+        if (options := row.envelope.options) and options.dedup_key:
+            later = next_use.get(options.dedup_key)
+            if later and later.committed_ms < row.committed_ms + (options.dedup_ms or 0):
+                ranks[row.key] = max(earliest[row.key], min(ranks[row.key], ranks[later.key]))
+            next_use[options.dedup_key] = row
+    return sorted(backlog, key=lambda row: ranks[row.key])
