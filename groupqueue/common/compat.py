@@ -88,7 +88,8 @@ def accept_old_names(target: T) -> T:
 
     An async method prefixed with `a` is renamed like its sync version. A renamed method stays
     unwrapped: only its old name accepts the old arguments. Giving both spellings of an argument
-    raises the class's `_conflict_error`, or else TypeError.
+    raises the class's `_conflict_error`, or else TypeError. The members of a direct base class
+    whose name ends in `Mixin` count as the class's own.
     """
     renames = RENAMES.get(_SHARED_OWNERS.get(target.__name__, target.__name__), {})
     if not isinstance(target, type):
@@ -117,7 +118,9 @@ def describe_conflict(old: str, new: str) -> str:
 
 def _add_old_members(cls: Any, renames: Mapping[str, str]) -> None:
     constructor = "__new__" if issubclass(cls, tuple) else "__init__"
-    members = {**vars(cls), constructor: getattr(cls, constructor)}
+    mixins = [base for base in cls.__bases__ if base.__name__.endswith("Mixin")]
+    members = {name: member for owner in (*mixins, cls) for name, member in vars(owner).items()}
+    members[constructor] = getattr(cls, constructor)
     old_names = {prefix + new: prefix + old for old, new in renames.items() for prefix in ("", "a")}
     for name in {*members, *inspect.get_annotations(cls)}:
         member, old = members.get(name), old_names.get(name)

@@ -96,6 +96,29 @@ class Shards:
             results.append((yield from self.at(len(results), make)))
         return results
 
+    def broadcast(self, make: ShardOperation[T], *, fail_fast: bool) -> Flow[list[T]]:
+        """Apply a change to all shards.
+
+        If a shard is unavailable, ServerUnavailable is raised. Without `fail_fast`, the change is
+        first applied to all the other shards.
+        """
+        results, errors = list[T](), list[ServerUnavailable]()
+        while (shard := len(results) + len(errors)) < self.layout.in_use:
+            try:
+                results.append((yield from self.at(shard, make)))
+            except ServerUnavailable as error:
+                errors.append(error)
+                if fail_fast:
+                    break
+        if errors and results:
+            progress = (
+                f"the change was applied to only {len(results)} of {self.layout.in_use} shards"
+            )
+            raise ServerUnavailable(f"{progress}; try again. Cause: {errors[0]}") from errors[0]
+        if errors:
+            raise errors[0]
+        return results
+
     def run_for_group(
         self, group: str, make: ShardOperation[T], *, append_only: bool = False
     ) -> Flow[T]:

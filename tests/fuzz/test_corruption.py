@@ -19,7 +19,8 @@ from groupqueue import Delivery, handler, handlers, publish
 from groupqueue.core.messages import Outgoing
 from groupqueue.management.base import EXIT_EXCEEDED
 from groupqueue.publishing import publish_many
-from groupqueue.queues import MAX_PAGE_SIZE, get_queue
+from groupqueue.queues import get_queue
+from groupqueue.queues.base import MAX_PAGE_SIZE
 from support.servers import Server
 from tests.fuzz.inline_worker import drain_queue
 from tests.fuzz.strategies import FUZZ_TIMES, fuzz_timeout, fuzzed

@@ -15,7 +15,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.operations import bulk_runner
 from groupqueue.core.operations.bulk_jobs import encode_job
-from groupqueue.core.operations.queue_operations import Operations
+from groupqueue.core.operations.foreground_bulk_runner import process_dead_letters
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable, WrongKeyType
 from groupqueue.transport.connections import get_transport
 from tests.shards.conftest import Configure, group_in_shard, payloads, reshard
@@ -40,8 +40,14 @@ def create_dead_letters(group: str, count: int) -> None:
 
 
 def run_foreground(job: BulkJob, sleep: Sleep) -> int:
-    operations = Operations(get_queue().shards, JSONCodec())
-    flow = operations.redrive(job.filter, to_tail=job.to_tail, per_second=job.per_second)
+    flow = process_dead_letters(
+        get_queue().shards,
+        JSONCodec(),
+        "redrive",
+        job.filter,
+        to_tail=job.to_tail,
+        per_second=job.per_second,
+    )
     return calls.run_flow(flow, get_transport().perform, sleep)
 
 

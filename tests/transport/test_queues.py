@@ -89,7 +89,7 @@ def test_get_queue_raises_error_for_unknown_queue():
 
 
 def test_async_methods_match_sync_signatures():
-    methods = {name for name, value in vars(Queue).items() if name[0] != "_" and callable(value)}
+    methods = {name for name, _ in inspect.getmembers(Queue, callable) if name[0] != "_"}
     methods.discard("partial")  # Performs no I/O.
     sync = {name for name in methods if not inspect.iscoroutinefunction(getattr(Queue, name))}
 

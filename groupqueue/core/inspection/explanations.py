@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Literal
 
+from groupqueue.core import calls
+from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.calls.common import pairs_to_dict
 from groupqueue.core.inspection.group_status import describe_abandoned_delivery, describe_state
 from groupqueue.core.inspection.snapshot import (
@@ -21,6 +25,8 @@ from groupqueue.core.inspection.snapshot import (
     heartbeat_age_seconds,
 )
 from groupqueue.core.messages import MILLISECOND, from_epoch_ms
+from groupqueue.core.shard_router import Shards
+from groupqueue.exceptions import ServerUnavailable
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +72,25 @@ class Explanation:
     cutoff: str = ""
     last_token: int = 0
     halted_id: str = ""
+
+
+def explain_group(shards: Shards, group: str) -> Flow[Explanation]:
+    """Read a group's state from its shard and the details of its workers from shard 0."""
+
+    def read_group(prefix: str) -> ScriptCall[tuple[int, Any]]:
+        return calls.inspection.explain(prefix, group, lambda reply: (shards.number(prefix), reply))
+
+    shard, reply = yield from shards.run_for_group(group, read_group)
+    explanation = decode_explanation(reply, shard if shards.layout.in_use > 1 else None)
+    if not shard:
+        return explanation
+    name, holder = explanation.group.group, explanation.group.holder
+    decode = partial(decode_explanation, reply, shard)
+    with suppress(ServerUnavailable):
+        explanation = yield from shards.at(
+            0, lambda prefix: calls.inspection.explain(prefix, name, decode, holder)
+        )
+    return explanation
 
 
 def decode_explanation(reply: Any, shard: int | None = None, registry: Any = None) -> Explanation:

@@ -1,10 +1,10 @@
-"""Read from every shard of a queue, optionally skipping the unavailable ones."""
+"""Run an operation on every shard of a queue, optionally skipping the unavailable ones."""
 
 from __future__ import annotations
 
 from typing import TypeVar
 
-from groupqueue.core.calls import Flow
+from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.shard_router import ShardOperation, Shards
 from groupqueue.exceptions import ServerUnavailable
 
@@ -41,4 +41,28 @@ def read_shards(
         shard += 1
     if not results:
         raise skipped[0]
+    return results
+
+
+def run_unless_resharding(
+    shards: Shards,
+    description: str,
+    operation: ShardOperation[T],
+    skipped: SkippedShards | None = None,
+) -> Flow[dict[int, T]]:
+    """Run an operation on every shard. Raise ServerUnavailable during resharding."""
+
+    def guarded(prefix: str) -> ScriptCall[T] | Flow[T]:
+        shards.check_not_resharding(description)
+        return operation(prefix)
+
+    if shards.layout.is_changing:
+        # Resharding may have finished since the last call.
+        yield from shards.refresh_layout()
+    # A rejection during resharding must not be recorded as an unavailable shard.
+    failed = None if skipped is None else dict(skipped)
+    results = yield from read_shards(shards, guarded, failed)
+    if failed and skipped is not None:
+        shards.check_not_resharding(description)
+        skipped.update(failed)
     return results

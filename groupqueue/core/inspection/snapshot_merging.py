@@ -7,12 +7,38 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
+from groupqueue.core.calls import Flow
 from groupqueue.core.calls.inspection import MAX_WORKERS_LISTED_PER_CALL
-from groupqueue.core.inspection.snapshot import GroupView, Snapshot, TierView, UnhandledTopic
+from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.inspection.snapshot import (
+    GroupView,
+    Snapshot,
+    TierView,
+    UnhandledTopic,
+    take_snapshot,
+)
 from groupqueue.core.inspection.snoozes import merge_snoozes
 from groupqueue.core.messages import from_epoch_ms
+from groupqueue.core.shard_router import Shards
 
 MAX_UNHANDLED_TOPICS = 100
+
+
+def read_snapshot(shards: Shards, limit: int, skipped: SkippedShards | None) -> Flow[Snapshot]:
+    """Merge the snapshots of all shards.
+
+    The limit on the number of listed workers applies to all shards combined.
+    """
+    workers: set[str] = set()
+
+    def read_shard(prefix: str) -> Flow[Snapshot]:
+        remaining = MAX_WORKERS_LISTED_PER_CALL - len(workers)
+        snapshot = yield from take_snapshot(prefix, limit, remaining)
+        workers.update(worker.id for worker in snapshot.workers)
+        return replace(snapshot, shard=shards.number(prefix))
+
+    results = yield from read_shards(shards, read_shard, skipped)
+    return merge_snapshots(list(results.values()), limit, sorted(skipped or ()))
 
 
 def merge_snapshots(

@@ -12,10 +12,13 @@ from typing import Any, Literal, NamedTuple, get_args
 from groupqueue.common.compat import accept_old_names, with_old_keys
 from groupqueue.core import calls
 from groupqueue.core.identifiers import new_id
+from groupqueue.core.inspection.dead_letter_ids import format_cutoff
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
 from groupqueue.core.messages import from_epoch_ms
+from groupqueue.core.operations.dead_letter_reader import newest_entries, validate_filter
 from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.core.shard_router import Shards
 from groupqueue.core.validators import validate_choice
 from groupqueue.exceptions import GroupQueueError, InvalidArgument
 
@@ -126,15 +129,31 @@ class JobView:
         )
 
 
-def submit_job(prefix: str, job: BulkJob, cutoff: str = "") -> calls.Flow[str]:
-    """Submit a job for the workers to run and return its id."""
-    job_id = new_id()
-    if not (yield calls.operations.submit(prefix, job_id, encode_job(job), cutoff)):
-        raise InvalidArgument(
-            "the limit of 100 unfinished jobs has been reached; stop a job or wait for one to"
-            " finish"
-        )
-    return job_id
+def submit_job(shards: Shards, job: BulkJob) -> calls.Flow[str]:
+    """Store a job on shard 0, along with a cutoff for each shard, and return its id."""
+    if isinstance(job.filter, DeadLetterFilter):
+        yield from validate_filter(shards, job.filter)
+
+    def store(prefix: str) -> calls.Flow[str]:
+        shards.check_not_resharding("a job")
+        if count != shards.layout.in_use:
+            return ""
+        job_id = new_id()
+        if not (yield calls.operations.submit(prefix, job_id, encode_job(job), cutoff)):
+            raise InvalidArgument(
+                "the limit of 100 unfinished jobs has been reached; stop a job or wait for one to"
+                " finish"
+            )
+        return job_id
+
+    while True:  # Retry if a call changed the known number of shards.
+        cutoff, count = "", shards.layout.in_use
+        if count > 1 and job.kind == "resume":
+            cutoff = format_cutoff((yield from shards.each(_current_entry_id)))
+        elif count > 1:
+            cutoff = yield from newest_entries(shards)
+        if job_id := (yield from shards.at(0, store)):
+            return job_id
 
 
 class JobPage(NamedTuple):
@@ -153,6 +172,11 @@ class JobPage(NamedTuple):
 def read_jobs(prefix: str, job_id: str = "", cursor: str = "0") -> calls.ScriptCall[JobPage]:
     """Read the job with the given id, or all jobs if no id is given."""
     return calls.operations.jobs(prefix, job_id, cursor, _decode_page)
+
+
+def _current_entry_id(prefix: str) -> calls.ScriptCall[str]:
+    """Read a shard's current time, formatted as an entry id."""
+    return calls.inspection.trend(prefix, 1, 0, lambda reply: f"{reply[0]}-0")
 
 
 def _get_filter_class(kind: JobKind) -> type[HaltFilter | DeadLetterFilter]:

@@ -25,6 +25,7 @@ from groupqueue.core.inspection.dead_letters import (
 )
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.shard_router import Shards
+from groupqueue.exceptions import InvalidArgument
 
 DEAD_LETTERS_PER_CALL = calls.dead_letters.MAX_REDRIVEN_PER_CALL
 
@@ -72,6 +73,7 @@ def read_newest(
 
     Each page is read from the shard that has the newest unread entries.
     """
+    yield from validate_filter(shards, selection)
     readers: dict[int, DeadLetterReader] = {}
     # A heap of (-timestamp, is_match) for entries that may be older than unread ones on other
     # shards.
@@ -125,6 +127,15 @@ def newest_entries(shards: Shards) -> Flow[str]:
         )
     )
     return format_cutoff(newest)
+
+
+def validate_filter(shards: Shards, selection: DeadLetterFilter) -> Flow[None]:
+    """Raise InvalidArgument unless `selection` is a filter that suits the number of shards."""
+    validate_filter_type(selection, DeadLetterFilter)
+    try:
+        selection.refuse_bare_entries(shards.layout.in_use)
+    except InvalidArgument:  # The queue may since have been reduced to one shard.
+        selection.refuse_bare_entries((yield from shards.refresh_layout()).in_use)
 
 
 class DeadLetterReader:

@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.dead_letters import ALL_DEAD_LETTERS, DeadLetterFilter
+from groupqueue.core.inspection.partial_reads import run_unless_resharding
 from groupqueue.core.inspection.snapshot import GroupView
-from groupqueue.core.operations.bulk_jobs import BulkJob
+from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
 from groupqueue.core.operations.bulk_planner import (
     PAUSE_REASON,
     find_paused_groups,
     plan_dead_letters,
     plan_resume,
 )
-from groupqueue.core.operations.dead_letter_reader import DeadLetterReader, read_dead_letters
+from groupqueue.core.operations.dead_letter_reader import (
+    DeadLetterReader,
+    newest_entries,
+    read_dead_letters,
+    validate_filter,
+)
 from groupqueue.core.shard_router import Shards
+from groupqueue.exceptions import ServerUnavailable
 
 
 def resume_halted(
@@ -29,6 +37,39 @@ def resume_halted(
             yield 1 / per_second
         resumed += yield from shards.run_for_group(group.group, plan_resume(group).run)
     return resumed
+
+
+def process_dead_letters(
+    shards: Shards,
+    codec: Codec,
+    kind: JobKind,
+    selection: DeadLetterFilter,
+    *,
+    to_tail: bool = False,
+    per_second: float | None = None,
+) -> Flow[int]:
+    """Redrive or drop the matching dead letters, one shard at a time, and return the count."""
+    yield from validate_filter(shards, selection)
+    # The filter is passed to the runner separately for each shard.
+    job = BulkJob(kind=kind, filter=DeadLetterFilter(), to_tail=to_tail, per_second=per_second)
+    if shards.layout.in_use > 1 and not (selection.entries or selection.cutoff):
+        # Exclude messages that are dead-lettered while earlier shards are being processed.
+        selection = replace(selection, cutoff=(yield from newest_entries(shards)))
+    runner, shard_count = ForegroundRunner(job, codec), shards.layout.in_use
+
+    def run_on_shard(prefix: str) -> Flow[int]:
+        nonlocal shard_count
+        if runner.processed and shard_count != shards.layout.in_use:
+            raise ServerUnavailable(
+                f"the queue was resharded during the {kind} operation ({runner.processed:,}"
+                " processed so far); run it again to finish"
+            )
+        shard_count = shards.layout.in_use
+        selection.refuse_bare_entries(shard_count)
+        return runner.run(prefix, selection.in_shard(shards.number(prefix)))
+
+    yield from run_unless_resharding(shards, kind, run_on_shard)
+    return runner.processed
 
 
 class ForegroundRunner:

@@ -14,8 +14,10 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.integrity import CheckResult, FaultRow, SurveyPage
 from groupqueue.core.inspection.dead_letter_ids import with_shard
+from groupqueue.core.inspection.partial_reads import SkippedShards, run_unless_resharding
 from groupqueue.core.messages import TIERS
 from groupqueue.core.shard_layout import Layout
+from groupqueue.core.shard_router import Shards
 
 Level = Literal["error", "warning"]
 
@@ -199,6 +201,28 @@ class IntegrityReport(NamedTuple):
     is_complete: bool
 
 
+def audit_shards(
+    shards: Shards, limit: int, skipped: SkippedShards | None
+) -> Flow[IntegrityReport]:
+    """Check the integrity of each shard's data and merge the results."""
+
+    def check(prefix: str) -> Flow[IntegrityReport]:
+        layout, shard = shards.layout, shards.number(prefix)
+        return audit_queue(prefix, limit=limit, layout=layout, shard=shard)
+
+    results = yield from run_unless_resharding(shards, "an audit", check, skipped)
+    results |= dict.fromkeys(skipped or (), IntegrityReport((), 0, 0, is_complete=False))
+    return _merge_audits([results[shard] for shard in sorted(results)], limit)
+
+
+def repair_shards(shards: Shards, limit: int) -> Flow[IntegrityReport]:
+    """Repair each shard."""
+    results = yield from run_unless_resharding(
+        shards, "repair", lambda prefix: repair_queue(prefix, limit=limit)
+    )
+    return _merge_audits(list(results.values()), limit)
+
+
 def audit_queue(
     prefix: str, *, limit: int, layout: Layout = _ONE_SHARD, shard: int = 0
 ) -> Flow[IntegrityReport]:
@@ -211,7 +235,7 @@ def repair_queue(prefix: str, *, limit: int) -> Flow[IntegrityReport]:
     return _Auditor(prefix, limit, is_repair=True).run()
 
 
-def merge_audits(audits: Sequence[IntegrityReport], limit: int) -> IntegrityReport:
+def _merge_audits(audits: Sequence[IntegrityReport], limit: int) -> IntegrityReport:
     """Merge per-shard audits. On a sharded queue, label each fault with its shard."""
     if len(audits) == 1:
         return audits[0]

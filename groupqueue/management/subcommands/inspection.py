@@ -37,7 +37,8 @@ from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, get_effective_rates, status_lines
 from groupqueue.management.subcommands.topics import TOPICS
 from groupqueue.management.subcommands.workers import WORKERS
-from groupqueue.queues import MAX_PAGE_SIZE, Queue
+from groupqueue.queues import Queue
+from groupqueue.queues.base import MAX_PAGE_SIZE
 
 STATES = {"due": "waiting", "leased": "leased", "parked": "parked", "held": "held"}
 MAX_RELATED = 10

@@ -17,7 +17,7 @@ from groupqueue import conf
 from groupqueue.common.service_threads import mark_busy, mark_idle
 from groupqueue.core import calls
 from groupqueue.core.operations.bulk_runner import TRANSIENT_ERRORS, run_job
-from groupqueue.queues import perform_call
+from groupqueue.queues.base import perform_call
 from groupqueue.transport.connections import new_transport
 from groupqueue.worker.background_threads import ThreadGroup
 

@@ -1,0 +1,213 @@
+"""The `Queue` methods for waiting, scheduled and finished messages."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Sequence
+
+from groupqueue import conf
+from groupqueue.common.durations import Duration
+from groupqueue.core import calls
+from groupqueue.core.calls import Flow
+from groupqueue.core.inspection.cross_shard_pagination import read_scheduled
+from groupqueue.core.inspection.inactive_message_search import Matches, Query, look_up
+from groupqueue.core.inspection.message_status import MessageStatus, read_statuses
+from groupqueue.core.inspection.stored_messages import MessagePage, ScheduledPage, peek_decoder
+from groupqueue.core.message_history import History
+from groupqueue.core.message_options import encode_due_time
+from groupqueue.core.message_validation import validate_group
+from groupqueue.exceptions import InvalidArgument
+from groupqueue.queues.base import BaseQueue, validate_page_size, validate_total
+
+
+class MessagesMixin(BaseQueue):
+    """Read messages, and cancel or reschedule those that are not due yet."""
+
+    def peek(self, group: str, *, start: int = 0, limit: int = 20) -> MessagePage:
+        """Read a group's messages without claiming them.
+
+        Args:
+            group: Name of the group.
+            start: Offset of the first message to return. The head is 0.
+            limit: Page size, 1 to 200.
+
+        Returns:
+            A page of messages.
+
+        Raises:
+            InvalidArgument: If `limit` is out of range.
+        """
+        return self.run(self._peek(group, start, limit))
+
+    async def apeek(self, group: str, *, start: int = 0, limit: int = 20) -> MessagePage:
+        """Async version of `peek`."""
+        return await self.arun(self._peek(group, start, limit))
+
+    def scheduled(self, *, start: int = 0, limit: int = 20) -> ScheduledPage:
+        """List scheduled messages that are not due yet, soonest first.
+
+        Args:
+            start: Offset of the first message to return.
+            limit: Page size, 1 to 200.
+
+        Returns:
+            A page of messages and the total count.
+
+        Raises:
+            InvalidArgument: If `limit` is out of range.
+        """
+        return self.run(self._read_scheduled(start, limit))
+
+    async def ascheduled(self, *, start: int = 0, limit: int = 20) -> ScheduledPage:
+        """Async version of `scheduled`."""
+        return await self.arun(self._read_scheduled(start, limit))
+
+    def cancel(self, message_id: str) -> bool:
+        """Cancel a scheduled message.
+
+        Args:
+            message_id: Id of the message.
+
+        Returns:
+            False if the message is already due, handled or unknown, otherwise True.
+
+        Raises:
+            InvalidArgument: If the message was published with `hold` and more than 1,000 messages
+                are ahead of it in its group.
+        """
+        return self.run(self._cancel(message_id))
+
+    async def acancel(self, message_id: str) -> bool:
+        """Async version of `cancel`."""
+        return await self.arun(self._cancel(message_id))
+
+    def reschedule(
+        self,
+        message_id: str,
+        *,
+        delay: Duration | None = None,
+        eta: datetime.datetime | None = None,
+    ) -> bool:
+        """Change when a scheduled message is due.
+
+        Args:
+            message_id: Id of the message.
+            delay: The new delay from now, as seconds, a timedelta or a string such as `"15m"`.
+            eta: The new due time.
+
+        Returns:
+            False if the message is not scheduled, otherwise True.
+
+        Raises:
+            InvalidMessage: If `delay` or `eta` is invalid, or if both or neither are given.
+        """
+        return self.run(self._reschedule(message_id, delay, eta))
+
+    async def areschedule(
+        self,
+        message_id: str,
+        *,
+        delay: Duration | None = None,
+        eta: datetime.datetime | None = None,
+    ) -> bool:
+        """Async version of `reschedule`."""
+        return await self.arun(self._reschedule(message_id, delay, eta))
+
+    def history(self, group: str, *, limit: int = 20) -> History:
+        """List a group's finished messages. The result is empty unless HISTORY is set.
+
+        Args:
+            group: Name of the group.
+            limit: Maximum number of messages.
+
+        Returns:
+            The newest messages and the start of the recorded period.
+
+        Raises:
+            InvalidArgument: If `limit` is out of range.
+        """
+        return self.run(self._read_history(group, limit)).history
+
+    async def ahistory(self, group: str, *, limit: int = 20) -> History:
+        """Async version of `history`."""
+        return (await self.arun(self._read_history(group, limit))).history
+
+    def message_status(self, group: str, message_id: str) -> MessageStatus:
+        """Look up the status of a message, for example after resuming its group.
+
+        Args:
+            group: Name of the group.
+            message_id: Id of the message.
+
+        Returns:
+            The message's status. A message is only reported as "handled" if its outcome was
+            recorded. Without HISTORY, an outcome is only recorded, temporarily, in these cases:
+
+            - An earlier call to this method found the message in the queue.
+            - The message was redriven.
+            - An operator unblocked the group while the message was among its first 200.
+
+            Any other message that has left its group is reported as "dead" if it is among the 500
+            newest dead letters, and as "gone" otherwise.
+        """
+        return self.message_statuses([(group, message_id)])[0]
+
+    async def amessage_status(self, group: str, message_id: str) -> MessageStatus:
+        """Async version of `message_status`."""
+        return (await self.amessage_statuses([(group, message_id)]))[0]
+
+    def message_statuses(self, messages: Sequence[tuple[str, str]]) -> tuple[MessageStatus, ...]:
+        """Look up the status of several messages. See `message_status`.
+
+        Args:
+            messages: `(group, message_id)` pairs.
+
+        Returns:
+            The statuses, in the same order.
+        """
+        return tuple(self.run(self._read_statuses(messages)))
+
+    async def amessage_statuses(
+        self, messages: Sequence[tuple[str, str]]
+    ) -> tuple[MessageStatus, ...]:
+        """Async version of `message_statuses`."""
+        return tuple(await self.arun(self._read_statuses(messages)))
+
+    def _peek(self, group: str, start: int, limit: int) -> Flow[MessagePage]:
+        limit, decode = validate_page_size(limit), peek_decoder(self._codec)
+        return self._on_group_shard(calls.inspection.peek, group, start, limit, decode)
+
+    def _read_scheduled(self, start: int, limit: int) -> Flow[ScheduledPage]:
+        limit = validate_page_size(limit)
+        return read_scheduled(self.shards, self._codec, start, limit, self._skipped)
+
+    def _cancel(self, message_id: str) -> Flow[bool]:
+        status = yield from self.shards.run_for_message(
+            message_id,
+            lambda prefix: calls.scheduling.cancel(prefix, message_id),
+            lambda status: status in ("ok", "too deep"),
+        )
+        if status == "too deep":
+            raise InvalidArgument(
+                f"cannot cancel message {message_id}: too many messages precede it in its group"
+            )
+        return status == "ok"
+
+    def _reschedule(
+        self, message_id: str, delay: Duration | None, eta: datetime.datetime | None
+    ) -> Flow[bool]:
+        due = encode_due_time(delay, eta, aware_only=conf.is_aware())
+        return self.shards.run_for_message(
+            message_id, lambda prefix: calls.scheduling.reschedule(prefix, message_id, due), bool
+        )
+
+    def _read_history(self, group: str, limit: int) -> Flow[Matches]:
+        query = Query(validate_group(group), validate_total(limit), sources=["history"])
+        limits = conf.get_config(self.name).history
+        return look_up(self.shards, self._codec, limits, query, self._skipped)
+
+    def _read_statuses(self, messages: Sequence[tuple[str, str]]) -> Flow[list[MessageStatus]]:
+        return self.shards.run_for_groups(
+            [group for group, _ in messages],
+            lambda prefix, indexes: read_statuses(prefix, [messages[index] for index in indexes]),
+        )
