@@ -26,7 +26,8 @@ MAX_TIMESTAMP_MS = 253_402_214_400_000  # 9999-12-31
 MILLISECOND = datetime.timedelta(milliseconds=1)
 
 # Each element of a group's list consists of the id, the publish time, the expiry time and the body.
-# Times are in epoch milliseconds; an expiry of zero means never.
+# Times are in epoch milliseconds; an expiry of zero means never. Also defined in
+# lua/common/_constants.lua.
 ID_LENGTH, TIMESTAMP_LENGTH = 32, 13
 HEADER_LENGTH = ID_LENGTH + 2 * TIMESTAMP_LENGTH
 

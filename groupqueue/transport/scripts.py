@@ -1,4 +1,4 @@
-"""Load Lua scripts and expand their includes."""
+"""Load Lua scripts, expand their includes and substitute their constants."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from typing import NamedTuple
 
 _FILE_NAME = re.compile(r"\w+\.lua")
 _DEFINE = re.compile(r"^--@define (\w+)\n", re.MULTILINE)
+_CONST = re.compile(r"^--@const (\w+) (\S+)$", re.MULTILINE)
+_CONSTANT_NAME = re.compile(r"\b[A-Z][A-Z_]+\b")
 _INVALID_DIRECTIVE = re.compile(r"^--@(?!(?:include|lazy) \w+\n).*", re.MULTILINE)
 _INCLUDE = re.compile(r"^--@(include|lazy) (\w+)\n", re.MULTILINE)
 _FLAGS = re.compile(r"^-- FLAGS ?([\w, -]*)$", re.MULTILINE)
@@ -57,8 +59,7 @@ def load(name: str, *, shebang: bool = True) -> Script:
     flags = _FLAGS.search(script.text)
     if flags is None:
         raise ValueError(f"{script.file} has no FLAGS line in its header")
-    body = _expand_includes(script, seen=set(), path=())
-    source = _without_comments(body)
+    source = _assemble(script)
     if shebang:
         source = f"#!lua flags={flags[1]}\n{source}" if flags[1] else f"#!lua\n{source}"
     return Script(name, source, hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest())
@@ -70,8 +71,7 @@ def exported() -> str:
     It includes the argument validation that groupqueue otherwise performs in Python.
     """
     shebang, _, body = load("publish").source.partition("\n")
-    checks = _expand_includes(_Source(__file__, _CHECKS), seen=set(), path=())
-    return f"{shebang}\n{_without_comments(checks)}{body}"
+    return f"{shebang}\n{_assemble(_Source(__file__, _CHECKS))}{body}"
 
 
 def names() -> list[str]:
@@ -87,6 +87,7 @@ class _Source(NamedTuple):
 class _Index(NamedTuple):
     scripts: dict[str, _Source]
     sections: dict[str, _Source]
+    constants: dict[str, _Source]
 
 
 def _read_files() -> dict[str, str]:
@@ -102,8 +103,8 @@ def _read_files() -> dict[str, str]:
 
 @cache
 def _index() -> _Index:
-    """Index all scripts by name, along with the `--@define` sections in the Lua library files."""
-    index = _Index(scripts={}, sections={})
+    """Index all scripts by name, along with the sections and constants in the Lua library files."""
+    index = _Index(scripts={}, sections={}, constants={})
     for file, text in sorted(_read_files().items()):
         stem = file.rpartition("/")[2].removesuffix(".lua")
         if not stem.startswith("_"):
@@ -112,6 +113,8 @@ def _index() -> _Index:
         preamble, *parts = _DEFINE.split(text)
         if _without_comments(preamble).strip():
             raise ValueError(f"{file} has code before its first --@define; move it into a section")
+        for name, value in _CONST.findall(preamble):
+            _register(index.constants, "constant", name, _Source(file, value))
         for name, body in zip(parts[::2], parts[1::2], strict=True):
             _register(index.sections, "section", name, _Source(file, body))
     return index
@@ -123,6 +126,12 @@ def _register(sources: dict[str, _Source], kind: str, name: str, source: _Source
             f"duplicate Lua {kind} {name!r} in {sources[name].file} and {source.file}; rename one"
         )
     sources[name] = source
+
+
+def _assemble(source: _Source) -> str:
+    code = _without_comments(_expand_includes(source, seen=set(), path=()))
+    values = {name: constant.text for name, constant in _index().constants.items()}
+    return _CONSTANT_NAME.sub(lambda match: values.get(match[0], match[0]), code)
 
 
 def _expand_includes(source: _Source, *, seen: set[str], path: tuple[str, ...]) -> str:

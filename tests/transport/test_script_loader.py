@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import zipfile
 from types import SimpleNamespace
 
 import pytest
 
+from groupqueue.core.inspection.worker_status import HEARTBEAT_TIMEOUT_SECONDS
+from groupqueue.core.messages import HEADER_LENGTH, ID_LENGTH, TIMESTAMP_LENGTH
 from groupqueue.transport import scripts
 from tests.transport import lua_files
 
@@ -38,6 +41,31 @@ def test_lazy_section_gets_its_own_copy_of_included_sections():
     )
 
 
+def test_constants_are_substituted_in_scripts_and_sections():
+    library = '--@const SIZE 32\n--@const FORMAT "%d"\n--@define a\nf(FORMAT)\n'
+
+    assert assemble(f"{SCRIPT}g(-SIZE, MAX_SIZE)\n", library) == (
+        '#!lua\nf("%d")\ng(-32, MAX_SIZE)\n'
+    )
+
+
+def test_constants_match_their_python_counterparts():
+    published_end = ID_LENGTH + TIMESTAMP_LENGTH
+
+    assert {name: json.loads(value.text) for name, value in scripts._index().constants.items()} == {
+        "ID_LENGTH": ID_LENGTH,
+        "PUBLISHED_START": ID_LENGTH + 1,
+        "PUBLISHED_END": published_end,
+        "EXPIRES_START": published_end + 1,
+        "HEADER_LENGTH": HEADER_LENGTH,
+        "BODY_START": HEADER_LENGTH + 1,
+        "TIMESTAMP_LENGTH": TIMESTAMP_LENGTH,
+        "TIMESTAMP_FORMAT": f"%0{TIMESTAMP_LENGTH}d",
+        "NO_EXPIRY": "0" * TIMESTAMP_LENGTH,
+        "HEARTBEAT_TIMEOUT_MS": HEARTBEAT_TIMEOUT_SECONDS * 1000,
+    }
+
+
 def test_section_and_script_can_share_a_name():
     assert assemble("-- FLAGS\n--@include x\nX\n", "--@define x\nA\n") == "#!lua\nA\nX\n"
 
@@ -55,6 +83,7 @@ def test_comments_and_blank_lines_are_not_sent():
         (SCRIPT, "", r"area/x\.lua.*unknown.*'a'"),
         (SCRIPT, "--@define a\n--@lazy b\n", r"common/_library\.lua.*unknown.*'b'"),
         (SCRIPT, "--@define a\n--@define a\n", "duplicate.*'a'"),
+        (SCRIPT, "--@const AB 1\n--@const AB 2\n", "duplicate.*'AB'"),
         (SCRIPT, "--@define a\n--@include a\n", "circular.*a → a"),
         (SCRIPT, "--@define a\n--@include b\n--@define b\n--@include a\n", "a → b → a"),
         (SCRIPT, "local lost = 1\n--@define a\n", r"_library\.lua.*before"),

@@ -7,16 +7,16 @@
 -- Return the parent of a subgroup, or nil for any other group. Subgroups are named "<group>\255<id>". Byte
 -- 255 never occurs in UTF-8, so the name cannot collide with a user's group.
 local function get_parent_group(group)
-  if string.byte(group, -33) ~= 255 then return nil end
-  return string.sub(group, 1, -34)
+  if string.byte(group, -ID_LENGTH - 1) ~= 255 then return nil end
+  return string.sub(group, 1, -ID_LENGTH - 2)
 end
 
 --@define get_subgroup_name
 -- Return the subgroup name for an element or message id. A corrupt element may be shorter than an id.
-local ID_PADDING = string.rep("0", 32)
+local ID_PADDING = string.rep("0", ID_LENGTH)
 
 local function get_subgroup_name(parent, element)
-  local id = string.sub(element, 1, 32)
+  local id = string.sub(element, 1, ID_LENGTH)
   return parent .. "\255" .. id .. string.sub(ID_PADDING, #id + 1)
 end
 

@@ -65,7 +65,7 @@ local function reset_read_budget(shard)
 end
 
 --@define read_window
--- Return the 58-byte headers of a group's first messages, and whether they cover the whole group. Read at
+-- Return the headers of a group's first messages, and whether they cover the whole group. Read at
 -- most 1,000 messages within `shard.read_budget_bytes`, and charge both read budgets. The result is cached
 -- for the rest of the call.
 --@include format_int
@@ -83,7 +83,7 @@ local function read_window(shard, group)
     local start = #headers
     local elements = redis.call("LRANGE", list, format_int(start), format_int(math.min(limit, start + chunk_size) - 1))
     for _, element in ipairs(elements) do
-      headers[#headers + 1] = string.sub(element, 1, 58)
+      headers[#headers + 1] = string.sub(element, 1, HEADER_LENGTH)
       bytes = bytes + #element
     end
     chunk_size = math.max(1, math.floor((shard.read_budget_bytes - bytes) * #headers / math.max(1, bytes)))
@@ -101,9 +101,9 @@ end
 local function find_position(shard, group, id)
   local headers, is_complete = read_window(shard, group)
   for position, header in ipairs(headers) do
-    if string.sub(header, 1, 32) == id then return position end
+    if string.sub(header, 1, ID_LENGTH) == id then return position end
   end
-  return not is_complete and id > string.sub(headers[#headers], 1, 32) and #headers + 1 or nil
+  return not is_complete and id > string.sub(headers[#headers], 1, ID_LENGTH) and #headers + 1 or nil
 end
 
 --@define clear_halt

@@ -9,7 +9,7 @@
 --@include try_read
 local function get_snooze_member(shard, group, head)
   local failures = string.match(try_read("HGET", shard.prefix .. ":failures", group) or "", "^%d+")
-  return string.sub(head, 1, 32) .. group .. (failures and "\254" .. failures or "")
+  return string.sub(head, 1, ID_LENGTH) .. group .. (failures and "\254" .. failures or "")
 end
 
 --@define read_snoozes
@@ -25,7 +25,7 @@ local function read_snoozes(shard, start, count)
     "WITHSCORES") or {}
   local current, stale, bytes = {}, {}, 0
   for index = 1, #entries, 2 do
-    local group = string.match(string.sub(entries[index], 33), "^[^\254]*")
+    local group = string.match(string.sub(entries[index], ID_LENGTH + 1), "^[^\254]*")
     local head = try_read("LINDEX", shard.prefix .. ":q:" .. group, "0") or ""
     if get_snooze_member(shard, group, head) == entries[index] then
       current[#current + 1] = { group, math.max(0, math.min(tonumber(entries[index + 1]) or 0, shard.now_ms)) }

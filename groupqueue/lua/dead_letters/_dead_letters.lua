@@ -37,13 +37,13 @@ local function dead_letter(shard, group, tier, reason, error_text, details)
   local fields = { "group", parent, "tier", tier, "element", element, "reason", reason, "error", error_text,
     "deliveries", redis.call("HGET", prefix .. ":attempts", group) or "0",
     "failures", get_failure_count(shard, group),
-    unpack(get_optional_fields(shard, group, parent, string.sub(element, 1, 32), details)) }
+    unpack(get_optional_fields(shard, group, parent, string.sub(element, 1, ID_LENGTH), details)) }
   local added = redis.pcall("XADD", prefix .. ":dead", "*", unpack(fields))
   if type(added) == "table" and added.err then return false, added.err end
   record_dead_letter(shard, fields)
   redis.call("LPOP", list)
   -- The message may have been published with `hold`.
-  if shard.size.held > 0 then delete_scheduled(shard, { string.sub(element, 1, 32) }) end
+  if shard.size.held > 0 then delete_scheduled(shard, { string.sub(element, 1, ID_LENGTH) }) end
   return true
 end
 
@@ -85,7 +85,7 @@ local function dead_letter_remaining(shard, group, tier)
     if ok then
       done = done + 1
       table.insert(shard.dead_lettered, group)
-      table.insert(shard.dead_lettered, string.sub(element, 1, 32))
+      table.insert(shard.dead_lettered, string.sub(element, 1, ID_LENGTH))
       table.insert(elements, element)
       clear_head_state(shard, { group })
     end

@@ -15,7 +15,7 @@ local shard = open_shard(KEYS[1], { "dead" })
 local dead, ids = shard.prefix .. ":dead", {}
 for number = 1, read_durable(shard) and count or 0 do
   local element = get_entry_elements(redis.call("XRANGE", dead, ARGV[number + 1], ARGV[number + 1]))[1]
-  ids[#ids + 1] = element and string.sub(element, 1, 32)
+  ids[#ids + 1] = element and string.sub(element, 1, ID_LENGTH)
 end
 local dropped = redis.call("XDEL", dead, unpack(ARGV, 2, 1 + count))
 record_changes(shard, "F", ids)

@@ -57,7 +57,7 @@ local function collect_dead_letters()
       end
       table.insert(group.elements, dead_letter.element)
       local redrives, first_ms = string.match(dead_letter.redriven or "", "^(%d+) (%d+)$")
-      redriven[string.sub(dead_letter.element, 1, 32)] =
+      redriven[string.sub(dead_letter.element, 1, ID_LENGTH)] =
         format_int((tonumber(redrives) or 0) + 1) .. " " .. (first_ms or string.match(entry, "^%d+"))
       group.width = group.width or string.match(dead_letter.width or "", "^%d+$")
       if group.width then read("HLEN", prefix .. ":wide") end

@@ -33,7 +33,7 @@ local subgroup = get_subgroup_name(group, id)
 if redis.call("EXISTS", prefix .. ":q:" .. subgroup) == 1 then group = subgroup end
 if redis.call("EXISTS", prefix .. ":lock:" .. group) == 1 then return { "leased" } end
 local head = read("LINDEX", prefix .. ":q:" .. group, 0)
-if not head or string.sub(head, 1, 32) ~= id then return { "moved" } end
+if not head or string.sub(head, 1, ID_LENGTH) ~= id then return { "moved" } end
 
 local tier = get_tier(shard, group)
 local last_error = shard.size.errors > 0 and redis.call("HGET", prefix .. ":errors", group)

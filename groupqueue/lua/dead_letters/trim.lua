@@ -27,7 +27,7 @@ if read_durable(shard) then
     if #ids >= excess and tonumber(string.match(entries[1][1], "^%d+")) >= oldest_ms then break end
     local element = get_entry_elements(entries)[1]
     redis.call("XDEL", dead, entries[1][1])
-    ids[#ids + 1], bytes = string.sub(element, 1, 32), bytes + #element
+    ids[#ids + 1], bytes = string.sub(element, 1, ID_LENGTH), bytes + #element
   end
   record_changes(shard, "F", ids)
   trimmed = #ids

@@ -115,7 +115,7 @@ end
 local function record_changes(shard, kind, elements, detail)
   if not (elements[1] and read_durable(shard)) then return end
   local ids = {}
-  for index, element in ipairs(elements) do ids[index] = string.sub(element, 1, 32) end
+  for index, element in ipairs(elements) do ids[index] = string.sub(element, 1, ID_LENGTH) end
   for _, database in ipairs(shard.durable.databases) do append_changes(shard, database, kind, ids, detail) end
   if kind == "F" or kind == "D" then
     shard.durable.removals = shard.durable.removals + #ids

@@ -49,7 +49,7 @@ local function parse_row(offset)
   local group, options, element, dedup_key, dead = unpack(ARGV, offset, offset + 4)
   local position, tier, due, hold, width, window_end, digest =
     string.match(options, "^(%d+) (%d) (%d+) (%d) (%d+) (%d+) %*?(.*)$")
-  local id = string.sub(element, 1, 32)
+  local id = string.sub(element, 1, ID_LENGTH)
   if has_layout and dedup_key ~= "" then dedup_key = dedup_key .. "\255" .. (group == id and "" or group) end
   return { id = id, group = group, element = element, dead = dead, position = tonumber(position), tier = tier,
     due = tonumber(due) > shard.now_ms and due, hold = hold == "1", width = width ~= "0" and width or nil,

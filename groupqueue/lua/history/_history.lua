@@ -152,9 +152,10 @@ local function record_removed(shard, group, elements, outcome)
   local entries, start = {}, "\253" .. (get_parent_group(group) or group)
   for index, element in ipairs(elements) do
     -- Only the default codec is known to start with the topic rather than with user data.
-    local topic = history.is_json and string.match(string.sub(element, 59, 1100), '^%["([^"\\]*)"') or ""
+    local id = string.sub(element, 1, ID_LENGTH)
+    local topic = history.is_json and string.match(string.sub(element, BODY_START, 1100), '^%["([^"\\]*)"') or ""
     entries[index] =
-      table.concat({ start, string.sub(element, 1, 32), outcome, index == 1 and attempts or "0", "", topic }, "\254")
+      table.concat({ start, id, outcome, index == 1 and attempts or "0", "", topic }, "\254")
   end
   append_history(shard, history, table.concat(entries), #entries, "")
   trim_history(shard, history)

@@ -7,7 +7,7 @@
 local RECEIPT_TTL_MS = "7200000" -- Longer than a bulk job tracks its messages.
 
 local function watch_message(shard, group, element)
-  local name = "receipt:" .. string.sub(element, 1, 32)
+  local name = "receipt:" .. string.sub(element, 1, ID_LENGTH)
   redis.call("SET", shard.prefix .. ":" .. name, " " .. (get_parent_group(group) or group), "PX", RECEIPT_TTL_MS)
   redis.call("SET", shard.prefix .. ":watched", "1", "PX", RECEIPT_TTL_MS)
   if shard.move then mark_for_migration(shard, group, "key " .. name) end
@@ -31,7 +31,9 @@ end
 local MAX_WATCHED = 200 -- One page of `peek`.
 
 local function watch_group(shard, group)
-  for _, subgroup in ipairs(get_subgroups(shard, group)) do watch_message(shard, group, string.sub(subgroup, -32)) end
+  for _, subgroup in ipairs(get_subgroups(shard, group)) do
+    watch_message(shard, group, string.sub(subgroup, -ID_LENGTH))
+  end
   reset_read_budget(shard)
   for position, header in ipairs((read_window(shard, group))) do
     if position > MAX_WATCHED then break end
@@ -47,10 +49,10 @@ end
 local function find_in_group(shard, group, id)
   local head = try_read("LINDEX", shard.prefix .. ":q:" .. group, 0)
   if not head then return nil, true end
-  if string.sub(head, 1, 32) == id then return 1 end
+  if string.sub(head, 1, ID_LENGTH) == id then return 1 end
   local headers, is_complete = read_window(shard, group)
   for position, header in ipairs(headers) do
-    if string.sub(header, 1, 32) == id then return position end
+    if string.sub(header, 1, ID_LENGTH) == id then return position end
   end
   return nil, is_complete
 end
@@ -60,7 +62,9 @@ end
 local function write_receipts(shard, elements, outcome)
   if #elements == 0 then return end
   local keys = {}
-  for index, element in ipairs(elements) do keys[index] = shard.prefix .. ":receipt:" .. string.sub(element, 1, 32) end
+  for index, element in ipairs(elements) do
+    keys[index] = shard.prefix .. ":receipt:" .. string.sub(element, 1, ID_LENGTH)
+  end
   for index, receipt in ipairs(redis.call("MGET", unpack(keys))) do
     if receipt then redis.call("SET", keys[index], outcome .. string.match(receipt, "^%a*(.*)$"), "KEEPTTL") end
   end

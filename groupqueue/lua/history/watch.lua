@@ -33,6 +33,6 @@ for offset = 2, #ARGV, 2 do
   if shard.read_budget <= 0 or shard.read_budget_bytes <= 0 then break end
   shard.read_budget, checked = shard.read_budget - 1, checked + 1
   local group, id = ARGV[offset], ARGV[offset + 1]
-  if #id == 32 and needs_receipt(group, id) then watch_message(shard, group, id) end
+  if #id == ID_LENGTH and needs_receipt(group, id) then watch_message(shard, group, id) end
 end
 return { checked }

@@ -4,7 +4,7 @@
 -- Return a group's summary. `tier` and `due` are looked up if omitted. Missing strings are "".
 --   group, tier, depth      the name, tier and number of messages
 --   due                     the ready-set score, as a string
---   head                    the 58-byte header of the first message
+--   head                    the header of the first message
 --   token, left_ms, holder  the lease's token, remaining time and worker
 --   heard_ms                the holder's last heartbeat, if it is registered
 --   deliveries, failures    the head's counters
@@ -45,7 +45,7 @@ local function describe_group(shard, group, tier, due)
   local started = width and try_read("ZCARD", slots_key)
   return {
     group = group, tier = tier, due = due, depth = read("LLEN", prefix .. ":q:" .. group),
-    head = string.sub(head, 1, 58), token = token,
+    head = string.sub(head, 1, HEADER_LENGTH), token = token,
     left_ms = is_leased and redis.call("PTTL", prefix .. ":lock:" .. group) or 0,
     holder = holder, heard_ms = is_leased and read("ZSCORE", prefix .. ":workers", holder) or "",
     deliveries = string.match(field("attempts"), "^%d+") or "", failures = get_failure_count(shard, group),
@@ -53,7 +53,7 @@ local function describe_group(shard, group, tier, due)
     origin = get_error_origin(last_error, details), unhandled = unhandled, paused = field("paused"),
     rate = has_flag(shard, "rates") and field("rates") or "", free_us = get_next_allowed_us(shard, group),
     is_holding = shard.size.held > 0
-      and redis.call("HEXISTS", prefix .. ":scheduled:held", string.sub(head, 1, 32)) or 0,
+      and redis.call("HEXISTS", prefix .. ":scheduled:held", string.sub(head, 1, ID_LENGTH)) or 0,
     width = width or 0, started = started or 0,
     in_flight = started and redis.call("ZCOUNT", slots_key, "1", "1") or 0,
     halted = started and redis.call("ZCOUNT", slots_key, "3", "3") or 0,

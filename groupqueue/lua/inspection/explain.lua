@@ -60,7 +60,7 @@ end
 return flatten({
   cutoff = table.concat(get_purge_cutoff(shard, group), ":"),
   last_token = try_read("GET", prefix .. ":fence") or "",
-  halted_id = string.sub(get_subgroups(shard, group, "3")[1] or "", -32),
+  halted_id = string.sub(get_subgroups(shard, group, "3")[1] or "", -ID_LENGTH),
   at_it = busy_workers, now_ms = shard.now_ms, group = flatten(row), ahead = ahead, above = above,
   holder = holder ~= "" and read("HGETALL", prefix .. ":worker:" .. holder) or {},
   heard_ms = remote_holder ~= "" and redis.call("ZSCORE", prefix .. ":workers", holder) or "",

@@ -40,7 +40,7 @@
 --@include read_data_loss
 --@include count_replayed
 --@lazy get_unhandled_topics
-local MAX_SCANNED, MAX_IN_FRONT, HEARTBEAT_TIMEOUT_MS = 2000, 100, 15000
+local MAX_SCANNED, MAX_IN_FRONT = 2000, 100
 
 local limit, max_workers = tonumber(ARGV[1]), ARGV[2]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
@@ -99,7 +99,7 @@ local function get_oldest_due_ms(ready, oldest)
   local since = tonumber(redis.call("ZRANGE", ready, "(0", now, "BYSCORE", "LIMIT", 0, 1, "WITHSCORES")[2] or now)
   for _, group in ipairs(redis.call("ZRANGE", ready, "-inf", 0, "BYSCORE", "LIMIT", 0, MAX_IN_FRONT)) do
     local head = read("LINDEX", prefix .. ":q:" .. group, 0)
-    since = math.min(since, tonumber(string.sub(head or "", 33, 45)) or since)
+    since = math.min(since, tonumber(string.sub(head or "", PUBLISHED_START, PUBLISHED_END)) or since)
   end
   return since
 end

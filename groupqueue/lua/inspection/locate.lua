@@ -37,7 +37,7 @@ local function search_group(group, head_only)
   local function id_at(index)
     local element = try_read("LINDEX", list, format_int(index)) or ""
     remaining, bytes = remaining - 1, bytes + #element
-    return string.sub(element, 1, 32)
+    return string.sub(element, 1, ID_LENGTH)
   end
   groups = groups + 1
   local candidate = id_at(0)
@@ -62,13 +62,13 @@ local function read_group(group)
   remaining, is_truncated = remaining - math.max(1, #headers), is_truncated or not is_complete
   for position, header in ipairs(headers) do
     if matches_id(header) then
-      matches[#matches + 1] = { "waiting " .. format_int(position - 1), group, string.sub(header, 1, 32), "" }
+      matches[#matches + 1] = { "waiting " .. format_int(position - 1), group, string.sub(header, 1, ID_LENGTH), "" }
     end
   end
 end
 
 local function search_scheduled()
-  local is_full_id, key = #id == 32, prefix .. ":scheduled"
+  local is_full_id, key = #id == ID_LENGTH, prefix .. ":scheduled"
   local members = not is_full_id
     and redis.call("ZSCAN", key, "0", "MATCH", id .. "*", "COUNT", format_int(remaining))[2]
     or redis.call("ZSCORE", key, id) and { id } or {}
@@ -89,7 +89,7 @@ local function search_dead_letters(start)
       for index = 1, #entry[2], 2 do fields[entry[2][index]] = entry[2][index + 1] end
       local element = fields.element or ""
       if matches_id(element) then
-        matches[#matches + 1] = { "dead", fields.group or "", string.sub(element, 1, 32), entry[1] }
+        matches[#matches + 1] = { "dead", fields.group or "", string.sub(element, 1, ID_LENGTH), entry[1] }
       end
       start, remaining, bytes = "(" .. entry[1], remaining - 1, bytes + #element + #(fields.traceback or "")
     end

@@ -28,7 +28,7 @@ if marker and not advance_marker(shard, marker, tonumber(step)) then return { "l
 reset_read_budget(shard)
 
 local function collect(element)
-  ids[#ids + 1] = string.sub(element, 1, 32)
+  ids[#ids + 1] = string.sub(element, 1, ID_LENGTH)
   shard.read_budget = shard.read_budget - 1
   shard.read_budget_bytes = shard.read_budget_bytes - #element
 end

@@ -188,7 +188,7 @@ end
 local function validate_data(id, stored)
   local length = string.match(stored, "^M[0-4]%d%d%d%d(%d%d%d%d)")
   local element = length and tonumber(length) > 0 and string.sub(stored, 11 + tonumber(length))
-  return element and has_valid_header(element) and string.sub(element, 1, 32) == id
+  return element and has_valid_header(element) and string.sub(element, 1, ID_LENGTH) == id
 end
 
 local function check_message(shard, id)

@@ -62,7 +62,7 @@ local function read_group_state(shard, group)
     local due = redis.call("ZSCORE", prefix .. ":ready:" .. tier, group)
     if due then table.insert(state.ready_entries, { tier = tier, due = due }) end
   end
-  local head = depth > 0 and string.sub(redis.call("LINDEX", list, 0), 1, 32)
+  local head = depth > 0 and string.sub(redis.call("LINDEX", list, 0), 1, ID_LENGTH)
   if head and redis.call("HEXISTS", prefix .. ":scheduled:held", head) == 1 then
     state.held_until = tonumber(redis.call("ZSCORE", prefix .. ":scheduled", head) or "0")
   end
@@ -145,7 +145,8 @@ end
 local VALUE_FORMATS = { -- {maximum length, pattern, …}
   batch = { 40, "^[1-9]%d* %d+$", "^%-[1-9]%d*$" }, tat = { 40, "^%d+ %d+$" }, publisher = { 17, "^%d+$" },
   gathering = { 60, "^%x+ %d+ %d+$" }, sweep = { 30, "^%d+ %d+$" }, blame = { 100, "^.* %d+ %S+$" },
-  turn = { 17, "^%d+$" }, clock = { 80, "^%d+ %d+ [0-4] %d+ %d+$" }, dedup = { 1000, "^" .. string.rep("%x", 32) },
+  turn = { 17, "^%d+$" }, clock = { 80, "^%d+ %d+ [0-4] %d+ %d+$" },
+  dedup = { 1000, "^" .. string.rep("%x", ID_LENGTH) },
 }
 local MAX_AHEAD_US = 3660 * 86400000000 -- The longest valid refill time; see parse_rate.
 
@@ -180,7 +181,7 @@ end
 local function is_in_window(shard, group, id)
   local headers, is_complete = read_window(shard, group)
   for _, header in ipairs(headers) do
-    if string.sub(header, 1, 32) == id then return true end
+    if string.sub(header, 1, ID_LENGTH) == id then return true end
   end
   if is_complete then return false end
   return nil
@@ -198,6 +199,6 @@ end
 --@define has_valid_header
 -- Return whether an element starts with a valid id, publish time and expiry time.
 local function has_valid_header(element)
-  return string.find(string.sub(element, 1, 32), "^[%da-f]+$") ~= nil and #element >= 58
-    and string.find(string.sub(element, 33, 58), "%D") == nil
+  return string.find(string.sub(element, 1, ID_LENGTH), "^[%da-f]+$") ~= nil and #element >= HEADER_LENGTH
+    and string.find(string.sub(element, PUBLISHED_START, HEADER_LENGTH), "%D") == nil
 end

@@ -26,7 +26,7 @@ reset_read_budget(shard)
 local function check_list(group)
   local faults, is_seen, invalid_count = {}, {}, 0
   for position, header in ipairs((read_window(shard, group))) do
-    local id = string.sub(header, 1, 32)
+    local id = string.sub(header, 1, ID_LENGTH)
     if not has_valid_header(header) then
       if invalid_count == 0 then table.insert(faults, { "bad-message", format_int(position - 1) }) end
       invalid_count = invalid_count + 1
@@ -52,7 +52,7 @@ local function check_dead_letter(entry)
     table.insert(faults, { "bad-letter", "" })
     return faults
   end
-  local id = string.sub(dead_letter.element, 1, 32)
+  local id = string.sub(dead_letter.element, 1, ID_LENGTH)
   local is_started = redis.call("EXISTS", shard.prefix .. ":q:" .. get_subgroup_name(dead_letter.group, id)) == 1
   if is_started or is_in_window(shard, dead_letter.group, id) then
     table.insert(faults, { "dead-and-alive", id .. " " .. dead_letter.group })

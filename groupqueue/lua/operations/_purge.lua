@@ -16,7 +16,7 @@ local function get_purge_cutoff(shard, group)
   local prefix, started = shard.prefix, 0
   local list = prefix .. ":q:" .. group
   for _, subgroup in ipairs(get_subgroups(shard, group)) do
-    started = started + checksum_id(string.sub(subgroup, -32))
+    started = started + checksum_id(string.sub(subgroup, -ID_LENGTH))
   end
   local redriven = try_read("HMGET", prefix .. ":stats", "redriven") or {}
   return {
@@ -32,7 +32,9 @@ local CHECKSUM_MODULUS = 8796093022151
 
 local function checksum_id(element)
   local checksum = 0
-  for _, byte in ipairs({ string.byte(element, 1, 32) }) do checksum = (checksum * 257 + byte) % CHECKSUM_MODULUS end
+  for _, byte in ipairs({ string.byte(element, 1, ID_LENGTH) }) do
+    checksum = (checksum * 257 + byte) % CHECKSUM_MODULUS
+  end
   return checksum
 end
 

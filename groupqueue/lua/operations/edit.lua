@@ -28,11 +28,11 @@ local name = get_lease_name(shard, group, id)
 if name ~= group then read("ZCARD", shard.prefix .. ":places:" .. group) end
 local list = shard.prefix .. ":q:" .. name
 local head = read("LINDEX", list, 0)
-if not head or string.sub(head, 1, 32) ~= id or not is_halted_group(shard, name) then return { "not halted" } end
-if string.sub(head, 59) ~= old_body then return { "changed" } end
+if not head or string.sub(head, 1, ID_LENGTH) ~= id or not is_halted_group(shard, name) then return { "not halted" } end
+if string.sub(head, BODY_START) ~= old_body then return { "changed" } end
 if is_expired(shard, head) then return { "expired" } end
 redis.call("LPOP", list) -- LSET would need another ACL permission.
-redis.call("LPUSH", list, string.sub(head, 1, 58) .. new_body)
+redis.call("LPUSH", list, string.sub(head, 1, HEADER_LENGTH) .. new_body)
 record_changes(shard, "E", { id }, new_body)
 retry_head(shard, name)
 watch_group(shard, group)

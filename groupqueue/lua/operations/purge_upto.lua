@@ -60,12 +60,12 @@ local count, subgroups, ids = count_covered(), get_subgroups(shard, group), {}
 if not count then return { 0 } end
 reset_read_budget(shard)
 for position, header in ipairs((read_window(shard, group))) do
-  if position <= count then ids[position] = string.sub(header, 1, 32) end
+  if position <= count then ids[position] = string.sub(header, 1, ID_LENGTH) end
 end
 
 local function any_redriven(names)
   for _, name in ipairs(names) do
-    if redis.call("EXISTS", prefix .. ":redriven:" .. string.sub(name, -32)) == 1 then return true end
+    if redis.call("EXISTS", prefix .. ":redriven:" .. string.sub(name, -ID_LENGTH)) == 1 then return true end
   end
   return false
 end

@@ -36,8 +36,8 @@ local function parse_message(shard, args, number, layout)
     args[offset], args[offset + 1], args[offset + 2], args[offset + 3]
   local expires_ms, due = args[offset + 4], args[offset + 5]
   message.committed_ms = math.min(args.committed[message.id] or shard.now_ms, shard.now_ms)
-  message.expires = expires_ms ~= "" and string.format("%013d", message.committed_ms + tonumber(expires_ms))
-    or "0000000000000"
+  message.expires = expires_ms ~= "" and string.format(TIMESTAMP_FORMAT, message.committed_ms + tonumber(expires_ms))
+    or NO_EXPIRY
   if due ~= "" then
     message.delay_ms = string.sub(due, 1, 1) == "+" and tonumber(due)
     message.due_ms = tonumber(due) + (message.delay_ms and message.committed_ms or 0)
@@ -82,7 +82,7 @@ local function validate_publish()
   local shard, shards = string.match(KEYS[2] or "", "(%d+)}:#([1-9]%d*)$")
   for offset = 5, #ARGV, 3 do
     local group, id = ARGV[offset], ARGV[offset + 1]
-    if #id ~= 32 or string.find(id, "%X") then
+    if #id ~= ID_LENGTH or string.find(id, "%X") then
       return "id must be 32 hexadecimal digits without dashes, got " .. quote_argument(id)
     end
     if ids[id] then return "ids must be unique, got " .. quote_argument(id) .. " twice" end

@@ -88,7 +88,8 @@ local function order_rows(shard, database, new_messages)
       if message.delay_ms and message.group ~= message.id then
         published_ms = keep_delay_order(shard, relayed, scores, message)
       end
-      message.element = message.id .. string.format("%013d", published_ms) .. string.sub(message.element, 46)
+      message.element = message.id .. string.format(TIMESTAMP_FORMAT, published_ms)
+        .. string.sub(message.element, EXPIRES_START)
     end
     message.joins_ms = math.max(floors[message.group] or 0, message.committed_ms)
     message.tie_ms = message.joins_ms

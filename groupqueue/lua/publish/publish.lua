@@ -25,7 +25,6 @@
 --@include is_repeated
 --@include record_call
 --@lazy check_publish_route
-local NO_EXPIRY = "0000000000000"
 
 local publisher, sequence = ARGV[1], ARGV[2]
 local arrival, tiers = ARGV[3], ARGV[4]

@@ -88,8 +88,8 @@ local function find_original(message)
   if not stored and not (earlier and earlier.window_end > message.window_end) then
     seen[message.dedup_key] = message
   end
-  if not stored or string.sub(stored, 1, 32) == message.id then return nil end
-  return string.sub(stored, 1, 32), message.by_key == "" and string.sub(stored, 33) ~= message.digest
+  if not stored or string.sub(stored, 1, ID_LENGTH) == message.id then return nil end
+  return string.sub(stored, 1, ID_LENGTH), message.by_key == "" and string.sub(stored, ID_LENGTH + 1) ~= message.digest
 end
 
 local new_messages, duplicates, first_numbers, full, conflicts = {}, {}, {}, {}, {}

@@ -118,7 +118,7 @@ local function defer_messages(shard, staged)
   for number, group in ipairs(staged.groups) do
     local items, tier = staged.elements[number], string.sub(staged.tiers, number, number)
     for _, element in ipairs(type(items) == "table" and items or { items }) do
-      local id = string.sub(element, 1, 32)
+      local id = string.sub(element, 1, ID_LENGTH)
       redis.call("ZADD", shard.prefix .. ":scheduled", format_score(shard.now + count / 1000), id)
       redis.call("HSET", shard.prefix .. ":scheduled:data", id, encode_scheduled(group, tier, nil, element))
       if shard.move then
@@ -143,7 +143,7 @@ end
 --@define is_held
 -- Return whether a message was published with `hold` and is not due yet.
 local function is_held(shard, element)
-  local id = string.sub(element, 1, 32)
+  local id = string.sub(element, 1, ID_LENGTH)
   if shard.size.held == 0 or redis.call("HEXISTS", shard.prefix .. ":scheduled:held", id) == 0 then
     return false
   end
@@ -159,7 +159,7 @@ local function apply_hold(shard, group, due)
   local prefix = shard.prefix
   if shard.size.held == 0 then return due end
   local head = try_read("LINDEX", prefix .. ":q:" .. group, 0)
-  local id = head and string.sub(head, 1, 32)
+  local id = head and string.sub(head, 1, ID_LENGTH)
   if not id or redis.call("HEXISTS", prefix .. ":scheduled:held", id) == 0 then return due end
   if has_flag(shard, "doomed") and redis.call("HEXISTS", prefix .. ":doomed", group) == 1 then return due end
   local held_until = redis.call("ZSCORE", prefix .. ":scheduled", id)

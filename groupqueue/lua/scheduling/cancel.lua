@@ -41,7 +41,7 @@ local dedup_record = dedup_key and read("GET", prefix .. ":dedup:" .. dedup_key)
 local function finish_cancellation()
   delete_scheduled(shard, { id })
   -- Free the dedup key unless another message has reused it.
-  if dedup_record and string.sub(dedup_record, 1, 32) == id then
+  if dedup_record and string.sub(dedup_record, 1, ID_LENGTH) == id then
     redis.call("DEL", prefix .. ":dedup:" .. dedup_key)
   end
   increment_stat(shard, "cancelled", 1)
@@ -63,7 +63,7 @@ local function find_message()
   for start = 0, math.min(depth, MAX_SEARCHED) - 1, SEARCH_CHUNK_SIZE do
     local elements = redis.call("LRANGE", list, start, start + SEARCH_CHUNK_SIZE - 1)
     for index, element in ipairs(elements) do
-      if string.sub(element, 1, 32) == id then return start + index, element end
+      if string.sub(element, 1, ID_LENGTH) == id then return start + index, element end
     end
   end
 end

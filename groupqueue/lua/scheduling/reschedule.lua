@@ -38,7 +38,7 @@ if shard.move and not group then
     "scheduled " .. id, format_int(due))
 end
 local is_waiting = group and redis.call("EXISTS", prefix .. ":lock:" .. group) == 0
-if is_waiting and string.sub(redis.call("LINDEX", prefix .. ":q:" .. group, 0), 1, 32) == id then
+if is_waiting and string.sub(redis.call("LINDEX", prefix .. ":q:" .. group, 0), 1, ID_LENGTH) == id then
   place_groups(shard, { { group, get_tier(shard, group), format_score(shard.now), depth } })
 end
 wake_worker(shard)

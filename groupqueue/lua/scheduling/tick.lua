@@ -70,7 +70,7 @@ local function publish()
   local list = prefix .. ":q:" .. group
   read("LLEN", list) -- Type check before the first write.
   local staged, claimable = { groups = { group }, tiers = tier }, 0
-  staged.elements = { id .. format_int(now_ms) .. "0000000000000" .. body }
+  staged.elements = { id .. format_int(now_ms) .. NO_EXPIRY .. body }
   if is_scheduled_due(shard) and promote_before_publish(shard) then
     defer_messages(shard, staged)
   else

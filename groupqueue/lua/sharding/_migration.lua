@@ -91,7 +91,7 @@ local function pack_list(shard, batch, name)
   end
   while packed < depth and (packed == 0 or batch.has_room()) do
     local element = redis.call("LPOP", list)
-    local id = string.sub(element, 1, 32)
+    local id = string.sub(element, 1, ID_LENGTH)
     pack_kept(shard, batch, id)
     batch.add("message", element)
     packed = packed + 1
@@ -160,7 +160,7 @@ function packers.key(shard, batch, name)
 end
 
 function packers.relayed(shard, batch, name)
-  local id, relayed = string.sub(name, 1, 32), "relayed:" .. string.sub(name, 33)
+  local id, relayed = string.sub(name, 1, ID_LENGTH), "relayed:" .. string.sub(name, ID_LENGTH + 1)
   local stored = redis.call("ZSCORE", shard.prefix .. ":" .. relayed, id)
   if stored and not is_kept(shard, id) then
     batch.add("relayed", relayed, id, tonumber(stored) > 0 and "deleted" or "")
@@ -180,7 +180,7 @@ function packers.dead(shard, batch, entry)
   if fields[#fields - 1] ~= "died" then
     fields[#fields + 1], fields[#fields + 2] = "died", string.match(entry, "^%d+")
   end
-  pack_kept(shard, batch, string.sub(get_entry_elements({ record })[1], 1, 32))
+  pack_kept(shard, batch, string.sub(get_entry_elements({ record })[1], 1, ID_LENGTH))
   batch.add("dead", "", unpack(fields))
   redis.call("XDEL", shard.prefix .. ":dead", entry)
 end
@@ -258,7 +258,9 @@ end
 
 function unpackers.message(shard, element)
   local group = shard.arriving.group
-  if shard.has_gap and not get_parent_group(group) and discard_kept(shard, string.sub(element, 1, 32)) then return end
+  if shard.has_gap and not get_parent_group(group) and discard_kept(shard, string.sub(element, 1, ID_LENGTH)) then
+    return
+  end
   redis.call("RPUSH", shard.prefix .. ":q:" .. group, element)
   increment(shard.prefix .. ":backlog", shard.arriving.tier, "1")
   shard.due[group] = shard.arriving.due

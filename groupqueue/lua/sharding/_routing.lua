@@ -54,7 +54,7 @@ local function check_message_routes(shard, messages, database, is_durable)
     message.key = (message.dedup_key or "") ~= "" and "dedup:" .. message.dedup_key
     -- The dedup key of ungrouped messages migrates with the first message that used it.
     local stored = message.key and message.group == message.id and read("GET", shard.prefix .. ":" .. message.key)
-    message.routing_group = stored and string.sub(stored, 1, 32) or message.group
+    message.routing_group = stored and string.sub(stored, 1, ID_LENGTH) or message.group
     local location = locate_group(shard, message.routing_group)
     if location == "left" then migrated_ids[#migrated_ids + 1] = message.id end
     is_closed = is_closed or location == "closed" or (is_durable and location == "between")
@@ -82,7 +82,7 @@ local function check_id_route(shard, id)
   local group = data and parse_scheduled_group(data)
     or redis.call("HGET", prefix .. ":scheduled:held", id) or try_read("LINDEX", prefix .. ":result:" .. id, "0") or id
   local location = locate_group(shard, group)
-  local is_packed = #id == 32 and string.find(redis.call("HGET", prefix .. ":move", "ids") or "", id, 1, true)
+  local is_packed = #id == ID_LENGTH and string.find(redis.call("HGET", prefix .. ":move", "ids") or "", id, 1, true)
   if is_packed or location == "between" or location == "closed" then
     reject_call(shard, "GROUPMOVES", "between", "the message is migrating to another shard")
   end
@@ -158,7 +158,7 @@ end
 --@define hash_group
 -- Return the 16-bit hash that selects a group's shard. Must match core/shard_layout.py.
 local function hash_group(group)
-  local is_id = #group == 32 and string.sub(group, 13, 13) == "7" and not string.find(group, "[^0-9a-f]")
+  local is_id = #group == ID_LENGTH and string.sub(group, 13, 13) == "7" and not string.find(group, "[^0-9a-f]")
   return tonumber(string.sub(is_id and group or redis.sha1hex(group), -4), 16)
 end
 

@@ -6,7 +6,6 @@
 -- Invariants: read-only. At most 10,000 workers are checked.
 --@include open_shard
 --@include read
-local HEARTBEAT_TIMEOUT_MS = 15000 -- Three heartbeat intervals.
 
 local required_shards = tonumber(ARGV[1])
 local shard, lagging = open_shard(KEYS[1], { "workers" }), {}

@@ -49,7 +49,7 @@ local function mark_dedup_key(key, name)
     end
     return
   end
-  if group == "" then group = string.sub(stored, 1, 32) end
+  if group == "" then group = string.sub(stored, 1, ID_LENGTH) end
   if hash_group(group) % shard.move.previous_shards == shard.number then
     return mark_for_migration(shard, group, "copy " .. name)
   end

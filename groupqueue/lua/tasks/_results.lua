@@ -77,10 +77,10 @@ end
 local function find_task_element(shard, settlement)
   local task = settlement.task
   local element = task.head or try_read("LINDEX", settlement.list, "0")
-  if not element or string.sub(element, 1, 32) ~= settlement.id then return nil end
+  if not element or string.sub(element, 1, ID_LENGTH) ~= settlement.id then return nil end
   if task.id == settlement.id then return element end
   element = redis.call("LINDEX", settlement.list, task.index)
-  if element and string.sub(element, 1, 32) == task.id then return element end
+  if element and string.sub(element, 1, ID_LENGTH) == task.id then return element end
   -- Once the lease has expired, a redrive can insert messages after the head.
   if not shard.read_budget then reset_read_budget(shard) end
   local position = find_in_group(shard, settlement.group, task.id)
@@ -103,7 +103,7 @@ local function record_task_results(shard, settlements)
     if record then
       local group = get_parent_group(settlement.group) or settlement.group
       if routing.move then mark_for_migration(routing, group, "key result:" .. task.id) end
-      write_task_record(shard, record, { id = task.id, group = group, body = string.sub(element, 59),
+      write_task_record(shard, record, { id = task.id, group = group, body = string.sub(element, BODY_START),
         ttl_ms = task.ttl_ms, token = settlement.token, status = "SUCCESSFUL", detail = task.detail,
         missing = "start", holder = holders[index] })
     end

@@ -25,15 +25,15 @@ if #record == 0 then
   -- An ungrouped task has no record until it runs. Its group is named after its id.
   local element = try_read("LINDEX", prefix .. ":q:" .. id, 0)
     or string.sub(redis.call("HGET", prefix .. ":scheduled:data", id) or "", 43)
-  if id == "" or string.sub(element, 1, 32) ~= id then return { "unknown", "", "" } end
-  record = { id, string.sub(element, 59) }
+  if id == "" or string.sub(element, 1, ID_LENGTH) ~= id then return { "unknown", "", "" } end
+  record = { id, string.sub(element, BODY_START) }
 end
 
 local function get_location(group)
   local element = try_read("LINDEX", prefix .. ":q:" .. group, 0) or ""
-  local head = string.sub(element, 1, 32)
+  local head = string.sub(element, 1, ID_LENGTH)
   if head == id then
-    record[2] = string.sub(element, 59) -- An operator may have edited the arguments.
+    record[2] = string.sub(element, BODY_START) -- An operator may have edited the arguments.
     local pause_record = redis.call("HGET", prefix .. ":paused", group) or ""
     return string.sub(pause_record, 1, 6) == "halted" and "halted" or "head"
   end

@@ -38,11 +38,9 @@ end
 -- Return whether a message has expired. Corrupt elements never expire, and held messages do not expire before
 -- they are due.
 --@lazy is_held
-local NEVER_EXPIRES = "0000000000000"
-
 local function is_expired(shard, element)
-  local expires = string.sub(element, 46, 58)
-  if expires == NEVER_EXPIRES or #expires < 13 or string.find(expires, "%D") then return false end
+  local expires = string.sub(element, EXPIRES_START, HEADER_LENGTH)
+  if expires == NO_EXPIRY or #expires < TIMESTAMP_LENGTH or string.find(expires, "%D") then return false end
   return tonumber(expires) <= shard.now_ms and not is_held(shard, element)
 end
 
@@ -70,7 +68,7 @@ local function drop_expired(shard, group, tier)
     if not element or not is_expired(shard, element) then break end
     redis.call("LPOP", list)
     table.insert(shard.expired, get_parent_group(group) or group)
-    table.insert(shard.expired, string.sub(element, 1, 32))
+    table.insert(shard.expired, string.sub(element, 1, ID_LENGTH))
     dropped = dropped + 1
     elements[dropped] = element
   end

@@ -45,8 +45,8 @@ end
 --@include format_int
 --@include try_read
 local function sample_peers(shard, worker)
-  local HEARTBEAT_TIMEOUT_MS, MAX_SAMPLED, MAX_MATCHES = 11000, "64", 8
-  local registry, since = shard.prefix .. ":workers", format_int(shard.now_ms - HEARTBEAT_TIMEOUT_MS)
+  local MAX_PEER_SILENCE_MS, MAX_SAMPLED, MAX_MATCHES = 11000, "64", 8
+  local registry, since = shard.prefix .. ":workers", format_int(shard.now_ms - MAX_PEER_SILENCE_MS)
   local peer = redis.call("HGET", shard.prefix .. ":worker:" .. worker, "peer")
   local sampled, matches, behind = 0, 0, {}
   for _, other in ipairs(redis.call("ZRANGE", registry, "+inf", since, "BYSCORE", "REV", "LIMIT", "0", MAX_SAMPLED)) do

@@ -62,7 +62,7 @@ local function validate_settlements(shard, settlements, is_strict)
       read("XLEN", shard.prefix .. ":dead")
       if settlement.outcome == "dead_group" then read("HLEN", shard.prefix .. ":doomed") end
     end
-    if head and (string.sub(head, 1, 32) == settlement.id or match_any_head(shard, settlement)) then
+    if head and (string.sub(head, 1, ID_LENGTH) == settlement.id or match_any_head(shard, settlement)) then
       seen[group] = true
       accepted[#accepted + 1], groups[#groups + 1] = settlement, group
       if settlement.task then settlement.task.head = head end
@@ -199,7 +199,8 @@ function outcomes.release(shard, settlement)
   local delay_ms, topic = string.match(settlement.value, "^(%d+) ?(.*)$")
   decrement_deliveries(shard, settlement.group)
   if settlement.value == "front" then
-    local published = string.match(string.sub(redis.call("LINDEX", settlement.list, "0"), 33, 45), "^%d+$")
+    local head = redis.call("LINDEX", settlement.list, "0")
+    local published = string.match(string.sub(head, PUBLISHED_START, PUBLISHED_END), "^%d+$")
     return 0, math.min(settlement.now, tonumber(published or "") or settlement.now)
   end
   if not delay_ms then
@@ -253,7 +254,7 @@ end
 -- dead-letter them 100 at a time.
 function outcomes.dead_group(shard, settlement)
   -- In a batch, the failed message may differ from settlement.id, which is the first leased message.
-  local id = string.sub(redis.call("LINDEX", shard.prefix .. ":q:" .. settlement.group, 0), 1, 32)
+  local id = string.sub(redis.call("LINDEX", shard.prefix .. ":q:" .. settlement.group, 0), 1, ID_LENGTH)
   local popped, due = outcomes.dead(shard, settlement)
   if popped == 0 then return popped, due end
   local parent = get_parent_group(settlement.group) or settlement.group

@@ -3,9 +3,11 @@
 --@define parse_timestamps
 -- Return a message's publish and expiry times in ms. The expiry is infinite if there is none.
 local function parse_timestamps(element)
-  if #element < 58 or string.find(string.sub(element, 33, 58), "%D") then return 0, math.huge end
-  local expires_ms = tonumber(string.sub(element, 46, 58))
-  return tonumber(string.sub(element, 33, 45)), expires_ms > 0 and expires_ms or math.huge
+  if #element < HEADER_LENGTH or string.find(string.sub(element, PUBLISHED_START, HEADER_LENGTH), "%D") then
+    return 0, math.huge
+  end
+  local expires_ms = tonumber(string.sub(element, EXPIRES_START, HEADER_LENGTH))
+  return tonumber(string.sub(element, PUBLISHED_START, PUBLISHED_END)), expires_ms > 0 and expires_ms or math.huge
 end
 
 --@define save_gathering

@@ -22,7 +22,7 @@ local stage, error_text, details = ARGV[4], ARGV[5], ARGV[6]
 local shard = open_shard(KEYS[1], { "errors" })
 local prefix = shard.prefix
 local head = try_read("LINDEX", prefix .. ":q:" .. group, "0")
-local is_head = head and string.sub(head, 1, 32) == id
+local is_head = head and string.sub(head, 1, ID_LENGTH) == id
 local is_held = is_head and try_read("GET", prefix .. ":lock:" .. group) == token
 local stored_id, _, stored_stage = read_blame(shard, group)
 local stored_error = redis.call("HGET", prefix .. ":errors", group)

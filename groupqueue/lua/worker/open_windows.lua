@@ -45,8 +45,8 @@ local function open_window(group, token)
   local depth = try_read("GET", prefix .. ":lock:" .. group) == token and try_read("LLEN", list) or 0
   if depth == 0 or (size > 0 and depth >= size) then return false end
   local head = redis.call("LINDEX", list, "0")
-  local id = string.sub(head, 1, 32)
-  if string.sub(try_read("GET", prefix .. ":gathering:" .. group) or "", 1, 32) == id then return false end
+  local id = string.sub(head, 1, ID_LENGTH)
+  if string.sub(try_read("GET", prefix .. ":gathering:" .. group) or "", 1, ID_LENGTH) == id then return false end
   local window = { id = id, due_ms = math.min(latest_ms, parse_timestamps(head) + window_ms), checked = 0 }
   shorten_for_expiry(shard, group, window, depth)
   if window.due_ms <= shard.now_ms then return false end

@@ -51,7 +51,7 @@ local function can_supersede(element, previous)
   if published_ms > previous_published_ms then return true end
   -- Order messages from the same millisecond by id, but only if both ids are UUIDv7. Other clients may use
   -- random ids.
-  local id, previous_id = string.sub(element, 1, 32), string.sub(previous, 1, 32)
+  local id, previous_id = string.sub(element, 1, ID_LENGTH), string.sub(previous, 1, ID_LENGTH)
   if id < previous_id and string.sub(id, 13, 13) == "7" and string.sub(previous_id, 13, 13) == "7" then
     return false
   end
@@ -97,7 +97,7 @@ local function supersede(group, token, position, id, limit, window_ms, deliverie
   shrink_lease(group)
   -- A redrive to the front inserts messages after the leased head.
   local survivor = try_read("LINDEX", prefix .. ":q:" .. group, format_int(position))
-  if not survivor or string.sub(survivor, 1, 32) ~= id then return { "moved" } end
+  if not survivor or string.sub(survivor, 1, ID_LENGTH) ~= id then return { "moved" } end
   if position > 0 then
     if is_expired(shard, survivor) or get_width(shard, group) then return { "moved" } end
     remove_superseded(group, position, id, deliveries)

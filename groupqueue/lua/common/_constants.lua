@@ -1,0 +1,16 @@
+-- Constants that several scripts share. The loader substitutes their values, so they cost nothing at run time.
+
+-- The layout of an element, in 1-based byte positions: <id><publish time><expiry time><body>. It is mirrored in
+-- core/messages.py, and cannot change while stored messages or older workers use it.
+--@const ID_LENGTH 32
+--@const PUBLISHED_START 33
+--@const PUBLISHED_END 45
+--@const EXPIRES_START 46
+--@const HEADER_LENGTH 58
+--@const BODY_START 59
+--@const TIMESTAMP_LENGTH 13
+--@const TIMESTAMP_FORMAT "%013d"
+--@const NO_EXPIRY "0000000000000"
+
+-- A worker counts as alive for three heartbeat intervals.
+--@const HEARTBEAT_TIMEOUT_MS 15000
