@@ -133,3 +133,18 @@ end
 local function is_dead_letter(fields)
   return (fields.group or "") ~= "" and fields.element and string.find(fields.tier or "", "^[0-4]$") ~= nil
 end
+
+--@define read_dead_letters
+-- Read up to `count` entries of the `dead` stream, from `first` to `last`, and give each a table of its `fields`.
+-- Also return their approximate size in bytes and, if there may be more, the `first` of the next page.
+local function read_dead_letters(shard, first, last, count, newest_first)
+  local dead, bytes = shard.prefix .. ":dead", 0
+  local entries = newest_first and redis.call("XREVRANGE", dead, first, last, "COUNT", count)
+    or redis.call("XRANGE", dead, first, last, "COUNT", count)
+  for _, entry in ipairs(entries) do
+    local fields = {}
+    for index = 1, #entry[2], 2 do fields[entry[2][index]] = entry[2][index + 1] end
+    entry.fields, bytes = fields, bytes + #(fields.element or "") + #(fields.traceback or "")
+  end
+  return entries, bytes, #entries == count and "(" .. entries[count][1] or nil
+end

@@ -14,6 +14,7 @@
 --@include increment
 --@include read
 --@include is_dead_letter
+--@include read_dead_letters
 --@include format_score
 --@include get_tier
 --@include set_width
@@ -33,9 +34,8 @@ local prefix = shard.prefix
 local REDRIVEN_TTL_SECONDS, redriven = "2592000", {}
 
 local function read_dead_letter(entry)
-  local record, dead_letter = redis.call("XRANGE", prefix .. ":dead", entry, entry)[1], {}
-  for index = 1, record and #record[2] or 0, 2 do dead_letter[record[2][index]] = record[2][index + 1] end
-  return is_dead_letter(dead_letter) and dead_letter or nil
+  local record = read_dead_letters(shard, entry, entry, 1)[1]
+  return record and is_dead_letter(record.fields) and record.fields
 end
 
 -- Return the dead letters by group, and their entry ids. All type checks happen here, before the first write.

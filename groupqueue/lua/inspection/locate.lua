@@ -18,6 +18,7 @@
 --@include reset_read_budget
 --@include read_window
 --@include parse_scheduled_group
+--@include read_dead_letters
 -- Ids use the publisher's clock.
 local MAX_BYTES, CHUNK_SIZE, MAX_RECENT_GROUPS, CLOCK_SKEW_MS = 4194304, 100, "100", 20
 
@@ -82,20 +83,16 @@ end
 
 -- Return the next cursor.
 local function search_dead_letters(start)
-  while remaining > 0 and bytes < MAX_BYTES do
-    local entries = redis.call("XRANGE", prefix .. ":dead", start, "+", "COUNT", format_int(CHUNK_SIZE))
+  while start and remaining > 0 and bytes < MAX_BYTES do
+    local entries, page_bytes
+    entries, page_bytes, start = read_dead_letters(shard, start, "+", CHUNK_SIZE)
+    remaining, bytes = remaining - #entries, bytes + page_bytes
     for _, entry in ipairs(entries) do
-      local fields = {}
-      for index = 1, #entry[2], 2 do fields[entry[2][index]] = entry[2][index + 1] end
-      local element = fields.element or ""
-      if matches_id(element) then
-        matches[#matches + 1] = { "dead", fields.group or "", string.sub(element, 1, ID_LENGTH), entry[1] }
-      end
-      start, remaining, bytes = "(" .. entry[1], remaining - 1, bytes + #element + #(fields.traceback or "")
+      local found = string.sub(entry.fields.element or "", 1, ID_LENGTH)
+      if matches_id(found) then matches[#matches + 1] = { "dead", entry.fields.group or "", found, entry[1] } end
     end
-    if #entries < CHUNK_SIZE then return "0" end
   end
-  return start
+  return start or "0"
 end
 
 if source == "moment" then

@@ -15,6 +15,7 @@
 --@include open_shard
 --@include read
 --@include parse_scheduled_group
+--@include read_dead_letters
 -- Reading a message costs about as much as scanning this many bytes of history.
 local SCHEDULED_COST_BYTES, DEAD_COST_BYTES = 1000, 2500
 local CHUNK_SIZE = 64 -- Covers the pages that append_history may merge between two calls.
@@ -47,15 +48,12 @@ local function read_scheduled(cursor, add)
 end
 
 local function read_dead(cursor, add)
-  local entries, bytes = redis.call("XREVRANGE", prefix .. ":dead", cursor, "-", "COUNT", CHUNK_SIZE), 0
+  local entries, bytes, next_cursor = read_dead_letters(shard, cursor, "-", CHUNK_SIZE, true)
   for _, entry in ipairs(entries) do
-    local fields = {}
-    for index = 1, #entry[2], 2 do fields[entry[2][index]] = entry[2][index + 1] end
-    local kind = classify(fields.group or "", fields.element or "")
+    local kind = classify(entry.fields.group or "", entry.fields.element or "")
     if kind then add(kind, entry) end
-    bytes = bytes + #(fields.element or "") + #(fields.traceback or "") + DEAD_COST_BYTES
   end
-  return #entries == CHUNK_SIZE and "(" .. entries[#entries][1] or "", bytes
+  return next_cursor or "", bytes + #entries * DEAD_COST_BYTES
 end
 
 local function read_history(cursor, add)

@@ -15,6 +15,7 @@
 --@include is_in_window
 --@include has_valid_header
 --@include is_dead_letter
+--@include read_dead_letters
 --@include get_subgroup_name
 --@include format_int
 local kind, count = ARGV[1], tonumber(ARGV[2])
@@ -41,10 +42,9 @@ end
 local DAY_MS = 86400000 -- Tolerance for a server clock that has moved backwards.
 
 local function check_dead_letter(entry)
-  local record, dead_letter = redis.call("XRANGE", shard.prefix .. ":dead", entry, entry)[1], {}
+  local record = read_dead_letters(shard, entry, entry, 1)[1]
   if not record then return {} end -- Redriven or deleted since the scan.
-  for index = 1, #record[2], 2 do dead_letter[record[2][index]] = record[2][index + 1] end
-  local faults = {}
+  local dead_letter, faults = record.fields, {}
   if tonumber(string.match(entry, "^%d+")) > shard.now_ms + DAY_MS then
     table.insert(faults, { "late-letter", "" })
   end
