@@ -21,7 +21,6 @@ from groupqueue import (
     publish_many,
 )
 from groupqueue.core.calls import Settlement
-from groupqueue.core.keys import ShardKeys
 from groupqueue.core.messages import MAX_TIMESTAMP_MS, Envelope, EnvelopeOptions
 from groupqueue.exceptions import (
     DedupConflict,
@@ -32,6 +31,7 @@ from groupqueue.exceptions import (
 )
 from groupqueue.signals import message_published
 from groupqueue.transport.connections import get_async_transport, get_transport
+from support.keys import ShardKeys
 from tests.recording_transport import Recorder, recording
 from tests.table_rows import row
 

@@ -69,6 +69,7 @@ RENAMES: Mapping[str, Mapping[str, str]] = {
     "Action": {"verb": "action", "via": "source", "who": "user", "why": "reason"},
     "BulkJob": {"wanted": "filter", "who": "user", "why": "reason"},
     "DeadLetterFilter": {"letter": "dead_letter", "upto": "cutoff"},
+    "Delivery": {"place": "lease_key"},
     "Fault": {"is_mendable": "is_repairable", "word": "code"},
     "FetchResult": {"buried": "dead_lettered"},
     "JobView": {"asked": "request", "is_through": "has_applied_changes", "upto": "cutoff"},

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, final
 
+from groupqueue.common.compat import accept_old_names
 from groupqueue.core.codec import Content
 from groupqueue.core.display_names import get_name
 from groupqueue.core.messages import Lease, Leased, Message, from_epoch_ms
@@ -23,6 +24,7 @@ else:
 
 
 @final
+@accept_old_names
 class Delivery(Generic[P_co]):
     """A message as passed to a handler, with details of the current attempt.
 
@@ -167,7 +169,7 @@ class Delivery(Generic[P_co]):
         self._is_acknowledged = False
 
     @property
-    def place(self) -> bytes:
+    def lease_key(self) -> bytes:
         """The key that the lease is stored under. See `Lease.key`."""
         return self._lease.key
 

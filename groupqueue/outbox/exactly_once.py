@@ -189,7 +189,7 @@ def _has_committed_since(
     """
     # An open transaction has written the first unhandled message of each of its leases.
     heads = {
-        delivery.place: delivery
+        delivery.lease_key: delivery
         for delivery in reversed(deliveries)
         if delivery.deliveries > 1 and delivery.id not in state.handled_ids
     }
@@ -215,7 +215,7 @@ def _has_committed_since(
 
 def _check_fences(deliveries: list[Delivery], state: inbox_queries.State) -> None:
     """Raise StaleLease if the inbox shows that a newer lease has replaced a delivery's lease."""
-    leases = {(delivery.place, delivery.fencing_token): delivery for delivery in deliveries}
+    leases = {(delivery.lease_key, delivery.fencing_token): delivery for delivery in deliveries}
     for (place, token), delivery in leases.items():
         fence = state.fences.get(place)
         # A larger token usually means a later lease, but tokens also restart from the clock when
@@ -226,7 +226,7 @@ def _check_fences(deliveries: list[Delivery], state: inbox_queries.State) -> Non
 
 def _owns_lock(delivery: Delivery) -> bool:
     """Ask Redis whether a delivery's lease is the current one."""
-    name = delivery.place.decode(errors="surrogateescape")
+    name = delivery.lease_key.decode(errors="surrogateescape")
     flow = conf.get_config(delivery.queue).shards.run_for_group(
         name, lambda prefix: calls.inspection.explain(prefix, name, decode_explanation)
     )

@@ -64,7 +64,7 @@ class State(NamedTuple):
     """The state of the inbox before a handler is called."""
 
     fences: dict[bytes, Fence]
-    """The existing fence rows, by `Delivery.place`."""
+    """The existing fence rows, by `Delivery.lease_key`."""
     handled_ids: set[str]
 
     def of(self, delivery: Delivery) -> State:
@@ -314,7 +314,7 @@ def _possible_places(delivery: Delivery) -> tuple[bytes, bytes]:
 def _by_place(deliveries: Sequence[Delivery]) -> dict[bytes, list[Delivery]]:
     batches: dict[bytes, list[Delivery]] = {}
     for delivery in deliveries:
-        batches.setdefault(delivery.place, []).append(delivery)
+        batches.setdefault(delivery.lease_key, []).append(delivery)
     return batches
 
 

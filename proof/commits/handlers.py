@@ -221,7 +221,7 @@ def _write_once(deliveries: list[Delivery]) -> None:
     if len(deliveries) > 1:
         record("handlers.batch_of_several")
     # An exception from a batch handler is attributed to the first message of the lease.
-    heads = {delivery.place: delivery for delivery in reversed(deliveries)}
+    heads = {delivery.lease_key: delivery for delivery in reversed(deliveries)}
     if len(heads) > 1:
         record("handlers.mixed_batch")
         if any(head.payload["fault"] for head in heads.values()):

@@ -8,7 +8,7 @@ import uuid
 import pytest
 
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.keys import ShardKeys, shard_prefix
+from groupqueue.core.keys import shard_prefix
 from groupqueue.exceptions import ConfigurationError
 from tests.table_rows import row
 
@@ -42,15 +42,8 @@ def test_ids_are_unique_across_threads():
     assert len(set(ids)) == 16_000
 
 
-def test_shard_keys_share_hash_tag():
-    keys = ShardKeys(shard_prefix("orders", 2))
-
-    assert keys.prefix == "gq:{orders:2}"
-    assert keys.fifo("a:b") == "gq:{orders:2}:q:a:b"
-    assert keys.lock("a") == "gq:{orders:2}:lock:a"
-    assert keys.ready(3) == "gq:{orders:2}:ready:3"
-    assert keys.worker("w") == "gq:{orders:2}:worker:w"
-    assert keys.named("dead") == "gq:{orders:2}:dead"
+def test_shard_prefix_has_a_hash_tag():
+    assert shard_prefix("orders", 2) == "gq:{orders:2}"
 
 
 def test_invalid_queue_name_is_rejected():

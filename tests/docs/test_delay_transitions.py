@@ -11,8 +11,8 @@ import redis
 from groupqueue import RedisTransport
 from groupqueue.core import calls
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.keys import ShardKeys
 from groupqueue.core.messages import Envelope, EnvelopeOptions
+from support.keys import ShardKeys
 from tests.docs.transitions import TIME_PASSES, Transitions, get_transitions
 
 GROUP, SOON = "order-17", "+60000"

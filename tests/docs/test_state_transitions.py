@@ -13,11 +13,11 @@ import redis
 from groupqueue import RedisTransport
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.keys import ShardKeys
 from groupqueue.core.messages import Lease
 from groupqueue.core.settlements import Outcome
 from groupqueue.exceptions import StaleLease
 from groupqueue.transport import scripts
+from support.keys import ShardKeys
 from tests.docs.transitions import PAGE, TIME_PASSES, Transitions, get_transitions
 from tests.markdown import coded, rows
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from groupqueue.core.calls import Settlement
-from groupqueue.core.keys import ShardKeys
 from groupqueue.core.operations.integrity import FAULT_KINDS
+from support.keys import ShardKeys
 from support.servers import free_port
 from tests.management.conftest import QueueHelper, dump_keys, run_cli, type_input
 from tests.markdown import DOCS, coded, rows

@@ -17,7 +17,6 @@ from typing import Any
 import pytest
 import redis
 
-from groupqueue.core.keys import ShardKeys
 from proof.checker import Verdict
 from proof.event_log import Recorder, read_records
 from proof.script_tracing import tracing
@@ -28,6 +27,7 @@ from proof.soak.processes import REPOSITORY
 from proof.soak.run import MUST_BE_ZERO, Outcome, split_into_phases
 from proof.soak.system import System
 from proof.soak.workload import HANDLER_FAULTS, generate_calls
+from support.keys import ShardKeys
 from support.servers import wait_until
 
 HANDLER_FAULT_NAMES = tuple(f"handler_{fault.name}" for fault in HANDLER_FAULTS)

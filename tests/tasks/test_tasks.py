@@ -16,11 +16,12 @@ import redis
 from django.db import transaction
 
 from groupqueue import Outgoing, get_queue, publish, publish_many
-from groupqueue.core.keys import ShardKeys, shard_prefix
+from groupqueue.core.keys import shard_prefix
 from groupqueue.exceptions import UnknownQueue, UnknownTask
 from groupqueue.tasks import DummyBackend, GroupQueueBackend, compat, task
 from groupqueue.tasks.compat import InvalidTask, TaskResultDoesNotExist, task_backends
 from groupqueue.testing import arun_until_empty, capture_published, run_until_empty
+from support.keys import ShardKeys
 from tests.shards.conftest import group_in_shard, reshard
 from tests.table_rows import row
 from tests.tasks import shop

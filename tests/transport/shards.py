@@ -20,11 +20,11 @@ from redis.retry import Retry
 from groupqueue.core import calls
 from groupqueue.core.calls import FetchResult, ScriptCall, Settlement
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.keys import ShardKeys
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.transport import scripts
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.redis import RedisTransport
+from support.keys import ShardKeys
 
 T = TypeVar("T")
 

@@ -18,9 +18,10 @@ import redis
 
 from groupqueue import Outgoing, publish, publish_many
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot
-from groupqueue.core.keys import ShardKeys, shard_prefix
+from groupqueue.core.keys import shard_prefix
 from groupqueue.queues import get_queue
 from groupqueue.transport.connections import get_transport
+from support.keys import ShardKeys
 from support.servers import ALL, guardian
 from tests import settings as suite
 from tests.worker.fork_server import WarmProcess

@@ -11,7 +11,6 @@ import redis
 
 from groupqueue import conf
 from groupqueue.core.calls.worker import SCHEMA_VERSION
-from groupqueue.core.keys import ShardKeys
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.diagnostics import preflight
 from groupqueue.transport.diagnostics.preflight import Finding
@@ -169,7 +168,7 @@ def _check_split_protection(client: redis.Redis, *, is_durable: bool) -> Finding
 
 
 def _check_schema(client: redis.Redis, prefix: str) -> Finding | None:
-    meta = ShardKeys(prefix).named("meta")
+    meta = f"{prefix}:meta"
     if client.type(meta) != b"hash":
         return None  # No worker has run yet. A wrong type is reported by the integrity check.
     field: Any = client.hget(meta, "schema")  # Always bytes: decode_responses is off.

@@ -6,8 +6,9 @@ import pytest
 
 from groupqueue import get_queue
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
-from groupqueue.core.keys import ShardKeys, shard_prefix
+from groupqueue.core.keys import shard_prefix
 from groupqueue.core.messages import split_element
+from support.keys import ShardKeys
 from tests.worker.harness import WorkerHarness
 from tests.worker.traces import Trace
 
