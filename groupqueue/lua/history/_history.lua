@@ -151,11 +151,10 @@ local function record_removed(shard, group, elements, outcome)
   local attempts = redis.call("HGET", shard.prefix .. ":attempts", group) or "0"
   local entries, start = {}, "\253" .. (get_parent_group(group) or group)
   for index, element in ipairs(elements) do
-    -- Only the default codec is known to start with the topic rather than with user data.
     local id = string.sub(element, 1, ID_LENGTH)
+    -- Only the default codec is known to start with the topic rather than with user data.
     local topic = history.is_json and string.match(string.sub(element, BODY_START, 1100), '^%["([^"\\]*)"') or ""
-    entries[index] =
-      table.concat({ start, id, outcome, index == 1 and attempts or "0", "", topic }, "\254")
+    entries[index] = table.concat({ start, id, outcome, index == 1 and attempts or "0", "", topic }, "\254")
   end
   append_history(shard, history, table.concat(entries), #entries, "")
   trim_history(shard, history)
