@@ -19,10 +19,11 @@ from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 
 from groupqueue import conf
+from groupqueue.actions.statistics import serialize_stats
 from groupqueue.common.trace_suppression import suppress_tracing
 from groupqueue.core import json_output
+from groupqueue.core.inspection.partial_reads import describe_skipped, skipped_to_dict
 from groupqueue.exceptions import GroupQueueError
-from groupqueue.management.subcommands.stats import stats as get_stats
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.queues import Queue, get_queue
 
@@ -134,9 +135,11 @@ def _query_outbox(queue: str) -> _OutboxQuery:
 def _serialize_queue(queue: Queue) -> dict[str, Any]:
     view = queue.partial()
     trend = json_output.to_dict(view.trend())
-    result = get_stats(view, {})
-    # Monitors that only look for "error" must still notice an unavailable shard.
-    return result.document | {"trend": trend} | ({"error": result.error} if view.skipped else {})
+    document = serialize_stats(view, view.snapshot(limit=1), get_backlog(queue.name))
+    document |= {"exceeded": [], "trend": trend}
+    if view.skipped:  # Monitors that only look for "error" must notice an unavailable shard.
+        document |= skipped_to_dict(view.skipped) | {"error": describe_skipped(view.skipped)}
+    return document
 
 
 def _read_all_queues(read: Callable[[Queue], T]) -> dict[str, T | GroupQueueError]:

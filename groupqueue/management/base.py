@@ -12,8 +12,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from groupqueue.actions.base import ActionContext, ActionResult
-from groupqueue.core.inspection.partial_reads import SkippedShards
-from groupqueue.core.text_formatting import printable
+from groupqueue.core.inspection.partial_reads import describe_skipped, skipped_to_dict
 from groupqueue.queues import Queue
 
 Options = dict[str, Any]
@@ -70,20 +69,13 @@ def allow_partial(read: Handler) -> Handler:
         warning = describe_skipped(view.skipped)
         return replace(
             result,
-            document=result.document
-            | {"partial": True, "unavailable_shards": sorted(view.skipped)},
+            document=result.document | skipped_to_dict(view.skipped),
             text=f"{warning}\n\n{result.text}",
             error="; ".join(filter(None, (warning, result.error))),
             exit_code=EXIT_UNAVAILABLE,
         )
 
     return wrapper
-
-
-def describe_skipped(skipped: SkippedShards) -> str:
-    """Return a line that lists the unavailable shards and the error from the first of them."""
-    numbers = ", ".join(map(str, sorted(skipped)))
-    return printable(f"partial result; unavailable shards: {numbers} ({skipped[min(skipped)]})")
 
 
 def action_handler(run: Callable[[ActionContext, Options], ActionResult]) -> Handler:

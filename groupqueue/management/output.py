@@ -102,7 +102,8 @@ def payload_excerpt(data: Mapping[str, Any]) -> str:
 
 def pluralize(count: int, noun: str) -> str:
     """Format a count with a regular noun, such as "1 group" or "1,500 groups"."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+    suffix = "es" if noun.endswith("s") else "s"
+    return f"{count:,} {noun}{'' if count == 1 else suffix}"
 
 
 def relative_time(then: datetime.datetime | None, now: datetime.datetime) -> str:

@@ -18,11 +18,11 @@ from groupqueue.core.settlements import Settlement
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import get_handler
 from groupqueue.transport.redis import RedisTransport
+from groupqueue.worker.background_threads import ShardThreads
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import FINISHED, HeldLease, Source
 from groupqueue.worker.logs import OutageLogger, describe_shard
 from groupqueue.worker.message_history import encode_history
-from groupqueue.worker.shard_threads import ShardThreads
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -46,11 +46,11 @@ class LeaseRenewer(ServiceThread):
         *,
         outages: Mapping[tuple[str, int], OutageLogger],
         send_signal: Callable[..., None],
-        send_heartbeat_if_due: Callable[[], None],
+        on_tick: Callable[[], None],
     ) -> None:
         """Initialise the renewer.
 
-        `send_heartbeat_if_due` is called between renewals, at least once a second.
+        `on_tick` is called between renewals, at least once a second.
         """
         super().__init__("groupqueue-lease-renewer")
         self._table = table
@@ -58,7 +58,7 @@ class LeaseRenewer(ServiceThread):
         self._tick_seconds = max(min_visibility_seconds / 6, MIN_TICK_SECONDS)
         self._outages = outages
         self._send_signal = send_signal
-        self._send_heartbeat_if_due = send_heartbeat_if_due
+        self._on_tick = on_tick
         self._renewals = ShardThreads("renewal")
         self._stopped = threading.Event()
 
@@ -73,7 +73,7 @@ class LeaseRenewer(ServiceThread):
             try:
                 with suppress_tracing():  # `worker_started` may have loaded an SDK meanwhile.
                     self._renew_due()
-                    self._send_heartbeat_if_due()
+                    self._on_tick()
             except Exception:
                 # Keep running, because the other leases still need to be renewed.
                 log.exception(

@@ -53,11 +53,13 @@ from groupqueue.worker.leases import RUNNING, Source
 from groupqueue.worker.logs import OutageLoggers, configure_logging, log_interrupted
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import get_stop_signals, install_signal_handler
-from groupqueue.worker.recycling import RecyclingLimits
+from groupqueue.worker.process_limits import RecyclingLimits
 from groupqueue.worker.services.bulk_jobs import BulkJobService
-from groupqueue.worker.services.django_signal_sender import SignalThread
 from groupqueue.worker.services.health_reporter import LivenessReporter
 from groupqueue.worker.services.heartbeats import HeartbeatSender
+from groupqueue.worker.services.maintenance import Maintenance
+from groupqueue.worker.services.periodic_scheduler import Scheduler
+from groupqueue.worker.services.signal_thread import SignalThread
 from groupqueue.worker.watchdog import Watchdog
 
 if TYPE_CHECKING:
@@ -141,6 +143,10 @@ class WorkerProcess:
             on_loop_ended=self._on_loop_ended,
         )
         self._bulk_jobs = BulkJobService(self.worker_id)
+        self._schedulers = {
+            name: Scheduler(name, transport, send_signal=self._signal_thread.send_signal)
+            for name, transport in self._transports.items()
+        }
         self._heartbeats = HeartbeatSender(
             self.worker_id,
             self._transports,
@@ -150,7 +156,7 @@ class WorkerProcess:
             metrics={source.queue.name: source.metrics for source in sources},
             on_unknown_schema=self._on_unknown_schema,
             on_wrong_shards=self._on_wrong_shards,
-            start_job=self._bulk_jobs.start,
+            maintenance=Maintenance(self._transports, self._bulk_jobs.start),
             send_signal=self._signal_thread.send_signal,
             report=self._report,
         )
@@ -160,7 +166,7 @@ class WorkerProcess:
             min(source.visibility_seconds for source in sources),
             outages=outages,
             send_signal=self._signal_thread.send_signal,
-            send_heartbeat_if_due=self._heartbeats.send_heartbeat_if_due,
+            on_tick=self._run_periodic_work,
         )
         self._watchdog = Watchdog(
             self._table,
@@ -216,7 +222,7 @@ class WorkerProcess:
         if self._options.max_messages_per_child or self._options.max_memory_per_child:
             self._recycling = RecyclingLimits(self._options, self._table, self._report)
         if self._options.burst or self._recycling:
-            self._heartbeats.tick()  # The process may end before the lease renewer does this.
+            self._publish_periodic(wait=True)  # The process may end before the renewer does this.
         WindowSweeper(self._options).start()
         dispatcher_thread = ServiceThread(
             "groupqueue-dispatcher", self._run_dispatcher, activity=self._dispatcher
@@ -239,6 +245,14 @@ class WorkerProcess:
             # Python waits for any non-daemon threads that handlers have started, possibly forever.
             self._force_exit_after(self._options.shutdown_timeout)
         return self._exit_code
+
+    def _run_periodic_work(self) -> None:
+        self._heartbeats.send_heartbeat_if_due()
+        self._publish_periodic(wait=False)
+
+    def _publish_periodic(self, *, wait: bool) -> None:
+        for scheduler in list(self._schedulers.values()):
+            scheduler.publish_due(wait=wait)
 
     def _hand_over_background_work(self) -> None:
         """Wait for the bulk jobs and the outbox relay to stop, so that their work isn't repeated.
@@ -467,7 +481,7 @@ class WorkerProcess:
             else:
                 self.drain({"drain": "asked to", "recycle": RECYCLING}.get(command, command))
 
-    def _on_unknown_schema(self, schema: int | str) -> None:
+    def _on_unknown_schema(self, queue: str, schema: int | str) -> None:
         """Stop the worker because the queue's schema version is not supported."""
         log.error(
             "The queue's data has schema version %r, but this worker supports schema version %s;"
@@ -479,13 +493,15 @@ class WorkerProcess:
         )
         self._exit_code = EXIT_CONFIGURATION
         self._dispatcher.stop("newer schema")
+        self._schedulers.pop(queue, None)
 
-    def _on_wrong_shards(self, error: WrongShards) -> None:
+    def _on_wrong_shards(self, queue: str, error: WrongShards) -> None:
         """Stop the worker because the queue's shard count differs from the settings."""
         if self._exit_code != EXIT_CONFIGURATION:
             log.error("%s", error, extra={"action": "wrong_shards"})
         self._exit_code = EXIT_CONFIGURATION
         self._dispatcher.stop("wrong number of shards")
+        self._schedulers.pop(queue, None)
 
     def _describe(self) -> dict[str, str | int]:
         return {

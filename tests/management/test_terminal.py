@@ -17,9 +17,9 @@ from groupqueue.common.time_formats import format_duration
 from groupqueue.core import calls
 from groupqueue.management.base import Output
 from groupqueue.management.commands.group_queues import SUBCOMMANDS, Command
+from groupqueue.management.commands.run_group_workers import format_banner
 from groupqueue.management.output import printable, table
 from groupqueue.worker.options import WorkerOptions
-from groupqueue.worker.supervisor.startup_checks import format_banner
 from tests.management.conftest import QueueHelper, dump_keys, run_cli, type_input
 
 HOSTILE = "evil\x1b[2J\x1b]0;title\x07\x9b31m\r\nall  0\u202e\u2066\u200b\u2028\x00\x08\x7f"

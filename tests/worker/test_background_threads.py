@@ -16,10 +16,9 @@ from groupqueue.common.service_threads import (
     mark_idle,
     mark_progress,
 )
-from groupqueue.worker.background_threads import ThreadGroup
+from groupqueue.worker.background_threads import ShardThreads, ThreadGroup
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.services import bulk_jobs
-from groupqueue.worker.shard_threads import ShardThreads
 from groupqueue.worker.supervisor import lease_reaper
 from groupqueue.worker.supervisor.process_slot import ProcessSlot
 from tests.worker.harness import WorkerHarness

@@ -6,6 +6,7 @@ from typing import TypeVar
 
 from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.shard_router import ShardOperation, Shards
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import ServerUnavailable
 
 T = TypeVar("T")
@@ -66,3 +67,14 @@ def run_unless_resharding(
         shards.check_not_resharding(description)
         skipped.update(failed)
     return results
+
+
+def describe_skipped(skipped: SkippedShards) -> str:
+    """Return a line that lists the unavailable shards and the error from the first of them."""
+    numbers = ", ".join(map(str, sorted(skipped)))
+    return printable(f"partial result; unavailable shards: {numbers} ({skipped[min(skipped)]})")
+
+
+def skipped_to_dict(skipped: SkippedShards) -> dict[str, object]:
+    """Return the JSON fields that mark a result as partial."""
+    return {"partial": True, "unavailable_shards": sorted(skipped)}

@@ -21,7 +21,7 @@ from groupqueue.core.text_formatting import printable
 # A report has this much room for calls, and as much again for stacks.
 MAX_REPORT_BYTES = 64 * 1024
 MAX_GROUP_BYTES_PER_CALL = 4 * 1024
-MAX_BYTES_READ = 512 * 1024
+MAX_BYTES_READ = 256 * 1024
 # The middle of a deeper stack is omitted. The handler is at one end, and the wait at the other.
 OUTER_FRAMES, INNER_FRAMES = 15, 35
 STACK_AFTER_SECONDS = 60.0

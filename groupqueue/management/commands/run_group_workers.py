@@ -6,29 +6,36 @@ import argparse
 import math
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NoReturn
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser, OutputWrapper
 
-from groupqueue import conf, handlers
+from groupqueue import __version__, conf, handlers
 from groupqueue.core.calls.worker import MAX_BATCH
+from groupqueue.core.keys import shard_prefix
+from groupqueue.core.text_formatting import printable
 from groupqueue.core.validators import MAX_SECONDS
 from groupqueue.exceptions import GroupQueueError
+from groupqueue.handlers import Handler
 from groupqueue.management import arguments
-from groupqueue.management.output import escape_output, escaped_errors, redirect_to_devnull
+from groupqueue.management.output import (
+    escape_output,
+    escaped_errors,
+    pluralize,
+    redirect_to_devnull,
+)
+from groupqueue.transport.connections import location
 from groupqueue.worker import child
 from groupqueue.worker.logs import configure_logging
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import handle_signals, handle_signals_until_exit
 from groupqueue.worker.supervisor import autoreload, probes
-from groupqueue.worker.supervisor.main import Supervisor
+from groupqueue.worker.supervisor.main import Summary, Supervisor
 from groupqueue.worker.supervisor.original_command_line import EntryPoint, find_entry_point
 from groupqueue.worker.supervisor.startup_checks import (
     UnsafeServer,
     check_servers,
-    format_banner,
-    format_summary,
 )
 
 UNSAFE_SERVER_HINT = "use --unsafe-server to start anyway, at the risk of losing messages"
@@ -249,6 +256,48 @@ def _build_options(values: dict[str, Any]) -> WorkerOptions:
     for queue in queues:
         ClaimShares(options, conf.get_config(queue))
     return options
+
+
+def format_banner(options: WorkerOptions, registered: Mapping[str, Handler[Any]]) -> str:
+    """Return the text that the worker prints at startup."""
+    lines = [
+        f"groupqueue {__version__}: {pluralize(options.processes, 'process')}, "
+        f"each handling {pluralize(options.concurrency, 'message')} at once"
+    ]
+    for queue in options.queues:
+        config = conf.get_config(queue)
+        seconds = options.visibility_for(config)
+        # The prefix identifies the project when several share a database.
+        keys = "" if config.prefix == shard_prefix(queue) else f" under {config.prefix}"
+        if (shards := config.shards.layout.in_use) > 1:
+            keys += f", {shards} shards"
+        lines.append(
+            f"  queue    {queue} at {location(queue)}{keys}, visibility timeout {seconds:g} s"
+        )
+    if options.http:
+        lines.append(f"  http     /healthz, /readyz and /metrics at {options.http}")
+    lines += [
+        f"  handler  {topic}: {handler.where}" for topic, handler in sorted(registered.items())
+    ]
+    if not registered:
+        lines.append("  no handlers: no installed app has a handlers.py or tasks.py with @handler")
+    second = "Ctrl-C" if options.ignore_repeated_sigterm else "signal"
+    lines.append(f"  stop with Ctrl-C or SIGTERM; a second {second} forces an immediate exit")
+    return "\n".join(map(printable, lines))
+
+
+def format_summary(summary: Summary) -> str:
+    """Return the line that the worker prints on exit."""
+    rate = summary.processed / summary.seconds if summary.seconds else 0.0
+    line = (
+        f"groupqueue: {summary.processed} processed, {summary.failed} failed, "
+        f"{pluralize(summary.restarts, 'restart')} in {summary.seconds:.1f} s "
+        f"({rate:.0f}/s)"
+    )
+    if summary.unreported:
+        died = pluralize(summary.unreported, "process")
+        line += f"; these totals exclude {died} that died"
+    return line
 
 
 def _address(text: str) -> str:

@@ -11,6 +11,7 @@ from django.core.management.base import CommandParser
 from groupqueue.actions.base import ActionResult
 from groupqueue.actions.problems import Problem, find_problems
 from groupqueue.core import json_output
+from groupqueue.core.inspection.partial_reads import describe_skipped
 from groupqueue.core.operations.integrity import Fault, IntegrityReport, Level
 from groupqueue.core.shard_router import Shards
 from groupqueue.core.text_formatting import printable
@@ -21,7 +22,6 @@ from groupqueue.management.base import (
     EXIT_UNAVAILABLE,
     Options,
     Output,
-    describe_skipped,
     get_action_context,
 )
 from groupqueue.outbox.backlog import get_backlog

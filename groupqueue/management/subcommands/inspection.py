@@ -8,6 +8,7 @@ from typing import get_args
 from django.core.management.base import CommandError, CommandParser
 
 from groupqueue.actions.inactive_messages import find_related
+from groupqueue.actions.statistics import get_effective_rates
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.core import json_output
 from groupqueue.core.inspection.dead_letters import DeadLetter
@@ -26,17 +27,15 @@ from groupqueue.management.base import (
     Subcommand,
     allow_partial,
 )
-from groupqueue.management.group_tables import group_table
-from groupqueue.management.inactive_message_tables import MAX_LOOKUP_CALLS, format_related
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.management.subcommands.audit_log import LOG
 from groupqueue.management.subcommands.bulk_jobs import JOBS
 from groupqueue.management.subcommands.message_history import HISTORY
 from groupqueue.management.subcommands.outbox import OUTBOX
 from groupqueue.management.subcommands.search import ERRORS, FIND
-from groupqueue.management.subcommands.stats import STATS, get_effective_rates, status_lines
-from groupqueue.management.subcommands.topics import TOPICS
+from groupqueue.management.subcommands.stats import STATS, TOPICS, status_lines
 from groupqueue.management.subcommands.workers import WORKERS
+from groupqueue.management.tables import MAX_LOOKUP_CALLS, format_related, group_table
 from groupqueue.queues import Queue
 from groupqueue.queues.base import MAX_PAGE_SIZE
 

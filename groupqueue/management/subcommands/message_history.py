@@ -8,8 +8,8 @@ from groupqueue import conf
 from groupqueue.core import json_output
 from groupqueue.management import arguments
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand
-from groupqueue.management.inactive_message_tables import format_history
 from groupqueue.management.output import identifier
+from groupqueue.management.tables import format_history
 from groupqueue.queues import Queue
 
 

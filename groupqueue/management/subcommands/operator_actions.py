@@ -18,10 +18,9 @@ from groupqueue.management.base import Options, Subcommand, action_handler
 from groupqueue.management.output import excerpt, identifier, pluralize
 from groupqueue.management.subcommands.bulk_jobs import STOP_JOB
 from groupqueue.management.subcommands.edit_payload import EDIT
-from groupqueue.management.subcommands.outbox import OUTBOX_DELETE, OUTBOX_RETRY
+from groupqueue.management.subcommands.outbox import OUTBOX_DELETE, OUTBOX_RETRY, RELAY
 from groupqueue.management.subcommands.periodic import SCHEDULE
 from groupqueue.management.subcommands.publish.command import PUBLISH
-from groupqueue.management.subcommands.relay import RELAY
 from groupqueue.management.subcommands.reshard import RESHARD
 from groupqueue.queues import Queue
 

@@ -1,18 +1,29 @@
-"""Subcommands that list, retry and delete outbox rows."""
+"""Subcommands that list, send, retry and delete outbox rows."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
-from django.core.management.base import CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from groupqueue.actions import outbox
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
 from groupqueue.management import arguments, output
-from groupqueue.management.base import Options, Output, Subcommand, action_handler
+from groupqueue.management.base import (
+    EXIT_NOT_DONE,
+    EXIT_UNAVAILABLE,
+    Options,
+    Output,
+    Subcommand,
+    action_handler,
+    get_action_context,
+    render_result,
+)
 from groupqueue.management.output import excerpt, identifier, pluralize
+from groupqueue.outbox.backlog import Backlog
 from groupqueue.outbox.listing import STATES, OutboxRow, list_rows
 from groupqueue.outbox.row_details import explain_rows, read_contents
 from groupqueue.payloads.visibility import get_visible_data
@@ -101,4 +112,35 @@ OUTBOX_DELETE = Subcommand(
     handle=action_handler(lambda context, options: outbox.delete(context, options["ids"])),
     add_arguments=_add_ids,
     get_prompt=_delete_prompt,
+)
+
+
+def relay(queue: Queue, options: Options) -> Output:
+    """Send pending outbox messages, and optionally retry or delete rejected ones."""
+    result = outbox.relay(
+        get_action_context(queue, "relay", options["comment"]), options["rejected"]
+    )
+    if not result.succeeded:
+        raise CommandError(result.text, returncode=EXIT_UNAVAILABLE)
+    rendered = render_result(result)
+    if remaining := Backlog(**result.data["outbox"]).text:
+        document = rendered.document | {"done": False}
+        return replace(rendered, document=document, error=remaining, exit_code=EXIT_NOT_DONE)
+    return rendered
+
+
+def _add_relay_arguments(parser: CommandParser) -> None:
+    parser.add_argument(
+        "--rejected",
+        choices=("retry", "drop"),
+        help='What to do with messages that the queue rejected: "retry" retries them and "drop"'
+        " deletes them.",
+    )
+
+
+RELAY = Subcommand(
+    name="relay",
+    help="Send pending outbox messages without a worker.",
+    handle=relay,
+    add_arguments=_add_relay_arguments,
 )

@@ -17,9 +17,8 @@ from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.text_formatting import printable
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
-from groupqueue.management.group_tables import group_table
-from groupqueue.management.inactive_message_tables import MAX_LOOKUP_CALLS, format_related
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
+from groupqueue.management.tables import MAX_LOOKUP_CALLS, format_related, group_table
 from groupqueue.queues import Queue
 
 _MESSAGE_COLUMNS = ("message", "group", "state", "position")

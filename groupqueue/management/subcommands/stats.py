@@ -1,4 +1,4 @@
-"""The `stats` subcommand, which reports queue statistics and checks them against limits."""
+"""The `stats` and `topics` subcommands, which summarise a queue and check it against limits."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from groupqueue.actions import problems
+from groupqueue.actions.statistics import serialize_stats
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
 from groupqueue.core import json_output
@@ -26,13 +27,8 @@ _TIER_COLUMNS = ("tier", "groups", "due", "leased", "parked", "held", "messages"
 def stats(queue: Queue, options: Options) -> Output:
     """Count groups, messages and workers. Fail if a --max-* limit is exceeded."""
     snapshot = queue.snapshot(limit=1)
-    document = json_output.snapshot_to_dict(snapshot) | get_effective_rates(queue, snapshot)
-    layout = queue.shards.layout
-    if layout.phase:
-        document["resharding"] = {"from": layout.former, "to": layout.shards, "phase": layout.phase}
     backlog = get_backlog(queue.name)
-    if backlog is not None:
-        document["outbox"] = backlog._asdict() | {"kept": backlog.kept}
+    document = serialize_stats(queue, snapshot, backlog)
     exceeded = _get_exceeded_limits(document, options)
     problem = "; ".join(
         f"{entry['name']} is {round(entry['found'], 1):,}, above the limit of {entry['limit']:,}"
@@ -46,13 +42,19 @@ def stats(queue: Queue, options: Options) -> Output:
     )
 
 
-def get_effective_rates(queue: Queue, snapshot: Snapshot) -> dict[str, str]:
-    """Return the queue's rate limit and the default rate limit for its groups."""
-    configured = get_config(queue.name).rates
-    return {
-        "rate": snapshot.rate or (configured.queue.text if configured.queue else ""),
-        "group_rate": configured.group.text if configured.group else "",
-    }
+@allow_partial
+def topics(queue: Queue, _: Options) -> Output:
+    """List topics and tasks by their estimated backlog."""
+    backlog = queue.backlog_by_topic()
+    rows = [(identifier(item.name) or EMPTY_VALUE, item.messages) for item in backlog]
+    note = "\nthe counts are estimated from a sample; rare topics may be missing" if rows else ""
+    return Output(
+        document={"is_estimate": True, "topics": list(map(json_output.to_dict, backlog))},
+        text=output.table(("topic", "messages"), rows, empty="no messages") + note,
+    )
+
+
+TOPICS = Subcommand(name="topics", help="Estimate the backlog of each topic.", handle=topics)
 
 
 def status_lines(snapshot: Snapshot, document: dict[str, Any]) -> list[str]:

@@ -17,11 +17,11 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import Handler, registered
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
+from groupqueue.worker.background_threads import ShardThreads
 from groupqueue.worker.execution.preparation import is_within_window
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import HeldLease
 from groupqueue.worker.options import WorkerOptions
-from groupqueue.worker.shard_threads import ShardThreads
 
 log = logging.getLogger("groupqueue.worker")
 

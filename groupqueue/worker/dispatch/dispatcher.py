@@ -14,19 +14,22 @@ from queue import Empty, SimpleQueue
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import exhausts_on_first_crash
-from groupqueue.worker.dispatch.fetcher import Fetcher
 from groupqueue.worker.dispatch.handler_pool import HandlerPool
 from groupqueue.worker.dispatch.planner import Planner
 from groupqueue.worker.dispatch.prefetch import Prefetch
-from groupqueue.worker.dispatch.shard_client import PendingFetch, ShardClient
-from groupqueue.worker.dispatch.shard_rotation import ShardRotation
-from groupqueue.worker.dispatch.wakeup import ERROR_DELAY_SECONDS, WakeupListener
-from groupqueue.worker.execution.thread_state import activate_startup_state
+from groupqueue.worker.dispatch.shard_client import (
+    ERROR_DELAY_SECONDS,
+    PendingFetch,
+    ShardClient,
+    WakeupListener,
+)
+from groupqueue.worker.dispatch.shard_rotation import Fetcher, ShardRotation
+from groupqueue.worker.execution.context_variables import activate_startup_state
 from groupqueue.worker.exit_codes import RECYCLING
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import Source
 from groupqueue.worker.options import WorkerOptions
-from groupqueue.worker.recycling import RecyclingLimits
+from groupqueue.worker.process_limits import RecyclingLimits
 
 # How long sending a fetch, or reading its reply, may be postponed while handlers have enough work.
 MAX_FETCH_DELAY_SECONDS = 0.01

@@ -1,8 +1,5 @@
 """Send heartbeats with a worker's status, running messages and metrics.
 
-Each heartbeat also checks for lost data, and trims dead letters according to DEAD_RETENTION.
-Periodic messages are published between heartbeats.
-
 Shard 0 and any shard where the worker holds leases get every heartbeat. The other shards get
 heartbeats in round-robin order; see `worker.dispatch.shard_assignment`.
 """
@@ -10,46 +7,36 @@ heartbeats in round-robin order; see `worker.dispatch.shard_assignment`.
 from __future__ import annotations
 
 import contextlib
-import logging
-import math
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
-from groupqueue.common.time_formats import format_duration
-from groupqueue.conf.schema import Retention
 from groupqueue.core import calls
 from groupqueue.core.display_names import to_label
 from groupqueue.core.inspection.running_calls import MAX_RUNNING_IN_STATUS
 from groupqueue.core.inspection.snapshot import encode_running
-from groupqueue.core.inspection.snoozes import decode_snoozes
 from groupqueue.core.topic_statistics import encode_stats
-from groupqueue.core.validators import to_milliseconds
 from groupqueue.exceptions import GroupQueueError, WrongShards
-from groupqueue.handlers import registered
 from groupqueue.transport.redis import RedisTransport
+from groupqueue.worker.background_threads import ShardThreads
 from groupqueue.worker.handler_metrics import HandlerMetrics
-from groupqueue.worker.logs import OutageLogger, describe_shard
+from groupqueue.worker.logs import OutageLogger
 from groupqueue.worker.services.call_reports import build_report
 from groupqueue.worker.services.data_loss import DataLossMonitor
-from groupqueue.worker.services.periodic_scheduler import Scheduler
-from groupqueue.worker.shard_threads import ShardThreads
+from groupqueue.worker.services.maintenance import Maintenance
 
 if TYPE_CHECKING:
     from groupqueue.worker.dispatch.dispatcher import Dispatcher
 
-log = logging.getLogger("groupqueue.worker")
 
 HEARTBEAT_SECONDS = 5.0
 # A worker is removed from the registry after twelve missed heartbeats.
 REGISTRY_TTL_MS = 60_000
-# Each trim deletes about 500 dead letters. The limit keeps it from delaying lease renewals.
-MAX_TRIMS_PER_HEARTBEAT = 10
 
 
 class HeartbeatSender:
-    """Keeps this worker registered with each queue, and processes the heartbeat replies.
+    """Keeps this worker registered with each queue.
 
     Runs in the lease renewer's thread and shares its connections.
     """
@@ -63,9 +50,9 @@ class HeartbeatSender:
         dispatcher: Dispatcher,
         describe: Callable[[], dict[str, str | int]],
         metrics: Mapping[str, HandlerMetrics],
-        on_unknown_schema: Callable[[int | str], None],
-        on_wrong_shards: Callable[[WrongShards], None],
-        start_job: Callable[[str, str], None],
+        on_unknown_schema: Callable[[str, int | str], None],
+        on_wrong_shards: Callable[[str, WrongShards], None],
+        maintenance: Maintenance,
         send_signal: Callable[..., None],
         report: Callable[[dict[str, object]], None],
     ) -> None:
@@ -79,14 +66,9 @@ class HeartbeatSender:
         self._on_wrong_shards = on_wrong_shards
         self._metrics = metrics
         self._on_unknown_schema = on_unknown_schema
-        self._start_job = start_job
-        self._schedulers = {
-            name: Scheduler(name, transport, send_signal=send_signal)
-            for name, transport in transports.items()
-        }
+        self._maintenance = maintenance
         self._report = report
         self._data_loss = DataLossMonitor(send_signal)
-        self._clock_rollbacks_ms: dict[tuple[str, int], int] = {}
         self._threads = ShardThreads("heartbeat")
         self._shard_counts = dict.fromkeys(transports, 0)
         """The number of active shards of each queue at the last heartbeat."""
@@ -104,12 +86,6 @@ class HeartbeatSender:
         )
         if has_changed or time.monotonic() >= self._next_heartbeat_at:
             self._send_heartbeats()
-        self.tick(wait=False)
-
-    def tick(self, *, wait: bool = True) -> None:
-        """Publish the periodic messages that are due. Thread-safe."""
-        for scheduler in list(self._schedulers.values()):
-            scheduler.publish_due(wait=wait)
 
     def register(self) -> None:
         """Send the first heartbeats and wait for the replies."""
@@ -143,13 +119,12 @@ class HeartbeatSender:
         transport, shards = self._transports[name], self._dispatcher.rotations[name].config.shards
         if shard >= shards.layout.in_use:
             return
+        loop = self._dispatcher.pool.loop
         heartbeat = partial(
             calls.worker.heartbeat,
             worker_id=self._worker_id,
             fields=self._fields(name, shard),
-            report=calls.worker.NO_REPORT
-            if shard
-            else build_report(self._table, self._dispatcher.pool.loop, name),
+            report=calls.worker.NO_REPORT if shard else build_report(self._table, loop, name),
             kept_ms=REGISTRY_TTL_MS,
             evidence=self._data_loss.get_evidence(name, shard),
         )
@@ -159,10 +134,9 @@ class HeartbeatSender:
             if not shard:
                 self._send_metrics(name, transport)
             if reply.unhandled:
-                self._adopt(transport, shards.prefix(shard))
+                self._maintenance.adopt(transport, shards.prefix(shard))
         except WrongShards as error:
-            self._on_wrong_shards(error)
-            self._schedulers.pop(name, None)
+            self._on_wrong_shards(name, error)
             if len(self._table):  # A draining worker must not appear dead.
                 with contextlib.suppress(GroupQueueError):
                     reply = transport.perform(heartbeat(shards.prefix(shard)))
@@ -194,35 +168,17 @@ class HeartbeatSender:
 
     def _process_reply(self, reply: calls.worker.Heartbeat, name: str, shard: int) -> None:
         rotation = self._dispatcher.rotations[name]
-        self._check_clock(name, shard, reply.clock_rollback_ms)
-        if snoozes := decode_snoozes(reply.snoozes):
-            log.warning(
-                "Group %r in %s has been snoozing for %s (snoozing groups: %s)",
-                snoozes.longest_group,
-                describe_shard(name, shard),
-                format_duration(snoozes.longest_seconds),
-                snoozes.groups if snoozes.is_complete else f"at least {snoozes.groups}",
-                extra={
-                    "action": "group_snoozing",
-                    "queue": name,
-                    "group": snoozes.longest_group,
-                    "seconds": snoozes.longest_seconds,
-                },
-            )
+        self._maintenance.log_warnings(reply, name, shard)
         if isinstance(reply.schema, str) or reply.schema > calls.worker.SCHEMA_VERSION:
-            self._on_unknown_schema(reply.schema)
-            self._schedulers.pop(name, None)
+            self._on_unknown_schema(name, reply.schema)
             return
         if not shard:
-            for job_id in reply.jobs:
-                self._start_job(name, job_id)
             self._report_added_shards(name)
             for client in rotation.update_from_heartbeat(reply):
                 self._dispatcher.wake(client)
             if rotation.config.shards.layout.in_use != len(rotation.active):
                 self._dispatcher.wake()
-        if rotation.config.dead_retention != Retention():
-            self._trim(name, shard)
+        self._maintenance.run(reply, name, shard)
 
     def _report_added_shards(self, name: str) -> None:
         """Tell the supervisor about new shards, so it can expire leases on them after a crash."""
@@ -252,55 +208,3 @@ class HeartbeatSender:
             self._report({"work": (name, topic, encode_stats(stats))})
         for chunk in calls.common.chunked(metrics, calls.worker.MAX_TOPICS_PER_CALL):
             transport.perform(calls.worker.report(transport.prefix, chunk))
-
-    def _adopt(self, transport: RedisTransport, prefix: str) -> None:
-        """Unpark the groups that are waiting for a handler, if this worker has that handler."""
-        topics, cursor = list(registered()), ""
-        while topics and cursor != "0":
-            step = transport.perform(calls.worker.adopt(prefix, topics, cursor or "0"))
-            cursor = step.cursor
-
-    def _check_clock(self, name: str, shard: int, rollback_ms: int) -> None:
-        """Log one warning each time a server's clock moves backwards."""
-        if rollback_ms and rollback_ms != self._clock_rollbacks_ms.get((name, shard)):
-            log.warning(
-                "The server clock for %s moved backwards by %.0f seconds",
-                describe_shard(name, shard),
-                rollback_ms / 1000,
-                extra={
-                    "action": "clock_went_back",
-                    "queue": name,
-                    "shard": shard,
-                    "seconds": rollback_ms / 1000,
-                },
-            )
-        self._clock_rollbacks_ms[name, shard] = rollback_ms
-
-    def _trim(self, name: str, shard: int) -> None:
-        """Delete the dead letters that exceed DEAD_RETENTION, and log how many."""
-        config = self._dispatcher.rotations[name].config
-        retention, layout = config.dead_retention, config.shards.layout
-        # During resharding, allow each shard the larger of its old and new shares.
-        shard_count = min(layout.shards, layout.former) if layout.is_changing else layout.shards
-        max_count = retention.max_count
-        transport, age, trimmed = self._transports[name], retention.max_age_seconds, 0
-        call = calls.dead_letters.trim(
-            config.shards.prefix(shard),
-            max_age_ms=None if age is None else to_milliseconds(age, "age"),
-            max_count=None if max_count is None else math.ceil(max_count / shard_count),
-        )
-        fields = {"action": "dead_letters_trimmed", "queue": name, "shard": shard}
-        try:
-            for _ in range(MAX_TRIMS_PER_HEARTBEAT):
-                if not (deleted := transport.perform(call)):
-                    break
-                trimmed += deleted
-        except GroupQueueError as error:
-            log.warning("Could not trim dead letters: %s", error, extra=fields)
-        if trimmed:
-            log.warning(
-                "Deleted %s dead letters from %s to stay within the DEAD_RETENTION limits",
-                trimmed,
-                describe_shard(name, shard),
-                extra=fields | {"letters": trimmed},
-            )

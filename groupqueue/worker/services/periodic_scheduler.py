@@ -36,9 +36,9 @@ from groupqueue.periodic import (
 )
 from groupqueue.signals import published_signal_arguments
 from groupqueue.transport.redis import RedisTransport
+from groupqueue.worker.background_threads import ShardThreads
 from groupqueue.worker.execution.database_connections import clean_connections
 from groupqueue.worker.logs import OutageLogger
-from groupqueue.worker.shard_threads import ShardThreads
 
 T = TypeVar("T")
 

@@ -162,7 +162,7 @@ def test_hung_shards_do_not_block_others(
     harness: WorkerHarness,
 ) -> None:
     harness.config.constants |= FAST_HEARTBEATS | {
-        "groupqueue.worker.dispatch.fetcher.HUNG_SERVER_SECONDS": 0
+        "groupqueue.worker.dispatch.shard_rotation.HUNG_SERVER_SECONDS": 0
     }
     harness.configure(SHARDS=4)
     harness.add_app("hanging", HANGING)
