@@ -115,7 +115,7 @@ def test_reaper_logs_thread_start_failure_for_each_shard(caplog: pytest.LogCaptu
 def test_reaper_handles_overlapping_crashes(gate: threading.Event, monkeypatch) -> None:
     reaped: set[str] = set()
 
-    def reap_shard(queue: str, shard: int, worker_id: str, *_: object) -> None:
+    def reap_shard(queue: str, shard: int, worker_id: str, *_: object, **_options: object) -> None:
         gate.wait()
         reaped.add(worker_id)
 
