@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from benchmarks import report
 from benchmarks.report import Report
 
 
 class Goal(NamedTuple):
-    """A limit on the median of a measurement or of a ratio between measurements."""
+    """A limit on the median of a measurement or on the ratio of two medians."""
 
     name: str
     limit: float
@@ -22,10 +21,8 @@ class Goal(NamedTuple):
 
 def evaluate(result: Report, goals: Iterable[Goal]) -> Report:
     """Return a copy of the report with each goal's limit, measured value and outcome."""
-    medians = {
-        name: values["median"]
-        for name, values in (result["figures"] | result["comparisons"]).items()
-    }
+    medians = {name: figure["median"] for name, figure in result["figures"].items()}
+    medians |= {name: ratio["value"] for name, ratio in result["comparisons"].items()}
     return result | {
         "goals": {
             goal.name: {
@@ -42,13 +39,3 @@ def exit_code(result: Report) -> int:
     """Return 1 if a goal was missed at full scale, and 0 otherwise."""
     is_missed = not all(goal["met"] for goal in result["goals"].values())
     return 1 if is_missed and result["scale"] >= 1 else 0
-
-
-def format_table(result: Report) -> str:
-    """Format the goals as a text table."""
-    header = ("goal", "measured", "limit", "met")
-    rows = [
-        (name, f"{goal['found']:,.2f}", f"{goal['limit']:g}", "yes" if goal["met"] else "no")
-        for name, goal in result["goals"].items()
-    ]
-    return report.format_rows([header, *rows], left=(0,))

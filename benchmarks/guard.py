@@ -17,7 +17,7 @@ from typing import Any
 from benchmarks.metrics import BODY, VISIBILITY_SECONDS, drain
 from benchmarks.server import Meter, Server, running_server
 from benchmarks.workloads.costs import COUNTED_WORKLOADS, count_costs
-from benchmarks.workloads.measurement import temporary_database
+from benchmarks.workloads.servers import running_database
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.transport.redis import RedisTransport
 
@@ -94,7 +94,7 @@ def _count_workloads(server: Server) -> Costs:
         database = None
         if any(counted.workload.uses_database for counted in COUNTED_WORKLOADS.values()):
             with contextlib.suppress(FileNotFoundError):
-                database = stack.enter_context(temporary_database())
+                database = stack.enter_context(running_database())
         return {
             name: count_costs(counted, server, database)
             for name, counted in COUNTED_WORKLOADS.items()

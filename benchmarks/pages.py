@@ -21,6 +21,7 @@ from django.core.management import call_command
 from django.test import Client
 from django.urls import reverse
 
+from benchmarks import report
 from benchmarks.server import add_server_options, temporary_server
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
@@ -41,7 +42,7 @@ REPEATS = 5
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print each page's response time and round trips, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.pages", description=__doc__)
-    parser.add_argument("--scale", type=float, default=1.0, help="load factor (default: 1.0)")
+    report.add_options(parser, "pages", rounds=False)
     parser.add_argument("--shards", type=int, default=1, help="number of shards (default: 1)")
     parser.add_argument(
         "--workers", type=int, default=WORKERS, help="workers per shard (default: 200)"
@@ -52,13 +53,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
     os.environ["GROUPQUEUE_BENCHMARK_SHARDS"] = str(options.shards)
     with temporary_server(options.server, options.connect):
         _fill(options.scale, options.workers)
-        missed = 0
+        missed, pages = 0, list(_measure_pages())
         print(f"{'page':80} {'ms':>4} {'round trips':>11}")
-        for url, seconds, trips in _measure_pages():
+        for url, seconds, trips in pages:
             is_slow = seconds > MAX_SECONDS or trips > MAX_ROUND_TRIPS * options.shards
             missed += is_slow
             print(f"{url:80} {seconds * 1000:4.0f} {trips:11}{'  missed' if is_slow else ''}")
-    return int(missed > 0)
+    times_ms = [seconds * 1000 for _, seconds, _ in pages]
+    figures = (min(times_ms), max(times_ms), max(trips for *_, trips in pages))
+    header = ["Fastest page (ms)", "Slowest page (ms)", "Most round trips"]
+    table = report.format_markdown([header, [f"{figure:,.0f}" for figure in figures]])
+    report.write({"pages": pages, "tables": {"pages": table}}, options.output)
+    return int(missed > 0 and options.scale >= 1)
 
 
 def _fill(scale: float, workers: int) -> None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import argparse
 import datetime
 import importlib.util
 import json
+import math
 import os
 import platform
 import statistics
@@ -19,6 +21,8 @@ from benchmarks.metrics import MILLISECONDS, Reading
 
 Report = dict[str, Any]
 
+FOLDER = Path(__file__).parents[1] / "build" / "benchmarks"
+
 
 class Round(NamedTuple):
     """A reading, along with the baseline round-trip rate measured before and after it."""
@@ -28,11 +32,27 @@ class Round(NamedTuple):
 
 
 class Comparison(NamedTuple):
-    """Two measurements whose ratio is calculated in each round."""
+    """Two measurements whose ratio is reported."""
 
     name: str
     numerator: str
     denominator: str
+
+
+def add_options(
+    parser: argparse.ArgumentParser, name: str, *, rounds: bool = True, minutes: bool = False
+) -> None:
+    """Add the options that set the size of a run and the path of its report."""
+    parser.add_argument("--scale", type=float, default=1.0, help="load factor (default: 1.0)")
+    parser.add_argument(
+        "--output", type=Path, default=FOLDER / f"{name}.json", help="the JSON file to write"
+    )
+    if rounds:
+        parser.add_argument("--rounds", type=int, default=3, help="number of rounds (default: 3)")
+    if minutes:
+        parser.add_argument(
+            "--minutes", type=float, default=math.inf, help="skip rounds that would end later"
+        )
 
 
 def build(
@@ -46,15 +66,13 @@ def build(
     by_name: dict[str, list[Round]] = {}
     for entry in rounds:
         by_name.setdefault(entry.reading.name, []).append(entry)
+    figures = {name: _summarize(entries) for name, entries in by_name.items()}
     return heading(server) | {
         "scale": scale,
-        "figures": {name: _summarize(entries) for name, entries in by_name.items()},
+        "figures": figures,
         "comparisons": {
-            comparison.name: _values(
-                first.reading.value / second.reading.value
-                for first, second in zip(
-                    by_name[comparison.numerator], by_name[comparison.denominator], strict=True
-                )
+            comparison.name: _compare(
+                figures[comparison.numerator], figures[comparison.denominator]
             )
             for comparison in comparisons
             if comparison.numerator in by_name and comparison.denominator in by_name
@@ -86,6 +104,7 @@ def describe_machine() -> dict[str, Any]:
 
 def write(report: Report, path: Path) -> None:
     """Write a report as JSON."""
+    path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(report, indent=2, ensure_ascii=False) + "\n")
 
 
@@ -116,7 +135,7 @@ def format_table(report: Report) -> str:
     rows += [
         (
             name,
-            f"{values['median']:.2f}",
+            f"{values['value']:.2f}",
             "ratio",
             _format_range(values["rounds"], 2),
             "",
@@ -143,10 +162,17 @@ def format_rows(rows: Sequence[Sequence[str]], *, left: Sequence[int]) -> str:
     return "\n".join(lines)
 
 
-def format_markdown(rows: Sequence[Sequence[str]]) -> str:
-    """Format rows as a Markdown table with a header row, for use in the documentation."""
+def format_markdown(rows: Sequence[Sequence[str]], *, without: Sequence[str] = ()) -> str:
+    """Format rows as a Markdown table with a header row, omitting the columns named `without`."""
+    columns = [index for index, heading in enumerate(rows[0]) if heading not in without]
+    rows = [[row[index] for index in columns] for row in rows]
     header, *body = (f"| {' | '.join(row)} |" for row in rows)
     return "\n".join([header, "|" + "---|" * len(rows[0]), *body])
+
+
+def format_with_rounds(table: str, rounds: int) -> str:
+    """Add the number of rounds to a table, for benchmarks whose rounds depend on a time limit."""
+    return f"{table}\n\n{f'Medians of {rounds} rounds.' if rounds > 1 else 'One round.'}"
 
 
 LEGEND = """\
@@ -158,15 +184,16 @@ Other load on the machine affects the ratios less than the absolute values."""
 
 def _summarize(entries: Sequence[Round]) -> dict[str, Any]:
     unit = entries[0].reading.unit
-    ratios = [ratio for entry in entries if (ratio := _ratio(entry)) is not None]
+    values = _values(entry.reading.value for entry in entries)
+    bare = _values(entry.bare for entry in entries)
     costs = [
         entry.reading.cost.per(entry.reading.messages) for entry in entries if entry.reading.cost
     ]
     return {
         "unit": unit,
-        **_values(entry.reading.value for entry in entries),
-        "bare_round_trips_per_second": _values(entry.bare for entry in entries),
-        "ratio_to_bare": statistics.median(ratios) if ratios else None,
+        **values,
+        "bare_round_trips_per_second": bare,
+        "ratio_to_bare": _ratio_to_bare(values["median"], unit, bare["median"]),
         "cost_per_message": {
             key: round(statistics.median(cost[key] for cost in costs), 3) for key in costs[0]
         }
@@ -175,12 +202,19 @@ def _summarize(entries: Sequence[Round]) -> dict[str, Any]:
     }
 
 
-def _ratio(entry: Round) -> float | None:
-    if entry.reading.unit == MILLISECONDS:
-        return round(entry.reading.value / 1000 * entry.bare, 3)
-    if entry.reading.unit == "commands/s" or not entry.reading.unit.endswith("/s"):
-        return None
-    return round(entry.reading.value / entry.bare, 3)
+def _compare(first: Mapping[str, Any], second: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the ratio of two figures' medians, and their ratio in each round."""
+    pairs = zip(first["rounds"], second["rounds"], strict=True)
+    return {
+        "value": round(first["median"] / second["median"], 3),
+        "rounds": [round(numerator / denominator, 3) for numerator, denominator in pairs],
+    }
+
+
+def _ratio_to_bare(value: float, unit: str, bare: float) -> float | None:
+    if unit == MILLISECONDS:
+        return round(value / 1000 * bare, 3)
+    return round(value / bare, 3) if unit.endswith("/s") and unit != "commands/s" else None
 
 
 def _values(values: Iterable[float]) -> dict[str, Any]:

@@ -6,14 +6,11 @@ import argparse
 import fnmatch
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 
-from benchmarks import group_scaling, operations, report, workers
+from benchmarks import cost_tables, group_scaling, operations, report, workers
 from benchmarks.metrics import Bench, Benchmark, bare_round_trips, new_bench
 from benchmarks.report import Round
 from benchmarks.server import Server, add_server_options, temporary_server
-
-LATEST = Path(__file__).parent / "latest.json"
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -24,10 +21,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.run", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3, help="number of rounds (default: 3)")
-    parser.add_argument("--scale", type=float, default=1.0, help="load factor (default: 1.0)")
+    report.add_options(parser, "operations")
     parser.add_argument(
-        "--only", default="*", metavar="PATTERN", help="benchmarks to run, such as 'turn*'"
+        "--only",
+        nargs="+",
+        default=["*"],
+        metavar="PATTERN",
+        help="benchmarks to run, such as 'turn*'",
     )
     add_server_options(parser)
     parser.add_argument(
@@ -36,7 +36,6 @@ def build_parser() -> argparse.ArgumentParser:
         default=[100, 10_000, 100_000],
         help="comma-separated group counts to compare (default: 100,10000,100000)",
     )
-    parser.add_argument("--output", type=Path, default=LATEST, help="the JSON file to write")
     return parser
 
 
@@ -49,16 +48,20 @@ def measure(server: Server, options: argparse.Namespace) -> None:
         *group_scaling.get_benchmarks("groups", datasets),
     ]
     benchmarks = [
-        benchmark for benchmark in available if fnmatch.fnmatch(benchmark.name, options.only)
+        benchmark
+        for benchmark in available
+        if any(fnmatch.fnmatch(benchmark.name, pattern) for pattern in options.only)
     ]
     if not benchmarks:
         names = ", ".join(benchmark.name for benchmark in available)
-        raise SystemExit(f"--only {options.only} matches no benchmark; choose from {names}")
+        raise SystemExit(
+            f"--only {' '.join(options.only)} matches no benchmark; choose from {names}"
+        )
     bench = new_bench(server, scale=options.scale)
     rounds = measure_all(bench, benchmarks, times=options.rounds)
     comparisons = [*workers.PROCESS_COMPARISONS, *group_scaling.comparisons(datasets)]
     result = report.build(rounds, comparisons, server=server.describe(), scale=options.scale)
-    report.write(result, options.output)
+    report.write(result | {"tables": cost_tables.format_tables(result)}, options.output)
     print(report.headline(result), report.format_table(result), report.LEGEND, sep="\n\n")
 
 

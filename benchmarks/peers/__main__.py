@@ -1,4 +1,4 @@
-"""Benchmark groupqueue and other queues, print a table and write a JSON report and a chart.
+"""Benchmark groupqueue and other queues, print tables and write a JSON report.
 
 The queues being compared are called peers. The first run installs their packages into .venv.peers.
 """
@@ -9,20 +9,17 @@ import argparse
 import fnmatch
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 
 from benchmarks import report
 from benchmarks.metrics import new_bench
-from benchmarks.peers import chart, results
-from benchmarks.peers.catalogue import OURS, PEERS, Peer
+from benchmarks.peers import results
+from benchmarks.peers.catalogue import PEERS, Peer
 from benchmarks.peers.environments import Environment, Unavailable, prepare
-from benchmarks.peers.measurement import measure
+from benchmarks.peers.measurement import PAYLOADS, measure
 from benchmarks.server import add_server_options, temporary_server
 
-FOLDER = Path(__file__).parents[1]
 
-
-def main(arguments: Sequence[str] | None = None) -> None:
+def main(arguments: Sequence[str] | None = None) -> int:
     options = build_parser().parse_args(arguments)
     peers = select_peers(options.only)
     environments = {peer: _try_prepare(peer) for peer in peers}
@@ -33,13 +30,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     ]
     with temporary_server(options.server, options.connect) as server:
         bench = new_bench(server, scale=options.scale)
-        include_groupqueue = any(peer.name == OURS for peer, _ in available)
         measured = measure(
             bench,
             available,
             rounds=options.rounds,
-            seconds=options.minutes * 60,
-            include_groupqueue=include_groupqueue,
+            minutes=options.minutes,
+            payloads=options.payloads,
         )
         result = results.build(
             measured,
@@ -47,25 +43,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
             server=server.describe(),
             scale=options.scale,
         )
-    report.write(result, options.output)
-    options.output.with_suffix(".svg").write_text(chart.svg(result))
-    print(report.headline(result), results.format_table(result), results.LEGEND, sep="\n\n")
-    if include_groupqueue:
-        print(f"\ngroupqueue only:\n{results.format_groupqueue_table(result)}")
+    tables = {"peers": results.format_ratios(result, options.payloads[0])}
+    report.write(result | {"tables": tables}, options.output)
+    rates = (results.format_rates(result, payload) for payload in options.payloads)
+    print(report.headline(result), *rates, results.LEGEND, sep="\n\n")
     for failure in results.describe_failures(result):
         print(failure, file=sys.stderr)
+    return int(bool(measured.failures))
 
 
 def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.peers", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3, help="number of rounds (default: 3)")
-    parser.add_argument(
-        "--minutes",
-        type=float,
-        default=14.0,
-        help="skip further rounds that would exceed this time limit (default: 14)",
-    )
-    parser.add_argument("--scale", type=float, default=1.0, help="load factor (default: 1.0)")
+    report.add_options(parser, "peers", minutes=True)
+    parser.add_argument("--payloads", nargs="+", choices=PAYLOADS, default=PAYLOADS)
     parser.add_argument(
         "--only",
         action="append",
@@ -73,12 +63,6 @@ def build_parser() -> argparse.ArgumentParser:
         help="peers to measure, such as 'group*'; may be given several times",
     )
     add_server_options(parser)
-    parser.add_argument(
-        "--output",
-        type=Path,
-        default=FOLDER / "peers.json",
-        help="the JSON file to write; the chart is written beside it as .svg",
-    )
     return parser
 
 
@@ -105,4 +89,4 @@ def _try_prepare(peer: Peer) -> Environment | str:
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

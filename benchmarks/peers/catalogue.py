@@ -37,7 +37,7 @@ class Peer(NamedTuple):
     publishes: bool = True
     """Whether to report publishing speed. If false, publishing only fills the backlog."""
     options: tuple[tuple[str, int], ...] = ()
-    benchmark: Literal["peers", "work"] = "peers"
+    benchmark: Literal["peers", "workloads"] = "peers"
 
 
 PEERS = (

@@ -13,18 +13,15 @@ Peers without bulk publishing fill the backlog one message at a time.
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from benchmarks import report, workers
-from benchmarks.metrics import Bench, bare_round_trips, smallest_call
+from benchmarks.metrics import Bench, bare_round_trips, limit_rounds, smallest_call
 from benchmarks.peers import base_program
 from benchmarks.peers.base_program import Job
 from benchmarks.peers.catalogue import Peer
 from benchmarks.peers.environments import Environment
 from benchmarks.peers.processes import ProgramFailed, running
-from benchmarks.run import run_benchmark
 
 PAYLOADS = ("flights", "small")
 MESSAGES = 27_000
@@ -65,8 +62,6 @@ class Results(NamedTuple):
     readings: list[Reading]
     failures: list[Failure]
     settings: dict[str, list[str]]
-    ours: list[report.Round]
-    """Results of the benchmarks that apply only to groupqueue."""
     rounds: int = 0
 
 
@@ -75,32 +70,18 @@ def measure(
     peers: Sequence[tuple[Peer, Environment]],
     *,
     rounds: int,
-    seconds: float,
-    include_groupqueue: bool,
+    minutes: float,
+    payloads: Sequence[str],
 ) -> Results:
     """Measure all peers in rounds, skipping rounds that would exceed the time limit."""
-    results = Results([], [], {}, [])
-    started, number = time.monotonic(), 0
-    while number < rounds and has_time_for_round(number, time.monotonic() - started, seconds):
-        name = f"round {number + 1} of {rounds}"
-        for payload in PAYLOADS:
+    results = Results([], [], {})
+    for number in limit_rounds(rounds, minutes):
+        for payload in payloads:
             for peer, environment in rotated(peers, number):
-                print(f"{name}: {peer.name}, {payload}", file=sys.stderr)
+                print(f"round {number + 1} of {rounds}: {peer.name}, {payload}", file=sys.stderr)
                 _PeerRun(bench, peer, environment, payload, results).run()
-        if include_groupqueue:
-            print(f"{name}: groupqueue only", file=sys.stderr)
-            for figure in workers.get_benchmarks():
-                if figure.name != workers.ONE_BY_ONE.name:
-                    results.ours.extend(run_benchmark(bench, figure))
-        number += 1
-    if number < rounds:
-        print(f"time limit reached after {number} of {rounds} rounds", file=sys.stderr)
-    return results._replace(rounds=number)
-
-
-def has_time_for_round(done: int, elapsed_seconds: float, seconds: float) -> bool:
-    """Return whether another round of average duration fits within the time limit."""
-    return not done or elapsed_seconds / done * (done + 1) <= seconds
+        results = results._replace(rounds=number + 1)
+    return results
 
 
 def rotated(peers: Sequence[Any], by: int) -> list[Any]:

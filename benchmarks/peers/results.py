@@ -3,22 +3,16 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from benchmarks import report, workers
+from benchmarks import report
 from benchmarks.metrics import MESSAGES_PER_SECOND
 from benchmarks.peers.catalogue import OURS, Peer
 from benchmarks.peers.environments import Environment
 from benchmarks.peers.measurement import FIGURES, PAYLOADS, Failure, Reading, Results
 from benchmarks.report import Report
 
-TITLES = {
-    "handled_1": "handled, 1 at a time",
-    "handled_16": "handled, 16 at a time",
-    "published_1": "published one by one",
-    "published_100": "published in batches of 100",
-}
 HEADINGS = {
     "handled_1": "Handled, concurrency 1",
     "handled_16": "Concurrency 16",
@@ -49,7 +43,6 @@ def build(
 
     For a peer that could not be installed, `environments` holds the reason as a string.
     """
-    ours = report.build(measured.ours, workers.PROCESS_COMPARISONS, server=server, scale=scale)
     return report.heading(server) | {
         "rounds": measured.rounds,
         "scale": scale,
@@ -72,7 +65,6 @@ def build(
             }
             for payload in PAYLOADS
         },
-        "groupqueue_alone": {key: ours[key] for key in ("figures", "comparisons")},
     }
 
 
@@ -129,53 +121,43 @@ def _summarize(readings: Sequence[Reading], ours: Sequence[Reading]) -> dict[str
 
 
 def ratio(readings: Sequence[Reading], others: Sequence[float]) -> float | None:
-    """Return the median of the per-round ratios, or None if a round's result is missing.
-
-    Comparing within a round cancels out changes in machine load.
-    """
-    if not readings or len(readings) != len(others):
-        return None
-    ratios = [reading.per_second / other for reading, other in zip(readings, others, strict=True)]
-    return round(statistics.median(ratios), 3)
+    """Return the median rate divided by the median of `others`, or None without readings."""
+    rates = [reading.per_second for reading in readings]
+    return round(statistics.median(rates) / statistics.median(others), 3) if rates else None
 
 
 # Text output -----------------------------------------------------------------------------
 
 
-def format_table(result: Report) -> str:
-    """Format the results as one Markdown table per payload."""
-    return "\n\n".join(
-        f"{payload}: {DESCRIPTIONS[payload]}\n\n{format_payload_table(result, payload)}"
-        for payload in PAYLOADS
-    )
+def format_rates(result: Report, payload: str) -> str:
+    """Format one payload's rates, each followed by its ratio in parentheses."""
+
+    def format_cell(figure: Mapping[str, Any]) -> str:
+        return f"{figure['median']:,.0f} ({_format_ratio(figure)})".removesuffix(" ()")
+
+    return f"{payload}: {DESCRIPTIONS[payload]}\n\n{_format_table(result, payload, format_cell)}"
 
 
-def format_payload_table(result: Report, payload: str) -> str:
-    """Format one payload's results as they appear in docs/reference/performance.md."""
-    header = ["Queue", "Acknowledges"]
-    for figure in FIGURES:
-        header += [HEADINGS[figure], "Ratio"]
-    rows = [header]
+def format_ratios(result: Report, payload: str) -> str:
+    """Format one payload's ratios for the manual, which has groupqueue's rates in other tables."""
+    table = _format_table(result, payload, _format_ratio)
+    return report.format_with_rounds(table, result["rounds"])
+
+
+def _format_table(
+    result: Report, payload: str, format_cell: Callable[[Mapping[str, Any]], str]
+) -> str:
+    rows = [["Queue", "Acknowledges", *(HEADINGS[figure] for figure in FIGURES)]]
     for name, peer in result["peers"].items():
-        row = [name.replace("--batch 32", "`--batch 32`"), peer["acknowledges"]]
-        for figure in FIGURES:
-            row += _cells(result["figures"][payload][figure].get(name), is_reference=name == OURS)
-        rows.append(row)
+        figures = [result["figures"][payload][figure].get(name) for figure in FIGURES]
+        cells = [format_cell(figure) if figure else "" for figure in figures]
+        rows.append([name.replace("--batch 32", "`--batch 32`"), peer["acknowledges"], *cells])
     return report.format_markdown(rows)
 
 
-def _cells(figure: Mapping[str, Any] | None, *, is_reference: bool) -> list[str]:
-    if figure is None:
-        return ["", ""]
+def _format_ratio(figure: Mapping[str, Any]) -> str:
     speedup = figure["groupqueue_to_it"]
-    if is_reference or speedup is None:
-        return [f"{figure['median']:,.0f}", ""]
-    return [f"{figure['median']:,.0f}", f"{speedup:.{2 if speedup < 2 else 1}f}"]
-
-
-def format_groupqueue_table(result: Report) -> str:
-    """Format the benchmarks that apply only to groupqueue."""
-    return report.format_table(result["groupqueue_alone"])
+    return "" if speedup is None else f"{speedup:.{2 if speedup < 2 else 1}f}"
 
 
 def describe_failures(result: Report) -> list[str]:
@@ -193,5 +175,5 @@ def describe_failures(result: Report) -> list[str]:
 
 LEGEND = """\
 Rates are median messages per second. A cell is empty if the case is unsupported or failed.
-Ratio: groupqueue's rate divided by the peer's, as a median over the rounds.
+In parentheses: groupqueue's rate divided by the rate in that cell.
 The JSON report also has each peer's configuration and CPU time per message."""

@@ -1,1 +1,1 @@
-"""Measure a worker's throughput on common workloads, relative to a baseline from the same run."""
+"""One Django project for the benchmarks that run whole workers, most of them on PostgreSQL."""

@@ -11,7 +11,6 @@ import fnmatch
 import sys
 from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 
 from benchmarks import goals, report
 from benchmarks.metrics import Benchmark, new_bench, smallest_call
@@ -19,9 +18,8 @@ from benchmarks.run import measure_all
 from benchmarks.server import temporary_server
 from benchmarks.workloads import results
 from benchmarks.workloads.catalogue import WORKLOADS, Workload
-from benchmarks.workloads.measurement import measure, temporary_database
-
-OUTPUT = Path(__file__).parents[1] / "workloads.json"
+from benchmarks.workloads.measurement import measure
+from benchmarks.workloads.servers import running_database
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -30,7 +28,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(temporary_server(options.server, "tcp"))
         needs_database = any(workload.uses_database for workload in workloads)
-        database = stack.enter_context(temporary_database()) if needs_database else None
+        database = stack.enter_context(running_database()) if needs_database else None
         benchmarks = [
             Benchmark(workload.name, partial(measure, workload, database), smallest_call)
             for workload in workloads
@@ -42,15 +40,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     result = goals.evaluate(
         result, [goal for workload in workloads for goal in results.get_goals(workload)]
     )
-    report.write(result, options.output)
-    print(report.headline(result), results.format_table(result, workloads), sep="\n\n")
+    tables = results.format_tables(result, workloads, without=("Threads", "Range"))
+    report.write(result | {"tables": tables}, options.output)
+    print(report.headline(result), *results.format_tables(result, workloads).values(), sep="\n\n")
     return goals.exit_code(result)
 
 
 def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.workloads", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3, help="number of rounds (default: 3)")
-    parser.add_argument("--scale", type=float, default=1.0, help="load factor (default: 1.0)")
+    report.add_options(parser, "workloads")
     parser.add_argument(
         "--only",
         nargs="+",
@@ -59,7 +57,6 @@ def build_parser() -> argparse.ArgumentParser:
         help="workloads to measure along with their baselines, such as 'task*'",
     )
     parser.add_argument("--server", choices=("valkey", "redis"), default="valkey")
-    parser.add_argument("--output", type=Path, default=OUTPUT, help="the JSON file to write")
     return parser
 
 

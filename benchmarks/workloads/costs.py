@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from benchmarks.peers.base_program import Job
 from benchmarks.server import Server
 from benchmarks.workloads.catalogue import BATCH_SIZE, WORKLOADS, Workload
-from benchmarks.workloads.measurement import run_program
-from benchmarks.workloads.project import get_environment
+from benchmarks.workloads.measurement import Database, publish_backlog, run_worker
 
 SQL = ("statements_per_call", "commits_per_call")
 
@@ -47,17 +45,12 @@ COUNTED_WORKLOADS = {
 }
 
 
-def count_costs(
-    counted: CountedWorkload, server: Server, database: Mapping[str, Any] | None
-) -> dict[str, float]:
+def count_costs(counted: CountedWorkload, server: Server, database: Database) -> dict[str, float]:
     """Run a worker on a workload and return its cost counters, mostly averaged per message."""
     workload = counted.workload
-    environment = get_environment(workload, database)
     # Stop before the backlog runs out, because an idle worker polls on a timer.
     messages = workload.groups * workload.depth * 3 // 4 + 1
     job = Job("publish", server.url(), "small", messages, 0, warm_up_count=0, warm_up_seconds=0)
-    with server.client() as client:
-        client.flushdb()
-    run_program(environment, job)
-    result = run_program(environment, job._replace(role="work"))
+    publish_backlog(workload, database, job)
+    result = run_worker(workload, database, job)
     return {name: round(result[name], 4) for name in counted.counts}

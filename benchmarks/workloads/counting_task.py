@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from benchmarks.workloads.handlers import count
+from benchmarks.workloads.handlers.counting import count
 from groupqueue.tasks import task
 
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import tempfile
-from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
+import os
+import sys
+from collections.abc import Sequence
 from typing import Any
 
 from benchmarks.metrics import MESSAGES_PER_SECOND, Bench, Reading
@@ -13,43 +13,32 @@ from benchmarks.peers.base_program import Job
 from benchmarks.peers.environments import Environment
 from benchmarks.peers.processes import running
 from benchmarks.workloads.catalogue import BATCH_SIZE, WORKLOADS, Workload
-from benchmarks.workloads.project import get_environment
+from benchmarks.workloads.project import Project
+from benchmarks.workloads.servers import reset
 from support.databases import PostgreSQL
 from support.proxy import Proxy
 
 TIMEOUT_SECONDS = 120.0
 # Measure between these fractions of the backlog, to exclude worker startup and idle time.
 WARM, NEARLY_DRAINED = 0.1, 0.9
+PROGRAM = Environment(
+    (sys.executable, "-m", "benchmarks.workloads.programs.workload"), dict(os.environ), versions={}
+)
+
+Database = PostgreSQL | None
 
 
-@contextlib.contextmanager
-def temporary_database() -> Iterator[dict[str, Any]]:
-    """Run PostgreSQL without fsync delays, and yield its settings."""
-    with tempfile.TemporaryDirectory(prefix="groupqueue-workloads-") as name:
-        folder = Path(name)
-        folder.chmod(0o711)  # The database may run as another user.
-        database = PostgreSQL(folder / "postgresql", "-c", "fsync=off")
-        try:
-            yield database.settings()
-        finally:
-            database.kill()
-
-
-def measure(
-    workload: Workload, database: Mapping[str, Any] | None, bench: Bench
-) -> Sequence[Reading]:
+def measure(workload: Workload, database: Database, bench: Bench) -> Sequence[Reading]:
     """Return the worker's rate, its CPU time per message and its number of threads."""
     workload = _scale(workload, bench)
-    environment = get_environment(workload, database)
     job = get_job(workload, bench.server.url(), bench.scaled_seconds(workload.seconds))
-    run_program(environment, job)
+    publish_backlog(workload, database, job)
     with contextlib.ExitStack() as stack:
-        url = job.url
         if workload.latency_seconds:
             proxy = stack.enter_context(Proxy(bench.server.port, raw=True))
             proxy.delay(workload.latency_seconds, ["requests"])
-            url = proxy.url
-        result = run_program(environment, job._replace(role="work", url=url))
+            job = job._replace(url=proxy.url)
+        result = run_worker(workload, database, job)
     name, messages = workload.name, result["messages"]
     rate = messages / result["seconds"]
     return [
@@ -83,11 +72,29 @@ def get_job(workload: Workload, url: str, seconds: float) -> Job:
     )
 
 
+def publish_backlog(workload: Workload, database: Database, job: Job) -> None:
+    """Reset the servers and publish a workload's messages."""
+    project = _get_project(workload, database, job)
+    reset(project)
+    run_program(project.apply_to(PROGRAM), job)
+
+
+def run_worker(workload: Workload, database: Database, job: Job) -> dict[str, Any]:
+    """Run a workload's worker and return its result."""
+    project = _get_project(workload, database, job)
+    return run_program(project.apply_to(PROGRAM), job._replace(role="work"))
+
+
 def run_program(environment: Environment, job: Job) -> dict[str, Any]:
     """Run a program until it sends its result."""
     with running(environment, job) as program:
         program.read_result(TIMEOUT_SECONDS)  # The first line only describes the settings.
         return program.read_result(TIMEOUT_SECONDS)
+
+
+def _get_project(workload: Workload, database: Database, job: Job) -> Project:
+    settings = database.settings() if database and workload.uses_database else None
+    return Project(job.url, settings, workload=workload)
 
 
 def _scale(workload: Workload, bench: Bench) -> Workload:

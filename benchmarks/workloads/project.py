@@ -1,38 +1,56 @@
-"""Pass a workload's parameters to the benchmark's subprocesses through environment variables."""
+"""The project's configuration, which a benchmark passes to its subprocesses in the environment."""
 
 from __future__ import annotations
 
 import functools
 import json
 import os
-import sys
-from collections.abc import Mapping
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from benchmarks.peers.environments import Environment
 from benchmarks.workloads.catalogue import Workload
 
-WORKLOAD_VARIABLE = "GROUPQUEUE_BENCHMARK_WORKLOAD"
-DATABASE_VARIABLE = "GROUPQUEUE_BENCHMARK_DATABASE"
+VARIABLE = "GROUPQUEUE_BENCHMARK_PROJECT"
+QUEUE_OPTIONS = {
+    "plain": {},
+    "outbox": {"OUTBOX": True},
+    "durable": {"OUTBOX": True, "DURABLE": True},
+}
 
 
-def get_environment(workload: Workload, database: Mapping[str, Any] | None) -> Environment:
-    """Return the command and environment variables of a workload's program."""
-    variables = {
-        "DJANGO_SETTINGS_MODULE": "benchmarks.workloads.settings",
-        WORKLOAD_VARIABLE: json.dumps(workload._asdict()),
-        DATABASE_VARIABLE: json.dumps(database),
-    }
-    command = (sys.executable, "-m", "benchmarks.workloads.program")
-    return Environment(command, os.environ | variables, versions={})
+class Project(NamedTuple):
+    """The values from which settings.py is built."""
+
+    url: str
+    database: dict[str, Any] | None = None
+    """The PostgreSQL settings, or None for a project that doesn't use a database."""
+    handlers: Literal["counting", "deposits", "notes"] = "counting"
+    """The module to import from the `handlers` package."""
+    library: str = "groupqueue"
+    queues: tuple[tuple[str, str], ...] = (("default", "plain"),)
+    """The name of each queue and its key in QUEUE_OPTIONS."""
+    workload: Workload | None = None
+
+    @property
+    def variables(self) -> dict[str, str]:
+        """The environment variables that select this project."""
+        module = "benchmarks.workloads.settings"
+        return {"DJANGO_SETTINGS_MODULE": module, VARIABLE: json.dumps(self)}
+
+    def apply_to(self, environment: Environment) -> Environment:
+        """Return a copy of the environment that uses this project."""
+        return environment._replace(variables=environment.variables | self.variables)
 
 
 @functools.cache
+def get_project() -> Project:
+    """Return the project assigned to this process."""
+    *fields, workload = json.loads(os.environ[VARIABLE])
+    return Project(*fields, workload and Workload(*workload))
+
+
 def get_workload() -> Workload:
     """Return the workload assigned to this process."""
-    return Workload(**json.loads(os.environ[WORKLOAD_VARIABLE]))
-
-
-def get_database() -> dict[str, Any]:
-    """Return the PostgreSQL settings assigned to this process."""
-    return dict(json.loads(os.environ[DATABASE_VARIABLE]))
+    workload = get_project().workload
+    assert workload is not None
+    return workload

@@ -44,9 +44,15 @@ def get_goals(workload: Workload) -> dict[Goal, str]:
     return goals
 
 
-def format_table(result: Report, workloads: Sequence[Workload]) -> str:
-    """Format the results as they appear in docs/reference/performance.md."""
-    return report.format_markdown([HEADER, *(_row(result, workload) for workload in workloads)])
+def format_tables(
+    result: Report, workloads: Sequence[Workload], *, without: Sequence[str] = ()
+) -> dict[str, str]:
+    """Return a table of the workloads without a database, and one of those with a database."""
+    rows: dict[str, list[Sequence[str]]] = {}
+    for workload in workloads:
+        name = "inserts" if workload.uses_database else "workloads"
+        rows.setdefault(name, [HEADER]).append(_row(result, workload))
+    return {name: report.format_markdown(table, without=without) for name, table in rows.items()}
 
 
 def _row(result: Report, workload: Workload) -> list[str]:
@@ -58,7 +64,7 @@ def _row(result: Report, workload: Workload) -> list[str]:
         ratios = result["comparisons"][f"{workload.name}_ratio"]
         comparison = [
             _TITLES[workload.baseline] + (", plus the wait" if workload.wait_seconds else ""),
-            f"{ratios['median']:.2f}",
+            f"{ratios['value']:.2f}",
             f"{min(ratios['rounds']):.2f}\N{EN DASH}{max(ratios['rounds']):.2f}",
         ]
     goals = ", ".join(

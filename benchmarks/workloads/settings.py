@@ -1,47 +1,48 @@
-"""Django settings for the workload assigned to this process."""
+"""Django settings for the project assigned to this process."""
 
 from __future__ import annotations
 
 from importlib.util import find_spec
 from typing import Any
 
-from benchmarks.peers.base_program import job
-from benchmarks.workloads.project import get_database, get_workload
+from benchmarks.workloads.project import QUEUE_OPTIONS, get_project
 
-_workload = get_workload()
-_queue: dict[str, Any] = {"CONNECTION": job().url}
+_project = get_project()
+_APPS = {
+    "groupqueue": ["groupqueue", *(["groupqueue.outbox"] if _project.database else [])],
+    "procrastinate": ["procrastinate.contrib.django"],
+    "django_tasks_db": ["django_tasks", "django_tasks_db"],
+}
 
 SECRET_KEY = "insecure-benchmark-key"  # noqa: S105
+SILENCED_SYSTEM_CHECKS = ["groupqueue.W006"]  # Without a default queue, publishers name theirs.
 USE_TZ = True
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
-INSTALLED_APPS = ["groupqueue", "benchmarks.workloads"]
-DATABASES: dict[str, Any] = {
-    "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+INSTALLED_APPS = [*_APPS.get(_project.library, []), "benchmarks.workloads"]
+DATABASES = {
+    "default": _project.database or {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
 }
-GROUPQUEUE = {"default": _queue}
+GROUPQUEUE: dict[str, Any] = {
+    name: {"CONNECTION": _project.url, **QUEUE_OPTIONS[kind]} for name, kind in _project.queues
+}
+PROCRASTINATE_AUTODISCOVER_MODULE_NAME = "procrastinate_tasks"
 
-if _workload.uses_database:
-    INSTALLED_APPS += ["groupqueue.outbox"]
-    DATABASES["default"] = get_database() | {
-        "CONN_MAX_AGE": None if _workload.has_persistent_connections else 0
-    }
+if _project.library == "django_tasks_db":
+    TASKS: dict[str, Any] = {"default": {"BACKEND": "django_tasks_db.DatabaseBackend"}}
 
-if _workload.topic == "task":
-    INSTALLED_APPS += [] if find_spec("django.tasks") else ["django_tasks"]
-    TASKS = {
-        "default": {
-            "BACKEND": "groupqueue.tasks.GroupQueueBackend",
-            "OPTIONS": {} if _workload.stores_results else {"RESULT_RETENTION": 0},
-        }
-    }
+if _workload := _project.workload:
+    _queue = GROUPQUEUE["default"]
+    if not _workload.has_persistent_connections:
+        DATABASES["default"]["CONN_MAX_AGE"] = 0
+    if _workload.topic == "task":
+        INSTALLED_APPS += [] if find_spec("django.tasks") else ["django_tasks"]
+        _options = {} if _workload.stores_results else {"RESULT_RETENTION": 0}
+        TASKS = {"default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend", "OPTIONS": _options}}
+    if _workload.has_history:
+        _queue["HISTORY"] = {"count": 100_000, "age": 86_400}
+    if _workload.is_counted:
+        _queue["VISIBILITY_TIMEOUT"] = 3600  # No lease may expire, however slow the machine is.
+    if _workload.tracing:
+        from benchmarks.workloads import tracing
 
-if _workload.has_history:
-    _queue["HISTORY"] = {"count": 100_000, "age": 86_400}
-
-if _workload.is_counted:
-    _queue["VISIBILITY_TIMEOUT"] = 3600  # No lease may expire, however slow the machine is.
-
-if _workload.tracing:
-    from benchmarks.workloads import tracing
-
-    _queue["MIDDLEWARE"] = tracing.enable(_workload.tracing)
+        _queue["MIDDLEWARE"] = tracing.enable(_workload.tracing)

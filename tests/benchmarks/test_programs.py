@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -13,7 +12,8 @@ import pytest
 
 from benchmarks import fairness
 from benchmarks.peers.catalogue import OURS
-from benchmarks.work.handler_log import Entry, count_overlaps
+from benchmarks.workloads.handler_log import Entry, count_overlaps
+from support.databases import find_program
 
 ROOT = Path(__file__).parents[2]
 
@@ -98,7 +98,6 @@ def test_library_comparison_benchmark_reports_groupqueue_throughput(tmp_path: Pa
     handled = report["figures"]["flights"]["handled_1"]
     assert handled.keys() == {OURS, f"{OURS}, async", f"{OURS}, django.tasks"}
     assert all(figure["median"] > 0 for figure in handled.values())
-    assert output.with_suffix(".svg").read_text().startswith("<svg")
 
 
 @pytest.mark.long
@@ -116,10 +115,12 @@ def test_overlapping_calls_are_counted_per_account() -> None:
 
 @pytest.mark.long
 @pytest.mark.skipif(
-    sys.platform != "linux" or not shutil.which("initdb"), reason="needs Linux and initdb"
+    sys.platform != "linux" or not find_program("initdb"), reason="needs Linux and initdb"
 )
 def test_database_benchmark_preserves_order(tmp_path: Path) -> None:
-    report = run_benchmark("work", tmp_path / "work.json", "--only=no queue", "--rounds=1")
+    report = run_benchmark(
+        "workloads.comparison", tmp_path / "report.json", "--only=no queue", "--rounds=1"
+    )
 
     assert report["figures"].keys() == {"no queue", OURS}
     for figures in report["figures"].values():

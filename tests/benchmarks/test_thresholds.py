@@ -7,12 +7,14 @@ import json
 import pytest
 import redis
 
-from benchmarks import goals, guard
+from benchmarks import goals, guard, metrics
 from benchmarks.goals import Goal
 from benchmarks.memory import find_leaked_keys
 from benchmarks.peers import results
 from benchmarks.peers.catalogue import OURS, Peer
 from benchmarks.peers.measurement import Reading, Results
+from benchmarks.report import Comparison, Round, build
+from benchmarks.workloads import comparison
 from benchmarks.workloads.__main__ import select_workloads
 from benchmarks.workloads.costs import COUNTED_WORKLOADS
 
@@ -103,7 +105,7 @@ def test_leak_check_ignores_expected_keys_and_keys_with_a_ttl(
     assert find_leaked_keys(default_client, queue_prefix) == {"q:group", "prio"}
 
 
-def test_comparison_with_another_library_uses_the_median_ratio_of_all_rounds() -> None:
+def test_ratios_agree_with_the_reported_medians() -> None:
     # Both queues ran at half speed in the second round.
     rounds = {OURS: [900, 400, 1000], "theirs": [300, 100, 200]}
     readings = [
@@ -113,7 +115,7 @@ def test_comparison_with_another_library_uses_the_median_ratio_of_all_rounds() -
     ]
 
     report = results.build(
-        Results(readings, [], {}, [], rounds=3),
+        Results(readings, [], {}, rounds=3),
         environments={Peer(name, "rq", "after handling", ""): "not needed" for name in rounds},
         server={"name": "Valkey", "version": "9", "reach": "loopback TCP", "persistence": "none"},
         scale=1.0,
@@ -121,5 +123,10 @@ def test_comparison_with_another_library_uses_the_median_ratio_of_all_rounds() -
 
     theirs = report["figures"]["flights"]["handled_1"]["theirs"]
     assert theirs["median"] == 200
-    # The per-round ratios are 3, 4 and 5. The ratio of the medians would be 4.5.
-    assert theirs["groupqueue_to_it"] == 4
+    # The median of the per-round ratios, 3, 4 and 5, would contradict the rates of 900 and 200.
+    assert theirs["groupqueue_to_it"] == 4.5
+    figures = {name: [{"per_second": rate} for rate in rates] for name, rates in rounds.items()}
+    assert comparison.summarize(figures)["theirs"]["ours"] == 4.5
+    own = [Round(metrics.Reading(r.peer, r.per_second, "messages/s"), r.bare) for r in readings]
+    result = build(own, [Comparison("ratio", OURS, "theirs")], server={}, scale=1.0)
+    assert result["comparisons"]["ratio"] == {"value": 4.5, "rounds": [3, 4, 5]}

@@ -1,4 +1,4 @@
-"""The job parameters, messages and entry point shared by the benchmark programs."""
+"""The job parameters, messages and entry point shared by the programs of the comparison."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import random
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from django.apps import apps
 from django.core.management import call_command
@@ -23,14 +23,11 @@ THREADS = 4
 class Job(NamedTuple):
     """The parameters of one program run."""
 
-    database: dict[str, Any]
-    url: str
     journal: str
     """The path of the handler log."""
     accounts: int
     depth: int
     """Messages per account."""
-    program: str = ""
     options: tuple[tuple[str, int], ...] = ()
     role: Literal["publish", "work"] = "publish"
     process: int = 0
@@ -59,7 +56,7 @@ def run(*, publish: Callable[[], object], work: Callable[[], object]) -> None:
         work()
         return
     call_command("migrate", run_syncdb=True, verbosity=0)
-    model = apps.get_model("work.Account")
+    model = apps.get_model("workloads.Account")
     model.objects.bulk_create(model(pk=number) for number in range(job().accounts))
     publish()
     send_result(published=True)

@@ -1,6 +1,7 @@
 """Compare a durable queue with the plain outbox on PostgreSQL. Requires Linux.
 
-The two queues take turns, so that changes in the machine's speed affect both alike.
+The two queues take turns, so that changes in the machine's speed affect both alike. To replay a
+million messages, pass `--only replay --scale 10`.
 """
 
 from __future__ import annotations
@@ -19,14 +20,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import django
 import redis
 from django.apps import apps
+from django.core.management import call_command
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from benchmarks.commits.servers import running_project
-from benchmarks.report import format_markdown
-from groupqueue import Outgoing, conf, get_queue, publish, publish_many
+from benchmarks import report
+from benchmarks.workloads.project import get_project
+from benchmarks.workloads.servers import running_servers
+from groupqueue import Outgoing, get_queue, publish, publish_many
 from support.servers import guardian
 
 QUEUES = ("outbox", "durable")
@@ -42,29 +46,36 @@ Pids = Mapping[str, int]
 def main() -> None:
     """Take each measurement and print a table."""
     parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.commits.durable", description=__doc__
+        prog="python -m benchmarks.workloads.durable", description=__doc__
     )
-    parser.add_argument("--scale", type=float, default=1, help="multiplies the message counts")
+    report.add_options(parser, "durable", rounds=False)
     parser.add_argument("--only", choices=("publishing", "handling", "replay"))
     options = parser.parse_args()
     cases: Sequence[tuple[str, Callable[[int], Iterator[Row]], int]] = (
-        ("publishing", lambda count: _measure_publishing(count, 0), 5000),
-        ("publishing", lambda count: _measure_publishing(count // 20, count), 100_000),
-        ("handling", lambda count: _measure_handling(count, "plain", "one write"), 50_000),
-        ("handling", lambda count: _measure_handling(count, "empty", "empty handler"), 200_000),
+        ("publishing", lambda count: _measure_publishing(count, 0), 2000),
+        ("publishing", lambda count: _measure_publishing(max(count // 100, 10), count), 100_000),
+        ("handling", lambda count: _measure_handling(count, "plain", "one write"), 15_000),
+        ("handling", lambda count: _measure_handling(count, "empty", "no write"), 60_000),
         ("replay", _measure_replay, 100_000),
-        ("replay", _measure_replay, 1_000_000),
     )
     rows = [["Measurement", "`OUTBOX`", "`DURABLE`", "Ratio"]]
-    with running_project(*QUEUES):
+    with running_servers() as (project, _):
+        queues = tuple((queue, queue) for queue in QUEUES)
+        os.environ |= project._replace(handlers="notes", queues=queues).variables
+        django.setup()
+        call_command("migrate", run_syncdb=True, verbosity=0)
         for name, measure, count in cases:
             if options.only in (None, name):
                 _flush_redis()
-                _execute(f"TRUNCATE {KEPT_TABLE}, groupqueue_outbox_outgoingmessage, commits_note")
+                _execute(
+                    f"TRUNCATE {KEPT_TABLE}, groupqueue_outbox_outgoingmessage, workloads_note"
+                )
                 for row in measure(max(100, round(count * options.scale))):
                     print(*row, sep="  ", file=sys.stderr)
                     rows.append(row)
-    print(format_markdown(rows))
+    tables = {"durable": report.format_markdown(rows)}
+    report.write({"tables": tables}, options.output)
+    print(*tables.values())
 
 
 def _measure_publishing(count: int, depth: int) -> Iterator[Row]:
@@ -72,7 +83,7 @@ def _measure_publishing(count: int, depth: int) -> Iterator[Row]:
     groups = 1 if depth else GROUPS
     for queue in QUEUES:
         _fill(queue, "plain", depth, groups=1)
-    notes = apps.get_model("commits.Note").objects
+    notes = apps.get_model("workloads.Note").objects
     timings: dict[str, list[float]] = {queue: [] for queue in QUEUES}
     for number in range(count):
         for queue in QUEUES[:: 1 if number % 2 else -1]:
@@ -104,7 +115,7 @@ def _measure_replay(count: int) -> Iterator[Row]:
     _fill("durable", "plain", count)
     _fill("outbox", "plain", count, send=False)
     _flush_redis()
-    with _paused_programs("published", "-m", "benchmarks.commits.relay") as pids:
+    with _paused_programs("published", "-m", "benchmarks.workloads.relay") as pids:
         rates = _take_turns(pids, "published", count * 0.9)
         for queue, pid in pids.items():
             os.killpg(pid, signal.SIGCONT)
@@ -155,7 +166,7 @@ def _paused_programs(counter: str, *arguments: str) -> Iterator[Pids]:
         pids = {}
         for queue in QUEUES:
             # A worker relays every queue in its settings.
-            variables = os.environ | {"GROUPQUEUE_BENCH_QUEUES": queue}
+            variables = os.environ | get_project()._replace(queues=((queue, queue),)).variables
             process = subprocess.Popen(
                 [sys.executable, *arguments, queue],
                 env=variables,
@@ -218,7 +229,7 @@ def _count_rows_read() -> int:
 
 
 def _flush_redis() -> None:
-    with redis.from_url(str(conf.get_config("durable").connection)) as client:
+    with redis.from_url(get_project().url) as client:
         client.flushall()
 
 

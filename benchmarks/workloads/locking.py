@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import redis
 
-from benchmarks.work.models import deposit
-from benchmarks.work.workload import job
+from benchmarks.workloads.deposits import deposit
+from benchmarks.workloads.project import get_project
 
-client = redis.Redis.from_url(job().url)
+client = redis.Redis.from_url(get_project().url)
 
 
 def deposit_with_lock(account: int, number: int) -> None:

@@ -1,4 +1,4 @@
-"""The account model and the update that every queue's handler performs."""
+"""The update of an account that every queue's handler performs in the comparison."""
 
 from __future__ import annotations
 
@@ -6,27 +6,11 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable
 
-from django.db import models, transaction
+from django.db import transaction
 
-from benchmarks.work import handler_log
-from benchmarks.work.workload import job
-
-
-class Account(models.Model):
-    """An account, which corresponds to one message group."""
-
-    balance = models.IntegerField(default=0)
-    highest = models.IntegerField(default=0)
-
-    def __str__(self) -> str:
-        return str(self.pk)
-
-    def apply(self, *numbers: int) -> bool:
-        """Add deposits to the balance without saving. Return True if they arrived out of order."""
-        is_late = numbers[0] <= self.highest
-        self.balance += sum(numbers)
-        self.highest = max(self.highest, *numbers)
-        return is_late
+from benchmarks.workloads import handler_log
+from benchmarks.workloads.deposit_job import job
+from benchmarks.workloads.models import Account
 
 
 def deposit(account: int, *numbers: int) -> None:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import django
 from django.core.management import call_command
-from django.db import connection
 
 from benchmarks.metrics import PAYLOAD
 from benchmarks.peers import base_program
@@ -16,7 +14,7 @@ from groupqueue import Outgoing, publish_many
 def publish() -> None:
     workload = get_workload()
     if workload.uses_database:
-        _reset_database()
+        call_command("migrate", run_syncdb=True, verbosity=0)
     groups = workload.get_groups()
     if workload.topic == "task":
         from benchmarks.workloads.counting_task import count_task  # noqa: PLC0415 - requires TASKS
@@ -44,12 +42,5 @@ def work() -> None:
     )
 
 
-def _reset_database() -> None:
-    with connection.cursor() as cursor:
-        cursor.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
-    call_command("migrate", run_syncdb=True, verbosity=0)
-
-
 if __name__ == "__main__":
-    django.setup()
     base_program.run(publish=publish, work=work, settings=())

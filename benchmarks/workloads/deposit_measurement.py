@@ -10,14 +10,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
 
-import psycopg
-import redis
-
 from benchmarks.peers.catalogue import Peer
 from benchmarks.peers.environments import Environment
 from benchmarks.peers.processes import Program, ProgramFailed, running
-from benchmarks.work import handler_log
-from benchmarks.work.workload import PROCESSES, Job
+from benchmarks.workloads import handler_log
+from benchmarks.workloads.deposit_job import PROCESSES, Job
+from benchmarks.workloads.project import Project
+from benchmarks.workloads.servers import execute, reset
 
 TIMEOUT_SECONDS = 120.0
 MEASURED_SECONDS = 4.0
@@ -28,12 +27,24 @@ Figures = dict[str, float]
 
 
 def measure(
-    contender: Peer, environment: Environment, job: Job, servers: Mapping[str, int]
+    contender: Peer,
+    environment: Environment,
+    job: Job,
+    project: Project,
+    servers: Mapping[str, int],
 ) -> Figures:
     """Publish a backlog and measure the workers. `servers` maps server names to pids."""
-    accounts = job.accounts * dict(contender.options).get("accounts_factor", 1)
-    job = job._replace(program=contender.program, options=contender.options, accounts=accounts)
-    _fill(environment, job)
+    options = dict(contender.options)
+    accounts = job.accounts * options.get("accounts_factor", 1)
+    job = job._replace(options=contender.options, accounts=accounts)
+    queues = (("default", "durable" if "durable" in options else "plain"),)
+    project = project._replace(handlers="deposits", library=contender.program, queues=queues)
+    environment = project.apply_to(environment)
+    reset(project)
+    with running(environment, job) as publisher:
+        publisher.read_result(TIMEOUT_SECONDS)
+    # Database-backed queues need statistics for query planning.
+    execute(project.database or {}, "ANALYZE")
     backlog = job.accounts * job.depth
     with Path(job.journal).open("w+b", buffering=0) as file, contextlib.ExitStack() as stack:
         workers = [
@@ -43,7 +54,7 @@ def measure(
         monitor = _Monitor(file, workers, servers)
         start = monitor.wait_for(backlog * WARM, TIMEOUT_SECONDS)
         if start.messages >= backlog * NEARLY_DRAINED:
-            raise ProgramFailed("the warm-up used up the backlog; raise --depth or --groups")
+            raise ProgramFailed("the warm-up used up the backlog; raise --scale")
         end = monitor.wait_for(backlog * NEARLY_DRAINED, MEASURED_SECONDS)
     messages, seconds = end.messages - start.messages, end.at - start.at
     spent = {name: end.cpu_seconds[name] - before for name, before in start.cpu_seconds.items()}
@@ -51,7 +62,6 @@ def measure(
     return {
         "per_second": messages / seconds,
         **{f"{name}_microseconds": part / messages * 1e6 for name, part in spent.items()},
-        "total_microseconds": total / messages * 1e6,
         "queue_percent": (spent["worker"] + spent["redis"]) / total * 100,
         "busy_cores": total / seconds,
         "load": os.getloadavg()[0],
@@ -59,18 +69,6 @@ def measure(
         "overlapping": handler_log.count_overlaps(monitor.entries),
         "out_of_order": sum(entry.is_late for entry in monitor.entries),
     }
-
-
-def _fill(environment: Environment, job: Job) -> None:
-    """Reset both servers, create the tables and publish the backlog."""
-    address = {name.lower(): job.database[name] for name in ("HOST", "PORT", "USER")}
-    with psycopg.connect(**address, autocommit=True) as database, redis.from_url(job.url) as client:
-        database.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
-        database.execute("DROP SCHEMA IF EXISTS dbos CASCADE")
-        client.flushall()
-        with running(environment, job) as publisher:
-            publisher.read_result(TIMEOUT_SECONDS)
-        database.execute("ANALYZE")  # Database-backed queues need statistics for query planning.
 
 
 class _Checkpoint(NamedTuple):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
-from benchmarks.work.models import deposit
-from benchmarks.work.workload import PROCESSES, THREADS, job, run
+from benchmarks.workloads.deposit_job import PROCESSES, THREADS, job, run
+from benchmarks.workloads.deposits import deposit
 
 
 def process_partition(thread: int) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.core.management import call_command
 
-from benchmarks.work.workload import THREADS, job, run
+from benchmarks.workloads.deposit_job import THREADS, job, run
 from groupqueue import Outgoing, publish_many
 from groupqueue.core.calls.common import chunked
 

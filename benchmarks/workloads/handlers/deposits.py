@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from benchmarks.work.models import deposit, deposit_many
-from benchmarks.work.workload import job
+from benchmarks.workloads.deposit_job import job
+from benchmarks.workloads.deposits import deposit, deposit_many
 from groupqueue import Delivery, handler
 
 OPTIONS = dict(job().options)

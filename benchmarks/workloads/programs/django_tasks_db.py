@@ -6,13 +6,13 @@ from django.core.management import call_command
 from django.db import transaction
 from django_tasks import task
 
-from benchmarks.work import models
-from benchmarks.work.workload import job, run
+from benchmarks.workloads import deposits
+from benchmarks.workloads.deposit_job import job, run
 
 
 @task
 def deposit(account: int, number: int) -> None:
-    models.deposit(account, number)
+    deposits.deposit(account, number)
 
 
 @transaction.atomic

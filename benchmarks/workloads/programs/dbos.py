@@ -10,8 +10,9 @@ import threading
 
 from dbos import DBOS, SetEnqueueOptions
 
-from benchmarks.work import models
-from benchmarks.work.workload import job, run
+from benchmarks.workloads import deposits
+from benchmarks.workloads.deposit_job import job, run
+from benchmarks.workloads.project import get_project
 
 QUEUE = "deposits"
 OPTIONS = dict(job().options)
@@ -20,7 +21,7 @@ OPTIONS = dict(job().options)
 @DBOS.workflow(name="deposit")
 def deposit(account: int, number: int) -> None:
     """Update the account without using a DBOS step, which would write an extra checkpoint."""
-    models.deposit(account, number)
+    deposits.deposit(account, number)
 
 
 def configure() -> None:
@@ -28,7 +29,7 @@ def configure() -> None:
         config={
             "name": "benchmark",
             "system_database_url": "postgresql://{USER}@{HOST}:{PORT}/{NAME}".format_map(
-                job().database
+                get_project().database
             ),
             "application_version": "1",
             "executor_id": f"{job().role}-{job().process}",

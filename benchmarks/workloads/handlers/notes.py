@@ -1,8 +1,8 @@
-"""The benchmarks' handlers, which write one row per message or do nothing."""
+"""Handlers that write one row per message or do nothing."""
 
 from __future__ import annotations
 
-from benchmarks.commits.models import Note
+from benchmarks.workloads.models import Note
 from groupqueue import Delivery, handler
 
 

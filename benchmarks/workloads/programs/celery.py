@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from celery import Celery
 
-from benchmarks.work.locking import deposit_with_lock
-from benchmarks.work.workload import THREADS, job, run
+from benchmarks.workloads.deposit_job import THREADS, job, run
+from benchmarks.workloads.locking import deposit_with_lock
+from benchmarks.workloads.project import get_project
 
-app = Celery("work", broker=job().url)
+app = Celery("work", broker=get_project().url)
 app.conf.update(
     task_acks_late=True,
     task_ignore_result=True,

@@ -8,10 +8,11 @@ import dramatiq
 from dramatiq import worker as dramatiq_worker
 from dramatiq.brokers.redis import RedisBroker
 
-from benchmarks.work.locking import deposit_with_lock
-from benchmarks.work.workload import THREADS, job, run
+from benchmarks.workloads.deposit_job import THREADS, job, run
+from benchmarks.workloads.locking import deposit_with_lock
+from benchmarks.workloads.project import get_project
 
-broker = RedisBroker(url=job().url)
+broker = RedisBroker(url=get_project().url)
 dramatiq.set_broker(broker)
 deposit = dramatiq.actor(deposit_with_lock)
 

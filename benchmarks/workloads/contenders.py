@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import fnmatch
+import sys
+from collections.abc import Iterator, Sequence
 from importlib import metadata
 
 from benchmarks.peers.catalogue import OURS, REDIS, Peer
+from benchmarks.peers.environments import Environment, Unavailable, prepare
 
 # Every queue runs the handler with the same package versions.
 SHARED = tuple(
@@ -22,7 +26,7 @@ def _contender(name: str, program: str, *requirements: str, **options: int) -> P
         language="python" if requirements else "ours",
         requirements=(*requirements, *SHARED),
         options=tuple(options.items()),
-        benchmark="work",
+        benchmark="workloads",
     )
 
 
@@ -43,3 +47,13 @@ CONTENDERS = (
     _contender("DBOS", "dbos", "dbos==3.9.0", concurrency=64, poll_ms=50),
     _contender("django-tasks-db", "django_tasks_db", "django-tasks-db[compat]==0.13.0"),
 )
+
+
+def prepare_contenders(patterns: Sequence[str]) -> Iterator[tuple[Peer, Environment]]:
+    """Yield groupqueue and the matching queues, installing them on first use."""
+    for contender in CONTENDERS:
+        if any(fnmatch.fnmatch(contender.name, pattern) for pattern in (OURS, *patterns)):
+            try:
+                yield contender, prepare(contender)
+            except Unavailable as error:
+                print(f"Skipping {contender.name}: it {error}", file=sys.stderr)

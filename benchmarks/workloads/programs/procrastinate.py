@@ -4,15 +4,9 @@ from __future__ import annotations
 
 from django.core.management import execute_from_command_line
 from django.db import transaction
-from procrastinate.contrib.django import app
 
-from benchmarks.work import models
-from benchmarks.work.workload import THREADS, job, run
-
-
-@app.task(name="deposit")
-def deposit(account: int, number: int) -> None:
-    models.deposit(account, number)
+from benchmarks.workloads.deposit_job import THREADS, job, run
+from benchmarks.workloads.procrastinate_tasks import deposit
 
 
 @transaction.atomic

@@ -1,1 +1,0 @@
-"""Benchmark transactional publishing and exactly-once handlers."""

@@ -1,0 +1,125 @@
+"""Run the benchmarks of the manual's performance page in sequence, and rewrite its tables.
+
+Each table is replaced as soon as its benchmark has finished. If a benchmark fails, the others
+still run. The exit code is 1 if one failed or missed a goal.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import platform
+import re
+import subprocess
+import sys
+import textwrap
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from benchmarks import cost_tables, report
+from benchmarks.peers.catalogue import PEERS
+from benchmarks.peers.environments import ROOT, Unavailable, prepare
+from benchmarks.server import running_server
+from benchmarks.workloads.contenders import CONTENDERS
+from support.databases import find_program
+
+PAGE = ROOT / "docs" / "reference" / "performance.md"
+MINUTES = 22
+TIMEOUT_SECONDS = 15 * 60
+# The module and arguments of each part.
+PARTS = {
+    "workloads": ("workloads",),
+    "operations": ("run", "--only", *cost_tables.BENCHMARKS),
+    "durable": ("workloads.durable",),
+    "transactions": ("workloads.transactions",),
+    "scale": ("scale",),
+    "pages": ("pages",),
+    "postgresql": ("workloads.comparison",),
+    "peers": ("peers", "--payloads=flights"),
+}
+# These parts share the time that the others leave, by running one to three rounds.
+TIME_LIMITED = ("postgresql", "peers")
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.performance", description=__doc__)
+    parser.add_argument("parts", nargs="*", help=f"the parts to run, of {', '.join(PARTS)}")
+    parser.add_argument("--minutes", type=float, default=MINUTES, help="the intended duration")
+    parser.add_argument("--scale", type=float, default=1.0, help="load factor (default: 1.0)")
+    parser.add_argument("--page", type=Path, default=PAGE, help="the Markdown file to update")
+    options = parser.parse_args(arguments)
+    if unknown := set(options.parts) - set(PARTS):
+        parser.error(f"unknown parts {sorted(unknown)}; choose from {', '.join(PARTS)}")
+    pending = [name for name in PARTS if name in (options.parts or PARTS)]
+    if set(pending) & set(TIME_LIMITED):
+        for peer in (*PEERS, *CONTENDERS):  # Installing them must not use up their time.
+            with contextlib.suppress(Unavailable):
+                prepare(peer)
+    replace_tables(options.page, {"machine": describe_machine()})
+    deadline, outcomes = time.monotonic() + options.minutes * 60, {}
+    for number, name in enumerate(pending):
+        started, extra = time.monotonic(), [f"--scale={options.scale}"]
+        if name in TIME_LIMITED:
+            extra.append(f"--minutes={(deadline - started) / 60 / (len(pending) - number)}")
+        outcomes[name] = run_part(name, extra, options.page), time.monotonic() - started
+    for name, (outcome, seconds) in outcomes.items():
+        print(f"{name}: {outcome} ({seconds:.0f} s)")
+    return int(any(outcome != "ok" for outcome, _ in outcomes.values()))
+
+
+def run_part(name: str, arguments: Sequence[str], page: Path) -> str:
+    """Run a benchmark, copy its tables to the page and return the outcome."""
+    module, *own_arguments = PARTS[name]
+    output = report.FOLDER / f"{name}.json"
+    output.unlink(missing_ok=True)
+    command = [sys.executable, "-m", f"benchmarks.{module}", f"--output={output}"]
+    with subprocess.Popen([*command, *arguments, *own_arguments], cwd=ROOT) as process:
+        try:
+            process.wait(TIMEOUT_SECONDS)
+        except subprocess.TimeoutExpired:
+            process.terminate()
+    if not output.exists():
+        return f"failed, so its tables are unchanged; repeat it with make performance ONLY={name}"
+    if missing := replace_tables(page, json.loads(output.read_text())["tables"]):
+        return f"the page has no markers for {', '.join(missing)}; see {output}"
+    return "a goal was missed or a case failed; see above" if process.returncode else "ok"
+
+
+def replace_tables(page: Path, tables: Mapping[str, str]) -> list[str]:
+    """Replace the text between each table's markers. Return the tables that have none."""
+    text, missing = page.read_text(), []
+    for name, table in tables.items():
+        before, start, rest = text.partition(f"<!-- measured: {name} -->")
+        _, end, after = rest.partition("<!-- end -->")
+        if end:
+            text = f"{before}{start}\n\n{table}\n\n{end}{after}"
+        else:
+            missing.append(name)
+    page.write_text(text)
+    return missing
+
+
+def describe_machine() -> str:
+    """Return a paragraph about the hardware and the software."""
+    with running_server() as server:
+        redis = server.describe()
+    machine, processor, postgresql = report.describe_machine(), platform.processor(), ""
+    with contextlib.suppress(OSError, IndexError):
+        processor = re.findall(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text())[0]
+    if initdb := find_program("initdb"):
+        version = subprocess.check_output([initdb, "--version"], text=True).split()[2]
+        postgresql = f"PostgreSQL {version}, "
+    text = (
+        f"The publishers, workers and servers shared {machine['cores']} cores"
+        f" ({', '.join(filter(None, (processor, machine['system'])))}). They used Python"
+        f" {machine['python']}, redis-py {machine['redis_py']}"
+        f" {'with' if machine['hiredis'] else 'without'} hiredis, {postgresql}and"
+        f" {redis['name']} {redis['version']} over {redis['reach']}."
+    )
+    return textwrap.fill(text, 100)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,1 +1,0 @@
-"""Compare queues using a handler that reads and writes a PostgreSQL row."""
