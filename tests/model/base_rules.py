@@ -23,7 +23,7 @@ from tests.model.comparison import compare
 from tests.model.invariants import Snapshot, check_expiries, check_invariants, take_snapshot
 from tests.model.lossy_transport import LossyTransport
 from tests.model.queue_model import QueueModel
-from tests.model.state import DAY_MS, OVERDUE, DeadLetter, Group, Message
+from tests.model.state import DAY_MS, OVERDUE, TOLERANCE_MS, DeadLetter, Group, Message
 
 GROUPS = ("one", "two", "Ärger: ein Konto")
 CONCURRENT_GROUPS = ("wide", "w:i d\ne")
@@ -162,6 +162,8 @@ class BaseRules(RuleBasedStateMachine):
         return [
             (self._set_clock_back, [None]),
             (self._flush_scripts, [None]),
+            (self._pass_minutes, [None] if model.widths else []),
+            (self._pass_day, [None]),
             (self._time_out_worker, [name for name, fields in model.workers.items() if fields]),
             (self._age_dead_letters, model.dead),
             (self._expire_dedup_key, sorted(model.dedup)),
@@ -176,6 +178,27 @@ class BaseRules(RuleBasedStateMachine):
             *[(self._expire_lease, [group for group in leased if group.head.expires == "passed"])]
             * 3,
         ]
+
+    def _pass_minutes(self, _: None) -> None:
+        """Fire the timers with which groups that wait for a slot check for a lost one."""
+        now_ms = self._now_ms()
+        for group in self.model.groups.values():
+            score = self.redis.zscore(self._key(f"ready:{group.tier}"), self._member(group))
+            if group.name in self.model.widths and now_ms < score < now_ms + TOLERANCE_MS:
+                self._set_score(group, now_ms)
+
+    def _pass_day(self, _: None) -> None:
+        """End the one-day leases, delays and backoffs, and refill the rates, all at once."""
+        model = self.model
+        for name in [name for name, count in model.rate_usage.items() if count]:
+            self._refill_rate(name)
+        for group in model.groups.values():
+            if group.lease and group.lease.visibility_ms <= DAY_MS:
+                self._expire_lease(group)
+        for group in self._get_parked_groups():
+            self._unpark(group)
+        self._make_all_due([m for m in self._get_delayed_messages() if not m.is_due])
+        self._pass_minutes(None)
 
     def _flush_scripts(self, _: None) -> None:
         """Empty the script cache, as a restart or failover does."""

@@ -16,12 +16,13 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from groupqueue.core import calls
+from groupqueue.core.calls.worker import Preference
 from groupqueue.transport import scripts
 from support.servers import ALL, Server
-from tests.model.base_rules import GROUPS, NO_TIER, WORKERS
+from tests.model.base_rules import CONCURRENT_GROUPS, DAY_SECONDS, GROUPS, NO_TIER, WORKERS
 from tests.model.lossy_transport import LIMIT_PATCHES, MAX_PROMOTED, LossyTransport, lower_limits
 from tests.model.state import FUTURE
-from tests.model.state_machine import QueueMachine
+from tests.model.state_machine import FEATURES, QueueMachine
 
 REQUESTED_EXAMPLES = os.environ.get("MODEL_EXAMPLES")
 QUICK_EXAMPLES, FULL_EXAMPLES = 14, 200
@@ -77,6 +78,7 @@ def machine_class(server: Server) -> Iterator[Callable[[], QueueMachine]]:
 
 
 @pytest.mark.timeout(0)
+@pytest.mark.failure_mode(row=13)
 @pytest.mark.parametrize("part", range(PARTS))
 def test_scripts_match_model(machine_class: Callable[[], QueueMachine], part: int):
     for run, start in list(enumerate(range(0, EXAMPLES, EXAMPLES_PER_RUN)))[part::PARTS]:
@@ -175,6 +177,49 @@ def test_deferred_messages_keep_the_tier_of_their_groups_first_message(
         machine.check_state()
 
     assert machine.model.groups[GROUPS[1]].tier == 4
+    machine.teardown()
+
+
+@pytest.mark.parametrize("outcome", ["retry", "crash", "ack"])
+def test_group_becomes_concurrent_and_time_passes(
+    machine_class: Callable[[], QueueMachine], outcome: str
+):
+    machine, group = machine_class(), CONCURRENT_GROUPS[0]
+    machine.features = frozenset(FEATURES)
+
+    def publish(count: int, width: int | None) -> None:
+        machine._publish([machine._make_message(group, width=width) for _ in range(count)])
+
+    def fetch(*selection: tuple[object, ...], max_groups: int = 4) -> None:
+        options = {"batch": 2, "preference": Preference(), "visibility_days": 1, "network": "ok"}
+        machine.fetch(worker=WORKERS[0], selection=[*selection], max_groups=max_groups, **options)
+
+    def wait(event: Callable[[None], None]) -> None:
+        event(None)
+        machine.min_wakeup_tier = NO_TIER
+
+    steps: list[Callable[[], None]] = [
+        partial(publish, 5, None),
+        fetch,
+        partial(publish, 2, 2),  # The group still has its ordinary lease.
+        fetch,
+        partial(fetch, (0, outcome, 0, 0, "max_attempts"), max_groups=0),
+        fetch,
+        partial(fetch, (0, "retry", DAY_SECONDS, 0, "max_attempts")),
+        partial(wait, machine._pass_minutes),  # Both slots are taken.
+        fetch,
+        partial(wait, machine._pass_day),  # The retry competes with two expired leases.
+        fetch,
+        partial(wait, machine._pass_minutes),
+        fetch,
+        partial(publish, 1, 4),
+        fetch,
+    ]
+    for step in steps:
+        step()
+        machine.check_state()
+
+    assert sum(subgroup.has_slot for subgroup in machine.model.get_subgroups(group)) == 4
     machine.teardown()
 
 
