@@ -214,6 +214,12 @@ def test_group_becomes_concurrent_and_time_passes(
         fetch,
         partial(publish, 1, 4),
         fetch,
+        partial(machine._pause_group, group),
+        partial(wait, machine._pass_day),
+        fetch,  # The expired leases lose their slots.
+        partial(machine._check_audit, group, 1),
+        partial(machine._resume, 0, 0, lose_reply=False),
+        fetch,
     ]
     for step in steps:
         step()
