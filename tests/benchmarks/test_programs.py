@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks import fairness
+from benchmarks import fairness, performance
 from benchmarks.peers.catalogue import OURS
 from benchmarks.workloads.handler_log import Entry, count_overlaps
 from support.databases import find_program
@@ -105,6 +106,22 @@ def test_fleet_benchmark_starts_without_django_settings(monkeypatch: pytest.Monk
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
 
     subprocess.run([sys.executable, "-m", "benchmarks.fleet", "--help"], cwd=ROOT, check=True)
+
+
+@pytest.mark.long
+def test_performance_page_is_updated_although_a_part_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(performance.report, "FOLDER", tmp_path)
+    monkeypatch.setitem(performance.PARTS, "workloads", ("workloads", "--only=misspelt"))
+    page = Path(shutil.copy(performance.PAGE, tmp_path))
+    performance.replace_tables(page, dict.fromkeys(("machine", "workloads", "pages"), "outdated"))
+
+    assert performance.main(["workloads", "pages", "--scale=0.001", f"--page={page}"]) == 1
+
+    assert page.read_text().count("outdated") == 1
+    assert "<!-- measured: workloads -->\n\noutdated" in page.read_text()
+    assert "workloads: failed" in capsys.readouterr().out
 
 
 def test_overlapping_calls_are_counted_per_account() -> None:
