@@ -55,7 +55,8 @@ def main() -> None:
         ("publishing", lambda count: _measure_publishing(count, 0), 2000),
         ("publishing", lambda count: _measure_publishing(max(count // 100, 10), count), 100_000),
         ("handling", lambda count: _measure_handling(count, "plain", "one write"), 15_000),
-        ("handling", lambda count: _measure_handling(count, "empty", "no write"), 60_000),
+        ("handling", lambda count: _measure_handling(count, "empty", "no write"), 150_000),
+        ("handling", _measure_unchecked_backlog, 50_000),
         ("replay", _measure_replay, 100_000),
     )
     rows = [["Measurement", "`OUTBOX`", "`DURABLE`", "Ratio"]]
@@ -100,6 +101,19 @@ def _measure_handling(count: int, topic: str, label: str) -> Iterator[Row]:
     """Drain a backlog with one worker process per queue, which also maintains the kept rows."""
     for queue in QUEUES:
         _fill(queue, topic, count)
+    _run_relay("durable").resign()  # A running worker checks new rows within a second.
+    _execute("VACUUM ANALYZE")
+    yield from _drain(count, label)
+
+
+def _measure_unchecked_backlog(count: int) -> Iterator[Row]:
+    """Drain a backlog that was published while no worker ran, so it must be checked as well."""
+    for queue in QUEUES:
+        _fill(queue, "empty", count)
+    yield next(_drain(count, "no write, unchecked backlog"))
+
+
+def _drain(count: int, label: str) -> Iterator[Row]:
     with _paused_programs(
         "acked", "-m", "django", "run_group_workers", "--processes=1", "-v0"
     ) as pids:
@@ -131,12 +145,8 @@ def _measure_replay(count: int) -> Iterator[Row]:
 
 def _measure_idle_poll(queue: str, polls: int = 50) -> tuple[float, float, float]:
     """Return the queries, the kept rows read and the milliseconds per poll of the relay."""
-    from groupqueue.outbox.relay import TableRelay  # noqa: PLC0415 - requires django.setup()
-
-    table = TableRelay(queue, "default", "benchmark")
-    poll = partial(table.poll, leader_only=False)  # The killed relay may still have the role.
-    while poll():
-        pass
+    table = _run_relay(queue)
+    poll = partial(table.poll, leader_only=False)
     poll()  # PostgreSQL reads the index entries of updated rows once more.
     rows_before, started_at = _count_rows_read(), time.perf_counter()
     with CaptureQueriesContext(connection) as queries:
@@ -146,6 +156,16 @@ def _measure_idle_poll(queue: str, polls: int = 50) -> tuple[float, float, float
     if table.is_failing:
         raise RuntimeError(f"queue {queue!r} could not be relayed")
     return len(queries) / polls, (_count_rows_read() - rows_before) / polls, seconds / polls * 1000
+
+
+def _run_relay(queue: str) -> Any:
+    """Poll in this process until there is nothing left to do, and return the relay."""
+    from groupqueue.outbox.relay import TableRelay  # noqa: PLC0415 - requires django.setup()
+
+    table = TableRelay(queue, "default", "benchmark")
+    while table.poll(leader_only=False):  # A killed relay may still have the role.
+        pass
+    return table
 
 
 def _fill(queue: str, topic: str, count: int, *, groups: int = GROUPS, send: bool = True) -> None:
