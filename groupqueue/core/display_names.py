@@ -1,28 +1,25 @@
 """Display names for topics that carry several kinds of message, such as tasks.
 
-A message's name is its topic, unless the handler derives a name from the payload. Metrics and
-failure details have no payload, so they store the topic and name in one string, called a label.
+A message's name is its topic, except that a task's name is its dotted path. Metrics and failure
+details have no payload, so they store the topic and name in one string, called a label.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from groupqueue.core.messages import MAX_TOPIC_LENGTH
 
 LABEL_SEPARATOR = "\x1f"
-
-name_readers: dict[str, Callable[[Any], object]] = {}
-"""Maps topics to functions that extract a name from a payload. See `Handler.set_resolver`."""
+TASK_TOPICS = ("django.tasks", "django.tasks.async")
 
 
 def get_name(topic: str, payload: Any) -> str:
     """Return a message's display name, falling back to its topic if the payload is malformed."""
-    if topic not in name_readers:
+    if topic not in TASK_TOPICS:
         return topic
     try:
-        name = name_readers[topic](payload)
+        name = payload["task"]
     except (LookupError, TypeError):
         return topic
     is_valid = isinstance(name, str) and name and name.isprintable()

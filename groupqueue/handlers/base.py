@@ -14,7 +14,7 @@ from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from groupqueue import conf
 from groupqueue.conf.handler_options import HandlerOptions
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.display_names import name_readers, to_label
+from groupqueue.core.display_names import to_label
 from groupqueue.core.handler_source_locations import (
     get_dotted_path,
 )
@@ -131,17 +131,13 @@ class Handler(TopicPublisher, Generic[R_co]):
         """The function that converts a payload to `payload_type`, or None if it is untyped."""
         return self.payload_type.read
 
-    def set_resolver(
-        self, read_name: Callable[[Any], object], resolve: Callable[[Delivery], Handler[Any]]
-    ) -> None:
-        """Set the functions that select a name and options for each message. For internal use.
+    def set_resolver(self, resolve: Callable[[Delivery], Handler[Any]]) -> None:
+        """Set the function that selects the options for each message. For internal use.
 
         Args:
-            read_name: Returns the display name for a payload, without importing anything.
             resolve: Returns the `variant` that a worker uses instead of this handler. It runs for
                 every message and must not raise.
         """
-        name_readers[self.topic] = read_name
         self.resolve = resolve
 
     def variant(

@@ -9,7 +9,6 @@ import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from operator import itemgetter
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NoReturn
 
@@ -263,8 +262,8 @@ def _clear_variants(**_: object) -> None:
     _variants.clear()
 
 
-run.set_resolver(itemgetter("task"), partial(_resolve, run))
-arun.set_resolver(itemgetter("task"), partial(_resolve, arun))
+run.set_resolver(partial(_resolve, run))
+arun.set_resolver(partial(_resolve, arun))
 run.check_arguments = arun.check_arguments = _check_arguments
 run.get_result = arun.get_result = recover_result
 run.find_once_databases = options.find_once_databases  # These include the async tasks' databases.

@@ -14,6 +14,7 @@ from django.utils import timezone
 from groupqueue import conf
 from groupqueue.core.codec import Codec, to_json_types
 from groupqueue.core.delivery import Delivery
+from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.identifiers import get_timestamp_ms
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.task_results import TaskRecord
@@ -31,7 +32,7 @@ from groupqueue.tasks.options import OPTIONS
 
 log = logging.getLogger("groupqueue.worker")
 
-TOPIC, ASYNC_TOPIC = "django.tasks", "django.tasks.async"
+TOPIC, ASYNC_TOPIC = TASK_TOPICS
 # Longer tracebacks are truncated at the start, because the end shows where the error was raised.
 MAX_TRACEBACK_LENGTH = 10_000
 _MESSAGE_REMOVED = (

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.display_names import name_readers, split_label
+from groupqueue.core.display_names import TASK_TOPICS, split_label
 from groupqueue.core.inspection.dead_letters import contains_text
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
@@ -136,7 +136,7 @@ def read_errors(
         names = cache(lambda label: split_label(decode_text(label)))
         # If a failure has no recorded name, `find_halted` reads it from the group's first message.
         halted_names = {names(row[_LABEL])[1] for row in rows if row[_HALTED_MS]}
-        is_exact &= halted_names.isdisjoint(("", *name_readers))
+        is_exact &= halted_names.isdisjoint(("", *TASK_TOPICS))
         rows = [row for row in rows if selection.topic in names(row[_LABEL])]
     by_kind = defaultdict[tuple[bytes, bytes], list[_Row]](list)
     for row in rows:

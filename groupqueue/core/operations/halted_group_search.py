@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
-from groupqueue.core.display_names import name_readers
+from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.inspection.dead_letters import (
     contains_text,
     validate_filter_fields,
@@ -91,7 +91,7 @@ def find_halted(prefix: str, codec: Codec, selection: HaltFilter) -> Flow[list[G
         for group in filter(selection.lets_through, page.groups):
             topic, name = group.topic, group.name
             # Earlier releases recorded only the topic with a failure.
-            is_unnamed = not topic or name in name_readers
+            is_unnamed = not topic or name in TASK_TOPICS
             if selection.topic and is_unnamed and selection.error_kind is selection.origin is None:
                 topic, name = yield from _read_head_names(prefix, codec, group)
             if selection.topic in (None, topic, name):
