@@ -58,7 +58,7 @@ def get_exc_info(
     return None if error is None else (type(error), error, get_traceback(error))
 
 
-def get_message(error: BaseException) -> str:
+def get_message(error: object) -> str:
     """Return `str(error)`, or a placeholder if that fails."""
     try:
         return str.__str__(str(error))  # Convert a subclass of str to a plain string.

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from groupqueue.actions.inactive_messages import RelatedMessages
 from groupqueue.common.time_formats import format_duration, format_time
-from groupqueue.core.inspection.group_status import STALE_HEARTBEAT_SECONDS
+from groupqueue.core.inspection.explanations import STALE_HEARTBEAT_SECONDS
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.message_history import History
 from groupqueue.management import output

@@ -23,7 +23,6 @@ from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.core.shard_layout import MessagesMigrating
 from groupqueue.core.shard_router import Batch
-from groupqueue.core.shared_timeouts import SharedWaits, shared_waits
 from groupqueue.exceptions import DedupConflict, GroupQueueError, WrongShards
 from groupqueue.outbox import commit_times, queries
 from groupqueue.outbox.commit_times import ClockReading
@@ -33,7 +32,7 @@ from groupqueue.outbox.durable.rows import Accepted, KeptRows
 from groupqueue.outbox.queries import Row
 from groupqueue.outbox.unconfirmed_rows import UnconfirmedRows
 from groupqueue.signals import send_published_signals
-from groupqueue.transport.deadlines import time_limit
+from groupqueue.transport.deadlines import SharedWaits, shared_waits, time_limit
 from groupqueue.transport.driver.write_confirmation import Unconfirmed
 from groupqueue.transport.redis import RedisTransport
 

@@ -13,7 +13,6 @@ from groupqueue.core.calls import Flow, ScriptCall, arun_flow, run_flow
 from groupqueue.core.calls.publish import Duplicates
 from groupqueue.core.messages import Envelope
 from groupqueue.core.shard_router import Batch
-from groupqueue.core.shared_timeouts import shared_waits
 from groupqueue.exceptions import (
     GroupQueueError,
     NotConfirmed,
@@ -21,6 +20,7 @@ from groupqueue.exceptions import (
     WrongShards,
 )
 from groupqueue.middleware import trace_send
+from groupqueue.transport.deadlines import shared_waits
 
 if TYPE_CHECKING:
     from groupqueue.testing import PublishedMessages

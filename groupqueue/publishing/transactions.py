@@ -17,7 +17,6 @@ from groupqueue.common.sync_calls import call_sync, is_under_async_to_sync
 from groupqueue.conf import get_config
 from groupqueue.core.calls.publish import Duplicates
 from groupqueue.core.messages import Envelope
-from groupqueue.core.shared_timeouts import SharedWaits, shared_waits
 from groupqueue.exceptions import (
     GroupQueueError,
     InvalidMessage,
@@ -25,6 +24,7 @@ from groupqueue.exceptions import (
 )
 from groupqueue.handlers.call import check_scope, once_database
 from groupqueue.publishing.sending import asend, captures, is_captured, send_now
+from groupqueue.transport.deadlines import SharedWaits, shared_waits
 
 
 def dispatch(

@@ -12,6 +12,14 @@ from collections import deque
 from contextlib import suppress
 from urllib.parse import quote
 
+from groupqueue.core.exception_chains import (
+    get_cause,
+    get_context,
+    get_members,
+    get_message,
+    get_traceback,
+)
+
 MASK = "***"
 # A shorter secret is only masked as a whole word, so that "a" doesn't garble every message.
 MIN_SUBSTRING_LENGTH = 8
@@ -69,17 +77,16 @@ def redact_error(error: BaseException) -> str:
             continue
         seen.add(id(current))
         _redact_attributes(current)
-        if isinstance(current, BaseExceptionGroup):
-            pending += current.exceptions
-        for link in ("__cause__", "__context__"):
-            linked = getattr(current, link)
-            caught = None if linked is None else linked.__traceback__
+        pending += get_members(current)
+        for link, read in (("__cause__", get_cause), ("__context__", get_context)):
+            linked = read(current)
+            caught = None if linked is None else get_traceback(linked)
             if linked is not None and not (caught and caught.tb_frame in callers):
                 if not _redact_attributes(linked):
                     linked = _replace_error(linked)
                     setattr(current, link, linked)
                 pending.append(linked)
-    return redact(_get_message(error))
+    return redact(get_message(error))
 
 
 def _redact_attributes(error: BaseException) -> bool:
@@ -98,17 +105,10 @@ def _redact_attributes(error: BaseException) -> bool:
 
 def _replace_error(error: BaseException) -> Exception:
     """Return a substitute for an exception that doesn't build its message from its arguments."""
-    substitute = Exception(f"{type(error).__name__}: {redact(_get_message(error))}")
+    substitute = Exception(f"{type(error).__name__}: {redact(get_message(error))}")
     return substitute.with_traceback(error.__traceback__)
 
 
 def _has_secret(value: object) -> bool:
-    text = _get_message(value)
+    text = get_message(value)
     return redact(text) != text
-
-
-def _get_message(value: object) -> str:
-    try:
-        return str(value)
-    except Exception:
-        return type(value).__name__

@@ -5,7 +5,7 @@ from __future__ import annotations
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 
 HEARTBEAT_TIMEOUT_SECONDS = 15.0
-"""The heartbeat age at which a worker is unresponsive: three intervals, as in inspect.lua."""
+"""The heartbeat age at which a worker is unresponsive: three intervals, as in _constants.lua."""
 MAX_LOST_WORKERS = 100
 """The maximum number of lost workers that are recorded. Also defined in worker/_registry.lua."""
 

@@ -18,16 +18,17 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Literal, TypeVar
+from typing import Any, Literal, TypeVar
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.calls.common import Argument
+from groupqueue.core.message_history import RawEntry, encode_page, split_pages
 from groupqueue.core.operations.bulk_jobs import read_jobs
-from groupqueue.core.operations.history_resharding import migrate_history
-from groupqueue.core.shard_layout import MAX_SHARDS, Layout
+from groupqueue.core.shard_layout import MAX_SHARDS, Layout, shard_hash
 from groupqueue.core.shard_router import Shards
 from groupqueue.core.validators import validate_integer
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, ServerUnavailable
@@ -37,6 +38,7 @@ Leftovers = Literal["discard", "keep"]
 
 ROWS_PER_CALL = 500
 POLL_INTERVAL_SECONDS = 0.05
+HISTORY_PAGE_SIZE = 128
 
 
 class ReplicasUnavailable(ServerUnavailable):
@@ -327,7 +329,7 @@ class Resharding:
                 yield POLL_INTERVAL_SECONDS
             pause_busy = True
         for shard in range(self._layout.in_use):
-            yield from migrate_history(self._call_shard, shard, self._target)
+            yield from _migrate_history(self._call_shard, shard, self._target)
 
     def _migrate_from(self, shard: int, *, pause_busy: bool) -> Flow[int]:
         """Migrate a shard's groups in batches. Return how many remain because they are leased."""
@@ -367,3 +369,33 @@ class Resharding:
         """Return a version of the call that waits for replicas, if its shard has any."""
         has_replicas = self._shards.number(call.prefix) in self._replicated
         return dataclasses.replace(call, replicas=int(has_replicas))
+
+
+def _migrate_history(call_shard: Callable[..., Flow[Any]], source: int, shards: int) -> Flow[None]:
+    """Move history entries from shard `source` to the shards that now store their groups.
+
+    Entries are added to the target shard before they are deleted from the source shard. An
+    interruption can therefore leave duplicates, which readers ignore, but loses nothing.
+    """
+    cursor = calls.inspection.FIRST_CURSORS["history"]
+    while cursor:
+        read = partial(calls.inspection.lookup, cursors={"history": cursor})
+        reply: calls.inspection.LookupPage = yield from call_shard(source, read, confirm=False)
+        cursor, _, pages = reply.sources["history"]
+        by_shard: defaultdict[int, list[RawEntry]] = defaultdict(list)
+        for entry in split_pages(pages):
+            by_shard[shard_hash(entry.key[0].decode(errors="replace")) % shards].append(entry)
+        kept = by_shard.pop(source, [])
+        if by_shard and reply.limits:
+            move = partial(calls.history.move_history, limits=reply.limits)
+            for target, entries in by_shard.items():
+                yield from call_shard(target, partial(move, added=_paginate(entries)))
+            yield from call_shard(source, partial(move, added=_paginate(kept), deleted=pages))
+
+
+def _paginate(newest_first: list[RawEntry]) -> list[tuple[int, bytes]]:
+    entries = sorted(newest_first, key=lambda entry: -entry.time_us)[::-1]
+    return [
+        (page[-1].time_us, encode_page(page))
+        for page in calls.common.chunked(entries, HISTORY_PAGE_SIZE)
+    ]

@@ -73,7 +73,8 @@ def to_node_client(cluster: Any) -> redis.Redis:
     )
     if target_class is None:
         raise InvalidArgument(f"cannot convert {source_class.__name__} to a sync connection")
-    # The cluster's callback sets up replica reads before it calls the project's. Keep the latter.
+    # Drop the cluster's own callback, which only sets up replica reads. A callback supplied by the
+    # project takes its place, so that `_convert_options()` rejects it instead of ignoring it.
     options |= {
         "redis_connect_func": getattr(cluster, "user_on_connect_func", None),
         "valkey_connect_func": None,

@@ -9,8 +9,8 @@ import redis
 
 from groupqueue.core.calls import ScriptCall
 from groupqueue.core.messages import Envelope
-from groupqueue.core.shared_timeouts import current_waits
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
+from groupqueue.transport.deadlines import current_waits
 from groupqueue.transport.error_translation import ASK, translate_error
 
 Command = Sequence[str | bytes]

@@ -15,10 +15,10 @@ import redis
 
 from groupqueue import Outgoing, apublish_many, publish_many
 from groupqueue.core import calls
-from groupqueue.core.shared_timeouts import shared_waits
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
 from groupqueue.transport import base, connections
 from groupqueue.transport.base import raw_envelope
+from groupqueue.transport.deadlines import shared_waits
 from groupqueue.transport.diagnostics import preflight
 from groupqueue.transport.driver import client_cloning, node_health, write_confirmation
 from groupqueue.transport.driver.cluster_routing import PrimarySearch
