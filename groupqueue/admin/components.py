@@ -11,6 +11,7 @@ from groupqueue.admin.formatting import Cell
 from groupqueue.admin.glossary import get_legend
 
 GRAPH_WIDTH, GRAPH_HEIGHT = 720, 120
+MAX_PROBLEMS_EXPANDED = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -264,6 +265,11 @@ class ProblemList:
     rows: Sequence[ProblemRow]
     empty: str
     buttons: Sequence[Button] = ()
+
+    @property
+    def is_short(self) -> bool:
+        """Whether there is room to show every hint."""
+        return len(self.rows) <= MAX_PROBLEMS_EXPANDED
 
 
 class Tab(NamedTuple):

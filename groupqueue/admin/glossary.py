@@ -4,41 +4,41 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from django.utils.translation import gettext as _
-from django.utils.translation import pgettext
+from django.utils.translation import gettext_lazy as _
+from django.utils.translation import pgettext_lazy
 
-
-def get_glossary() -> dict[str, tuple[str, str]]:
-    """Return the label and the definition of each term."""
-    return {
-        "due": (pgettext("state of a group", "due"), _("waiting for a worker")),
-        "leased": (pgettext("state of a group", "leased"), _("being handled by a worker")),
-        "parked": (
-            pgettext("state of a group", "parked"),
-            _("waiting for a retry, delay or rate limit"),
-        ),
-        "held": (pgettext("state of a group", "held"), _("paused or halted")),
-        "unhandled": (
-            pgettext("state of a group", "unhandled"),
-            _("no worker has a handler for the first message"),
-        ),
-        "scheduled": (
-            pgettext("state of a group", "scheduled"),
-            _("waiting for a delayed first message"),
-        ),
-        "rate-limited": (
-            pgettext("state of a group", "rate-limited"),
-            _("delayed by the group's rate limit"),
-        ),
-        "paused": (pgettext("state of a group", "paused"), _("suspended by an operator")),
-        "halted": (
-            pgettext("state of a group", "halted"),
-            _("blocked by a message that failed permanently"),
-        ),
-    }
+GLOSSARY = {
+    "due": (pgettext_lazy("state of a group", "due"), _("waiting for a worker")),
+    "leased": (pgettext_lazy("state of a group", "leased"), _("being handled by a worker")),
+    "parked": (
+        pgettext_lazy("state of a group", "parked"),
+        _("waiting for a retry, delay or rate limit"),
+    ),
+    "held": (pgettext_lazy("state of a group", "held"), _("paused or halted")),
+    "unhandled": (
+        pgettext_lazy("state of a group", "unhandled"),
+        _("no worker has a handler for the first message"),
+    ),
+    "scheduled": (
+        pgettext_lazy("state of a group", "scheduled"),
+        _("waiting for a delayed first message"),
+    ),
+    "rate-limited": (
+        pgettext_lazy("state of a group", "rate-limited"),
+        _("delayed by the group's rate limit"),
+    ),
+    "paused": (pgettext_lazy("state of a group", "paused"), _("suspended by an operator")),
+    "halted": (
+        pgettext_lazy("state of a group", "halted"),
+        _("blocked by a message that failed permanently"),
+    ),
+}
+"""The label and the definition of each term."""
 
 
 def get_legend(terms: Iterable[str]) -> list[tuple[str, str, str]]:
     """Return the given terms with their labels and definitions, in the glossary's order."""
     used = set(terms)
-    return [(term, *entry) for term, entry in get_glossary().items() if term in used]
+    return [
+        (term, str(label), str(text)) for term, (label, text) in GLOSSARY.items() if term in used
+    ]

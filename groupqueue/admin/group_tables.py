@@ -13,7 +13,7 @@ from django.utils.translation import pgettext
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Button, Column, Field, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.glossary import get_glossary
+from groupqueue.admin.glossary import GLOSSARY
 from groupqueue.admin.request_state import PageContext
 from groupqueue.common.time_formats import format_exact_time
 from groupqueue.core.inspection.snapshot import GroupView
@@ -115,7 +115,7 @@ def state_cell(group: GroupView) -> Cell:
             badge="badge paused",
             term="leased",
         )
-    text, definition = get_glossary()[group.state]
+    text, definition = map(str, GLOSSARY[group.state])
     if group.rate:
         text = _("%(state)s, rate %(rate)s") % {
             "state": text,

@@ -33,7 +33,9 @@ def page_tabs(page: str, context: PageContext, *, is_available: bool) -> list[Ta
     """Return a tab for each page of the queue. The overview has none, because it has no queue."""
     if page == OVERVIEW:
         return []
-    counts = _read_counts(context) if is_available and not context.queue.skipped else {}
+    # Searches and detail pages can need all of a page's ten round trips.
+    has_counts = is_available and not (PAGES[page].required_param or context.queue.skipped)
+    counts = _read_counts(context) if has_counts else {}
     return [
         Tab(str(definition.label), context.url(name), name == page, counts.get(name, ""))
         for name, definition in PAGES.items()

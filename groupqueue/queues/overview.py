@@ -24,7 +24,7 @@ class OverviewMixin(BaseQueue):
 
         This normally takes one round trip, whose cost doesn't depend on the number of groups. If
         more than 2,000 groups are paused or halted, it takes another round trip for every further
-        20,000. Use `blocked_groups` to list all paused and halted groups.
+        33,000. Use `blocked_groups` to list all paused and halted groups.
 
         Args:
             limit: Maximum number of groups in each list, up to 200.

@@ -71,7 +71,7 @@ def test_operator_can_retry_one_group_and_then_resume_all_groups(root: Page, sit
     root.get_by_role("link", name="Errors").click()
     row.locator("[popovertarget]").first.click()
     row.get_by_label("Reason").fill("VAT rate added")
-    row.get_by_role("button", name=re.compile("^Resume all")).click()
+    row.get_by_role("dialog").get_by_role("button", name="Resume all").click()
 
     job = root.locator("#jobs").get_by_role("row", name=re.compile("Resume halted .*orders.paid"))
     expect(job).to_contain_text("done", timeout=JOB_TIMEOUT_MS)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Row, Table, numeric
+from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.operations.audit_log import Action
 
@@ -46,11 +48,12 @@ def _row(action: Action, context: PageContext) -> Row:
     link = context.url("find", text=action.target) if action.target else ""
     if action.source == "bulk job" or action.action == "stop-job":  # The target is a job's id.
         link = link and context.url("jobs")
+    is_id = re.fullmatch(r"[0-9a-f]{32}", action.target)
     cells = (
         formatting.plain(action.user),
         formatting.plain(action.action),
-        formatting.identifier(action.target, link=link),
-        formatting.plain("") if action.count is None else formatting.count(action.count),
+        (formatting.message_id if is_id else formatting.identifier)(action.target, link=link),
+        Cell("") if action.count is None else formatting.count(action.count),
         formatting.long_text(action.detail),
         formatting.long_text(action.reason),
         formatting.plain(action.source),

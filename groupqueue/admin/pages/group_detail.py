@@ -70,7 +70,9 @@ def get_blocks(context: PageContext) -> list[Block]:
         blocks.insert(0, _status_notice(_complete_status(status, message_id, related)))
     if failing.group.last_error:
         error = formatting.long_text(failing.group.last_error)
-        blocks.append(Notice(text=_("Last error: %s") % error.text, title=error.title))
+        blocks.append(
+            Notice(text=_("Last error: %s") % error.text, title=error.title, style="quiet")
+        )
     blocks.append(
         Controls(
             buttons=list(_buttons(explanation, failing.group, context)),
@@ -220,19 +222,23 @@ def _detail_rows(explanation: Explanation, queue: str) -> Iterator[tuple[str, Ce
     if explanation.shard is not None:
         yield _("Shard"), Cell(str(explanation.shard))
     if explanation.state != "empty":
+        yield _("State"), state_cell(view)
         yield _("Tier"), Cell(str(view.tier))
         yield _("Deliveries of first message"), formatting.count(view.deliveries)
         yield _("Failures of first message"), formatting.count(view.failures)
     if explanation.failed_at:
         yield _("Last failure"), formatting.timestamp(explanation.failed_at)
     if view.due_at and not explanation.leased_since:  # While leased, due_at is the lease expiry.
-        yield _("Due"), formatting.timestamp(view.due_at)
+        yield _("Due"), replace(formatting.timestamp(view.due_at), term="due")
     if explanation.leased_since:
-        yield _("Leased since"), formatting.timestamp(explanation.leased_since)
+        yield (
+            _("Leased since"),
+            replace(formatting.timestamp(explanation.leased_since), term="leased"),
+        )
         process = " ".join(filter(None, (holder.get("host", ""), holder.get("pid", ""))))
         yield _("Worker"), formatting.plain(process or view.holder)
     if view.held_since:
-        yield _("Held since"), formatting.timestamp(view.held_since)
+        yield _("Held since"), replace(formatting.timestamp(view.held_since), term="held")
         yield _("Reason"), formatting.long_text(view.held_reason)
     configured = conf.get_config(queue).rates.group
     if rate := view.rate or (configured and configured.text):
@@ -249,6 +255,7 @@ def _messages_table(page: MessagePage, start: int, context: PageContext) -> Tabl
             numeric(_("Position")),
             Column(_("Id")),
             Column(_("Topic")),
+            Column(_("Payload")),
             Column(_("Published")),
             numeric(_("Bytes")),
         ),
@@ -258,6 +265,7 @@ def _messages_table(page: MessagePage, start: int, context: PageContext) -> Tabl
                 (
                     formatting.message_id(message.id),
                     formatting.plain(message.name),
+                    payload_display.payload_preview(message, context),
                     formatting.timestamp(message.published_at),
                     formatting.count(message.size_bytes),
                 ),

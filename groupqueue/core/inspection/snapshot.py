@@ -335,7 +335,7 @@ def decode_held_groups(reply: list[Any]) -> HeldGroups:
 
 
 MAX_LEASES_COUNTED = 2000
-HELD_COUNTED_PER_CALL = 20_000  # Blocks the server for 10 to 30 ms.
+HELD_COUNTED_PER_CALL = 33_000  # Each thousand blocks the server for about 1 ms.
 # A smaller gap is a routine clock adjustment. A larger one means that the token is corrupt, which
 # the audit reports.
 MIN_CLOCK_ROLLBACK_SECONDS, MAX_CLOCK_ROLLBACK_SECONDS = 5, 3660 * 86_400
