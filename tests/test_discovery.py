@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from support.servers import Server
 from tests.docs.project import Project
+from tests.worker.fork_server import run_python
 from tests.worker.harness import Worker
 from tests.worker.traces import wait_until
 
@@ -44,14 +44,7 @@ def append(project: Project, path: str, text: str) -> None:
 
 
 def manage(project: Project, *arguments: str) -> subprocess.CompletedProcess[str]:
-    result = subprocess.run(
-        [sys.executable, "-m", "django", *arguments],
-        cwd=project.directory,
-        env=project.environment,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    result = run_python("-m", "django", *arguments, cwd=project.directory, env=project.environment)
     assert result.returncode == 0, result.stderr
     return result
 

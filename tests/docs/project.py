@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import subprocess
-import sys
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -14,8 +12,9 @@ import django
 
 from groupqueue.common import key_prefix_for_tests
 from tests.markdown import ROOT, Block
+from tests.worker.fork_server import run_python
 
-PROGRAMS = {"python": [sys.executable], "django-admin": [sys.executable, "-m", "django"]}
+PROGRAMS = {"python": [], "django-admin": ["-m", "django"]}
 TASKS_PACKAGE = "django.tasks" if find_spec("django.tasks") else "django_tasks"
 
 SETTINGS = """
@@ -62,14 +61,12 @@ class Project:
     def run(self, command: str, *extra_arguments: str) -> str:
         """Run a `python` or `django-admin` command and return its output."""
         program, *arguments = shlex.split(command)
-        result = subprocess.run(
-            [*PROGRAMS[program], *arguments, *extra_arguments],
+        result = run_python(
+            *PROGRAMS[program],
+            *arguments,
+            *extra_arguments,
             cwd=self.directory,
             env=self.environment,
-            capture_output=True,
-            text=True,
-            timeout=300,
-            check=False,
         )
         assert result.returncode == 0, f"{command}\n{result.stdout}{result.stderr}"
         return result.stdout

@@ -8,8 +8,6 @@ import io
 import json
 import os
 import shlex
-import subprocess
-import sys
 import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -52,6 +50,7 @@ from groupqueue.worker import child
 from support.servers import Server
 from tests.markdown import DOCS, ROOT, coded, rows
 from tests.promises.stored import SCHEMA_1, handled, record_delivery, restore
+from tests.worker.fork_server import run_python
 
 if TYPE_CHECKING:
     from pytest_django import Settings
@@ -158,13 +157,15 @@ def test_signal_arguments_and_log_fields_are_compatible(default_client: redis.Re
     publish("program.eventful", "expire", group="expire", expires_in=0.001)
 
     environment = {"DJANGO_SETTINGS_MODULE": "tests.promises.program.settings"}
-    worker = subprocess.run(
-        [sys.executable, "-m", "django", "run_group_workers", "--burst", "--verbosity", "2"],
+    worker = run_python(
+        "-m",
+        "django",
+        "run_group_workers",
+        "--burst",
+        "--verbosity",
+        "2",
         cwd=ROOT,
         env=os.environ | environment,
-        capture_output=True,
-        text=True,
-        check=False,
     )
     assert worker.returncode == 0, worker.stderr
 

@@ -6,8 +6,6 @@ import asyncio
 import gc
 import os
 import signal
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -25,6 +23,7 @@ from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.redis import RedisTransport
 from support.servers import Server
 from tests.transport.shards import ThreadedTransport
+from tests.worker.fork_server import run_python
 
 DEADLINE_SECONDS = 60
 
@@ -87,12 +86,7 @@ os._exit(0)
 def test_fork_is_safe_while_threads_are_publishing(server: Server, redis_client: redis.Redis):
     children = 10
 
-    result = subprocess.run(
-        [sys.executable, "-c", PROGRAM, server.url, str(children), str(DEADLINE_SECONDS)],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    result = run_python("-c", PROGRAM, server.url, str(children), str(DEADLINE_SECONDS))
 
     assert (result.stdout, result.stderr) == (f"{children}\n", "")
     assert redis_client.llen("gq:{default:0}:q:child") == 2 * children

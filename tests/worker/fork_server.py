@@ -1,8 +1,9 @@
-"""Start test workers quickly by forking them from a preloaded process.
+"""Start workers and other Python programs quickly by forking them from a preloaded process.
 
 Most of a worker's startup time goes to importing Django and redis-py, in both the supervisor and
 its child. The fork server imports them once. `WarmProcess` requests a fork and implements the parts
-of `subprocess.Popen` that workers and tests use. `make test-all` starts workers normally.
+of `subprocess.Popen` that workers and tests use. `make test-all` starts processes normally,
+and so must a test of what a program imports.
 """
 
 from __future__ import annotations
@@ -13,8 +14,11 @@ import fcntl
 import functools
 import gc
 import importlib
+import importlib.metadata
+import importlib.util
 import json
 import os
+import pkgutil
 import runpy
 import select
 import signal
@@ -28,27 +32,64 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import IO, Any, Self
 
+from django.core.exceptions import ImproperlyConfigured
+
+from groupqueue import worker
+from groupqueue.transport import scripts
+from support.servers import ALL
+
 ADDRESS_ENV_VAR = "GROUPQUEUE_TEST_NURSERY"
+FULL_SHUTDOWN_ENV_VAR = "GROUPQUEUE_TEST_FULL_SHUTDOWN"
+"""If set, forked processes don't skip the last part of the interpreter's shutdown."""
 # These must not need Django's settings or app registry, which differ between workers.
 PRELOADED_MODULES = (
     "asgiref.sync",
     "ctypes",
     "django.contrib.auth.hashers",
+    "django.core.cache.backends.locmem",
     "django.core.management.commands.check",
+    "django.core.management.commands.makemigrations",
+    "django.core.management.commands.migrate",
+    "django.core.management.commands.shell",
     "django.db.backends.sqlite3.base",
     "django.db.models",
+    "django.test",
+    "django.utils.translation.reloader",
+    "django.views.csrf",
     "django.views.debug",
+    "groupqueue.apps",
     "groupqueue.checks",
     "groupqueue.management.commands.run_group_workers",
+    "groupqueue.publishing",
     "groupqueue.transport.connections",
     "multiprocessing",
     "redis.asyncio",
+    "tests.worker.process_config",
     "tests.worker.traces",
 )
+PRELOADED_IF_INSTALLED = ("django_tasks", "psycopg")
 # File descriptors from this number up are free for temporary use.
 MIN_TEMPORARY_FD = 500
 INT_BYTES = 8
 """The size of a pid or exit code sent to the client."""
+
+
+def run_python(
+    *arguments: str, env: dict[str, str] | None = None, cwd: Path | None = None
+) -> subprocess.CompletedProcess[str]:
+    """Run Python with a script, `-m` or `-c`, and return its exit code and output."""
+    command = [sys.executable, *arguments]
+    start = subprocess.Popen if ALL else WarmProcess
+    with tempfile.TemporaryFile("w+") as stdout, tempfile.TemporaryFile("w+") as stderr:
+        streams = {"stdout": stdout.fileno(), "stderr": stderr.fileno()}
+        process = start(command, env=env, cwd=cwd, start_new_session=True, **streams)
+        try:
+            code = process.wait()
+        finally:
+            process.kill()
+        stdout.seek(0)
+        stderr.seek(0)
+        return subprocess.CompletedProcess(command, code, stdout.read(), stderr.read())
 
 
 class WarmProcess:
@@ -142,6 +183,8 @@ def _standard_file(number: int, target: int | None) -> tuple[int, IO[bytes] | No
         return number, None
     if target == subprocess.DEVNULL:
         return os.open(os.devnull, os.O_RDWR), None
+    if target != subprocess.PIPE:
+        return os.dup(target), None
     read_fd, write_fd = os.pipe()
     return (write_fd, os.fdopen(read_fd, "rb")) if number else (read_fd, os.fdopen(write_fd, "wb"))
 
@@ -156,6 +199,7 @@ def get_server_address() -> str:
             [sys.executable, "-m", "tests.worker.fork_server"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
+            cwd=Path(__file__).parents[2],
             start_new_session=True,
         )
         assert process.stdout is not None
@@ -171,12 +215,40 @@ def get_server_address() -> str:
 
 def main() -> None:
     """Serve fork requests until EOF. In a forked process, run the requested program."""
-    for name in PRELOADED_MODULES:
-        importlib.import_module(name)
+    codes: list[object] = []
+    atexit.register(_exit_early, codes)  # Registered first, so that it runs last.
+    _preload()
     gc.collect()
     gc.freeze()
-    if request := _serve():
-        _run_command(request)
+    try:
+        if request := _serve():
+            _run_command(request)
+        sys.exit(0)
+    except SystemExit as error:
+        codes.append(error.code)
+        raise
+
+
+def _preload() -> None:
+    os.environ.pop("DJANGO_SETTINGS_MODULE", None)
+    # redis-py looks up its own version for each connection.
+    importlib.metadata.version = functools.cache(importlib.metadata.version)
+    importlib.metadata.version("redis")
+    for name in (*PRELOADED_MODULES, *filter(importlib.util.find_spec, PRELOADED_IF_INSTALLED)):
+        importlib.import_module(name)
+    for module in pkgutil.walk_packages(worker.__path__, f"{worker.__name__}."):
+        with contextlib.suppress(ImproperlyConfigured):  # A few of them need settings.
+            importlib.import_module(module.name)
+    for name in scripts.names():
+        scripts.load(name, shebang=True)
+
+
+def _exit_early(codes: list[object]) -> None:
+    """Skip the deletion of all modules and objects, which costs a third of a short process."""
+    if codes and isinstance(codes[0], int) and FULL_SHUTDOWN_ENV_VAR not in os.environ:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(codes[0])
 
 
 def _serve() -> dict[str, Any] | None:
@@ -246,16 +318,19 @@ def _run_command(request: dict[str, Any]) -> None:
     os.environ.clear()
     os.environ.update(request["environment"])
     os.chdir(request["folder"])
-    sys.path[1:1] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    sys.path[:0] = filter(None, [os.getcwd(), *os.environ.get("PYTHONPATH", "").split(os.pathsep)])
     supervisor = importlib.import_module("groupqueue.worker.supervisor.main")
     supervisor.subprocess = SimpleNamespace(**vars(subprocess) | {"Popen": WarmProcess})  # type: ignore[attr-defined]
     sys.orig_argv = request["command"]
-    arguments = [
-        argument for argument in request["command"][1:] if not argument.startswith(("-W", "-X"))
-    ]
+    arguments = request["command"][1:]
+    while arguments[0].startswith(("-W", "-X")):
+        del arguments[0]
     if arguments[0] == "-m":
         sys.argv = arguments[1:]
         runpy.run_module(arguments[1], run_name="__main__", alter_sys=True)
+    elif arguments[0] == "-c":
+        sys.argv = ["-c", *arguments[2:]]
+        exec(arguments[1], {"__name__": "__main__"})
     else:
         sys.argv = arguments
         runpy.run_path(arguments[0], run_name="__main__")

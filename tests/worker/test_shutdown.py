@@ -18,10 +18,16 @@ from groupqueue import Delivery
 from groupqueue.worker.logs import log_interrupted
 from support.servers import Server
 from tests.core.test_delivery import CONTENT, LEASE
+from tests.worker.fork_server import FULL_SHUTDOWN_ENV_VAR
 from tests.worker.harness import Worker, WorkerHarness
 from tests.worker.traces import wait_until
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
+
+@pytest.fixture
+def full_shutdown(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(FULL_SHUTDOWN_ENV_VAR, "1")
 
 
 def assert_drains_then_exits(
@@ -55,6 +61,7 @@ def assert_drains_then_exits(
 
 @pytest.mark.parametrize("number", SIGNALS)
 @pytest.mark.failure_mode(row=35)
+@pytest.mark.usefixtures("full_shutdown")
 def test_first_signal_starts_graceful_shutdown_and_second_releases_leases(
     harness: WorkerHarness, number: signal.Signals
 ) -> None:
@@ -180,6 +187,7 @@ def test_sigterm_is_handled_if_it_arrives_just_before_the_worker_starts_waiting(
 
 
 @pytest.mark.failure_mode(row=4)
+@pytest.mark.usefixtures("full_shutdown")
 def test_shutdown_timeout_releases_unfinished_messages(
     harness: WorkerHarness,
 ) -> None:
@@ -339,6 +347,7 @@ def test_supervisor_kills_unresponsive_process(
     worker.wait_for_logged("killing it")
 
 
+@pytest.mark.usefixtures("full_shutdown")
 def test_worker_shuts_down_while_server_is_down(
     valkey_harness: WorkerHarness, valkey: Server
 ) -> None:
@@ -402,6 +411,7 @@ def test_worker_exits_cleanly_on_signal_during_process_startup(
     assert "Traceback" not in worker.log
 
 
+@pytest.mark.usefixtures("full_shutdown")
 def test_worker_exits_cleanly_after_repeated_signals(harness: WorkerHarness) -> None:
     worker = harness.start_worker()
     harness.wait_for_processes()

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
 from datetime import datetime, timedelta
 
 import pytest
 
 from support.servers import wait_until
+from tests.worker.fork_server import run_python
 from tests.worker.harness import WorkerHarness
 
 HANDLERS = """
@@ -48,13 +47,7 @@ def test_burst_worker_handles_missed_tick(
 def test_system_check_reports_invalid_schedule(harness: WorkerHarness) -> None:
     harness.add_app("ticking", HANDLERS.format(every="15 months", queue=harness.queue))
 
-    checked = subprocess.run(
-        [sys.executable, "-m", "django", "check"],
-        env=os.environ | harness.environment(),
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    checked = run_python("-m", "django", "check", env=os.environ | harness.environment())
 
     assert checked.returncode != 0
     assert "'15 months'" in checked.stderr.splitlines()[-1]
