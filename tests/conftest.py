@@ -31,9 +31,12 @@ from support.servers import (
     guardian,
     start_server,
 )
+from tests import speedups
 
 if not hasattr(pytest_django, "Settings"):  # The oldest supported version has another name for it.
     pytest_django.Settings = pytest_django.fixtures.SettingsWrapper
+
+speedups.install()
 
 
 class Servers:
