@@ -37,7 +37,8 @@ class PostgreSQL:
         directory.mkdir()
         if self._user:
             os.chown(directory, pwd.getpwnam(USER).pw_uid, -1)
-        self._run("initdb", "-D", self._data, "-U", USER, "--auth=trust", "-E", "UTF8").wait()
+        arguments = ("-U", USER, "--auth=trust", "-E", "UTF8", "--no-sync")
+        self._run("initdb", "-D", self._data, *arguments).wait()
         self.start()
 
     @property

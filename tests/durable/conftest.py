@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 import redis
-from django.core.management import call_command
 from django.db import connections
 
 from groupqueue import handlers
@@ -25,6 +24,7 @@ from tests.worker.databases import (
     PostgreSQL,
     SQLite,
     as_default,
+    migrate_outbox,
     requires_mariadb,
     requires_postgresql,
 )
@@ -67,7 +67,7 @@ def database(
     created = server() if server else SQLite(tmp_path)
     queries._database_names.clear()
     with django_db_blocker.unblock(), as_default(created):
-        call_command("migrate", "groupqueue_outbox", verbosity=0)
+        migrate_outbox()
         yield
     created.drop()
     queries._database_names.clear()

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from django.core.management import call_command
 from django.db import connections, transaction
 
 from groupqueue import Delivery, handler, publish
@@ -18,6 +17,7 @@ from groupqueue.queues import get_queue
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from tests.durable.conftest import Configure, dead_payloads, payloads, relay, unavailable
+from tests.worker.databases import migrate_outbox
 
 DATABASES = ("default", "billing")
 
@@ -26,7 +26,7 @@ DATABASES = ("default", "billing")
 def _billing(database: None, configure: Configure, tmp_path: Path) -> Iterator[None]:
     connections.settings["billing"] = connections.settings["default"] | {"NAME": tmp_path / "db"}
     try:
-        call_command("migrate", "groupqueue_outbox", database="billing", verbosity=0)
+        migrate_outbox("billing")
         configure(OUTBOX=DATABASES)
         yield
     finally:

@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 from asgiref.sync import sync_to_async
-from django.core.management import call_command
 from django.db import connection, connections, transaction
 
 from groupqueue import Delivery, Outgoing, apublish, handler, handlers, publish, publish_many
@@ -32,6 +31,7 @@ from tests.worker.databases import (
     PgBouncer,
     PostgreSQL,
     as_default,
+    migrate_outbox,
     requires_mariadb,
     requires_postgresql,
 )
@@ -41,7 +41,7 @@ pytestmark = pytest.mark.usefixtures("configure")
 
 SERVERS = [
     pytest.param(PostgreSQL, marks=requires_postgresql, id="postgresql"),
-    pytest.param(MariaDB, marks=requires_mariadb, id="mariadb"),
+    pytest.param(MariaDB, marks=[requires_mariadb, pytest.mark.long], id="mariadb"),
 ]
 if find_program("pgbouncer"):
     SERVERS.append(
@@ -63,7 +63,7 @@ def database(
     queries._database_names.clear()
     try:
         with django_db_blocker.unblock(), as_default(database):
-            call_command("migrate", "groupqueue_outbox", verbosity=0)
+            migrate_outbox()
             yield database
     finally:
         queries._database_names.clear()

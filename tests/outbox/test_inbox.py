@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 import redis
 from asgiref.sync import sync_to_async
-from django.core.management import call_command
 from django.db import close_old_connections, connection, connections, transaction
 from django.db.models import F
 from django.db.models.signals import post_delete, post_save
@@ -31,6 +30,7 @@ from tests.worker.databases import (
     PostgreSQL,
     SQLite,
     as_default,
+    migrate_outbox,
     requires_mariadb,
     requires_postgresql,
 )
@@ -54,7 +54,7 @@ def database(
     monkeypatch.setattr(queries, "_database_names", {})
     try:
         with django_db_blocker.unblock(), as_default(database):
-            call_command("migrate", "groupqueue_outbox", verbosity=0)
+            migrate_outbox()
             yield database
     finally:
         database.drop()

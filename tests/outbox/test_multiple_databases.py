@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from django.core.management import call_command
 from django.db import connections, transaction
 
 from groupqueue import Delivery, handler, handlers, publish
 from groupqueue.outbox.models import HandledMessages, OutgoingMessage
 from groupqueue.testing import run_until_empty
 from tests.outbox.conftest import Configure
+from tests.worker.databases import migrate_outbox
 
 
 @pytest.fixture
@@ -22,7 +22,7 @@ def _billing(django_db_setup: None, django_db_blocker: Any, tmp_path: Path) -> I
     connections.settings["billing"] = connections.settings["default"] | {"NAME": tmp_path / "db"}
     try:
         with django_db_blocker.unblock():
-            call_command("migrate", "groupqueue_outbox", database="billing", verbosity=0)
+            migrate_outbox("billing")
             yield
     finally:
         connections["billing"].close()

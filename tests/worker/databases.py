@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from django.core.management import call_command
 from django.db import connections
 
 from support.databases import find_program, start_mysql, start_pgbouncer, start_postgresql
@@ -52,7 +53,8 @@ class SQLite(Database):
 
     def settings(self, **overrides: Any) -> dict[str, Any]:
         engine = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(self._path)}
-        return engine | {"OPTIONS": {"timeout": 5}} | overrides
+        options = {"timeout": 5, "init_command": "PRAGMA synchronous = OFF"}
+        return engine | {"OPTIONS": options} | overrides
 
     def count_notes(self) -> int:
         with contextlib.closing(sqlite3.connect(self._path)) as connection:
@@ -173,6 +175,34 @@ def as_default(database: Database) -> Iterator[None]:
         connections["default"].close()
         del connections["default"]
         connections.settings["default"] = original
+
+
+_migration_statements: dict[str, list[tuple[str, Any]]] = {}
+
+
+def migrate_outbox(using: str = "default") -> None:
+    """Create the outbox tables in an empty database.
+
+    The migrations run once for each type of database. Later calls repeat their SQL, which is much
+    faster.
+    """
+    connection = connections[using]
+    if connection.vendor in _migration_statements:
+        with connection.cursor() as cursor:
+            for sql, params in _migration_statements[connection.vendor]:
+                cursor.execute(sql, params)
+        return
+    statements = []
+
+    def record(execute: Any, sql: str, params: Any, *arguments: Any) -> Any:
+        if sql.startswith(("ALTER", "CREATE", "DROP", "INSERT", "UPDATE")):
+            statements.append((sql, params))
+        return execute(sql, params, *arguments)
+
+    connection.ensure_connection()  # Connecting may install other wrappers.
+    with connection.execute_wrapper(record):
+        call_command("migrate", "groupqueue_outbox", database=using, verbosity=0)
+    _migration_statements[connection.vendor] = statements
 
 
 requires_postgresql = pytest.mark.skipif(

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from django.core.management import call_command
 from django.db import OperationalError
 
 from groupqueue.core.database_errors import ErrorKind, classify
@@ -19,6 +18,7 @@ from tests.worker.databases import (
     PostgreSQL,
     SQLite,
     as_default,
+    migrate_outbox,
     requires_mariadb,
     requires_postgresql,
 )
@@ -34,7 +34,7 @@ def database(kind: str, tmp_path, django_db_setup, django_db_blocker) -> Iterato
     server = MariaDB if kind == "mariadb" else PostgreSQL
     database = SQLite(tmp_path) if kind == "sqlite" else server()
     with django_db_blocker.unblock(), as_default(database):
-        call_command("migrate", "groupqueue_outbox", verbosity=0)
+        migrate_outbox()
         # Otherwise the relay writes this row, and may notice a demotion before the handler does.
         DatabaseName.objects.create(pk=1, name=new_id())
     yield database
