@@ -24,16 +24,17 @@ from tests.markdown import coded, rows
 # The timeout allows for a heavily loaded machine.
 pytestmark = pytest.mark.timeout(600)
 
-GROUP, WORKER = "order-17", "worker-1"
+PREFIX, GROUP, WORKER = "gq:{lifecycle:0}", "order-17", "worker-1"
 
 
 class Scenario:
-    """A single group in a dedicated shard, and the most recent lease on that group."""
+    """A single group in an otherwise empty shard, and the most recent lease on that group."""
 
-    def __init__(self, client: redis.Redis, prefix: str) -> None:
+    def __init__(self, client: redis.Redis, transport: RedisTransport) -> None:
+        client.flushdb()
         self.client = client
-        self.keys = ShardKeys(prefix)
-        self.transport = RedisTransport(client, prefix)
+        self.keys = ShardKeys(PREFIX)
+        self.transport = transport
         self.lease: Lease | None = None
         self.head = ""
 
@@ -266,7 +267,6 @@ def observed(redis_client: redis.Redis) -> tuple[Transitions, Transitions]:
         before, head_before = scenario.state(), scenario.head_state()
         operation(scenario)
         after, head_after = scenario.state(), scenario.head_state()
-        scenario.transport.close()
         if before != after:
             group_transitions.add((before, after, label))
         if head_before != head_after:
@@ -296,7 +296,8 @@ def test_key_changes_are_documented_for_every_state_transition():
 def _generate_cases(client: redis.Redis) -> Iterator[tuple[Scenario, Operation]]:
     """Yield a new scenario for every combination of state, depth and operation."""
     cases = itertools.product(STATES, (0, 1, 2), OPERATIONS)
-    for number, ((state, steps), messages, operation) in enumerate(cases):
+    transport = RedisTransport(client, PREFIX)
+    for (state, steps), messages, operation in cases:
         # Only empty and paused groups can have no messages.
         if state == "Empty" and messages != len(steps) // 2:
             continue
@@ -305,10 +306,11 @@ def _generate_cases(client: redis.Redis) -> Iterator[tuple[Scenario, Operation]]
         # Dead-lettering a whole group requires at least two messages.
         if messages < 2 and state == "Dead-lettering":
             continue
-        scenario = Scenario(client, f"gq:{{lifecycle-{number}:0}}")
+        scenario = Scenario(client, transport)
         for _ in range(messages):
             scenario.publish()
         for step in steps:
             step(scenario)
         assert scenario.state() == state
         yield scenario, operation
+    transport.close()

@@ -22,6 +22,8 @@ from tests.table_rows import row
 from tests.transport import lua_files
 from tests.worker.harness import WorkerHarness
 
+Nodes = list[ast.AST]
+
 PACKAGE = Path(groupqueue.__file__).parent
 # Deserializing with these modules can execute arbitrary code.
 UNSAFE_MODULES = {
@@ -46,29 +48,34 @@ ALLOWED_DYNAMIC_IMPORTS = {
 
 
 @functools.cache
-def modules() -> list[tuple[str, ast.Module]]:
-    """Return the relative path and AST of each module in the package."""
+def modules() -> list[tuple[str, Nodes]]:
+    """Return the relative path of each module in the package, with its imports and calls."""
     return [
-        (path.relative_to(PACKAGE).as_posix(), ast.parse(path.read_text("utf-8")))
+        (path.relative_to(PACKAGE).as_posix(), parse(path.read_text("utf-8")))
         for path in sorted(PACKAGE.rglob("*.py"))
     ]
 
 
-def imported_packages(tree: ast.Module) -> Iterator[str]:
+def parse(code: str) -> Nodes:
+    kinds = (ast.Import, ast.ImportFrom, ast.Call)
+    return [node for node in ast.walk(ast.parse(code)) if isinstance(node, kinds)]
+
+
+def imported_packages(nodes: Nodes) -> Iterator[str]:
     """Yield the top-level package of every import, including nested imports."""
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Import):
             yield from (alias.name.partition(".")[0] for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module:
             yield node.module.partition(".")[0]
 
 
-def called_functions(tree: ast.Module) -> Iterator[str]:
+def called_functions(nodes: Nodes) -> Iterator[str]:
     """Yield the name of every function called.
 
     Attribute calls stay qualified, so that `re.compile` isn't mistaken for the builtin.
     """
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Call):
             if isinstance(node.func, ast.Name):
                 yield node.func.id
@@ -81,8 +88,8 @@ def called_functions(tree: ast.Module) -> Iterator[str]:
 def test_no_unsafe_imports() -> None:
     violations = {
         path: names
-        for path, tree in modules()
-        if (names := UNSAFE_MODULES & {*imported_packages(tree)})
+        for path, nodes in modules()
+        if (names := UNSAFE_MODULES & {*imported_packages(nodes)})
     }
 
     # Child processes use runpy to run the supervisor's entry point.
@@ -92,8 +99,8 @@ def test_no_unsafe_imports() -> None:
 def test_no_eval_or_exec() -> None:
     violations = {
         path: names
-        for path, tree in modules()
-        if (names := UNSAFE_FUNCTIONS & {*called_functions(tree)})
+        for path, nodes in modules()
+        if (names := UNSAFE_FUNCTIONS & {*called_functions(nodes)})
     }
 
     assert violations == {}
@@ -102,8 +109,8 @@ def test_no_eval_or_exec() -> None:
 def test_dynamic_imports_are_allowlisted() -> None:
     dynamic_imports = {
         path: name
-        for path, tree in modules()
-        for name in {*called_functions(tree)} & {"import_module", "import_string"}
+        for path, nodes in modules()
+        for name in {*called_functions(nodes)} & {"import_module", "import_string"}
     }
 
     assert dynamic_imports == ALLOWED_DYNAMIC_IMPORTS
@@ -117,10 +124,10 @@ def test_scanner_detects_unsafe_code() -> None:
         "builtins.exec('1')",
         "__import__('os')",
     ]:
-        tree = ast.parse(code)
+        nodes = parse(code)
 
-        assert UNSAFE_MODULES & {*imported_packages(tree)} or UNSAFE_FUNCTIONS & {
-            *called_functions(tree)
+        assert UNSAFE_MODULES & {*imported_packages(nodes)} or UNSAFE_FUNCTIONS & {
+            *called_functions(nodes)
         }
 
 

@@ -152,4 +152,6 @@ async def _open_shard(name: str, servers: Servers, prefix: str) -> AsyncIterator
     url = servers.get(kind).url
     with open_client(url) as raw_client:
         async with open_transport(mode, url, prefix) as transport:
+            if mode == "sync":
+                transport.may_block = True
             yield Shard(transport, raw_client, prefix)

@@ -38,12 +38,16 @@ class ThreadedTransport:
 
     def __init__(self, transport: RedisTransport) -> None:
         self.unwrapped = transport
+        self.may_block = False
+        """Whether to block the event loop, which is faster, if it has no other task."""
         self._threads = ThreadPoolExecutor(THREADS)
 
     def __getattr__(self, name: str) -> Any:
         method = getattr(self.unwrapped, name)
 
         async def call(*args: Any, **kwargs: Any) -> Any:
+            if self.may_block and name != "wait_for_wakeup" and len(asyncio.all_tasks()) == 1:
+                return method(*args, **kwargs)
             bound = functools.partial(method, *args, **kwargs)
             return await asyncio.get_running_loop().run_in_executor(self._threads, bound)
 
