@@ -84,6 +84,8 @@ class Row:
     """Links to examples, listed under the header."""
     bar: Sequence[Segment] = ()
     """A stacked bar that is drawn along the bottom of the row."""
+    key: str = ""
+    """The value of the row's checkbox, if the table has `selection_actions`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,6 +105,8 @@ class Table:
     """Shown in place of the table when it has no rows."""
     is_compact: bool = False
     """Whether the table fits in half of the page, and scrolls if it is long."""
+    selection_actions: Sequence[tuple[str, str]] = ()
+    """The (action, label) of each button that reloads the page with `action` and `selected`."""
 
     @property
     def has_buttons(self) -> bool:
@@ -185,7 +189,7 @@ class Controls:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Editor:
-    """An action form that is always expanded, for pages that don't auto-refresh."""
+    """An action form that is always expanded. Pages with an editor don't auto-refresh."""
 
     template: ClassVar = "groupqueue/admin/editor.html"
     button: Button

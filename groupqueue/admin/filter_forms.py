@@ -19,7 +19,7 @@ from groupqueue.exceptions import InvalidArgument
 def parse_dead_letter_filter(params: Mapping[str, str]) -> DeadLetterFilter:
     """Build a filter from form data. Raise InvalidArgument if a date is invalid."""
     if "entry" in params:
-        return DeadLetterFilter(entries=[params["entry"]])
+        return DeadLetterFilter(entries=params["entry"].split(","))
     values = get_filter_params(params)
     days = {name: _parse_day(values.pop(name)) for name in ("since", "until") if name in values}
     until = days.get("until")

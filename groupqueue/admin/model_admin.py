@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial, wraps
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import parse_qsl, urlencode
 
 from django.contrib import admin, messages
@@ -17,6 +17,7 @@ from django.http import (
     HttpRequest,
     HttpResponse,
     HttpResponseBadRequest,
+    HttpResponseBase,
     HttpResponseNotAllowed,
     HttpResponseRedirect,
     JsonResponse,
@@ -35,6 +36,7 @@ from groupqueue.admin.action_forms import (
     Actions,
     AdminAction,
 )
+from groupqueue.admin.downloads import stream_lines
 from groupqueue.admin.error_redaction import RedactingQueue, reject_error_filters, should_redact
 from groupqueue.admin.language import PageResponse, single_language
 from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES
@@ -150,11 +152,30 @@ class GroupQueueAdmin(_ModelAdmin):
             raise Http404(f"The {name!r} parameter is required.")
         if (read := PAGES[page].get_json) and request.GET.get("format") == "json":
             return _json_response(partial(read, context))
+        if (export := PAGES[page].export) and request.GET.get("format") == "jsonl":
+            # ModelAdmin's views are declared to return HttpResponse, but may stream.
+            return cast(HttpResponse, self._download(request, export, context, page))
         live = get_live_context(page, context)
         if is_fragment:
             status = HTTPStatus.OK if live["is_available"] else HTTPStatus.SERVICE_UNAVAILABLE
             return PageResponse(request, "groupqueue/admin/live.html", live, status=status)
         return self._render_page(request, live | get_layout_context(page, context), extra_context)
+
+    def _download(
+        self,
+        request: HttpRequest,
+        export: Callable[[PageContext], Iterator[str]],
+        context: PageContext,
+        page: str,
+    ) -> HttpResponseBase:
+        """Stream a page's export, or return to the page if the export can't start."""
+        try:
+            return stream_lines(request, export(context), f"{context.queue_name}-{page}.jsonl")
+        except GroupQueueError as error:
+            text = _("The download failed: %s") % printable(str(error))
+            self.message_user(request, text, messages.ERROR)
+            params = {name: value for name, value in context.params.items() if name != "format"}
+            return HttpResponseRedirect(context.url(page, **params))
 
     def _render_page(
         self, request: HttpRequest, context: dict[str, Any], extra: dict[str, Any] | None
@@ -263,6 +284,8 @@ class GroupQueueAdmin(_ModelAdmin):
     def _get_page_context(self, request: HttpRequest, queue: str) -> PageContext:
         params = {name: value for name, value in request.GET.dict().items() if name != "part"}
         params.pop("queue", None)
+        if "selected" in params:  # Checkboxes.
+            params["selected"] = ",".join(request.GET.getlist("selected"))
         permissions = self.get_user_permissions(request)
         reject_error_filters(queue, permissions, params)
 

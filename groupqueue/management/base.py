@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import getpass
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -37,6 +37,8 @@ class Output:
     exit_code: int = 0
     warnings: tuple[str, ...] = ()
     """Printed to stderr."""
+    json_lines: Iterator[str] | None = None
+    """Printed as they are produced, in place of `document` and `text`."""
 
 
 Handler = Callable[[Queue, Options], Output]

@@ -22,7 +22,7 @@ EXAMPLES = {
     "watch": ("--every 5",),
     "groups": ("--order messages --limit 10", "--state held --all"),
     "log": ("--group order-17",),
-    "find": ("order-1",),
+    "find": ("order-1", "ada@example.com --payloads"),
     "explain": ("order-17",),
     "peek": ("order-17 --payloads",),
     "history": ("order-17 --limit 100",),
@@ -34,7 +34,7 @@ EXAMPLES = {
     "outbox": ("--state rejected",),
     "set-tier": ("order-17 4",),
     "purge": ("order-17 --yes",),
-    "dead": ("--topic mail.receipt --since 2h",),
+    "dead": ("--topic mail.receipt --since 2h", "--topic mail.receipt --payloads"),
     "redrive": ("--topic mail.receipt --since 2h", "--all --background --per-second 100"),
     "drop": ("--until 30d",),
     "publish": (

@@ -15,6 +15,7 @@ QUERIES = {
     "groups": "order=held",
     "outbox": "queue=mail",
     "find": "text=order-1",
+    "payloads": "text=invoice",
     "group": "group=order-17",
     "edit": "group=order-17",
 }

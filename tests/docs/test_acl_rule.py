@@ -133,6 +133,10 @@ def _run_operator_scripts(transport: RedisTransport) -> None:
     transport.perform(calls.inspection.scan_ids(prefix, "groups", [("d", "")]))
     transport.perform(calls.history.move_history(prefix, b"9 60000 1", [(1, b"0")]))
     transport.perform(calls.inspection.lookup(prefix, calls.inspection.FIRST_CURSORS))
+    for source in ("queued", "dead"):
+        transport.perform(
+            calls.inspection.scan_messages(prefix, source, 9, calls.inspection.ScanPosition())
+        )
     transport.perform(calls.inspection.sample(prefix, 20, list))
     transport.perform(calls.history.watch(prefix, [("d", "0" * 32)]))
     transport.perform(calls.inspection.follow(prefix, [("d", "0" * 32)], list))

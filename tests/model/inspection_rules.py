@@ -29,6 +29,7 @@ INSPECTIONS = (
         "find",
         "rank",
         "scan_ids",
+        "scan_messages",
         "lookup",
         "sample",
     ),
@@ -286,6 +287,19 @@ class InspectionRules(BaseRules):
         assert set(queued.ids) == {message.id for message in (group.messages if group else ())}
         dead = self.transport.perform(calls.inspection.scan_ids(self.prefix, "dead", [("", "")]))
         assert set(dead.ids) == {dead_letter.message.id for dead_letter in self.model.dead}
+
+    def _check_scan_messages(self, _name: str, _: int) -> None:
+        def scan(source: calls.inspection.MessageSource) -> list[str]:
+            ids, position = [], calls.inspection.ScanPosition()
+            while position:
+                call = calls.inspection.scan_messages(self.prefix, source, 5, position)
+                rows, position = self.transport.perform(call)
+                ids += (element[:32].decode() for _, element, _ in rows)
+            return ids
+
+        queued = {message.id for group in self.model.groups.values() for message in group.messages}
+        assert {*scan("halted"), *scan("queued")} == queued
+        assert scan("dead") == [letter.message.id for letter in reversed(self.model.dead)]
 
     def _check_lookup(self, name: str, _: int) -> None:
         call = calls.inspection.lookup(

@@ -271,6 +271,11 @@ OPERATIONS: dict[str, Prepare] = {
     "redrive": _redrive,
     "drop": _drop,
     "relay": _relay,
+    "scan_messages": _script_call(
+        lambda prefix: calls.inspection.scan_messages(
+            prefix, "queued", 9, calls.inspection.ScanPosition()
+        )
+    ),
     "scan_ids": _script_call(
         lambda prefix: calls.inspection.scan_ids(prefix, "groups", [("group", "")])
     ),

@@ -411,6 +411,20 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"count": 2},
         [{"group": "group-1", "id": "an id"}, {"group": "group-2", "id": "another"}],
     ),
+    "scan_messages": (
+        calls.inspection.scan_messages(
+            "prefix", "queued", 20, calls.inspection.ScanPosition("4", "6", b"group", 9)
+        ),
+        {
+            "source": "queued",
+            "limit": 20,
+            "cursor": "4",
+            "following": "6",
+            "name": b"group",
+            "unread": 9,
+        },
+        [],
+    ),
     "scan_ids": (
         calls.inspection.scan_ids("prefix", "groups", [("group-1", "64"), ("group-2", "")]),
         {"source": "groups", "count": 2, "marker": ""},
@@ -686,6 +700,7 @@ def test_only_scripts_that_add_messages_are_rejected_when_redis_is_out_of_memory
             "locate",
             "lookup",
             "sample",
+            "scan_messages",
             "move_status",
             "peek",
             "rank",
@@ -739,6 +754,7 @@ def test_scripts_use_only_commands_with_bounded_cost():
         "pack",
         "peek",
         "scan_ids",
+        "scan_messages",
         "@append_batch",
         "@read_task_record",
         "@read_window",
@@ -748,6 +764,7 @@ def test_scripts_use_only_commands_with_bounded_cost():
     assert senders["LRANGE"] <= ranges
     assert not any(re.search(r'"LRANGE".*, -1', lua_files.read_code(part)) for part in ranges)
     assert senders["HSCAN"] <= {
+        "scan_messages",
         "scan_kept",
         *("adopt", "errors", "find", "held", "inspect", "jobs", "locate", "purge", "rank"),
         *("leavers", "lookup", "move_status", "recover", "survey", "trend"),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from django.utils.functional import Promise
@@ -19,6 +19,7 @@ from groupqueue.admin.pages import (
     group_detail,
     group_list,
     outbox,
+    payload_search,
     periodic,
     queue_dashboard,
     scheduled,
@@ -41,6 +42,8 @@ class Page(NamedTuple):
     """Returns the page's data for `format=json`."""
     refresh_seconds: int = 5
     """How often the page refreshes itself, or 0 for never."""
+    export: Callable[[PageContext], Iterator[str]] | None = None
+    """Returns the lines of the download for `format=jsonl`."""
 
 
 OVERVIEW, DASHBOARD, SEARCH = "overview", "now", "find"
@@ -49,7 +52,7 @@ PAGES: Mapping[str, Page] = {
     DASHBOARD: Page(_("Dashboard"), queue_dashboard.get_blocks),
     "errors": Page(_("Errors"), error_summary.get_blocks),
     "groups": Page(_("Groups"), group_list.get_blocks),
-    "dead": Page(_("Dead letters"), dead_letters.get_blocks),
+    "dead": Page(_("Dead letters"), dead_letters.get_blocks, export=dead_letters.export),
     "scheduled": Page(_("Scheduled"), scheduled.get_blocks),
     "periodic": Page(_("Periodic"), periodic.get_blocks),
     "outbox": Page(_("Outbox"), outbox.get_blocks),
@@ -57,6 +60,9 @@ PAGES: Mapping[str, Page] = {
     "jobs": Page(_("Jobs"), bulk_jobs.get_blocks, refresh_seconds=2),
     "log": Page(_("Audit log"), audit_log.get_blocks),
     SEARCH: Page(_("Search for"), search.get_blocks, "text"),
+    "payloads": Page(
+        _("Search payloads for"), payload_search.get_blocks, "text", refresh_seconds=0
+    ),
     "group": Page(_("Group"), group_detail.get_blocks, "group", group_detail.get_json),
     "edit": Page(_("Edit payload in group"), edit_payload.get_blocks, "group", refresh_seconds=0),
     "letter": Page(_("Dead letter"), dead_letters.get_detail_blocks, "entry"),

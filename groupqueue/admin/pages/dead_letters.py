@@ -1,9 +1,9 @@
-"""The dead letter list and detail pages."""
+"""The dead letter list, with its selection and export, and the detail page."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from urllib.parse import urlencode
 
@@ -17,6 +17,7 @@ from groupqueue.admin.components import (
     Column,
     Controls,
     DefinitionList,
+    Editor,
     Field,
     Filter,
     Notice,
@@ -35,6 +36,7 @@ from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, split_ent
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
+from groupqueue.payloads.export import export_dead_letters
 
 PAGE_SIZE = 50
 MAX_SCANNED = 800
@@ -42,6 +44,8 @@ MAX_SCANNED = 800
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return the newest dead letters that match the filter, with bulk action buttons."""
+    if context.params.get("action") and context.permissions.act_in_bulk:
+        return _confirm_selection(context)
     blocks: list[Block] = [_filter_form(context)]
     try:
         selection = parse_dead_letter_filter(get_filter_params(context.params))
@@ -65,27 +69,76 @@ def get_blocks(context: PageContext) -> list[Block]:
             "scanned": formatting.format_number(MAX_SCANNED),
             "total": formatting.format_number(total),
         }
-    if page.until and context.permissions.act_in_bulk and upto is not None and not queue.skipped:
+    table = dead_letters_table(dead_letters[get_start(context) :][:PAGE_SIZE], context, note=note)
+    params, buttons = get_filter_params(context.params), []
+    if dead_letters and context.permissions.act_in_bulk and upto is not None and not queue.skipped:
         count = len(dead_letters) if total <= MAX_SCANNED else None
         # Exclude messages that are dead-lettered after the page is rendered.
         upto = upto or max((dead_letter.entry for dead_letter in dead_letters), key=entry_sort_key)
-        params = get_filter_params(context.params) | {"upto": upto}
-        blocks.append(Controls(buttons=_buttons(params, count)))
-    table = dead_letters_table(dead_letters[get_start(context) :][:PAGE_SIZE], context, note=note)
+        buttons = _buttons(params | {"upto": upto}, count)
+        actions = [("redrive", _("Redrive selected")), ("drop", _("Delete selected"))]
+        table = replace(table, selection_actions=actions)
+    if (dead_letters or total > MAX_SCANNED) and not queue.skipped:
+        download = Cell(
+            _("Download JSON Lines"), link=context.url("dead", **params, format="jsonl")
+        )
+        blocks.append(Controls(buttons=buttons, links=[download]))
     if total > MAX_SCANNED:
         table = replace(table, empty=_("No matches among the scanned dead letters."))
     return [*blocks, paginate(table, context, "dead", size=PAGE_SIZE, total=len(dead_letters))]
+
+
+def export(context: PageContext) -> Iterator[str]:
+    """Return the lines of a download with all dead letters that match the filter."""
+    selection = parse_dead_letter_filter(get_filter_params(context.params))
+    # The page's queue fails fast, which takes a new connection for every 100 dead letters.
+    queue = type(context.queue)(context.queue_name)
+    return export_dead_letters(queue, selection, with_payloads=context.permissions.see_payloads)
+
+
+def _confirm_selection(context: PageContext) -> list[Block]:
+    """Return the dead letters whose checkboxes were ticked, and the form for the chosen action."""
+    back = Controls(buttons=(), links=[Cell(_("Back to the list"), link=context.url("dead"))])
+    selected = set(filter(None, context.params.get("selected", "").split(",")))
+    if not 0 < len(selected) <= PAGE_SIZE:
+        return [Notice(text=_("Select 1 to %d dead letters.") % PAGE_SIZE), back]
+    # Reading by entry id takes a call for each, so repeat the list's scan from the newest of them.
+    newest = {split_entry(entry)[0]: entry for entry in sorted(selected, key=entry_sort_key)}
+    scanned = context.queue.dead_letters(
+        DeadLetterFilter(cutoff=",".join(newest.values())),
+        limit=MAX_SCANNED,
+        scan_limit=MAX_SCANNED,
+    )
+    if context.queue.skipped:
+        return [back]
+    letters = [letter for letter in scanned.letters if letter.entry in selected]
+    blocks: list[Block] = []
+    if missing := len(selected) - len(letters):
+        text = _("Selected dead letters that were not found, and are left out: %d.") % missing
+        blocks.append(Notice(text=text))
+    if letters:
+        entries = ",".join(letter.entry for letter in letters)
+        blocks.append(dead_letters_table(letters, context))
+        blocks += (
+            Editor(button=button)
+            for button in _buttons({"entry": entries}, len(letters))
+            if button.action == context.params["action"]
+        )
+    return [*blocks, back]
 
 
 def _buttons(selection: Mapping[str, str], total: int | None) -> list[Button]:
     """Return buttons that start a bulk job for the selected dead letters."""
     count = _("all matching") if total is None else formatting.format_number(total)
     hidden = {"wanted": urlencode(selection), "count": str(total or ""), "back": "jobs"}
+    is_listed = "entry" in selection
     return [
         Button(
             action="redrive",
             label=_("Redrive %(count)s") % {"count": count},
-            description=_("Redrive all matching dead letters"),
+            description=_("Redrive these dead letters")
+            if is_listed
+            else _("Redrive all matching dead letters"),
             confirmation=_(
                 "Workers will move the messages to the front of their groups in their original"
                 " order, and reset their attempt counts. You can close this page while the job"
@@ -98,7 +151,9 @@ def _buttons(selection: Mapping[str, str], total: int | None) -> list[Button]:
         Button(
             action="drop",
             label=_("Delete %(count)s") % {"count": count},
-            description=_("Delete all matching dead letters"),
+            description=_("Delete these dead letters")
+            if is_listed
+            else _("Delete all matching dead letters"),
             confirmation=_(
                 "These dead letters will be permanently deleted. Any that were added after this"
                 " page was loaded will be kept."
@@ -173,6 +228,7 @@ def dead_letters_table(
             Column(_("Group")),
             Column(_("Reason")),
             Column(_("Error")),
+            Column(_("Payload")),
             numeric(_("Redriven")),
         ),
         rows=[_row(dead_letter, context) for dead_letter in dead_letters],
@@ -189,9 +245,10 @@ def _row(dead_letter: DeadLetter, context: PageContext) -> Row:
         _group_cell(dead_letter, context),
         formatting.plain(dead_letter.reason),
         formatting.long_text(dead_letter.error),
+        payload_display.payload_preview(dead_letter.message, context),
         formatting.count(dead_letter.redriven),
     )
-    return Row(Cell(timestamp.text, timestamp.title, link=link), cells)
+    return Row(Cell(timestamp.text, timestamp.title, link=link), cells, key=dead_letter.entry)
 
 
 def _group_cell(dead_letter: DeadLetter, context: PageContext) -> Cell:

@@ -1,11 +1,13 @@
-"""The errors page, which summarises failing groups by topic and error."""
+"""The errors page, which summarises failing groups by topic and error, and lists them."""
 
 from __future__ import annotations
 
+import datetime
 from collections.abc import Iterator
 from dataclasses import replace
 from urllib.parse import quote
 
+from django.utils.crypto import salted_hmac
 from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
@@ -22,18 +24,22 @@ from groupqueue.admin.components import (
 )
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filter_forms import encode_halt_filter
-from groupqueue.admin.group_tables import rate_field, reason_field
+from groupqueue.admin.formatting import Cell
+from groupqueue.admin.group_tables import HELD, LARGEST, groups_table, rate_field, reason_field
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
-from groupqueue.core.operations.error_summary import ErrorKind, read_errors
+from groupqueue.core.operations.error_summary import ErrorKind, read_error_groups, read_errors
 from groupqueue.core.operations.halted_group_search import HaltFilter
 
 PAGE_SIZE = 25
+GROUPS_PER_PAGE = 50
 MAX_CALLS = 5
 
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return a table of errors, ordered by the number of groups affected."""
+    if context.params.get("kind"):
+        return _group_blocks(context)
     queue, start = context.queue, get_start(context)
     labels = {"topic": _("Topic"), "error": _("Error contains")}
     if should_redact(context.queue_name, context.permissions):
@@ -48,6 +54,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             start=start,
             limit=PAGE_SIZE,
             max_calls=MAX_CALLS,
+            make_key=_make_key,
         )
     )
     overview, selection = page.overview, replace(selection, until=page.until)
@@ -80,7 +87,8 @@ def get_blocks(context: PageContext) -> list[Block]:
             numeric(_("Last seen")),
         ),
         rows=[
-            _row(kind, selection, context, is_exact=overview.is_complete) for kind in overview.kinds
+            _row(kind, key, selection, context, is_exact=overview.is_complete)
+            for kind, key in zip(overview.kinds, page.keys, strict=True)
         ],
         note=note,
         empty=empty,
@@ -88,14 +96,57 @@ def get_blocks(context: PageContext) -> list[Block]:
     return [*blocks, paginate(table, context, "errors", size=PAGE_SIZE, total=page.total)]
 
 
-def _row(kind: ErrorKind, selection: HaltFilter, context: PageContext, *, is_exact: bool) -> Row:
+def _group_blocks(context: PageContext) -> list[Block]:
+    """Return the groups behind one of the summary's counts."""
+    queue, is_halted = context.queue, context.params.get("state") != "retrying"
+    page = queue.run(
+        read_error_groups(
+            queue.shards,
+            queue.skipped,
+            context.params["kind"],
+            make_key=_make_key,
+            error=context.params.get("error", "").strip(),
+            is_halted=is_halted,
+            start=get_start(context),
+            limit=GROUPS_PER_PAGE,
+            max_calls=MAX_CALLS,
+        )
+    )
+    now = datetime.datetime.now(datetime.UTC)
+    table = groups_table(
+        HELD if is_halted else LARGEST, page.groups, context, now=now, hidden={"back": "group"}
+    )
+    note = _("Total groups: %s.") if page.is_complete else _("Groups found by a partial scan: %s.")
+    table = replace(
+        table,
+        id="error-groups",
+        caption=_("Groups halted by this error") if is_halted else _("Groups retrying this error"),
+        note=note % formatting.format_number(page.total),
+        empty=_("No matching groups."),
+    )
+    back = Cell(_("Back to the errors"), link=context.url("errors"))
+    return [
+        Controls(buttons=(), links=[back]),
+        paginate(table, context, "errors", size=GROUPS_PER_PAGE, total=page.total),
+    ]
+
+
+def _make_key(identity: bytes) -> str:
+    """Return a digest for URLs. It is keyed, so it can't be used to guess a redacted error."""
+    return salted_hmac("groupqueue.admin.errors", identity, algorithm="sha256").hexdigest()[:20]
+
+
+def _row(
+    kind: ErrorKind, key: str, selection: HaltFilter, context: PageContext, *, is_exact: bool
+) -> Row:
+    params = {"kind": key, "error": selection.error} if selection.error else {"kind": key}
     cells = (
         replace(
             formatting.plain(kind.name),
             link=kind.name and context.url("errors", topic=kind.name),
         ),
-        formatting.count(kind.halted, warn=True),
-        formatting.count(kind.retried),
+        formatting.count(kind.halted, warn=True, link=context.url("errors", **params)),
+        formatting.count(kind.retried, link=context.url("errors", **params, state="retrying")),
         formatting.ago(kind.first_at),
         formatting.ago(kind.last_at),
     )

@@ -14,6 +14,7 @@ from groupqueue.admin.components import Block, Column, Notice, Row, Table, numer
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import state_cell
 from groupqueue.admin.pages.inactive_message_tables import incomplete_notice, related_tables
+from groupqueue.admin.pages.payload_search import search_links
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.search import MessageLocation, SearchResult
@@ -69,7 +70,7 @@ def get_blocks(context: PageContext) -> list[Block]:
                 " thoroughly, select it and search again."
             )
         blocks.insert(0, Notice(text=notice))
-    return blocks
+    return [*search_links(text, context), *blocks]
 
 
 def _tables(result: SearchResult, context: PageContext) -> list[Block]:

@@ -27,6 +27,7 @@ MAX_LOOKUP_BYTES = 5 * 1024 * 1024
 
 LookupSource = Literal["scheduled", "dead", "history"]
 FIRST_CURSORS: Mapping[LookupSource, bytes] = {"scheduled": b"0", "dead": b"+", "history": b"+inf"}
+MessageSource = Literal["halted", "dead", "queued", "scheduled"]
 ScanSource = Literal["messages", "groups", "dead"]
 
 
@@ -195,6 +196,37 @@ def scan_ids(
     step = "{} {}".format(*marker.advance()) if marker else ""
     arguments = (source, len(items), step, *parts)
     return ScriptCall("scan_ids", prefix, arguments, _decode_page, repeatable=not marker)
+
+
+class ScanPosition(NamedTuple):
+    """Where lua/inspection/scan_messages.lua continues. The default is the start of a source."""
+
+    cursor: str = "0"
+    following: str = "0"
+    name: bytes = b""
+    unread: int = 0
+
+
+class ScannedPage(NamedTuple):
+    """A page of (group, element, dead letter entry) rows. The last page has no position."""
+
+    rows: list[list[bytes]]
+    position: ScanPosition | None = None
+
+
+def scan_messages(
+    prefix: str, source: MessageSource, limit: int, position: ScanPosition
+) -> ScriptCall[ScannedPage]:
+    """Read up to `limit` of a source's messages."""
+    arguments = (source, validate_limit(limit), *position)
+    return ScriptCall("scan_messages", prefix, arguments, _decode_scanned, repeatable=True)
+
+
+def _decode_scanned(reply: Reply) -> ScannedPage:
+    if len(reply) == 1:
+        return ScannedPage(reply[0])
+    cursor, following, name, unread = reply[1]
+    return ScannedPage(reply[0], ScanPosition(cursor.decode(), following.decode(), name, unread))
 
 
 def _decode_lookup(reply: Reply) -> LookupPage:

@@ -12,7 +12,6 @@ from groupqueue.core.codec import Codec, Content
 from groupqueue.core.display_names import get_name
 from groupqueue.core.inspection.snapshot import decode_text
 from groupqueue.core.messages import from_epoch_ms, split_element
-from groupqueue.exceptions import CorruptMessage
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,7 +105,7 @@ def decode_message(element: bytes, codec: Codec) -> StoredMessage:
     message_id, published_ms, _, body = split_element(element)
     try:
         content = codec.decode(body)
-    except CorruptMessage:
+    except Exception:  # A custom codec can raise anything.
         content = Content("", None, {})
     return StoredMessage(
         id=message_id,

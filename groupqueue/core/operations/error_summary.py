@@ -5,9 +5,10 @@ from __future__ import annotations
 import datetime
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
+from operator import attrgetter
 from typing import NamedTuple
 
 from groupqueue.core import calls
@@ -15,7 +16,7 @@ from groupqueue.core.calls import Flow
 from groupqueue.core.display_names import TASK_TOPICS, split_label
 from groupqueue.core.inspection.dead_letters import contains_text
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
-from groupqueue.core.inspection.snapshot import decode_int, decode_text
+from groupqueue.core.inspection.snapshot import GroupView, decode_group, decode_int, decode_text
 from groupqueue.core.messages import from_epoch_ms, split_slot
 from groupqueue.core.operations.halted_group_search import ALL_HALTED, HaltFilter
 from groupqueue.core.shard_router import Shards
@@ -111,6 +112,8 @@ class ErrorPage(NamedTuple):
     """False if the filter may match more halted groups than were counted."""
     until: datetime.datetime
     """A value for `HaltFilter.until` that excludes later halts, even if shard clocks differ."""
+    keys: tuple[str, ...]
+    """The key of each of the page's kinds; see `read_errors`."""
 
 
 def read_errors(
@@ -121,8 +124,12 @@ def read_errors(
     start: int = 0,
     limit: int | None = None,
     max_calls: int = MAX_CALLS,
+    make_key: Callable[[bytes], str] = bytes.hex,
 ) -> Flow[ErrorPage]:
-    """Summarize the failing groups that match the `topic` and `error` of a filter."""
+    """Summarize the failing groups that match the `topic` and `error` of a filter.
+
+    `make_key` turns the text that identifies a kind of error into a key for `read_error_groups`.
+    """
     scans = (
         yield from read_shards(shards, lambda prefix: _scan(prefix, shards, max_calls), skipped)
     ).values()
@@ -130,27 +137,80 @@ def read_errors(
     seen, is_complete = len(rows), not skipped and all(scan.is_complete for scan in scans)
     is_exact = is_complete
     if selection.error:
-        matches = cache(lambda text: contains_text(decode_text(text), selection.error))
-        rows = [row for row in rows if matches(row[_ERROR] + b"\n" + row[_KIND])]
+        rows = _filter_by_error(rows, selection.error)
     if selection.topic:
         names = cache(lambda label: split_label(decode_text(label)))
         # If a failure has no recorded name, `find_halted` reads it from the group's first message.
         halted_names = {names(row[_LABEL])[1] for row in rows if row[_HALTED_MS]}
         is_exact &= halted_names.isdisjoint(("", *TASK_TOPICS))
         rows = [row for row in rows if selection.topic in names(row[_LABEL])]
-    by_kind = defaultdict[tuple[bytes, bytes], list[_Row]](list)
+    by_kind = defaultdict[bytes, list[_Row]](list)
     for row in rows:
-        by_kind[row[_LABEL], row[_ORIGIN] or row[_KIND]].append(row)
+        by_kind[_identify(row)].append(row)
     # Sorting by key first keeps ties on the same page between requests.
     ranked = sorted((by_kind[key] for key in sorted(by_kind)), key=len, reverse=True)
-    kinds = tuple(map(_summarize, ranked[start:][:limit]))
+    shown = ranked[start:][:limit]
+    kinds = tuple(map(_summarize, shown))
     return ErrorPage(
         ErrorOverview(kinds, sum(scan.total for scan in scans), seen, is_complete),
         total=len(ranked),
         halted=sum(1 for row in rows if row[_HALTED_MS]),
         is_exact=is_exact,
         until=from_epoch_ms(min(scan.started_ms for scan in scans)),
+        keys=tuple(make_key(_identify(rows[0])) for rows in shown),
     )
+
+
+class ErrorGroups(NamedTuple):
+    """A page of the groups that have one kind of error."""
+
+    groups: tuple[GroupView, ...]
+    total: int
+    is_complete: bool
+
+
+def read_error_groups(
+    shards: Shards,
+    skipped: SkippedShards | None,
+    key: str,
+    *,
+    make_key: Callable[[bytes], str],
+    error: str | None,
+    is_halted: bool,
+    start: int,
+    limit: int,
+    max_calls: int,
+) -> Flow[ErrorGroups]:
+    """List by name the halted or retrying groups behind one of the counts of `read_errors`."""
+    scans = yield from read_shards(shards, lambda prefix: _scan(prefix, shards, max_calls), skipped)
+    get_key = cache(make_key)
+    members = sorted(
+        (row[_GROUP].decode(errors="surrogateescape"), shard)
+        for shard, scan in scans.items()
+        for row in (_filter_by_error(scan.rows, error) if error else scan.rows)
+        if bool(row[_HALTED_MS]) == is_halted and get_key(_identify(row)) == key
+    )
+    page = members[start:][:limit]
+
+    def describe(prefix: str) -> Flow[list[GroupView]]:
+        if not (names := [name for name, shard in page if shard == shards.number(prefix)]):
+            return []
+        now_ms, rows = yield calls.inspection.describe(prefix, names)
+        return [decode_group(row, now_ms) for row in rows]
+
+    by_shard = yield from read_shards(shards, describe, skipped)
+    views = sorted((view for views in by_shard.values() for view in views), key=attrgetter("group"))
+    is_complete = not skipped and all(scan.is_complete for scan in scans.values())
+    return ErrorGroups(tuple(views), len(members), is_complete)
+
+
+def _identify(row: _Row) -> bytes:
+    return row[_LABEL] + b"\xfe" + (row[_ORIGIN] or row[_KIND])
+
+
+def _filter_by_error(rows: Sequence[_Row], error: str) -> list[_Row]:
+    matches = cache(lambda text: contains_text(decode_text(text), error))
+    return [row for row in rows if matches(row[_ERROR] + b"\n" + row[_KIND])]
 
 
 class _Scan(NamedTuple):

@@ -215,6 +215,11 @@ class Command(BaseCommand):
     def _print(
         self, queue: Queue, result: Output, *, as_json: bool, indent: int | None = 2
     ) -> None:
+        if result.json_lines is not None:
+            for line in result.json_lines:
+                self.stdout.write(line)
+            self.stdout.flush()
+            return
         if not as_json:
             self._write(result.text)
             return

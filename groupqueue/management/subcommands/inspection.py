@@ -36,6 +36,7 @@ from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, TOPICS, status_lines
 from groupqueue.management.subcommands.workers import WORKERS
 from groupqueue.management.tables import MAX_LOOKUP_CALLS, format_related, group_table
+from groupqueue.payloads.export import export_dead_letters
 from groupqueue.queues import Queue
 from groupqueue.queues.base import MAX_PAGE_SIZE
 
@@ -122,7 +123,11 @@ def _group_not_found(queue: Queue, options: Options, result: Output) -> Output:
 @allow_partial
 def dead(queue: Queue, options: Options) -> Output:
     """List dead letters, newest first."""
-    page = queue.dead_letters(arguments.get_dead_letter_filter(options), limit=options["limit"])
+    selection, limit = arguments.get_dead_letter_filter(options), options["limit"]
+    if options["payloads"]:
+        lines = export_dead_letters(queue, selection, with_payloads=True, limit=limit)
+        return Output(document={}, text="", json_lines=lines)
+    page = queue.dead_letters(selection, limit=limit or 20)
     return Output(
         document={
             "total": page.total,
@@ -194,8 +199,12 @@ def _add_dead_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--limit",
         type=arguments.positive_int,
-        default=20,
-        help="Number of dead letters to show (default: 20).",
+        help="Number of dead letters to show (default: 20, or all with --payloads).",
+    )
+    parser.add_argument(
+        "--payloads",
+        action="store_true",
+        help="Export the dead letters as JSON Lines, with their payloads and headers.",
     )
 
 

@@ -1,10 +1,10 @@
-"""The `find` and `errors` subcommands, which scan a queue's groups."""
+"""The `find` and `errors` subcommands, which scan a queue's groups and messages."""
 
 from __future__ import annotations
 
 import datetime
 
-from django.core.management.base import CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from groupqueue.actions.inactive_messages import find_related
 from groupqueue.common.compat import with_old_keys
@@ -16,18 +16,32 @@ from groupqueue.core.operations.error_summary import ErrorKind, ErrorOverview, r
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.text_formatting import printable
 from groupqueue.management import arguments, output
-from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
+from groupqueue.management.base import (
+    EXIT_NOT_DONE,
+    EXIT_USAGE,
+    Options,
+    Output,
+    Subcommand,
+    allow_partial,
+)
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.management.tables import MAX_LOOKUP_CALLS, format_related, group_table
+from groupqueue.payloads.search import SOURCES, search_payloads
+from groupqueue.payloads.visibility import get_visible_data
 from groupqueue.queues import Queue
 
 _MESSAGE_COLUMNS = ("message", "group", "state", "position")
+_MATCH_COLUMNS = ("message", "state", "entry", "topic", "group", "payload")
 _ERROR_COLUMNS = ("topic", "error", "retrying", "halted", "first seen", "last seen", "example")
 
 
 @allow_partial
 def find(queue: Queue, options: Options) -> Output:
-    """Search for groups by partial name and for messages by id."""
+    """Search for groups by partial name and for messages by id or payload."""
+    if options["payloads"]:
+        return _find_in_payloads(queue, options)
+    if options["source"] or options["cursor"]:
+        raise CommandError("--source and --cursor require --payloads.", returncode=EXIT_USAGE)
     query = Query(options["text"], options["limit"], is_search=True, max_calls=MAX_LOOKUP_CALLS)
     related = find_related(queue, query)
     result = queue.find(options["text"], limit=options["limit"])
@@ -87,6 +101,45 @@ def errors(queue: Queue, options: Options) -> Output:
     )
 
 
+def _find_in_payloads(queue: Queue, options: Options) -> Output:
+    view, source, cursor = queue.partial(), options["source"] or "", options["cursor"] or ""
+    result = search_payloads(
+        view, options["text"], source=source, cursor=cursor, limit=options["limit"]
+    )
+    rows = [
+        (
+            identifier(match.message.id),
+            match.source,
+            match.entry or EMPTY_VALUE,
+            identifier(match.message.name),
+            identifier(match.group),
+            printable(match.excerpt),
+        )
+        for match in result.matches
+    ]
+    hint = result.cursor and f"To continue, repeat the command with --cursor {result.cursor}"
+    error = "No matches found so far." if result.cursor else "No matches found."
+    return Output(
+        document={
+            "matches": [
+                json_output.to_dict(match)
+                | {
+                    "message": json_output.message_to_dict(match.message)
+                    | get_visible_data(queue.name, match.message)
+                }
+                for match in result.matches
+            ],
+            "scanned": result.scanned,
+            "remaining": result.remaining,
+            "cursor": result.cursor,
+            "is_complete": not (result.cursor or view.skipped),
+        },
+        text="\n".join(filter(None, (output.table(_MATCH_COLUMNS, rows), result.summary, hint))),
+        error="" if rows else error,
+        exit_code=0 if rows else EXIT_NOT_DONE,
+    )
+
+
 def _message_row(location: MessageLocation) -> tuple[str, ...]:
     position = f"{location.ahead:,} messages ahead" if location.ahead else location.entry
     return (
@@ -123,6 +176,13 @@ def _add_find_arguments(parser: CommandParser) -> None:
         "text", metavar="TEXT", help="Part of a group name, or the start of a message id."
     )
     arguments.add_limit(parser, "groups and messages")
+    parser.add_argument(
+        "--payloads",
+        action="store_true",
+        help="Search for TEXT in payloads and task arguments instead, ignoring case.",
+    )
+    parser.add_argument("--source", choices=SOURCES, help="Only search these messages' payloads.")
+    parser.add_argument("--cursor", help="Continue a payload search where it stopped.")
 
 
 def _add_errors_arguments(parser: CommandParser) -> None:
@@ -136,7 +196,7 @@ def _add_errors_arguments(parser: CommandParser) -> None:
 
 FIND = Subcommand(
     name="find",
-    help="Search for groups by name and for messages by id.",
+    help="Search for groups by name and for messages by id or payload.",
     handle=find,
     add_arguments=_add_find_arguments,
 )

@@ -94,7 +94,7 @@ function isInUse() {
   const selection = document.getSelection();
   const selecting = selection && !selection.isCollapsed && region.contains(selection.anchorNode);
   const form = region.querySelector(
-    "form:hover, form:focus-within, details[open], :popover-open, input:checked",
+    "form:hover, form:focus-within, details[open], :popover-open, input:checked, .editor",
   );
   return Boolean(selecting || form);
 }

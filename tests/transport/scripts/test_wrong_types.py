@@ -350,6 +350,14 @@ async def _lookup(shard: Shard) -> Operation:
     )
 
 
+async def _scan_messages(shard: Shard) -> Operation:
+    await _two_leases(shard)
+    call = calls.inspection.scan_messages(
+        shard.prefix, "queued", 9, calls.inspection.ScanPosition()
+    )
+    return lambda: shard.transport.perform(call)
+
+
 async def _sample(shard: Shard) -> Operation:
     await _two_leases(shard)
     return lambda: shard.transport.perform(calls.inspection.sample(shard.prefix, 20, len))
@@ -564,6 +572,7 @@ CASES = {
     "drop": Case("drop", _drop),
     "scan_ids": Case("scan_ids", _scan_ids),
     "lookup": Case("lookup", _lookup, ("history",)),
+    "scan_messages": Case("scan_messages", _scan_messages),
     "sample": Case("sample", _sample),
     "move_history": Case("move_history", _move_history, ("history",)),
     "watch": Case("watch", _watch),

@@ -1,0 +1,83 @@
+"""The page that finds a queue's messages by text in their payloads."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from django.utils.translation import gettext as _
+
+from groupqueue import conf
+from groupqueue.admin import formatting, payload_display
+from groupqueue.admin.components import Block, Column, Controls, Field, Filter, Notice, Row, Table
+from groupqueue.admin.formatting import Cell
+from groupqueue.admin.request_state import PageContext
+from groupqueue.core.text_formatting import printable
+from groupqueue.exceptions import InvalidArgument
+from groupqueue.payloads.search import Match, get_source_labels, search_payloads
+
+PAGE_SIZE = 50
+
+
+def get_blocks(context: PageContext) -> list[Block]:
+    """Return the search form and the matches that one scan finds."""
+    if not context.permissions.see_payloads:
+        return [Notice(text=_("You don't have permission to view payloads."))]
+    text, source, cursor = (context.params.get(name, "") for name in ("text", "source", "cursor"))
+    choices = [("", _("all messages")), *get_source_labels().items()]
+    form = Filter(
+        fields=[
+            Field(name="text", label=_("Payload contains"), kind="search", value=text),
+            Field(name="source", label=_("Search in"), value=source, choices=choices),
+        ],
+        label=_("Search payloads"),
+        clear_url=context.url("payloads", text=text),
+    )
+    try:
+        result = search_payloads(context.queue, text, source=source, cursor=cursor, limit=PAGE_SIZE)
+    except InvalidArgument as error:
+        return [form, Notice(text=printable(str(error)), style="error")]
+    url = context.url("payloads", text=text, source=source, cursor=result.cursor)
+    is_whole_search = not (cursor or result.cursor)
+    table = Table(
+        id="payloads",
+        caption=_("Matching messages"),
+        columns=list(
+            map(Column, (_("Message"), _("Status"), _("Topic"), _("Group"), _("Payload")))
+        ),
+        rows=[_row(match, context) for match in result.matches],
+        note=result.summary,
+        next_link=Cell(_("Continue searching"), link=url) if result.cursor else None,
+        empty=_("No matches.") if is_whole_search else _("No matches in this part of the search."),
+    )
+    return [form, table]
+
+
+def search_links(text: str, context: PageContext) -> list[Controls]:
+    """Return links to this page for each queue whose payloads the user can see."""
+    queues = conf.configured_queues()
+    label = _("Search payloads in %(queue)s") if len(queues) > 1 else _("Search payloads")
+    links = [
+        Cell(label % {"queue": name}, link=context.for_queue(name).url("payloads", text=text))
+        for name in queues
+        if context.permissions.see_payloads and conf.get_config(name).show_payloads
+    ]
+    return [Controls(buttons=(), links=links)] if links else []
+
+
+def _row(match: Match, context: PageContext) -> Row:
+    statuses = {
+        "halted": _("halted"),
+        "dead": _("dead-lettered"),
+        "queued": _("queued"),
+        "scheduled": _("scheduled"),
+    }
+    group_url = context.url("group", group=match.group)
+    link = context.url("letter", entry=match.entry) if match.entry else group_url
+    preview = payload_display.payload_preview(match.message, context)
+    cells = (
+        Cell(statuses[match.source]),
+        formatting.plain(match.message.name),
+        formatting.identifier(match.group, link=group_url),
+        replace(preview, text=printable(match.excerpt)),
+    )
+    return Row(formatting.message_id(match.message.id, link=link), cells)

@@ -1,0 +1,219 @@
+"""Find messages by text in their payloads, with a bounded scan that can be continued.
+
+Payloads are matched here rather than in Redis, after decoding and redaction. A search therefore
+works with any codec, and reveals nothing that the operator couldn't read.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+import unicodedata
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, cast, get_args
+
+from django.utils.translation import gettext as _
+
+from groupqueue import conf
+from groupqueue.core import calls
+from groupqueue.core.calls import Flow
+from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
+from groupqueue.core.calls.inspection import MessageSource, ScannedPage, ScanPosition
+from groupqueue.core.inspection.dead_letter_ids import with_shard
+from groupqueue.core.inspection.stored_messages import StoredMessage, decode_message
+from groupqueue.core.messages import split_slot
+from groupqueue.core.text_formatting import truncate
+from groupqueue.exceptions import InvalidArgument, ServerUnavailable
+from groupqueue.handlers import registered
+from groupqueue.payloads.visibility import get_visible_data
+from groupqueue.queues import PartialQueue
+
+SOURCES: tuple[MessageSource, ...] = get_args(MessageSource)
+MAX_SCANNED = 50_000
+MAX_SECONDS = 5.0
+MAX_TEXT_LENGTH = 1000
+EXCERPT_LENGTH, EXCERPT_MARGIN = 120, 30
+
+_CURSOR = re.compile(
+    r"([a-z]+)\.(\d{1,3})\.(\d{1,19}(-\d{1,19})?)\.(\d{1,19})\.(\d{1,10})\.((?:[0-9a-f]{2})*)",
+    re.ASCII,
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Match:
+    """A message whose payload contains the text."""
+
+    source: MessageSource
+    group: str
+    entry: str
+    """The entry id of a dead letter, otherwise an empty string."""
+    excerpt: str
+    """The part of the payload around the text."""
+    message: StoredMessage = field(repr=False)
+
+
+class PayloadMatches(NamedTuple):
+    """The result of one search."""
+
+    matches: tuple[Match, ...]
+    scanned: int
+    remaining: tuple[MessageSource, ...]
+    """The sources that haven't been searched to their end."""
+    cursor: str
+    """Continues the search. Empty if nothing remains."""
+
+    @property
+    def summary(self) -> str:
+        """A description of how far the search got."""
+        text = _("Messages searched: %s.") % f"{self.scanned:,}"
+        if not self.remaining:
+            return f"{text} {_('The search reached the end.')}"
+        labels = get_source_labels()
+        sources = ", ".join(labels[source] for source in self.remaining)
+        return f"{text} {_('Not yet fully searched: %s.') % sources}"
+
+
+def get_source_labels() -> Mapping[MessageSource, str]:
+    """Return the names of the sources for operators."""
+    return {
+        "halted": _("halted messages"),
+        "dead": _("dead letters"),
+        "queued": _("queued messages"),
+        "scheduled": _("scheduled messages"),
+    }
+
+
+def search_payloads(
+    queue: PartialQueue, text: str, *, source: str = "", cursor: str = "", limit: int
+) -> PayloadMatches:
+    """Search one source or all of them, until `limit` matches are found or the scan's limits end.
+
+    Unavailable shards are added to `queue.skipped`.
+
+    Raises:
+        InvalidArgument: If an argument is invalid, or `SHOW_PAYLOADS` hides all payloads.
+    """
+    if not conf.get_config(queue.name).show_payloads:
+        raise InvalidArgument(_("Payloads can't be searched, because SHOW_PAYLOADS hides them."))
+    if not 0 < len(text := text.strip()) <= MAX_TEXT_LENGTH:
+        message = _("The search text must be 1 to %(limit)d characters long, got %(length)d.")
+        raise InvalidArgument(message % {"limit": MAX_TEXT_LENGTH, "length": len(text)})
+    if not (sources := [name for name in SOURCES if source in ("", name)]):
+        message = _("The source must be one of %(sources)s, got %(source)r.")
+        raise InvalidArgument(message % {"sources": ", ".join(SOURCES), "source": source})
+    start = _Cursor.parse(cursor, sources) if cursor else _Cursor(sources[0], 0, ScanPosition())
+    return queue.run(_Search(queue, text, limit).run(sources, start))
+
+
+class _Cursor(NamedTuple):
+    source: MessageSource
+    shard: int
+    position: ScanPosition
+
+    @classmethod
+    def parse(cls, text: str, sources: Sequence[str]) -> _Cursor:
+        if match := _CURSOR.fullmatch(text):
+            source, shard, cursor, sequence, following, unread, name = match.groups()
+            if source in sources and (source == "dead" or not sequence):
+                position = ScanPosition(cursor, following, bytes.fromhex(name), int(unread))
+                return cls(cast(MessageSource, source), int(shard), position)
+        raise InvalidArgument(_("The cursor must come from the same search, got %r.") % text[:80])
+
+    def __str__(self) -> str:
+        cursor, following, name, unread = self.position
+        return f"{self.source}.{self.shard}.{cursor}.{following}.{unread}.{name.hex()}"
+
+
+class _Search:
+    def __init__(self, queue: PartialQueue, text: str, limit: int) -> None:
+        self._queue, self._limit = queue, limit
+        self._codec = conf.get_config(queue.name).codec
+        self._task_topics = {topic for topic, item in registered().items() if item.check_arguments}
+        text = unicodedata.normalize("NFC", text)
+        # The text can be part of a string, in which JSON escapes quotes, or of the JSON itself.
+        self._spellings = {text, json.dumps(text, ensure_ascii=False)[1:-1]}
+        self._matches: dict[tuple[str, str], Match] = {}  # Pages may overlap.
+        self._scanned = 0
+
+    def run(self, sources: Sequence[MessageSource], start: _Cursor) -> Flow[PayloadMatches]:
+        deadline = time.monotonic() + MAX_SECONDS
+        cursor: _Cursor | None = start
+        while cursor:
+            cursor = yield from self._advance(cursor, sources)
+            is_exhausted = self._scanned >= MAX_SCANNED or time.monotonic() >= deadline
+            if is_exhausted or len(self._matches) >= self._limit:
+                break
+        remaining = tuple(sources[sources.index(cursor.source) :]) if cursor else ()
+        matches = tuple(self._matches.values())
+        return PayloadMatches(matches, self._scanned, remaining, str(cursor or ""))
+
+    def _advance(self, cursor: _Cursor, sources: Sequence[MessageSource]) -> Flow[_Cursor | None]:
+        """Search one page, and return the cursor of the next."""
+        shards, skipped = self._queue.shards, self._queue.skipped
+        if cursor.shard not in skipped and cursor.shard < shards.layout.in_use:
+            try:
+                if position := (yield from self._search_page(cursor)):
+                    return cursor._replace(position=position)
+            except ServerUnavailable as error:
+                skipped[cursor.shard] = error
+                if len(skipped) >= shards.layout.in_use:
+                    raise
+        if cursor.shard + 1 < shards.layout.in_use:
+            return _Cursor(cursor.source, cursor.shard + 1, ScanPosition())
+        later = sources[sources.index(cursor.source) + 1 :]
+        return _Cursor(later[0], 0, ScanPosition()) if later else None
+
+    def _search_page(
+        self, cursor: _Cursor, size: int = MAX_LISTED_PER_CALL
+    ) -> Flow[ScanPosition | None]:
+        page: ScannedPage = yield from self._queue.shards.at(
+            cursor.shard,
+            lambda prefix: calls.inspection.scan_messages(
+                prefix, cursor.source, min(size, MAX_SCANNED - self._scanned), cursor.position
+            ),
+        )
+        matches, room = list[Match](), self._limit - len(self._matches)
+        for index, row in enumerate(page.rows):
+            if match := self._match(cursor, *row):
+                if len(matches) == room:  # Read a shorter page, so that the cursor ends here.
+                    return (yield from self._search_page(cursor, index))
+                matches.append(match)
+        self._matches |= {(match.message.id, match.entry): match for match in matches}
+        self._scanned += len(page.rows)
+        return page.position
+
+    def _match(self, cursor: _Cursor, name: bytes, element: bytes, entry: bytes) -> Match | None:
+        message = decode_message(element, self._codec)
+        data = get_visible_data(self._queue.name, message) if message.topic else {}
+        if "payload" not in data:
+            return None
+        text = unicodedata.normalize("NFC", self._serialize(message.topic, data["payload"]))
+        folded = text.casefold()
+        if not any(spelling.casefold() in folded for spelling in self._spellings):
+            return None
+        return Match(
+            source=cursor.source,
+            group=split_slot(name)[0].decode(errors="surrogateescape"),
+            entry=with_shard(entry.decode(), cursor.shard, self._queue.shards.layout.in_use),
+            excerpt=self._get_excerpt(text),
+            message=message,
+        )
+
+    def _serialize(self, topic: str, payload: Any) -> str:
+        if topic in self._task_topics and isinstance(payload, dict):
+            # The other fields are options, which are the same for many tasks.
+            payload = [payload.get("args"), payload.get("kwargs")]
+        return json.dumps(payload, ensure_ascii=False)
+
+    def _get_excerpt(self, text: str) -> str:
+        # Case folding can change a text's length, so its offsets don't apply here.
+        found = re.search("|".join(map(re.escape, self._spellings)), text, re.IGNORECASE)
+        start = (
+            max(0, min(found.start() - EXCERPT_MARGIN, len(text) - EXCERPT_LENGTH + 1))
+            if found
+            else 0
+        )
+        return truncate(f"…{text[start:]}" if start else text, EXCERPT_LENGTH)

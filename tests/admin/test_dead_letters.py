@@ -1,0 +1,172 @@
+"""Tests for selecting dead letters in the admin, and for exporting them there and with `dead`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import redis
+from asgiref.sync import async_to_sync
+from django.contrib.auth.models import User
+from django.test import AsyncClient, Client
+
+from groupqueue.admin import downloads
+from groupqueue.exceptions import GroupQueueError
+from tests.admin.conftest import SignIn, admin_url, get_page
+from tests.admin.html_parser import Page
+from tests.admin.test_durable_actions import run_jobs
+from tests.management.conftest import run_cli
+from tests.management.sharded_queue import GROUPS, SHARDS, ShardedQueue
+
+COUNT = 330
+EXPORT = {"format": "jsonl"}
+
+
+@pytest.fixture
+def sharded(default_client: redis.Redis, settings: Any) -> ShardedQueue:
+    """A queue with more than a page of dead letters on each shard. Their payloads are "N-0"."""
+    sharded = ShardedQueue(default_client, settings)
+    for number in range(1, COUNT + 1):
+        sharded.dead_letter(number % SHARDS, f"{number}-0", error="KeyError: 'secret'")
+    return sharded
+
+
+def configure(settings: Any, **options: object) -> None:
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
+
+
+def parse(text: str | bytes) -> list[dict[str, Any]]:
+    return list(map(json.loads, text.splitlines()))
+
+
+def get_checkboxes(page: Page) -> list[str]:
+    return [tag["value"] or "" for _, tag in page.tags if tag.get("name") == "selected"]
+
+
+@pytest.mark.parametrize("action", ["redrive", "drop"])
+def test_only_selected_dead_letters_are_changed(
+    sharded: ShardedQueue, manager: Client, calls_made: list[str], action: str
+) -> None:
+    selected = get_checkboxes(get_page(manager, admin_url("dead"), start="100"))[::3][:15]
+    selected += get_checkboxes(get_page(manager, admin_url("dead")))[1:2]
+    calls_made.clear()
+
+    page = Page(manager.get(admin_url("dead"), {"action": action, "selected": selected}))
+
+    assert len(calls_made) <= 10
+    assert len(page.tables["dead"]) == 16
+    assert not sharded.queue.jobs()
+    [form] = page.controls()
+    manager.post(form.action, form.fields | {"why": "Duplicates"})
+    run_jobs()
+    total, letters = sharded.queue.dead_letters(limit=COUNT)
+    assert total == COUNT - 16
+    assert {letter.entry for letter in letters}.isdisjoint(selected)
+    assert sum(sharded.queue.peek(group).depth for group in GROUPS) == 16 * (action == "redrive")
+    assert (action, "Duplicates") in {
+        (item.action, item.reason) for item in sharded.queue.audit_log()
+    }
+
+
+def test_invalid_selections_offer_no_action(
+    sharded: ShardedQueue, manager: Client, sign_in: SignIn
+) -> None:
+    too_many = [f"{number}-0@0" for number in range(51)]
+    for selected in ([], ["nonsense"], ["2-0@0"], ["3-0@9"], too_many):
+        page = Page(manager.get(admin_url("dead"), {"action": "drop", "selected": selected}))
+        assert not page.controls()
+    page = get_page(sign_in("act_on_groups"), admin_url("dead"), action="drop", selected="3-0@0")
+    assert (page.controls(), get_checkboxes(page)) == ([], [])
+
+
+def test_admin_and_command_export_the_same_lines(
+    sharded: ShardedQueue, admin_client: Client
+) -> None:
+    result = run_cli("dead", "--payloads")
+    records = parse(result.stdout)
+
+    assert [item["message"]["payload"] for item in records] == [
+        f"{number}-0" for number in range(COUNT, 0, -1)
+    ]
+    assert admin_client.get(admin_url("dead"), EXPORT).getvalue().decode() == result.stdout
+    assert parse(run_cli("dead", "--payloads", "--limit", 2).stdout) == records[:2]
+    listed = run_cli("dead", "--json").document["letters"]
+    assert [item["entry"] for item in listed] == [item["entry"] for item in records[:20]]
+    assert "payload" not in listed[0]["message"]
+
+    page = get_page(admin_client, admin_url("dead"), group=GROUPS[1])
+    [url] = (tag["href"] for _, tag in page.tags if "jsonl" in (tag.get("href") or ""))
+    expected = [item for item in records if item["group"] == GROUPS[1]]
+    assert parse(admin_client.get(url).getvalue()) == expected
+    assert parse(run_cli("dead", "--payloads", "--group", GROUPS[1]).stdout) == expected
+
+
+def test_export_is_redacted(
+    sharded: ShardedQueue, admin_client: Client, viewer: Client, settings: Any
+) -> None:
+    configure(settings, SHOW_PAYLOADS=lambda *_: "…", SHOW_ERRORS=False)
+
+    trusted, untrusted = (
+        parse(client.get(admin_url("dead"), EXPORT).getvalue())[0]
+        for client in (admin_client, viewer)
+    )
+
+    assert (trusted["message"]["payload"], trusted["is_redacted"]) == ("…", True)
+    assert trusted["error"] == "KeyError: (hidden)"
+    assert {"payload", "headers"}.isdisjoint(untrusted["message"])
+    assert viewer.get(admin_url("dead"), EXPORT | {"error": "secret"}).status_code == 403
+    [record] = parse(run_cli("dead", "--payloads", "--limit", 1).stdout)
+    assert record["message"] == trusted["message"]
+
+
+def test_export_is_streamed_under_wsgi_and_asgi(
+    sharded: ShardedQueue,
+    admin_client: Client,
+    admin_user: User,
+    calls_made: list[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(downloads, "CHUNK_SIZE", 1000)
+    calls_made.clear()
+    wsgi = [len(calls_made) for _ in admin_client.get(admin_url("dead"), EXPORT)]
+
+    async def download() -> list[int]:
+        client = AsyncClient()
+        await client.aforce_login(admin_user)
+        return [len(calls_made) async for _ in await client.get(admin_url("dead"), EXPORT)]
+
+    calls_made.clear()
+    assert async_to_sync(download)() == wsgi
+    assert wsgi[0] < wsgi[len(wsgi) * 99 // 100]
+
+
+@pytest.mark.parametrize("fault", ["error", "resharding"])
+def test_failure_during_an_export_is_visible(
+    sharded: ShardedQueue, admin_client: Client, fault: str
+) -> None:
+    chunks: Iterator[bytes] = iter(admin_client.get(admin_url("dead"), EXPORT))
+    if fault == "error":
+        sharded.client.set(sharded.key(1, "dead"), "wrong type")
+    else:
+        sharded.set_layout("2 3 2 moving")
+
+    received: list[bytes] = []
+    with pytest.raises(GroupQueueError):
+        received.extend(chunks)
+
+    *records, last = parse(b"".join(received))
+    assert last["export_failed"]
+    assert last["exported"] == len(records) > 0
+    result = run_cli("dead", "--payloads")
+    assert result.code == 3
+    assert ("export_failed" in result.stdout) == (fault == "resharding")
+
+
+def test_export_that_cannot_start_returns_to_the_page(
+    sharded: ShardedQueue, admin_client: Client
+) -> None:
+    response = admin_client.get(admin_url("dead"), EXPORT | {"since": "never"}, follow=True)
+
+    assert "The download failed" in response.content.decode()
