@@ -8,6 +8,7 @@ from typing import Any
 from django.core.management import BaseCommand, load_command_class
 from docutils import nodes
 from sphinx.application import Sphinx
+from sphinx.pycode import ModuleAnalyzer
 from sphinx.util.docutils import SphinxDirective
 
 import groupqueue
@@ -22,6 +23,7 @@ def setup(app: Sphinx) -> None:
     app.add_directive("remaining-exports", RemainingExports)
     app.connect("autodoc-process-docstring", remove_placeholder_docstring)
     hide_old_names()
+    order_queue_members()
 
 
 class ManagementCommand(SphinxDirective):
@@ -75,6 +77,15 @@ def hide_old_names() -> None:
                 function = getattr(member, "__func__", member)
                 if inspect.isfunction(function) and hasattr(function, "__wrapped__"):
                     vars(function).pop("__signature__", None)
+
+
+def order_queue_members() -> None:
+    """List the members of `Queue` by mixin. autodoc would sort inherited members by name."""
+    analyzer = ModuleAnalyzer.for_module(groupqueue.Queue.__module__)
+    analyzer.analyze()
+    for base in groupqueue.Queue.__mro__[1:]:
+        for name in vars(base):
+            analyzer.tagorder.setdefault(f"Queue.{name}", len(analyzer.tagorder))
 
 
 def render(parser: argparse.ArgumentParser) -> Iterator[nodes.Node]:
