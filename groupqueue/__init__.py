@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import importlib
 from typing import TYPE_CHECKING, Any
 
-from groupqueue.common import compat
+from groupqueue.common.lazy_exports import export_lazily
 
 if TYPE_CHECKING:
     from groupqueue import exceptions as exceptions
@@ -64,138 +63,41 @@ if TYPE_CHECKING:
     from groupqueue.transport.connections import close as close
     from groupqueue.transport.redis import RedisTransport as RedisTransport
 
+    def __getattr__(name: str) -> Any: ...  # The names of earlier releases.
+
+
 __version__ = "0.1.0"
 
-# The module that defines each public name. Names are imported lazily so that importing this
-# package doesn't load Django, which makes it safe to use in a settings module.
-_EXPORTS = {
-    "Action": "groupqueue.core.operations.audit_log",
-    "ScheduledPage": "groupqueue.core.inspection.stored_messages",
-    "AsyncRedisTransport": "groupqueue.transport.async_redis",
-    "IntegrityReport": "groupqueue.core.operations.integrity",
-    "BulkJob": "groupqueue.core.operations.bulk_jobs",
-    "CallEnded": "groupqueue.exceptions",
-    "Codec": "groupqueue.core.codec",
-    "Content": "groupqueue.core.codec",
-    "DeadLetter": "groupqueue.core.inspection.dead_letters",
-    "Delivery": "groupqueue.core.delivery",
-    "ErrorOverview": "groupqueue.core.operations.error_summary",
-    "Explanation": "groupqueue.core.inspection.explanations",
-    "Fault": "groupqueue.core.operations.integrity",
-    "GroupView": "groupqueue.core.inspection.snapshot",
-    "HaltFilter": "groupqueue.core.operations.halted_group_search",
-    "Handler": "groupqueue.handlers",
-    "HandlerTimeout": "groupqueue.exceptions",
-    "HeldGroups": "groupqueue.core.inspection.snapshot",
-    "JSONCodec": "groupqueue.core.codec",
-    "JobView": "groupqueue.core.operations.bulk_jobs",
-    "Lease": "groupqueue.core.messages",
-    "DeadLetterFilter": "groupqueue.core.inspection.dead_letters",
-    "DeadLetterPage": "groupqueue.core.inspection.dead_letters",
-    "Message": "groupqueue.core.messages",
-    "History": "groupqueue.core.message_history",
-    "HistoryEntry": "groupqueue.core.message_history",
-    "TopicBacklog": "groupqueue.core.inspection.topic_backlog",
-    "MessageStatus": "groupqueue.core.inspection.message_status",
-    "Outgoing": "groupqueue.core.messages",
-    "PartialQueue": "groupqueue.queues",
-    "MessagePage": "groupqueue.core.inspection.stored_messages",
-    "Queue": "groupqueue.queues",
-    "RankedGroups": "groupqueue.core.inspection.group_ranking",
-    "RedisTransport": "groupqueue.transport.redis",
-    "Reject": "groupqueue.exceptions",
-    "Retry": "groupqueue.exceptions",
-    "Scheduled": "groupqueue.core.inspection.stored_messages",
-    "SearchResult": "groupqueue.core.inspection.search",
-    "Settlement": "groupqueue.core.calls",
-    "Snapshot": "groupqueue.core.inspection.snapshot",
-    "Snooze": "groupqueue.exceptions",
-    "StoredMessage": "groupqueue.core.inspection.stored_messages",
-    "TierView": "groupqueue.core.inspection.snapshot",
-    "Trend": "groupqueue.core.inspection.trends",
-    "FetchResult": "groupqueue.core.calls",
-    "WorkerView": "groupqueue.core.inspection.snapshot",
-    "aclose": "groupqueue.transport.connections",
-    "apublish": "groupqueue.publishing",
-    "apublish_many": "groupqueue.publishing",
-    "close": "groupqueue.transport.connections",
-    "get_queue": "groupqueue.queues",
-    "handler": "groupqueue.handlers",
-    "publish": "groupqueue.publishing",
-    "publish_many": "groupqueue.publishing",
-}
-
-__all__ = [
-    "Action",
-    "AsyncRedisTransport",
-    "BulkJob",
-    "CallEnded",
-    "Codec",
-    "Content",
-    "DeadLetter",
-    "DeadLetterFilter",
-    "DeadLetterPage",
-    "Delivery",
-    "ErrorOverview",
-    "Explanation",
-    "Fault",
-    "FetchResult",
-    "GroupView",
-    "HaltFilter",
-    "Handler",
-    "HandlerTimeout",
-    "HeldGroups",
-    "History",
-    "HistoryEntry",
-    "IntegrityReport",
-    "JSONCodec",
-    "JobView",
-    "Lease",
-    "Message",
-    "MessagePage",
-    "MessageStatus",
-    "Outgoing",
-    "PartialQueue",
-    "Queue",
-    "RankedGroups",
-    "RedisTransport",
-    "Reject",
-    "Retry",
-    "Scheduled",
-    "ScheduledPage",
-    "SearchResult",
-    "Settlement",
-    "Snapshot",
-    "Snooze",
-    "StoredMessage",
-    "TierView",
-    "TopicBacklog",
-    "Trend",
-    "WorkerView",
-    "__version__",
-    "aclose",
-    "apublish",
-    "apublish_many",
-    "close",
-    "exceptions",
-    "get_queue",
-    "handler",
-    "publish",
-    "publish_many",
-]
-__all__ += list(compat.RENAMES[__name__])
-
-
-def __getattr__(name: str) -> Any:
-    if name == "exceptions":
-        return importlib.import_module("groupqueue.exceptions")
-    name = compat.RENAMES[__name__].get(name, name)
-    if name not in _EXPORTS:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(importlib.import_module(_EXPORTS[name]), name)
-    globals()[name] = value
-    return value
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+# Importing this package doesn't load Django, which makes it safe to use in a settings module.
+export_lazily(
+    globals(),
+    {
+        "exceptions": "exceptions CallEnded HandlerTimeout Reject Retry Snooze",
+        "core.calls": "FetchResult Settlement",
+        "core.codec": "Codec Content JSONCodec",
+        "core.delivery": "Delivery",
+        "core.inspection.dead_letters": "DeadLetter DeadLetterFilter DeadLetterPage",
+        "core.inspection.explanations": "Explanation",
+        "core.inspection.group_ranking": "RankedGroups",
+        "core.inspection.message_status": "MessageStatus",
+        "core.inspection.search": "SearchResult",
+        "core.inspection.snapshot": "GroupView HeldGroups Snapshot TierView WorkerView",
+        "core.inspection.stored_messages": "MessagePage Scheduled ScheduledPage StoredMessage",
+        "core.inspection.topic_backlog": "TopicBacklog",
+        "core.inspection.trends": "Trend",
+        "core.message_history": "History HistoryEntry",
+        "core.messages": "Lease Message Outgoing",
+        "core.operations.audit_log": "Action",
+        "core.operations.bulk_jobs": "BulkJob JobView",
+        "core.operations.error_summary": "ErrorOverview",
+        "core.operations.halted_group_search": "HaltFilter",
+        "core.operations.integrity": "Fault IntegrityReport",
+        "handlers": "Handler handler",
+        "publishing": "apublish apublish_many publish publish_many",
+        "queues": "PartialQueue Queue get_queue",
+        "transport.async_redis": "AsyncRedisTransport",
+        "transport.connections": "aclose close",
+        "transport.redis": "RedisTransport",
+    },
+)
+globals()["__all__"].append("__version__")

@@ -34,7 +34,6 @@ UNSAFE_FUNCTIONS = {"__import__", "compile", "eval", "exec"}
 # These import names from the settings or from constants. Task names come from messages, but are
 # only resolved within the project's own modules.
 ALLOWED_DYNAMIC_IMPORTS = {
-    "__init__.py": "import_module",
     "checks.py": "import_string",
     "common/lazy_exports.py": "import_module",
     "core/payload_types.py": "import_module",
