@@ -91,7 +91,7 @@ def publish(
     """
     if unknown:
         reject_keywords(publish, unknown)
-    message = Outgoing(
+    message = Outgoing(  # Faster than `_build_message`.
         topic,
         payload,
         group=group,
@@ -106,8 +106,8 @@ def publish(
         expires_in=expires_in,
         width=width,
     )
-    envelopes = [prepare(get_config(queue), message)]
-    return _get_ids(envelopes, dispatch(queue, envelopes, on_commit=on_commit, using=using))[0]
+    envelope = prepare(get_config(queue), message)
+    return dispatch(queue, [envelope], on_commit=on_commit, using=using).get(0, envelope.id)
 
 
 @hide_unknown
@@ -134,25 +134,9 @@ async def apublish(
     """Async version of `publish`."""
     if unknown:
         reject_keywords(apublish, unknown)
-    message = Outgoing(
-        topic,
-        payload,
-        group=group,
-        priority=priority,
-        headers=headers,
-        delay=delay,
-        eta=eta,
-        hold=hold,
-        dedup_key=dedup_key,
-        dedup_window=dedup_window,
-        dedup_by=dedup_by,
-        expires_in=expires_in,
-        width=width,
-    )
-    envelopes = [await aprepare(prepare, get_config(queue), message)]
-    return _get_ids(envelopes, await adispatch(queue, envelopes, on_commit=on_commit, using=using))[
-        0
-    ]
+    envelope = await aprepare(prepare, get_config(queue), _build_message(topic, locals()))
+    duplicates = await adispatch(queue, [envelope], on_commit=on_commit, using=using)
+    return duplicates.get(0, envelope.id)
 
 
 def publish_many(
@@ -264,7 +248,9 @@ class TopicPublisher:
         """
         if unknown:
             reject_keywords(self.publish, unknown)
-        return publish(self.topic, **self._get_arguments(locals()))
+        queue = self.queue if queue is None else queue
+        envelope = prepare(get_config(queue), _build_message(self.topic, locals()))
+        return dispatch(queue, [envelope], on_commit=on_commit, using=using).get(0, envelope.id)
 
     @hide_unknown
     async def apublish(
@@ -290,15 +276,29 @@ class TopicPublisher:
         """Async version of `publish`."""
         if unknown:
             reject_keywords(self.apublish, unknown)
-        return await apublish(self.topic, **self._get_arguments(locals()))
+        queue = self.queue if queue is None else queue
+        envelope = await aprepare(prepare, get_config(queue), _build_message(self.topic, locals()))
+        duplicates = await adispatch(queue, [envelope], on_commit=on_commit, using=using)
+        return duplicates.get(0, envelope.id)
 
-    def _get_arguments(self, variables: Mapping[str, Any]) -> dict[str, Any]:
-        """Convert a method's local variables to the keyword arguments of `publish`."""
-        arguments = {**variables}
-        del arguments["self"], arguments["unknown"]
-        if arguments["queue"] is None:
-            arguments["queue"] = self.queue
-        return arguments
+
+def _build_message(topic: str, arguments: Mapping[str, Any]) -> Outgoing:
+    """Build a message from the `locals()` of a publishing function."""
+    return Outgoing(
+        topic,
+        arguments["payload"],
+        group=arguments["group"],
+        priority=arguments["priority"],
+        headers=arguments["headers"],
+        delay=arguments["delay"],
+        eta=arguments["eta"],
+        hold=arguments["hold"],
+        dedup_key=arguments["dedup_key"],
+        dedup_window=arguments["dedup_window"],
+        dedup_by=arguments["dedup_by"],
+        expires_in=arguments["expires_in"],
+        width=arguments["width"],
+    )
 
 
 def _get_ids(envelopes: Sequence[Envelope], duplicates: Duplicates) -> list[str]:
