@@ -1,11 +1,9 @@
 """Describe the installed package's public API, and compare it with that of a release.
 
-To record a release, run this file from a checkout of it. Pass the earlier releases' files to
-record only what is new:
+To record a release, run `make docs` and then this file in a checkout of it. Only documented names
+are recorded. Pass the earlier releases' files to record only what is new:
 
     PYTHONPATH=. python ../groupqueue/tests/promises/api.py tests/promises/api-*.json > api-new.json
-
-To record only documented names, run `make docs` there and add `--inventory build/docs/objects.inv`.
 """
 
 from __future__ import annotations
@@ -63,8 +61,11 @@ POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
-def describe() -> dict[str, str]:
-    """Map each public name to its signature, `= <default>`, or an empty string."""
+def describe(*, hidden_options: bool = True) -> dict[str, str]:
+    """Map each public name to its signature, `= <default>`, or an empty string.
+
+    `hidden_options` selects whether to include the options that `--help` omits.
+    """
     from groupqueue.conf import KEYS
 
     api = {f"GROUPQUEUE {name}": f"= {_literal(key.default)!r}" for name, key in KEYS.items()}
@@ -72,7 +73,7 @@ def describe() -> dict[str, str]:
         api.update(_describe_module(path, names.split()))
     for command in ("group_queues", "run_group_workers"):
         parser = load_command_class("groupqueue", command).create_parser("manage.py", command)
-        api.update(_describe_parser(command, parser))
+        api.update(_describe_parser(command, parser, hidden=hidden_options))
     return api
 
 
@@ -174,13 +175,17 @@ def _describe_module(path: str, names: list[str]) -> Iterator[tuple[str, str]]:
                     yield f"{path}.{name}.{member}", _signature(getattr(value, member, None))
 
 
-def _describe_parser(path: str, parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
+def _describe_parser(
+    path: str, parser: argparse.ArgumentParser, *, hidden: bool
+) -> Iterator[tuple[str, str]]:
     django_options = BaseCommand().create_parser("", "")._option_string_actions
     yield path, ""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for name, subparser in action.choices.items():
-                yield from _describe_parser(f"{path} {name}", subparser)
+                yield from _describe_parser(f"{path} {name}", subparser, hidden=hidden)
+            continue
+        if action.help == argparse.SUPPRESS and not hidden:
             continue
         for option in {*(action.option_strings or [action.dest])} - {*django_options}:
             yield f"{path} {option}", ""
@@ -214,13 +219,13 @@ def _is_ours(value: object) -> bool:
 if __name__ == "__main__":
     command = argparse.ArgumentParser()
     command.add_argument("earlier", nargs="*", type=Path)
-    command.add_argument("--inventory", type=Path)
+    command.add_argument("--inventory", type=Path, default=Path("build/docs/objects.inv"))
     options = command.parse_args()
+    if not options.inventory.exists():
+        command.error(f"{options.inventory} does not exist: run `make docs` first")
     os.environ["DJANGO_SETTINGS_MODULE"] = "tests.settings"
     django.setup()
-    api = describe()
-    if options.inventory:
-        api = select_documented(api, _read_inventory(options.inventory))
+    api = select_documented(describe(hidden_options=False), _read_inventory(options.inventory))
     for file in options.earlier:
         api = find_additions(json.loads(file.read_text()), api)
     sys.stdout.write(json.dumps(api, indent=1, sort_keys=True) + "\n")
