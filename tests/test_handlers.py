@@ -5,12 +5,14 @@ from __future__ import annotations
 import functools
 import importlib
 import inspect
+import re
 import subprocess
 import sys
 import tomllib
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, get_overloads
 from unittest import mock
 
@@ -18,7 +20,8 @@ import pytest
 from django.test import override_settings
 
 import groupqueue
-from groupqueue import Delivery, Outgoing, handler, handlers, publishing
+from groupqueue import Delivery, Outgoing, handler, handlers, publishing, tasks
+from groupqueue.common.compat import RENAMES
 from groupqueue.conf import get_config
 from groupqueue.core.codec import Content
 from groupqueue.core.messages import Lease
@@ -466,11 +469,14 @@ async def test_publish_functions_forward_every_option(monkeypatch: pytest.Monkey
 
     instance.publish(**options, **commit_options)
     await instance.apublish(**options, **commit_options)
+    publishing.publish("orders.paid", **options, **commit_options)
+    await publishing.apublish("orders.paid", **options, **commit_options)
 
     assert [call.args[1] for call in prepare.call_args_list] == [
         Outgoing("orders.paid", **options)
-    ] * 2
-    assert dispatch.call_args.kwargs == adispatch.call_args.kwargs == commit_options
+    ] * 4
+    calls = dispatch.call_args_list + adispatch.call_args_list
+    assert [call.kwargs for call in calls] == [commit_options] * 4
 
 
 def get_parameters(function: Callable[..., Any], *ignored: str) -> list[inspect.Parameter]:
@@ -554,6 +560,13 @@ def test_all_lazily_exported_names_can_be_accessed() -> None:
 
     with pytest.raises(AttributeError, match="'missing'"):
         groupqueue.missing  # noqa: B018
+
+
+@pytest.mark.parametrize("package", [groupqueue, handlers, tasks])
+def test_type_checkers_see_the_lazily_exported_names(package: ModuleType) -> None:
+    imported = re.findall(r"(?m)^    from \S+ import (\w+) as \1$", inspect.getsource(package))
+
+    assert set(imported) == {*package.__all__} - {"__version__", *RENAMES["groupqueue"]}
 
 
 def test_version_matches_pyproject() -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple
 
 from django.conf import settings
@@ -360,44 +360,24 @@ def _build_config(
 ) -> QueueConfig:
     """Build a configuration from validated options.
 
-    `explicit_keys` names the options that the user set explicitly.
+    By default, a field takes the value of the setting with the same name. `explicit_keys` names the
+    options that the user set explicitly.
     """
-    return QueueConfig(
-        name=name,
-        connection=options["CONNECTION"],
-        prefix=shard_prefix(name, prefix=_key_prefix(options)),
-        shards=Shards(name, options["SHARDS"], prefix=_key_prefix(options)),
-        visibility_timeout=options["VISIBILITY_TIMEOUT"],
-        default_priority=options["DEFAULT_PRIORITY"],
-        priority_share=options["PRIORITY_SHARE"],
-        high_ratio=options["HIGH_RATIO"],
-        priority_threshold=options["PRIORITY_THRESHOLD"],
-        policy=policy,
-        has_explicit_max_attempts="MAX_ATTEMPTS" in explicit_keys,
-        arrival=options["ARRIVAL"],
-        max_group_depth=options["MAX_GROUP_DEPTH"],
-        rates=options["RATE"],
-        dead_retention=options["DEAD_RETENTION"],
-        dedup_window=options["DEDUP_WINDOW"],
-        dedup_by=options["DEDUP_BY"],
-        max_payload_bytes=options["MAX_PAYLOAD_BYTES"],
-        codec=options["CODEC"],
-        handler_timeout=options["HANDLER_TIMEOUT"],
-        failover_timeout=options["FAILOVER_TIMEOUT"],
-        confirm=options["CONFIRM"],
-        middleware=options["MIDDLEWARE"],
-        show_payloads=options["SHOW_PAYLOADS"],
-        show_errors=options["SHOW_ERRORS"],
-        outbox=options["OUTBOX"],
-        durable=options["DURABLE"],
-        relay_interval=options["RELAY_INTERVAL"],
-        inbox_retention=options["INBOX_RETENTION"],
-        history=HistoryLimits.create(
-            *options["HISTORY"], is_json=type(options["CODEC"]) is JSONCodec
-        )
-        if options["HISTORY"] != Retention()
-        else None,
-    )
+    key_prefix, history = _key_prefix(options), None
+    if options["HISTORY"] != Retention():
+        is_json = type(options["CODEC"]) is JSONCodec
+        history = HistoryLimits.create(*options["HISTORY"], is_json=is_json)
+    values: dict[str, Any] = {
+        "name": name,
+        "prefix": shard_prefix(name, prefix=key_prefix),
+        "shards": Shards(name, options["SHARDS"], prefix=key_prefix),
+        "policy": policy,
+        "has_explicit_max_attempts": "MAX_ATTEMPTS" in explicit_keys,
+        "rates": options["RATE"],
+        "history": history,
+    }
+    remaining = (item.name for item in fields(QueueConfig) if item.name not in values)
+    return QueueConfig(**values, **{key: options[key.upper()] for key in remaining})
 
 
 def _key_prefix(options: Mapping[str, Any]) -> str:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import functools
+import importlib.util
+from typing import TYPE_CHECKING
+
 from groupqueue.common.compat import RENAMES
+from groupqueue.exceptions import ConfigurationError
 from groupqueue.testing.capture import PublishedMessage, PublishedMessages, capture_published
-from groupqueue.testing.fake_server import fake_redis, reset_fake_redis
 from groupqueue.testing.inline_worker import (
     Failure,
     NotEmpty,
@@ -12,6 +16,9 @@ from groupqueue.testing.inline_worker import (
     arun_until_empty,
     run_until_empty,
 )
+
+if TYPE_CHECKING:
+    from fakeredis import FakeRedis, FakeServer
 
 __all__ = [
     "Failure",
@@ -27,3 +34,40 @@ __all__ = [
 ]
 __all__ += list(RENAMES[__name__])
 globals().update({old: globals()[new] for old, new in RENAMES[__name__].items()})
+
+
+def fake_redis() -> FakeRedis:
+    """Connect to this process's in-memory Redis. Use this function as a queue's CONNECTION.
+
+    Returns:
+        A fakeredis client.
+
+    Raises:
+        ConfigurationError: If fakeredis or lupa (its Lua runtime) is not installed.
+    """
+    server = _fake_server()
+    from fakeredis import FakeRedis  # noqa: PLC0415 - optional dependency
+
+    return FakeRedis(server=server, host="in-memory")
+
+
+def reset_fake_redis() -> None:
+    """Delete all data from the in-memory Redis.
+
+    Raises:
+        ConfigurationError: If fakeredis or lupa is not installed.
+    """
+    fake_redis().flushall()
+
+
+@functools.cache
+def _fake_server() -> FakeServer:
+    missing = [name for name in ("fakeredis", "lupa") if importlib.util.find_spec(name) is None]
+    if missing:
+        raise ConfigurationError(
+            f"groupqueue.testing.fake_redis requires {' and '.join(missing)}: pip install"
+            " 'groupqueue[testing]'"
+        )
+    from fakeredis import FakeServer  # noqa: PLC0415 - optional dependency
+
+    return FakeServer()

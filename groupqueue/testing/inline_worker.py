@@ -6,8 +6,9 @@ import contextlib
 import math
 import time
 from collections import deque
+from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Literal, TypeVar, cast
+from typing import Any, Literal, TypeVar, cast
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connections
@@ -17,6 +18,7 @@ from groupqueue.common.compat import accept_old_names
 from groupqueue.common.sync_calls import call_sync
 from groupqueue.conf import get_config
 from groupqueue.core import calls
+from groupqueue.core.messages import TIERS
 from groupqueue.core.settlements import Settled, Settlement
 from groupqueue.exceptions import (
     GroupQueueError,
@@ -29,7 +31,6 @@ from groupqueue.exceptions import (
 from groupqueue.handlers import discover
 from groupqueue.queues import get_queue
 from groupqueue.testing import simulated_commits
-from groupqueue.testing.clock import ShardTimers
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
@@ -258,7 +259,7 @@ class _InlineWorker:
     def _advance_clock(self) -> int:
         """Advance time until the shortest delay ends. Return how many delays were pending."""
         shards = [
-            ShardTimers(self._transport.client_of(prefix), prefix, exclude=self._unhandled)
+            _ShardTimers(self._transport.client_of(prefix), prefix, exclude=self._unhandled)
             for prefix in self._config.shards.prefixes
         ]
         waits_ms = [wait_ms for shard in shards for wait_ms in shard.remaining_ms]
@@ -384,3 +385,48 @@ async def _handle_async(call: HandlerCall) -> CallResult:
             middleware.record(result)
         await sync_to_async(hooks.__exit__)(None, None, None)
     return middleware.take_result() if middleware else result
+
+
+class _ShardTimers:
+    """A shard's scheduled messages, parked groups and rate limits, whose time can be advanced."""
+
+    def __init__(self, client: Any, prefix: str, *, exclude: Collection[bytes]) -> None:
+        self._client = client
+        self._prefix = prefix
+        seconds, microseconds = client.time()
+        now_ms = seconds * 1000 + microseconds / 1000
+        self._scheduled = client.zrangebyscore(
+            f"{prefix}:scheduled", f"({now_ms}", "+inf", withscores=True
+        )
+        self._parked = [
+            (ready, name, due_ms)
+            for ready in (f"{prefix}:ready:{tier}" for tier in TIERS)
+            for name, due_ms in client.zrangebyscore(ready, now_ms, "(+inf", withscores=True)
+            # A leased group's score is its lease expiry, which must not move.
+            if name not in exclude and not client.exists(f"{prefix}:lock:".encode() + name)
+        ]
+        due_times = [due_ms for *_, due_ms in (*self._scheduled, *self._parked)]
+        if (queue_free_ms := self._read_rate_state(f"{prefix}:tat:")[1] / 1000) > now_ms:
+            due_times.append(queue_free_ms)
+        self.remaining_ms: list[float] = [due_ms - now_ms for due_ms in due_times]
+
+    def advance(self, by_ms: float) -> None:
+        """Shift due times, rate limits and failure timestamps into the past."""
+        client, prefix = self._client, self._prefix
+        for name, due_ms in self._scheduled:  # These scores must be whole milliseconds.
+            client.zadd(f"{prefix}:scheduled", {name: math.floor(due_ms - by_ms)})
+        for ready, name, due_ms in self._parked:
+            client.zadd(ready, {name: due_ms - by_ms})
+        for key in client.scan_iter(f"{prefix}:tat:*"):
+            earlier = " ".join(
+                str(us - math.ceil(by_ms * 1000)) for us in self._read_rate_state(key)
+            )
+            client.set(key, earlier, keepttl=True)
+        for key in (f"{prefix}:failures", f"{prefix}:outages"):
+            for group, value in client.hgetall(key).items():
+                count, since_ms = value.split()
+                client.hset(key, group, f"{int(count)} {int(since_ms) - math.ceil(by_ms)}")
+
+    def _read_rate_state(self, key: str | bytes) -> list[int]:
+        """Return a rate limiter's two timestamps in microseconds, or zeros if it is unused."""
+        return [int(part) for part in (self._client.get(key) or b"0 0").split()]

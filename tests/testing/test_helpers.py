@@ -50,10 +50,10 @@ from groupqueue.signals import group_halted, message_dead, message_expired, mess
 from groupqueue.testing import (
     NotEmpty,
     RunResult,
+    _fake_server,
     arun_until_empty,
     capture_published,
     fake_redis,
-    fake_server,
     inline_worker,
     reset_fake_redis,
     run_until_empty,
@@ -1345,7 +1345,7 @@ def test_missing_dependency_error_says_which_extra_to_install(
 ) -> None:
     find_spec = importlib.util.find_spec
     for missing in ("fakeredis", "lupa"):
-        fake_server._fake_server.cache_clear()
+        _fake_server.cache_clear()
         with monkeypatch.context() as patched:
             patched.setattr(
                 importlib.util,
