@@ -165,7 +165,7 @@ def test_stats_shows_stopped_state_and_rate_limit(helper: QueueHelper) -> None:
     helper.queue.set_rate("100/s")
 
     _, stopped, rate, *_ = run_cli("stats").stdout.splitlines()
-    assert stopped.startswith("stopped since 2")
+    assert stopped.startswith("the queue has been stopped since 2")
     assert stopped.endswith(": planned maintenance")
     assert rate == "queue rate limit: 100/s"
     document = run_cli("stats", "--json").document
