@@ -90,6 +90,7 @@ def test_admin_demo_has_data_on_every_page(tmp_path: Path) -> None:
     assert process.returncode == 0, process.stderr
 
 
+@pytest.mark.long
 def test_demo_runs_end_to_end(
     tmp_path: Path,
 ) -> None:

@@ -120,6 +120,7 @@ def get_pid_1_launcher() -> tuple[str, ...] | None:
 
 if (pid_1_launcher := get_pid_1_launcher()) is not None:
 
+    @pytest.mark.long
     @pytest.mark.failure_mode(row=35)
     def test_worker_running_as_pid_1_shuts_down_gracefully(
         harness: WorkerHarness,

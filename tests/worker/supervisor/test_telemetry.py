@@ -57,6 +57,7 @@ def test_process_death_sends_one_sentry_event(harness: WorkerHarness, event_leve
     assert event.fields["exit_code"] == -signal.SIGKILL
 
 
+@pytest.mark.long
 def test_opentelemetry_instrument_applies_to_worker_processes(
     harness: WorkerHarness, tmp_path: Path
 ) -> None:
