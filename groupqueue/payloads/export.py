@@ -29,12 +29,14 @@ def export_dead_letters(
     before the error is raised, so that a partial file can't pass for a complete one.
     """
     is_redacted = not with_payloads or conf.get_config(queue.name).show_payloads is not True
-    exported = 0
+    exported, failed_topics = 0, set[str]()
     try:
         for dead_letter in itertools.islice(_read_all(queue, selection), limit):
             record = json_output.dead_letter_to_dict(dead_letter) | {"is_redacted": is_redacted}
             if with_payloads:
-                record["message"] |= get_visible_data(queue.name, dead_letter.message)
+                record["message"] |= get_visible_data(
+                    queue.name, dead_letter.message, failed_topics
+                )
             yield json.dumps(record) + "\n"
             exported += 1
     except Exception as error:

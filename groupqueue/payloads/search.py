@@ -137,6 +137,7 @@ class _Search:
         self._spellings = {text, json.dumps(text, ensure_ascii=False)[1:-1]}
         self._matches: dict[tuple[str, str], Match] = {}  # Pages may overlap.
         self._scanned = 0
+        self._failed_topics: set[str] = set()
 
     def run(self, sources: Sequence[MessageSource], start: _Cursor) -> Flow[PayloadMatches]:
         deadline = time.monotonic() + MAX_SECONDS
@@ -187,7 +188,9 @@ class _Search:
 
     def _match(self, cursor: _Cursor, name: bytes, element: bytes, entry: bytes) -> Match | None:
         message = decode_message(element, self._codec)
-        data = get_visible_data(self._queue.name, message) if message.topic else {}
+        if not message.topic:  # The body is corrupt.
+            return None
+        data = get_visible_data(self._queue.name, message, self._failed_topics)
         if "payload" not in data:
             return None
         text = unicodedata.normalize("NFC", self._serialize(message.topic, data["payload"]))

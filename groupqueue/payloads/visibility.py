@@ -24,8 +24,14 @@ class Message(Protocol):
     def headers(self) -> Mapping[str, Any]: ...
 
 
-def get_visible_data(queue: str, message: Message) -> dict[str, Any]:
-    """Return the "payload" and "headers" that operators can see, omitting those that are hidden."""
+def get_visible_data(
+    queue: str, message: Message, failed_topics: set[str] | None = None
+) -> dict[str, Any]:
+    """Return the "payload" and "headers" that operators can see, omitting those that are hidden.
+
+    A scan passes the same `failed_topics` for every message, so that each topic's error is logged
+    once.
+    """
     show = conf.get_config(queue).show_payloads
     if not show:
         return {}
@@ -38,5 +44,8 @@ def get_visible_data(queue: str, message: Message) -> dict[str, Any]:
         # The function may modify its argument.
         return {"payload": json_or_repr(show(message.topic, copy.deepcopy(message.payload)))}
     except Exception:
-        log.exception("SHOW_PAYLOADS raised an exception; hiding the payload")
+        if message.topic not in (failed_topics or ()):
+            log.exception("SHOW_PAYLOADS raised an exception; hiding the payload")
+        if failed_topics is not None:
+            failed_topics.add(message.topic)
         return {}

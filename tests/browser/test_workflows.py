@@ -96,8 +96,8 @@ def test_dead_letters_can_be_inspected_redriven_and_deleted(root: Page, site: Si
     expect(job).to_contain_text("done", timeout=JOB_TIMEOUT_MS)
 
     root.get_by_role("link", name="Dead letters").click()
-    for checkbox in root.locator("#dead").get_by_role("checkbox").all()[:2]:
-        checkbox.check()
+    for index in range(2):
+        root.locator("#dead").get_by_role("checkbox").nth(index).check()
     root.get_by_role("button", name="Delete selected").click()
     expect(root.locator("#dead tbody tr")).to_have_count(2)
     root.get_by_role("link", name="Back to the list").click()

@@ -77,14 +77,16 @@ def test_text_is_matched_after_decoding(helper: QueueHelper, settings: Any) -> N
     assert "東京" in run_cli("find", "東京", "--payloads").stdout
 
 
-def test_redacted_values_do_not_match(helper: QueueHelper, settings: Any) -> None:
-    publish("t", {"card": "4242-1", "name": "Ada"}, group="g", on_commit=False)
+def test_redacted_values_do_not_match(settings: Any, caplog: pytest.LogCaptureFixture) -> None:
+    for name in ("Ada", "Bob"):
+        publish("t", {"card": "4242-1", "name": name}, group="g", on_commit=False)
     configure(settings, SHOW_PAYLOADS=lambda _, payload: payload | {"card": "…"})
 
     assert find("4242-1") == find("4242-2")
     assert find("ada")["matches"][0]["message"]["payload"] == {"card": "…", "name": "Ada"}
     configure(settings, SHOW_PAYLOADS=lambda _, payload: payload["missing"])
     assert find_ids("ada") == []
+    assert caplog.text.count("SHOW_PAYLOADS raised") == 1
     configure(settings, SHOW_PAYLOADS=False)
     assert run_cli("find", "ada", "--payloads").code == 2
 

@@ -231,3 +231,12 @@ def test_schedules_of_healthy_shards_keep_running(outage: Outage) -> None:
     assert listed.code == 3
     states = {row["topic"]: row["state"] for row in listed.document["schedules"]}
     assert states == {name: "active" if name in healthy else "unavailable" for name in names}
+
+
+def test_payload_search_is_partial_and_the_export_fails(outage: Outage) -> None:
+    result = run_cli("find", "2", "--payloads", "--json")
+
+    assert sorted(match["group"] for match in result.document["matches"]) == outage.healthy_groups
+    assert (result.code, result.document["is_complete"]) == (3, False)
+    assert result.document["unavailable_shards"] == outage.down
+    assert run_cli("dead", "--payloads")[:2] == (3, "")

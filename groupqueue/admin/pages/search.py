@@ -58,7 +58,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             break  # Message ids are unique.
         blocks += incomplete_notice(related, queue_context)
     if not any(isinstance(block, Table) and block.rows for block in blocks):
-        notice = _("No matching groups or messages were found.")
+        notice = _("No matching groups or message ids were found.")
         if not all(conf.get_config(name).history for name in names):
             notice += " " + _(
                 "Finished messages are only recorded for queues that have the HISTORY setting"
