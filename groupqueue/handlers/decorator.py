@@ -246,7 +246,10 @@ def _parse_batching(
         return 0
     seconds = validators.seconds(describe("window"), window)
     if not coalesce and (batch or 1) < 2:
-        raise HandlerError(f"{describe('window')} requires coalesce=True or a batch of at least 2")
+        raise HandlerError(
+            f"{describe('window')}: window={window!r} requires coalesce=True or a batch of at"
+            " least 2"
+        )
     return round(seconds * 1000)
 
 
