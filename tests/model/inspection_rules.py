@@ -12,7 +12,7 @@ from groupqueue.core.inspection.group_ranking import rank_groups
 from groupqueue.core.inspection.search import find
 from groupqueue.core.operations.integrity import audit_queue, repair_queue
 from groupqueue.core.shard_router import Shards
-from tests.model.base_rules import BaseRules, choices, step
+from tests.model.base_rules import WORKERS, BaseRules, choices, step
 from tests.model.invariants import get_message_id, to_text
 from tests.model.state import Group
 
@@ -32,6 +32,7 @@ INSPECTIONS = (
         "scan_messages",
         "lookup",
         "sample",
+        "running",
     ),
 )
 
@@ -50,6 +51,14 @@ class InspectionRules(BaseRules):
 
     def _run_inspection(self, script: str, name: str, page_size: int) -> None:
         getattr(self, f"_check_{script}")(name, page_size)
+
+    def _check_running(self, _: str, page_size: int) -> None:
+        expected = [
+            [b"", self.model.workers.get(worker, {}).get("running", "").encode()]
+            for worker in WORKERS
+        ]
+        call = calls.inspection.running(self.prefix, WORKERS, max_bytes=page_size)
+        assert self.transport.perform(call) == expected
 
     def _check_peek(self, name: str, page_size: int) -> None:
         model = self.model
