@@ -51,12 +51,12 @@ assert page.status_code == 200
 print("acknowledged" in page.content.decode().lower())
 """
 
-PUBLISH_BYTES = """
+PUBLISH_AND_HANDLE = """
 from groupqueue import handler
 from groupqueue.testing import run_until_empty
 
-show = handler("images.show")(lambda delivery: print(delivery.payload, dict(delivery.headers)))
-show.publish(b"PNG", group=None, headers={"source": "camera"})
+count = handler("count")(lambda delivery: print(len(delivery.payload), delivery.headers["to"]))
+count.publish("a" * 2_000_000, group=None, headers={"to": "eve"})  # Over MAX_PAYLOAD_BYTES as JSON.
 run_until_empty()
 """
 
@@ -181,13 +181,13 @@ def test_publishing_examples_store_the_expected_messages(
     assert topics("order-18") == ["orders.paid"]
 
 
-def test_codec_example_delivers_bytes(project: Project):
+def test_codec_example_compresses_and_restores_messages(project: Project):
     project.create()
     project.write(*blocks(section(DOCS / "how-to/publishing.md", "Custom codecs"), "python"))
 
-    output = project.shell(PUBLISH_BYTES)
+    output = project.shell(PUBLISH_AND_HANDLE)
 
-    assert output.strip() == "b'PNG' {'source': 'camera'}"
+    assert output.strip() == "2000000 eve"
 
 
 def test_handler_examples_register_the_expected_topics(monkeypatch: pytest.MonkeyPatch):
