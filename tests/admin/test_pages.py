@@ -220,3 +220,18 @@ def test_running_a_schedule_requires_permission(
 
     [message] = get_queue().peek("reports").messages
     assert f"Published message {message.id}" in html
+
+
+def test_payload_previews_honour_permissions_and_redaction(
+    admin_client: Client, viewer: Client, halted: str, settings: Any
+) -> None:
+    def get_previews(client: Client) -> list[str]:
+        rows = get_page(client, admin_url("group"), group=halted).tables["messages"]
+        return [row["Payload"].title or row["Payload"].text for row in rows]
+
+    assert get_previews(admin_client)[2] == '{"n": 2, "card": "4111"}'
+    assert get_previews(viewer) == ["hidden"] * 3
+
+    redact = {"SHOW_PAYLOADS": lambda _topic, payload: payload["n"]}
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | redact}
+    assert get_previews(admin_client) == ["0", "1", "2"]
