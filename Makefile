@@ -11,7 +11,6 @@ SERVER ?= valkey
 EXAMPLES ?= 1000
 TIMES ?= 20
 ROUNDS ?= 3
-MARKS ?= long
 SESSIONS ?= suite servers drivers
 # Two processes per core, because tests spend about half their time waiting.
 AT_ONCE ?= $(shell $(PYTHON) -c 'import os; print(2 * os.cpu_count())')
@@ -49,8 +48,9 @@ demo-admin: $(SMALL) ## Serve a demo site to explore the admin
 
 PYTEST := $(RUN) -m pytest --numprocesses=$(AT_ONCE) --dist=loadfile --no-loadscope-reorder $(ORDER)
 
-test: $(TEST) ## Run the main test suite (SEED=7 fixes the order)
-	$(PYTEST)
+test: $(TEST) ## Run the main test suite (SEED=7 fixes the order, MARKS selects other tests)
+	$(if $(MARKS),sh scripts/promtool $(VENV)/bin)
+	$(PYTEST) $(if $(MARKS),-m '$(MARKS)')
 
 # Coverage runs separately because it makes process startup several times slower.
 test-all: $(DEV) ## Run all tests on every server and transport
@@ -62,9 +62,8 @@ test-all: $(DEV) ## Run all tests on every server and transport
 	GROUPQUEUE_TEST_ALL=1 $(MAKE) test-browser
 	$(MAKE) matrix-corners soak
 
-test-long: $(TEST) ## Run the slow tests: soak, crashes, benchmarks and the tutorial
-	sh scripts/promtool $(VENV)/bin
-	$(PYTEST) -m '$(MARKS)'
+test-long: ## Run the slow tests: soak, crashes, benchmarks and the tutorial
+	@$(MAKE) --no-print-directory test MARKS=long
 
 test-browser: $(BROWSER) ## Test the admin in Chromium (GROUPQUEUE_TEST_ALL=1 for a large site)
 	sh scripts/chromium
