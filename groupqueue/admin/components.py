@@ -5,7 +5,10 @@ from __future__ import annotations
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from typing import ClassVar, NamedTuple
+
+from django.utils.html import format_html_join
 
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.glossary import get_legend
@@ -259,6 +262,15 @@ class ProblemRow(NamedTuple):
     hint: str
     link: str
     queue: Cell | None
+
+    @property
+    def hint_html(self) -> str:
+        """The escaped hint, with the commands in backticks marked up as code."""
+        parts = self.hint.split("`")
+        if len(parts) % 2 == 0:  # An error message can contain an unpaired backtick.
+            parts = [self.hint]
+        pairs = zip_longest(parts[::2], parts[1::2], fillvalue="")
+        return format_html_join("", "{}<code>{}</code>", pairs)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

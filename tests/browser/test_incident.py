@@ -40,6 +40,13 @@ def test_dashboard_fits_one_screen(sign_in: SignIn) -> None:
     assert page.evaluate(HEIGHT) < 3000
     assert page.evaluate(FIND_CLIPPED) == []
 
+    page.set_viewport_size({"width": 1280, "height": 900})
+    page.locator("#tiers tfoot td").evaluate_all(
+        "(cells, texts) => cells.forEach((cell, index) => cell.textContent = texts[index])",
+        ["100,000", "2,000", "10,000", "10,000", "1,000,000", "58 min 58 s"],
+    )
+    assert page.evaluate(FIND_CLIPPED) == []
+
 
 def test_confirmation_does_not_change_the_table(sign_in: SignIn) -> None:
     page = sign_in("root")
