@@ -100,7 +100,7 @@ def test_dead_letter_filter_description_includes_every_criterion() -> None:
 
     for value in ("1-0, 2-0, 3-0 and 1 more", "'g\\n'", "'t'", "'r'", "'e'"):
         assert value in description
-    assert description.count("2026-01-31 00:00:00+00:00") == 2
+    assert description.count("2026-01-31 00:00:00 UTC") == 2
     assert describe_filter(DeadLetterFilter()) == "all"
 
 
