@@ -21,7 +21,7 @@ def install() -> None:
     importlib.metadata.version = functools.cache(importlib.metadata.version)
     LUA_MODULE.LuaRuntime = _CachingLuaRuntime
     flush.sql_flush = _flush_changing_tables
-    flush.emit_post_migrate_signal = lambda *_: None
+    flush.emit_post_migrate_signal = lambda *_, **__: None
 
 
 class _CachingLuaRuntime(LUA_MODULE.LuaRuntime):
