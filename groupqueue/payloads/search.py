@@ -12,7 +12,7 @@ import time
 import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, cast, get_args
+from typing import NamedTuple, cast, get_args
 
 from django.utils.translation import gettext as _
 
@@ -21,12 +21,12 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
 from groupqueue.core.calls.inspection import MessageSource, ScannedPage, ScanPosition
+from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.inspection.dead_letter_ids import with_shard
 from groupqueue.core.inspection.stored_messages import StoredMessage, decode_message
 from groupqueue.core.messages import split_slot
 from groupqueue.core.text_formatting import truncate
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
-from groupqueue.handlers import registered
 from groupqueue.payloads.visibility import get_visible_data
 from groupqueue.queues import PartialQueue
 
@@ -131,7 +131,6 @@ class _Search:
     def __init__(self, queue: PartialQueue, text: str, limit: int) -> None:
         self._queue, self._limit = queue, limit
         self._codec = conf.get_config(queue.name).codec
-        self._task_topics = {topic for topic, item in registered().items() if item.check_arguments}
         text = unicodedata.normalize("NFC", text)
         # The text can be part of a string, in which JSON escapes quotes, or of the JSON itself.
         self._spellings = {text, json.dumps(text, ensure_ascii=False)[1:-1]}
@@ -193,7 +192,11 @@ class _Search:
         data = get_visible_data(self._queue.name, message, self._failed_topics)
         if "payload" not in data:
             return None
-        text = unicodedata.normalize("NFC", self._serialize(message.topic, data["payload"]))
+        payload = data["payload"]
+        if message.topic in TASK_TOPICS and isinstance(payload, dict):
+            # The other fields are options, which are the same for many tasks.
+            payload = [payload.get("args"), payload.get("kwargs")]
+        text = unicodedata.normalize("NFC", json.dumps(payload, ensure_ascii=False))
         folded = text.casefold()
         if not any(spelling.casefold() in folded for spelling in self._spellings):
             return None
@@ -204,12 +207,6 @@ class _Search:
             excerpt=self._get_excerpt(text),
             message=message,
         )
-
-    def _serialize(self, topic: str, payload: Any) -> str:
-        if topic in self._task_topics and isinstance(payload, dict):
-            # The other fields are options, which are the same for many tasks.
-            payload = [payload.get("args"), payload.get("kwargs")]
-        return json.dumps(payload, ensure_ascii=False)
 
     def _get_excerpt(self, text: str) -> str:
         # Case folding can change a text's length, so its offsets don't apply here.
