@@ -7,7 +7,9 @@ import datetime
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
-from groupqueue.common.durations import Duration
+from groupqueue.common.durations import Duration, to_seconds
+from groupqueue.common.time_formats import format_duration
+from groupqueue.core.text_formatting import printable
 from groupqueue.periodic import run_now
 
 
@@ -29,7 +31,9 @@ def reschedule(
     """Change when a scheduled message is due."""
     if not context.queue.reschedule(message_id, delay=delay, eta=eta):
         return _not_scheduled(message_id)
-    result = make_result("ok", _("Rescheduled message %(id)s."), id=message_id)
+    due = eta.isoformat(" ", "seconds") if eta else _("in %s") % format_duration(to_seconds(delay))
+    text = _("Rescheduled message %(id)s. Due: %(due)s.") % {"id": message_id, "due": due}
+    result = ActionResult("ok", printable(text), {"id": message_id})
     return context.record(result, message_id, count=1)
 
 

@@ -112,7 +112,7 @@ def _reschedule(context: ActionContext, form: ActionForm) -> ActionResult:
             eta = forms.DateTimeField().clean(form.get_text("eta"))
     except ValidationError as error:
         raise InvalidArgument(_("The due time is invalid. %s") % error.messages[0]) from None
-    duration = f"{delay}s" if delay.isdecimal() else delay or None
+    duration = f"{delay}s" if delay.replace(".", "", 1).isdecimal() else delay or None
     return scheduled_messages.reschedule(context, message_id, delay=duration, eta=eta)
 
 

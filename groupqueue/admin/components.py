@@ -41,6 +41,8 @@ class Button:
     """The group name, or empty for queue-wide actions. Percent-encoded, because browsers alter
     line endings and control characters in form values."""
     message_id: str = ""
+    queue: str = ""
+    """The queue to act on. Defaults to the page's queue."""
     confirmation: str = ""
     """The confirmation prompt, or empty if the action doesn't need one."""
     fields: Sequence[Field] = ()

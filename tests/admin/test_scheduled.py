@@ -30,8 +30,11 @@ def test_reschedule_and_cancel(manager: Client, settings: Any, *, hold: bool) ->
     [message] = queue.scheduled().messages
     assert message.due_at == datetime.datetime(2099, 1, 2, 8, 30, tzinfo=datetime.UTC)
     assert get_forms(manager)["reschedule"].fields["eta"] == "2099-01-02T09:30"
+    assert "2099-01-02 09:30:00+01:00" in queue.audit_log()[0].detail
 
-    manager.post(reschedule.action, reschedule.fields | {"eta": "2099-01-02T09:30", "delay": "2d"})
+    manager.post(
+        reschedule.action, reschedule.fields | {"eta": "2099-01-02T09:30", "delay": "90.5"}
+    )
     assert queue.scheduled().messages[0].due_at.year < 2099
 
     for _ in range(2):
@@ -65,3 +68,13 @@ def test_cancelling_needs_the_permission_to_delete(manager: Client, sign_in: Sig
         [forbidden] = (form for name, form in forms.items() if name != allowed)
         assert list(get_forms(client)) == [allowed]
         assert client.post(forbidden.action, forbidden.fields).status_code == 403
+
+
+@pytest.mark.usefixtures("two_queues")
+def test_search_result_acts_on_its_own_queue(manager: Client) -> None:
+    message_id = publish("t", 1, group="g", delay="1h", queue="invoices", on_commit=False)
+
+    for form in get_page(manager, admin_url("find"), queue="default", text=message_id).controls():
+        manager.post(form.action, form.fields)
+
+    assert [entry.action for entry in get_queue("invoices").audit_log()] == ["cancel", "reschedule"]

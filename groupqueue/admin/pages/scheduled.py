@@ -57,6 +57,7 @@ def _buttons(scheduled: Scheduled, context: PageContext) -> Iterator[Button]:
         due = timezone.localtime(scheduled.due_at).replace(tzinfo=None)
         yield Button(
             action="reschedule",
+            queue=context.queue_name,  # The search page lists messages from every queue.
             label=_("Reschedule"),
             description=_("Reschedule message %(id)s") % params,
             confirmation=_("Enter a new due time, or a delay from now."),
@@ -80,6 +81,7 @@ def _buttons(scheduled: Scheduled, context: PageContext) -> Iterator[Button]:
     if context.permissions.act_in_bulk:
         yield Button(
             action="cancel",
+            queue=context.queue_name,
             label=_("Cancel message"),
             description=_("Cancel message %(id)s") % params,
             confirmation=_("The message will be permanently deleted without being delivered."),
