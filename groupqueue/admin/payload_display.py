@@ -30,6 +30,9 @@ def payload_blocks(message: Message, context: PageContext) -> list[Text]:
     data = get_visible_data(message, context)
     if "payload" not in data:
         return [Text(id="payload", caption=_("Payload"), text=_("The payload is hidden."))]
+    if not message.topic:
+        text = _("The message is corrupt, or the queue's codec can't decode it.")
+        return [Text(id="payload", caption=_("Payload"), text=text)]
     blocks = [Text(id="payload", caption=_("Payload"), text=_format_json(data["payload"]))]
     if data.get("headers"):
         blocks.append(Text(id="headers", caption=_("Headers"), text=_format_json(data["headers"])))
@@ -41,6 +44,8 @@ def payload_preview(message: Message, context: PageContext) -> formatting.Cell:
     data = get_visible_data(message, context)
     if "payload" not in data:
         return formatting.Cell(_("hidden"), style="quiet")
+    if not message.topic:
+        return formatting.Cell(_("unreadable"), style="quiet")
     text = printable(truncate(json.dumps(data["payload"], ensure_ascii=False), MAX_PREVIEW_LENGTH))
     return formatting.Cell(truncate(text, formatting.MAX_TEXT_LENGTH), text, "long-text preview")
 

@@ -25,8 +25,8 @@ NORMAL_WAIT = datetime.timedelta(seconds=10)
 
 
 def read_contents(queue: str, rows: Sequence[OutboxRow]) -> dict[OutboxRow, Content]:
-    """Decode the rows' messages. A row that is corrupt or already gone has no payload."""
-    contents = {row: Content(row.topic, None, {}) for row in rows}
+    """Decode the rows' messages. A row that is corrupt or already gone has an empty topic."""
+    contents = {row: Content("", None, {}) for row in rows}
     codec = conf.get_config(queue).codec
     for using in {row.database for row in rows}:
         from groupqueue.outbox import queries  # noqa: PLC0415 - imports models
