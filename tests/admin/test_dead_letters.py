@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from typing import Any
+from urllib.parse import parse_qsl
 
 import pytest
 import redis
@@ -13,6 +14,7 @@ from django.contrib.auth.models import User
 from django.test import AsyncClient, Client
 
 from groupqueue.admin import downloads
+from groupqueue.admin.pages import dead_letters
 from groupqueue.exceptions import GroupQueueError
 from tests.admin.conftest import SignIn, admin_url, get_page
 from tests.admin.html_parser import Page
@@ -74,7 +76,7 @@ def test_invalid_selections_offer_no_action(
     sharded: ShardedQueue, manager: Client, sign_in: SignIn
 ) -> None:
     too_many = [f"{number}-0@0" for number in range(51)]
-    for selected in ([], ["nonsense"], ["2-0@0"], ["3-0@9"], too_many):
+    for selected in ([], ["nonsense"], ["2-0@0"], ["3-0@9"], ["9" * 5000 + "-0@0"], too_many):
         page = Page(manager.get(admin_url("dead"), {"action": "drop", "selected": selected}))
         assert not page.controls()
     page = get_page(sign_in("act_on_groups"), admin_url("dead"), action="drop", selected="3-0@0")
@@ -170,3 +172,27 @@ def test_export_that_cannot_start_returns_to_the_page(
     response = admin_client.get(admin_url("dead"), EXPORT | {"since": "never"}, follow=True)
 
     assert "The download failed" in response.content.decode()
+
+
+def test_selection_includes_the_edge_of_the_scan(
+    sharded: ShardedQueue, manager: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dead_letters, "MAX_SCANNED", 100)
+    # The list reads a whole page from each shard, so a filter can show entries beyond the limit.
+    selected = ["330-0@0", "329-0@2", "328-0@1", "31-0@1", "3-0@0"]
+
+    page = Page(manager.get(admin_url("dead"), {"action": "drop", "selected": selected}))
+
+    [form] = page.controls()
+    assert dict(parse_qsl(form.fields["wanted"]))["entry"].split(",") == selected
+
+
+def test_corrupt_message_is_not_shown_as_null(sharded: ShardedQueue, admin_client: Client) -> None:
+    sharded.dead_letter(0, "400-0", element=b"\xff")
+
+    assert (
+        get_page(admin_client, admin_url("dead")).tables["dead"][0]["Payload"].text == "unreadable"
+    )
+    assert (
+        "corrupt" in get_page(admin_client, admin_url("letter"), entry="400-0@0").texts["payload"]
+    )

@@ -102,16 +102,9 @@ def _confirm_selection(context: PageContext) -> list[Block]:
     selected = set(filter(None, context.params.get("selected", "").split(",")))
     if not 0 < len(selected) <= PAGE_SIZE:
         return [Notice(text=_("Select 1 to %d dead letters.") % PAGE_SIZE), back]
-    # Reading by entry id takes a call for each, so repeat the list's scan from the newest of them.
-    newest = {split_entry(entry)[0]: entry for entry in sorted(selected, key=entry_sort_key)}
-    scanned = context.queue.dead_letters(
-        DeadLetterFilter(cutoff=",".join(newest.values())),
-        limit=MAX_SCANNED,
-        scan_limit=MAX_SCANNED,
-    )
+    letters = context.queue.dead_letters(DeadLetterFilter(entries=selected)).letters
     if context.queue.skipped:
         return [back]
-    letters = [letter for letter in scanned.letters if letter.entry in selected]
     blocks: list[Block] = []
     if missing := len(selected) - len(letters):
         text = _("Selected dead letters that were not found, and are left out: %d.") % missing

@@ -10,7 +10,7 @@ from groupqueue.exceptions import InvalidArgument
 NO_ENTRY = "0-0"
 """A sentinel that sorts before every real entry id."""
 
-_ENTRY = re.compile(r"(\d+)-(\d+)(?:@\d{1,3})?", re.ASCII)
+_ENTRY = re.compile(r"(\d{1,20})-(\d{1,20})(?:@\d{1,3})?", re.ASCII)
 
 
 def entry_sort_key(entry: str) -> tuple[int, int]:

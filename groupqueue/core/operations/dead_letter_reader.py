@@ -156,7 +156,7 @@ class DeadLetterReader:
         self.total = 0
         """The shard's dead letter count. Set after the first page."""
         self.entries: list[str] = []
-        """All entry ids on the last page, including those that don't match."""
+        """The entry ids that the last page scanned, including those that don't match."""
         self.reached_ms = float("inf")
         """The timestamp of the last entry read."""
         self._prefix = prefix
@@ -194,6 +194,8 @@ class DeadLetterReader:
     def next_page(self) -> Flow[list[DeadLetter]]:
         """Read the next page and return its matches, if any."""
         first, last = self._ranges[0]
+        if self._selection.entries:  # Entries that are close together share a page.
+            last = self._ranges[-1][1]
         page: DeadLetterPage
         page, has_moved = yield calls.dead_letters.letters(
             self._prefix,
@@ -209,12 +211,22 @@ class DeadLetterReader:
         self.entries = [dead_letter.entry for dead_letter in page.letters]
         if self.entries:
             self.reached_ms = entry_sort_key(self.entries[-1])[0]
+        is_full = first != last and len(self.entries) == self._page_size
+        if self._selection.entries:
+            self._discard_ranges(first, self.entries[-1] if is_full else last)
+            self.entries = [entry for entry in self.entries if entry in self._selection.entries]
+        elif is_full:
+            self._ranges.appendleft((f"({self.entries[-1]}", last))
         self.total = page.total
-        self.seen += len(page.letters)
-        if first != last and len(page.letters) == self._page_size:
-            self._ranges.appendleft((f"({page.letters[-1].entry}", last))
+        self.seen += len(self.entries)
         if has_moved and self._selection.until:
             self._page_size = DEAD_LETTERS_PER_CALL
         return [
             dead_letter for dead_letter in page.letters if self._selection.lets_through(dead_letter)
         ]
+
+    def _discard_ranges(self, first: str, last: str) -> None:
+        """Forget the selected entries that a page has covered."""
+        low, high = sorted(map(entry_sort_key, (first, last)))
+        while self._ranges and low <= entry_sort_key(self._ranges[0][0]) <= high:
+            self._ranges.popleft()
