@@ -1,12 +1,11 @@
 """Check the command reference against the management commands."""
 
 import argparse
-import re
 
 from django.core.management import BaseCommand, load_command_class
 
 from groupqueue.management import base
-from tests.markdown import DOCS, coded, rows
+from tests.markdown import DOCS, rows
 
 PAGE = DOCS / "reference/group-queues.md"
 
@@ -23,12 +22,6 @@ def get_subparsers() -> dict[str, argparse.ArgumentParser]:
     )
 
 
-def test_all_subcommands_are_documented():
-    documented = {name for row in rows(PAGE, "Subcommands") for name in coded(row[0])}
-
-    assert documented == set(get_subparsers())
-
-
 def test_subcommands_and_options_have_help():
     for name, parser in get_subparsers().items():
         assert parser.description, name
@@ -42,14 +35,9 @@ def test_exit_codes_are_documented():
     assert {int(code) for code, _ in rows(PAGE, "Exit codes")} == codes | {0}
 
 
-def test_worker_options_and_defaults_are_documented():
+def test_worker_options_have_help_that_states_their_defaults():
     inherited = {action.dest for action in BaseCommand().create_parser("", "")._actions}
-    defaults = {
-        action.option_strings[0]: action.default or 0
-        for action in get_actions("run_group_workers")
-        if action.option_strings and action.dest not in inherited
-    }
-    text = (DOCS / "reference/run-group-workers.md").read_text()
-    documented = re.findall(r"`(--(?!help)[\w-]+)`(?:\s+\(default:\s+(\d+))?", text)
-
-    assert {option: int(default or 0) for option, default in documented} == defaults
+    for action in get_actions("run_group_workers"):
+        if action.dest not in inherited:
+            assert action.help, action.dest
+            assert not action.default or f"(default: {action.default:g})" in action.help

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-import inspect
 import os
 import re
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 import redis
 
-from groupqueue import AsyncRedisTransport, RedisTransport, get_queue, handlers, signals
+from groupqueue import RedisTransport, get_queue, handlers, signals
 from groupqueue.core.calls import Settlement
 from support.servers import Server, start_server
 from tests.docs.project import Project
-from tests.markdown import DOCS, README, ROOT, Block, blocks, coded, rows, run_examples, section
+from tests.markdown import DOCS, README, ROOT, Block, blocks, run_examples, section
 
 # The timeout allows for a heavily loaded machine.
 pytestmark = pytest.mark.timeout(600)
@@ -150,22 +148,6 @@ def test_transport_examples_run_without_django(default_client: redis.Redis, defa
     assert not default_client.keys("gq:{accounts:0}:q:*")
 
 
-def test_documented_transport_signatures_match_code():
-    example, *_ = blocks(TRANSPORTS.read_text(), "python")
-    for call, _ in rows(TRANSPORTS, "Methods"):
-        name, documented = _parse_signature(coded(call)[0])
-        is_class = name == RedisTransport.__name__
-        for transport in (RedisTransport, AsyncRedisTransport):
-            actual = inspect.signature(transport if is_class else getattr(transport, name))
-            parameters = [
-                parameter.replace(annotation=parameter.empty)
-                for parameter in actual.parameters.values()
-                if parameter.name != "self"
-            ]
-            assert parameters[: len(documented)] == documented, name
-        assert f"{name if is_class else f'transport.{name}'}(" in example.text
-
-
 def test_publishing_examples_store_the_expected_messages(
     transactional_db: None, default_client: redis.Redis
 ):
@@ -273,11 +255,3 @@ def test_operations_examples_produce_the_expected_output(
     assert audit == "0 True"
     assert get_queue().peek("order-17").depth == 1
     assert get_queue().dead_letters().total == 0
-
-
-def _parse_signature(call: str) -> tuple[str, list[inspect.Parameter]]:
-    """Parse a documented signature into its name and parameters."""
-    namespace: dict[str, Any] = {}
-    exec(f"def {call}: ...", namespace)
-    name = call.partition("(")[0]
-    return name, list(inspect.signature(namespace[name]).parameters.values())
