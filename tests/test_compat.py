@@ -113,6 +113,22 @@ def test_pickles_that_name_an_old_class_can_be_loaded():
 
 
 @pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("calls.leases_and_heartbeats", "Turned"),
+        ("calls.settlements", "Settlement"),
+        ("inspection.group_and_id_search", "SearchResult"),
+        ("inspection.group_and_message_details", "DeadLetter"),
+        ("inspection.group_and_message_details", "Peeked"),
+    ],
+)
+def test_pickles_that_name_a_former_module_can_be_loaded(module, name):
+    released = f"cgroupqueue.core.{module}\n{name}\n.".encode()
+
+    assert pickle.loads(released) is getattr(groupqueue, name)
+
+
+@pytest.mark.parametrize(
     "call",
     [
         lambda: Queue("default").pause("order", "a", why="b"),

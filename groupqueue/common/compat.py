@@ -7,10 +7,12 @@ and decorate its owner with `accept_old_names`.
 from __future__ import annotations
 
 import functools
+import importlib
 import inspect
 import sys
 from collections.abc import Callable, Mapping
 from inspect import Parameter
+from types import ModuleType
 from typing import Any, TypeVar
 
 T = TypeVar("T", bound=Callable[..., Any])
@@ -82,6 +84,13 @@ RENAMES: Mapping[str, Mapping[str, str]] = {
 
 _SHARED_OWNERS = {"AsyncRedisTransport": "RedisTransport", "PartialQueue": "Queue"}
 _INVERTED = {"patient"}
+# Pickles refer to a class by the module that defined it.
+_MOVED_MODULES = {
+    "groupqueue.core.calls.leases_and_heartbeats": "groupqueue.core.calls.worker",
+    "groupqueue.core.calls.settlements": "groupqueue.core.settlements",
+    "groupqueue.core.inspection.group_and_id_search": "groupqueue.core.inspection.search",
+    "groupqueue.core.inspection.group_and_message_details": "groupqueue",
+}
 
 
 def accept_old_names(target: T) -> T:
@@ -221,3 +230,14 @@ def _wrap_like(function: Any, wrapper: Callable[..., Any]) -> Any:
 
     is_async = inspect.iscoroutinefunction(function)
     return functools.wraps(function)(async_wrapper if is_async else wrapper)
+
+
+def _import_moved_class(module: str, name: str) -> Any:
+    if name.startswith("_"):  # Tools that inspect all modules must not trigger an import.
+        raise AttributeError(name)
+    return getattr(importlib.import_module(module), name)
+
+
+for _old, _new in _MOVED_MODULES.items():
+    sys.modules[_old] = ModuleType(_old)
+    vars(sys.modules[_old])["__getattr__"] = functools.partial(_import_moved_class, _new)
