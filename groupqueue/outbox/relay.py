@@ -156,7 +156,7 @@ class TableRelay:
         self.is_failing = False
         """Whether the last poll failed."""
         self.is_busy = False
-        """Whether the last poll ran out of time while it was sending or maintaining rows."""
+        """Whether the last poll left work for the next one, even if it failed."""
         self.is_pruning = False
         """Whether the last poll ran out of time while it was pruning the inbox."""
 
@@ -233,15 +233,18 @@ class TableRelay:
             return
         with autocommit(self._using):
             while True:
-                self._run_slice(transport, sender, share)  # Then the role has to be renewed.
-                self.is_busy = sender.has_more or bool(self._deleted) or self._keeper.has_more
+                try:
+                    self._run_slice(transport, sender, share)  # Then the role has to be renewed.
+                finally:
+                    self.is_busy = sender.has_more or bool(self._deleted) or self._keeper.has_more
                 if time.monotonic() > deadline or not self.is_busy:
                     break
                 is_leader = is_leader and self._acquire_leadership(transport)
             if is_leader:
                 self._prune(transport, deadline)
+                self.is_busy |= self.is_pruning
         # Blocked groups are retried soon, because their handlers may be about to make room.
-        if not (self.is_busy or sender.has_blocked_groups or self.is_pruning):
+        if not (self.is_busy or sender.has_blocked_groups):
             self._next_poll_at = started_at + self._interval_seconds
 
     def _run_slice(self, transport: RedisTransport, sender: Sender, share: float) -> None:

@@ -9,6 +9,7 @@ from dataclasses import replace
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import redis
@@ -17,8 +18,9 @@ from django.test.utils import CaptureQueriesContext
 
 from groupqueue import Delivery, Outgoing, Reject, handler, publish, publish_many, signals
 from groupqueue.core import calls
-from groupqueue.exceptions import ServerUnavailable
+from groupqueue.exceptions import NotConfirmed, ServerUnavailable
 from groupqueue.outbox import queries
+from groupqueue.outbox.durable.checking import Checker
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.inbox_pruning import InboxPruner
 from groupqueue.outbox.models import InboxRecord, KeptMessage
@@ -588,6 +590,32 @@ def test_busy_queues_take_turns_before_their_markers_expire(
     for rows in set(turns):
         seconds = [number / 2 for number, other in enumerate(turns) if other is rows]
         assert max(later - earlier for earlier, later in pairwise(seconds)) < 30
+
+
+@pytest.mark.parametrize("work", ["pruning", "checking after a failed send"])
+def test_all_unfinished_work_shares_the_time_of_a_round(settings, monkeypatch, work) -> None:
+    settings.GROUPQUEUE = dict.fromkeys("abcdefghijklmnopqrstuvwx", settings.GROUPQUEUE["default"])
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    for module in ("relay", "sliced_flows", "durable.keeper", "inbox_pruning"):
+        monkeypatch.setattr(f"groupqueue.outbox.{module}.time", clock)
+
+    def work_forever(_: object) -> calls.Flow[None]:
+        while True:
+            clock.now += 0.01
+            yield 0.0
+
+    if work == "pruning":
+        monkeypatch.setattr(InboxPruner, "full_pass", work_forever)
+    else:
+        monkeypatch.setattr(Checker, "run_pass", work_forever)
+        monkeypatch.setattr(Sender, "send_all", mock.Mock(side_effect=NotConfirmed("lagging", [])))
+    worker = Relay("relay")
+    worker.catch_up()
+    started_at = clock.now
+
+    worker.catch_up()
+
+    assert 0 < clock.now - started_at < 6
 
 
 def test_finished_rows_are_deleted_while_redis_is_full(default_client) -> None:
