@@ -13,9 +13,6 @@ from groupqueue.common.trace_suppression import suppress_tracing
 
 _PREFIX = "groupqueue-"
 
-initializers: set[Callable[[], None]] = set()
-"""Functions that each thread calls when it starts."""
-
 _threads: set[ServiceThread] = set()
 """The threads that have started and haven't ended normally."""
 
@@ -60,10 +57,11 @@ class ServiceThread(threading.Thread):
         super().start()
 
     def _track(self, run: Callable[[], None]) -> None:
+        from groupqueue.common import thread_state  # noqa: PLC0415 - loads Django
+
         _threads.add(self)
         try:
-            for initialize in initializers:
-                initialize()
+            thread_state.activate_startup_state()
             with suppress_tracing():
                 run()
         except BaseException:

@@ -11,6 +11,7 @@ from contextvars import Context, copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
 
+from groupqueue.common.thread_state import activate_startup_state
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import exhausts_on_first_crash
@@ -24,7 +25,6 @@ from groupqueue.worker.dispatch.shard_client import (
     WakeupListener,
 )
 from groupqueue.worker.dispatch.shard_rotation import Fetcher, ShardRotation
-from groupqueue.worker.execution.context_variables import activate_startup_state
 from groupqueue.worker.exit_codes import RECYCLING
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import Source

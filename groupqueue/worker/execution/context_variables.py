@@ -11,58 +11,13 @@ import contextlib
 import decimal
 from collections.abc import Callable
 from contextvars import Context, copy_context
-from typing import Any, ClassVar, TypeVar
+from typing import Any
 
-from django import urls
 from django.core.cache import caches
-from django.utils import timezone, translation
 
-from groupqueue.common import service_threads
+from groupqueue.common.thread_state import ThreadState, activate_startup_state
 
 _startup_context: Context | None = None
-T = TypeVar("T")
-
-
-class ThreadState:
-    """A snapshot of the script prefix, URLconf, language, time zone and decimal context.
-
-    Copying the context variables isn't enough, because Django stores its state in asgiref locals,
-    which only the thread that set them can see.
-    """
-
-    startup: ClassVar[ThreadState | None] = None
-    """The state of the main thread, in a worker process."""
-
-    def __init__(self) -> None:
-        self._prefix = urls.get_script_prefix()
-        self._urlconf = urls.get_urlconf()
-        self._language = translation.get_language()
-        self._zone = timezone.get_current_timezone()
-        self._decimal_context = decimal.getcontext().copy()
-
-    def activate(self) -> None:
-        """Apply the state to the current thread and context."""
-        urls.set_script_prefix(self._prefix)
-        urls.set_urlconf(self._urlconf)
-        if translation.get_language() != self._language:
-            if self._language is None:
-                translation.deactivate_all()
-            else:
-                translation.activate(self._language)
-        if timezone.get_current_timezone() != self._zone:
-            timezone.activate(self._zone)
-        decimal.setcontext(self._decimal_context.copy())
-
-    def run(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-        """Activate the state, then call a function."""
-        self.activate()
-        return function(*args, **kwargs)
-
-
-def activate_startup_state() -> None:
-    """Give a new thread the state of the main thread. Do nothing outside a worker process."""
-    if ThreadState.startup:
-        ThreadState.startup.activate()
 
 
 def fresh_context(origin: Context | None = None) -> Context:
@@ -82,7 +37,6 @@ def capture_startup_context() -> None:
     global _startup_context  # noqa: PLW0603 - set while the process starts
     ThreadState.startup = ThreadState()
     _startup_context = copy_context()
-    service_threads.initializers.add(activate_startup_state)
 
 
 def run_in_startup_context(function: Callable[..., Any], *arguments: Any) -> None:

@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
-from groupqueue.worker.execution.context_variables import ThreadState
+from groupqueue.common.thread_state import ThreadState
 from groupqueue.worker.execution.database_connections import acheck_transactions, clean_connections
 from groupqueue.worker.timeouts import get_thread_stack
 
