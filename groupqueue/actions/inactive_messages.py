@@ -11,8 +11,7 @@ from groupqueue.core.inspection.inactive_message_search import Query, look_up
 from groupqueue.core.inspection.stored_messages import Scheduled
 from groupqueue.core.message_history import History
 from groupqueue.core.message_validation import validate_group
-from groupqueue.outbox.listing import OutboxRow
-from groupqueue.outbox.search import search_outbox
+from groupqueue.outbox.listing import OutboxRow, search_outbox
 from groupqueue.queues import Queue
 
 

@@ -1,4 +1,4 @@
-"""List outbox rows for operators. Safe to import when the app is not installed."""
+"""List and search outbox rows for operators. Safe to import when the app is not installed."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from django.db import Error, connections
 
+from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.validators import validate_choice
 from groupqueue.exceptions import GroupQueueError
@@ -18,6 +19,8 @@ from groupqueue.outbox.connection_recovery import discard_if_broken
 from groupqueue.outbox.query_timeouts import query_timeout
 
 STATES = ("rejected", "waiting")
+MAX_SCANNED_ROWS = 1000
+"""The number of rows that a search scans, oldest first. Only exact matches can use an index."""
 
 
 class OutboxUnavailable(GroupQueueError):
@@ -43,6 +46,13 @@ class OutboxPage(NamedTuple):
 
     total: int
     rows: list[OutboxRow]
+
+
+class OutboxMatches(NamedTuple):
+    """The outbox rows that match a search, across all databases that the queue uses."""
+
+    rows: tuple[OutboxRow, ...]
+    is_complete: bool
 
 
 def list_rows(
@@ -119,3 +129,21 @@ def translate_errors(using: str) -> Iterator[None]:
         raise OutboxUnavailable(
             f"could not query the outbox in database {using!r}: {error}"
         ) from error
+
+
+def search_outbox(queue: str, query: Query) -> OutboxMatches:
+    """Return the matching rows. A database error makes the result incomplete."""
+    try:
+        pages = [list_rows(queue, group=query.text, limit=query.limit)]
+        if query.is_search:
+            pages.append(list_rows(queue, ids=[query.text.lower()], limit=query.limit))
+            pages.append(list_rows(queue, limit=MAX_SCANNED_ROWS))
+    except OutboxUnavailable:
+        return OutboxMatches((), is_complete=False)
+    rows = tuple(
+        row
+        for row in dict.fromkeys(row for page in pages for row in page.rows)
+        if query.matches(row.group.encode(errors="replace"), row.id.encode())
+    )
+    is_complete = len(rows) <= query.limit and all(len(page.rows) >= page.total for page in pages)
+    return OutboxMatches(rows[: query.limit], is_complete)

@@ -10,7 +10,7 @@ from django.test import Client
 
 from groupqueue import Outgoing, handler, handlers, publish, publish_many
 from groupqueue.core import calls
-from groupqueue.outbox import search
+from groupqueue.outbox import listing
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import admin_url, get_page
 from tests.management.conftest import QueueHelper, run_cli
@@ -51,7 +51,7 @@ def test_lookups_cover_outbox_scheduled_messages_dead_letters_and_history(
         assert GROUP not in page.html
     for arguments in (("find", "order"), ("explain", GROUP)):
         assert {"outbox", "scheduled", "dead", "handled"} <= set(run_cli(*arguments).stdout.split())
-    monkeypatch.setattr(search, "MAX_SCANNED_ROWS", 1)
+    monkeypatch.setattr(listing, "MAX_SCANNED_ROWS", 1)
     assert run_cli("find", "order", "--json").document["related"]["incomplete"] == ["outbox"]
     assert run_cli("find", row_id).code == 0
 

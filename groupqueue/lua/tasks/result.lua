@@ -24,7 +24,7 @@ local record = read_task_record(shard, id)
 if #record == 0 then
   -- An ungrouped task has no record until it runs. Its group is named after its id.
   local element = try_read("LINDEX", prefix .. ":q:" .. id, 0)
-    or string.sub(redis.call("HGET", prefix .. ":scheduled:data", id) or "", 43)
+    or string.sub(redis.call("HGET", prefix .. ":scheduled:data", id) or "", 11 + ID_LENGTH)
   if id == "" or string.sub(element, 1, ID_LENGTH) ~= id then return { "unknown", "", "" } end
   record = { id, string.sub(element, BODY_START) }
 end

@@ -1,4 +1,4 @@
-"""Read-only subcommands for groups, messages and dead letters."""
+"""Read-only subcommands that describe what a queue holds and what has happened to it."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import get_args
 
 from django.core.management.base import CommandError, CommandParser
 
+from groupqueue import conf
 from groupqueue.actions.inactive_messages import find_related
 from groupqueue.actions.statistics import get_effective_rates
 from groupqueue.common.time_formats import format_duration, format_time
@@ -17,6 +18,7 @@ from groupqueue.core.inspection.group_ranking import Order
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.inspection.stored_messages import Scheduled, StoredMessage
+from groupqueue.core.operations.audit_log import Action
 from groupqueue.core.text_formatting import printable
 from groupqueue.management import arguments, output
 from groupqueue.management.base import (
@@ -28,14 +30,17 @@ from groupqueue.management.base import (
     allow_partial,
 )
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
-from groupqueue.management.subcommands.audit_log import LOG
 from groupqueue.management.subcommands.bulk_jobs import JOBS
-from groupqueue.management.subcommands.message_history import HISTORY
 from groupqueue.management.subcommands.outbox import OUTBOX
 from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, TOPICS, status_lines
 from groupqueue.management.subcommands.workers import WORKERS
-from groupqueue.management.tables import MAX_LOOKUP_CALLS, format_related, group_table
+from groupqueue.management.tables import (
+    MAX_LOOKUP_CALLS,
+    format_history,
+    format_related,
+    group_table,
+)
 from groupqueue.payloads.export import export_dead_letters
 from groupqueue.queues import Queue
 from groupqueue.queues.base import MAX_PAGE_SIZE
@@ -163,6 +168,37 @@ def scheduled(queue: Queue, options: Options) -> Output:
     )
 
 
+def history(queue: Queue, options: Options) -> Output:
+    """List a group's finished messages, newest first."""
+    group, is_enabled = options["group"], conf.get_config(queue.name).history is not None
+    result = queue.history(group, limit=options["limit"])
+    text = format_history(result) + ("" if result.is_complete else "; there may be more entries")
+    error = (
+        "" if result.entries else f"No record of finished messages in group {identifier(group)}."
+    )
+    if not is_enabled:
+        text = "the history is disabled"
+        error += f" Set GROUPQUEUE[{queue.name!r}]['HISTORY'] to record finished messages."
+    return Output(
+        document={"group": group, "is_enabled": is_enabled, **json_output.history_to_dict(result)},
+        text=text,
+        error=error,
+        exit_code=EXIT_NOT_DONE if error else 0,
+    )
+
+
+def log(queue: Queue, options: Options) -> Output:
+    """List audit log entries, newest first."""
+    entries = queue.audit_log(group=options["group"] or "", limit=options["limit"])
+    columns = ("time", "user", "action", "target", "count", "details", "reason", "source")
+    return Output(
+        document={"actions": [json_output.to_dict(action) for action in entries]},
+        text=output.table(
+            columns, [_action_row(action) for action in entries], empty="no audit log entries"
+        ),
+    )
+
+
 def _add_groups_arguments(parser: CommandParser) -> None:
     exclusive = parser.add_mutually_exclusive_group()
     exclusive.add_argument(
@@ -208,6 +244,26 @@ def _add_dead_arguments(parser: CommandParser) -> None:
     )
 
 
+def _add_history_arguments(parser: CommandParser) -> None:
+    arguments.add_group(parser)
+    parser.add_argument(
+        "--limit",
+        type=arguments.positive_int,
+        default=20,
+        help="Number of messages to show (default: 20).",
+    )
+
+
+def _add_log_arguments(parser: CommandParser) -> None:
+    parser.add_argument("--group", help="Only show entries for this group.")
+    parser.add_argument(
+        "--limit",
+        type=arguments.positive_int,
+        default=20,
+        help="Number of entries to show (default: 20).",
+    )
+
+
 READ_SUBCOMMANDS = (
     STATS,
     WORKERS,
@@ -219,7 +275,12 @@ READ_SUBCOMMANDS = (
     ),
     TOPICS,
     FIND,
-    HISTORY,
+    Subcommand(
+        name="history",
+        help="List a group's finished messages, newest first.",
+        handle=history,
+        add_arguments=_add_history_arguments,
+    ),
     ERRORS,
     Subcommand(
         name="explain",
@@ -245,7 +306,12 @@ READ_SUBCOMMANDS = (
         handle=dead,
         add_arguments=_add_dead_arguments,
     ),
-    LOG,
+    Subcommand(
+        name="log",
+        help="Show the audit log of operator actions, newest first.",
+        handle=log,
+        add_arguments=_add_log_arguments,
+    ),
     JOBS,
     OUTBOX,
 )
@@ -349,4 +415,17 @@ def _scheduled_row(scheduled: Scheduled) -> tuple[str, ...]:
         identifier(scheduled.group),
         topic or EMPTY_VALUE,
         format_time(scheduled.due_at),
+    )
+
+
+def _action_row(action: Action) -> tuple[str, ...]:
+    return (
+        format_time(action.at),
+        identifier(action.user),
+        identifier(action.action),
+        identifier(action.target) or EMPTY_VALUE,
+        EMPTY_VALUE if action.count is None else f"{action.count:,}",
+        excerpt(action.detail) or EMPTY_VALUE,
+        excerpt(action.reason) or EMPTY_VALUE,
+        identifier(action.source) or EMPTY_VALUE,
     )
