@@ -73,7 +73,7 @@ def test_sweep_keeps_the_rows_that_another_primary_lacks(snapshots) -> None:
     database, prefix = KeptRows("default", "default").database, get_queue().prefix
 
     def scan_an_empty_primary(call: calls.ScriptCall[Any]) -> Any:
-        if call.script != "scan_ids":
+        if call.script != "scan_stored":
             return get_queue().perform(call)
         saved = snapshots.save()
         snapshots.flush()
@@ -93,7 +93,7 @@ def test_sweep_keeps_a_row_that_only_another_primary_has_dead_lettered(snapshots
     database, prefix = KeptRows("default", "default").database, get_queue().prefix
 
     def scan_groups_on_another_primary(call: calls.ScriptCall[Any]) -> Any:
-        if call.script != "scan_ids" or call.arguments[0] != "groups":
+        if call.script != "scan_stored" or call.arguments[2] != "groups":
             return get_queue().perform(call)
         saved = snapshots.save()
         get_queue().perform(calls.dead_letters.skip(prefix, "group", message_id))

@@ -44,6 +44,7 @@ DURABLE_SCRIPTS = {
     "mark",
     "restore",
     "scan_kept",
+    "scan_stored",
 }
 SHARDING_SCRIPTS = {
     *("layout", "lagging", "leavers", "pack", "unpack"),

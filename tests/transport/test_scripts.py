@@ -427,7 +427,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "scan_ids": (
         calls.inspection.scan_ids("prefix", "groups", [("group-1", "64"), ("group-2", "")]),
-        {"source": "groups", "count": 2, "marker": ""},
+        {"source": "groups", "count": 2},
         [{"group": "group-1", "cursor": "64"}, {"group": "group-2", "cursor": ""}],
     ),
     "submit": (
@@ -566,6 +566,13 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"database": "db", "count": 2, "first": b"F1", "last": b"F2", "deferred": "a"},
         [],
     ),
+    "scan_stored": (
+        calls.durable.scan_stored(
+            new_marker(), calls.inspection.scan_ids("prefix", "groups", [("group-1", "64")])
+        ),
+        FIRST_STEP | {"source": "groups", "count": 1},
+        [{"group": "group-1", "cursor": "64"}],
+    ),
     "scan_kept": (
         calls.durable.scan_kept("prefix", new_marker(), "db", cursor="7", ids=["a", "b"]),
         FIRST_STEP | {"database": "db", "cursor": "7", "ids": "a b"},
@@ -702,6 +709,7 @@ def test_only_scripts_that_add_messages_are_rejected_when_redis_is_out_of_memory
             "sample",
             "scan_messages",
             "move_status",
+            "scan_ids",
             "peek",
             "rank",
             "result",
@@ -753,9 +761,9 @@ def test_scripts_use_only_commands_with_bounded_cost():
         "cancel",
         "pack",
         "peek",
-        "scan_ids",
         "scan_messages",
         "@append_batch",
+        "@read_id_page",
         "@read_task_record",
         "@read_window",
         "@record_acks",

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple, TypeVar
 
 from groupqueue.core.calls.common import Argument, Reply, ScriptCall, decode_status, encode_name
+from groupqueue.core.calls.inspection import IdPage
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.exceptions import ServerUnavailable
@@ -185,6 +186,17 @@ def scan_kept(
 
     arguments = (*marker.advance(), database, cursor, " ".join(ids))
     return ScriptCall("scan_kept", prefix, arguments, decode, repeatable=False, patient=False)
+
+
+def scan_stored(marker: Marker, scan: ScriptCall[IdPage]) -> ScriptCall[IdPage]:
+    """Make a `scan_ids` call the next step. It then raises ServerUnavailable after a loss."""
+
+    def decode(reply: Reply) -> IdPage:
+        Marker.verify(reply[0].decode(errors="replace"))
+        return scan.decode(reply)
+
+    arguments = (*marker.advance(), *scan.arguments)
+    return ScriptCall("scan_stored", scan.prefix, arguments, decode, repeatable=False)
 
 
 def finish_kept(

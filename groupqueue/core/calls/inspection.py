@@ -17,7 +17,6 @@ from groupqueue.core.calls.common import (
     validate_limit,
     validate_start,
 )
-from groupqueue.core.calls.durable import Marker
 
 MAX_GROUPS_LISTED_PER_CALL = 200
 MAX_WORKERS_LISTED_PER_CALL = 200
@@ -185,17 +184,13 @@ class IdPage(NamedTuple):
 
 
 def scan_ids(
-    prefix: str, source: ScanSource, items: Sequence[tuple[str, str]], marker: Marker | None = None
+    prefix: str, source: ScanSource, items: Sequence[tuple[str, str]]
 ) -> ScriptCall[IdPage]:
-    """Read one page of message ids. Each entry in `items` is a (group, cursor) pair.
-
-    With `marker`, the call is the sequence's next step, and raises ServerUnavailable after a loss.
-    """
+    """Read one page of message ids. Each entry in `items` is a (group, cursor) pair."""
     validate_batch_size(items, MAX_LISTED_PER_CALL, "items")
     parts = (encode_name(part) for item in items for part in item)
-    step = "{} {}".format(*marker.advance()) if marker else ""
-    arguments = (source, len(items), step, *parts)
-    return ScriptCall("scan_ids", prefix, arguments, _decode_page, repeatable=not marker)
+    arguments = (source, len(items), *parts)
+    return ScriptCall("scan_ids", prefix, arguments, _decode_page, repeatable=True)
 
 
 class ScanPosition(NamedTuple):
@@ -237,6 +232,5 @@ def _decode_lookup(reply: Reply) -> LookupPage:
 
 def _decode_page(reply: Reply) -> IdPage:
     version, ids, finished, cursor = reply
-    Marker.verify(version.decode(errors="replace"))
     decoded = [message_id.decode(errors="surrogateescape") for message_id in ids]
     return IdPage(version, decoded, finished, cursor.decode())

@@ -47,9 +47,9 @@ def find_stored(
     version = None
     for source, items in steps:
         while items and len(found) < len(message_ids):
-            page = yield calls.inspection.scan_ids(
-                prefix, source, items[: calls.common.MAX_LISTED_PER_CALL], marker
-            )
+            chunk = items[: calls.common.MAX_LISTED_PER_CALL]
+            scan = calls.inspection.scan_ids(prefix, source, chunk)
+            page = yield calls.durable.scan_stored(marker, scan) if marker else scan
             if version not in (None, page.version):
                 return None
             version = page.version

@@ -1,73 +1,17 @@
 -- scan_ids: read the ids of stored messages, one page per call; see core/inspection/message_existence.py.
--- FLAGS allow-oom
+-- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] source  messages | groups | dead
 -- ARGV[2] count   integer  number of items, 1..500
--- ARGV[3] marker  string   "<id> <step>" to record, or ""; see advance_marker in durable/_kept.lua
 -- then per item: group, cursor
 -- Reply {version, {id, …}, items finished, cursor of the next item or ""}; the version changes with every redrive
---   and every step of resharding, and is "lost" if the marker is missing. The cursor depends on the source:
+--   and every step of resharding. The cursor depends on the source:
 --   messages: an id, which is returned if the message is scheduled or in a subgroup
 --   groups: how many messages at the front of the list are unread, or "" for all; lists are read backwards
 --   dead: the last entry that was read, or "" for none; the group is ignored
--- Invariants: only the marker is written. A call stops after about 2,000 messages or 4 MB.
+-- Invariants: read-only. A call stops after about 2,000 messages or 4 MB.
 --@include open_shard
---@include reset_read_budget
---@include format_int
---@include get_scan_version
---@include try_read
---@include get_lease_name
---@lazy advance_marker
-local PAGE_SIZE = 32
-
+--@include read_id_page
 local source, count = ARGV[1], tonumber(ARGV[2])
-local marker, step = string.match(ARGV[3], "^(%S+) (%d+)$")
 local shard = open_shard(KEYS[1], { "paused", "dead", "scheduled:data" })
-local prefix, ids = shard.prefix, {}
-if marker and not advance_marker(shard, marker, tonumber(step)) then return { "lost", ids, 0, "" } end
-reset_read_budget(shard)
-
-local function collect(element)
-  ids[#ids + 1] = string.sub(element, 1, ID_LENGTH)
-  shard.read_budget = shard.read_budget - 1
-  shard.read_budget_bytes = shard.read_budget_bytes - #element
-end
-
--- Each reader returns the next cursor, or nil when its item is finished.
-local readers = {}
-
-function readers.messages(group, id)
-  if redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1 or get_lease_name(shard, group, id) ~= group then
-    collect(id)
-  end
-end
-
-function readers.groups(group, cursor)
-  local list = prefix .. ":q:" .. group
-  local unread = tonumber(cursor) or try_read("LLEN", list) or 0
-  if unread == 0 then return nil end
-  local first = math.max(0, unread - PAGE_SIZE)
-  local elements = redis.call("LRANGE", list, format_int(first), format_int(unread - 1))
-  for _, element in ipairs(elements) do collect(element) end
-  if #elements == 0 then return "" end -- The list has shrunk: continue at its new end.
-  return first > 0 and format_int(first) or nil
-end
-
-function readers.dead(_, cursor)
-  local start = cursor == "" and "-" or "(" .. cursor
-  local entries = redis.call("XRANGE", prefix .. ":dead", start, "+", "COUNT", PAGE_SIZE)
-  for _, entry in ipairs(entries) do
-    for index = 1, #entry[2], 2 do
-      if entry[2][index] == "element" then collect(entry[2][index + 1]) end
-    end
-  end
-  return #entries == PAGE_SIZE and entries[#entries][1] or nil
-end
-
-local reader = readers[source]
-local finished, cursor = 0, nil
-while finished < count and shard.read_budget > 0 and shard.read_budget_bytes > 0 do
-  cursor = reader(ARGV[4 + 2 * finished], cursor or ARGV[5 + 2 * finished])
-  if not cursor then finished = finished + 1 end
-end
-return { get_scan_version(shard), ids, finished, cursor or "" }
+return read_id_page(shard, source, count, 3)

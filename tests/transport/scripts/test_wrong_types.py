@@ -645,7 +645,7 @@ def test_all_scripts_are_covered():
     resharding = {"lagging", "leavers", "pack", "unpack"}  # in tests/shards
     resharding |= {"clear_retired", "move_status", "replicated", "seal"}
     durable = {"changes", "mark", "restore"}  # in tests/durable
-    durable |= {"check_kept", "drop_kept", "finish_kept", "scan_kept"}
+    durable |= {"check_kept", "drop_kept", "finish_kept", "scan_kept", "scan_stored"}
     assert {case.script for case in CASES.values()} | resharding | durable == set(scripts.names())
 
 

@@ -1,0 +1,18 @@
+-- scan_stored: run `scan_ids` as a step of a sweep.
+-- FLAGS allow-oom
+-- KEYS[1] prefix  routing key of the shard
+-- ARGV[1] marker  string   id of the sequence of calls; see advance_marker in durable/_kept.lua
+-- ARGV[2] step    integer  number of this call in the sequence
+-- ARGV[3] source  messages | groups | dead
+-- ARGV[4] count   integer  number of items, 1..500
+-- then per item: group, cursor
+-- Reply the reply of `scan_ids` | {"lost"}
+-- Invariants: only the marker is written.
+--@include open_shard
+--@include advance_marker
+--@include read_id_page
+local marker, step = ARGV[1], tonumber(ARGV[2])
+local source, count = ARGV[3], tonumber(ARGV[4])
+local shard = open_shard(KEYS[1], { "paused", "dead", "scheduled:data" })
+if not advance_marker(shard, marker, step) then return { "lost" } end
+return read_id_page(shard, source, count, 5)
