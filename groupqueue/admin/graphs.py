@@ -24,7 +24,9 @@ from groupqueue.admin.components import (
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.common.time_formats import format_exact_time
-from groupqueue.core.inspection.trends import DAY_STEP_MINUTES, Minute, read_day
+from groupqueue.core.inspection.trends import Minute, read_counts
+
+DAY_STEP_MINUTES = 15
 
 
 def trend_graph(context: PageContext, page: str, *, index: int = 0) -> Graph:
@@ -35,12 +37,13 @@ def trend_graph(context: PageContext, page: str, *, index: int = 0) -> Graph:
     name, queue = f"trend-{index}", context.queue
     hours = "24" if context.params.get("hours") == "24" else "1"
     if hours == "24":
-        minutes, tick_minutes = queue.run(read_day(queue.shards, queue.skipped)), 6 * 60
+        rows, step, tick_minutes = 24 * 60 // DAY_STEP_MINUTES + 1, DAY_STEP_MINUTES, 6 * 60
         unit = _("per %(minutes)s minutes") % {"minutes": DAY_STEP_MINUTES}
     else:
-        minutes, tick_minutes = queue.trend().minutes, 15
+        rows, step, tick_minutes = 60, 1, 15
         unit = _("per minute")
-    minutes = minutes[:-1]  # The current interval is incomplete.
+    # The current interval is incomplete.
+    minutes = queue.run(read_counts(queue.shards, rows, step, queue.skipped))[:-1]
     published, backlog = {"published": _("Published")}, {"backlog": _("Backlog")}
     outcomes = {"finished": _("Handled"), "failed": _("Failed")}
     table = _table(name, minutes, published | outcomes | backlog)

@@ -6,7 +6,7 @@ import pytest
 
 from groupqueue import publish
 from groupqueue.core import calls
-from groupqueue.core.inspection.trends import RETENTION_MINUTES, Trend, read_day
+from groupqueue.core.inspection.trends import RETENTION_MINUTES, Trend, read_counts
 from groupqueue.core.topic_statistics import TopicStats, bin_durations
 from groupqueue.exceptions import InvalidArgument
 from tests.management.conftest import QueueHelper
@@ -103,7 +103,8 @@ def test_past_backlog_is_calculated_from_per_minute_counters(helper: QueueHelper
     for offset, counter, count in ((0, "published", 4), (14, "published", 5), (15, "acked", 9)):
         helper.client.hset(f"{helper.queue.prefix}:stats:{start + offset}", counter, count)
 
-    hour, day = helper.queue.trend().minutes, helper.queue.run(read_day(helper.queue.shards))
+    hour = helper.queue.trend().minutes
+    day = helper.queue.run(read_counts(helper.queue.shards, 97, 15))
 
     minutes = {item.at.timestamp() // 60 - start: item for item in hour}
     assert [minutes[offset].backlog for offset in (-1, 0, 14, 15)] == [0, 4, 9, 0]

@@ -607,7 +607,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "trend": (
         calls.inspection.trend("prefix", 60, 0, len),
-        {"minutes": 60, "last": 0, "step": 1, "halted": 0},
+        {"minutes": 60, "last": 0, "step": 1, "halted": 0, "topics": 1},
         [],
     ),
     "errors": (calls.inspection.errors("prefix", "42", 20, len), {"cursor": "42", "limit": 20}, []),

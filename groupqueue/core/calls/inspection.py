@@ -80,13 +80,15 @@ def trend(
     *,
     step: int = 1,
     count_halted: bool = False,
+    read_topics: bool = True,
 ) -> ScriptCall[T]:
     """Read per-minute statistics.
 
     `last` is the final minute to read, counted from the epoch, or 0 for the current minute.
     `minutes` is the number of rows, each of which covers `step` minutes.
     """
-    arguments = (validate_limit(minutes, MAX_MINUTES_PER_CALL), last, step, int(count_halted))
+    rows = validate_limit(minutes, MAX_MINUTES_PER_CALL)
+    arguments = (rows, last, step, int(count_halted), int(read_topics))
     return ScriptCall("trend", prefix, arguments, decode, repeatable=True)
 
 

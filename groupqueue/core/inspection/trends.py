@@ -23,7 +23,6 @@ RETENTION_MINUTES = 48 * 60
 MINUTE_SECONDS = 60
 # Use the current and previous minute only. A longer window would lag behind changes in the backlog.
 DRAIN_MINUTES = 2
-DAY_STEP_MINUTES = 15
 INFLOW_COUNTERS = ("published", "redriven")
 OUTFLOW_COUNTERS = ("acked", "dead", "expired", "purged", "cancelled")
 
@@ -113,17 +112,19 @@ def read_trend(shards: Shards, minutes: int, skipped: SkippedShards | None = Non
     return _build_trend(list(pages.values()))
 
 
-def read_day(shards: Shards, skipped: SkippedShards | None = None) -> Flow[tuple[Minute, ...]]:
-    """Read the counts for the last 24 hours and the current interval, with one call per shard.
+def read_counts(
+    shards: Shards, rows: int, step_minutes: int, skipped: SkippedShards | None = None
+) -> Flow[tuple[Minute, ...]]:
+    """Read the counts for the last `rows` intervals, with one call per shard.
 
-    Each item in the result covers `DAY_STEP_MINUTES` minutes.
+    This is much cheaper than `read_trend`, which also reads every topic and halted group.
     """
-    rows, last = 24 * 60 // DAY_STEP_MINUTES + 1, 0
+    last = 0
 
     def read(prefix: str) -> Flow[_TrendPage]:
         nonlocal last
         page: _TrendPage = yield calls.inspection.trend(
-            prefix, rows, last, _decode_page, step=DAY_STEP_MINUTES
+            prefix, rows, last, _decode_page, step=step_minutes, read_topics=False
         )
         last = page.minutes[-1][0]
         return page

@@ -3,8 +3,9 @@
 -- KEYS[1] prefix   routing key of the shard
 -- ARGV[1] minutes  integer  number of rows, 1..120
 -- ARGV[2] last     integer  final minute, counted from the epoch; 0 for the current minute
--- ARGV[3] step     integer  minutes per row, 1..15; above 1, counters are summed and topics are omitted
+-- ARGV[3] step     integer  minutes per row, 1..15; their counters are summed
 -- ARGV[4] halted   0 | 1    whether to count the messages in halted groups
+-- ARGV[5] topics   0 | 1    whether to read the metrics of each topic; requires a step of 1
 -- Reply {now_ms, backlog, {{minute, {counter, value, …}, {topic, metrics, …}}, …}, scheduled, halted}
 --   Rows are oldest first. The counters are those of `stats`. See worker/report.lua for the metrics.
 --   `scheduled` counts messages that are not in the backlog yet, and `halted` those in halted groups.
@@ -15,6 +16,7 @@
 local MAX_SCANNED = 10000
 local row_count, last = tonumber(ARGV[1]), tonumber(ARGV[2])
 local step, should_count_halted = tonumber(ARGV[3]), ARGV[4] == "1"
+local should_read_topics = ARGV[5] == "1"
 local shard = init_shard(KEYS[1])
 
 local function sum_counters(first)
@@ -57,7 +59,7 @@ if last == 0 then last = math.floor(shard.now_ms / 60000) end
 last = last - last % step
 for minute = last - (row_count - 1) * step, last, step do
   minutes[#minutes + 1] = { minute, sum_counters(minute),
-    step == 1 and try_read("HGETALL", shard.prefix .. ":work:" .. format_int(minute)) or {} }
+    should_read_topics and try_read("HGETALL", shard.prefix .. ":work:" .. format_int(minute)) or {} }
 end
 return { shard.now_ms, messages, minutes, try_read("HLEN", shard.prefix .. ":scheduled:data") or 0,
   should_count_halted and count_halted_messages() or 0 }
