@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Literal, get_args
@@ -236,18 +237,20 @@ def _check_waiting(snapshot: Snapshot) -> Iterator[Problem]:
 
 
 def _check_handlers(snapshot: Snapshot) -> Iterator[Problem]:
-    slow = [
-        (seconds, delivery.name, delivery.group, worker.id)
+    # The messages of a batch have the same start time, and are reported once.
+    slow = {
+        (seconds, delivery.name, worker.id): delivery.group
         for worker in snapshot.workers
         if not is_unresponsive(worker)
-        for delivery in worker.running
+        for delivery in reversed(worker.running)
         if (seconds := (worker.seen_at - delivery.since).total_seconds()) >= SLOW_MESSAGE_SECONDS
-    ]
-    for seconds, name, group, worker_id in sorted(slow, reverse=True)[:MAX_SLOW_HANDLERS]:
+    }
+    for (seconds, name, worker_id), group in heapq.nlargest(MAX_SLOW_HANDLERS, slow.items()):
         text = _("handler '%(name)s' has been running for %(time)s in group '%(group)s'")
         text %= {"name": _name(name), "time": _duration(seconds), "group": _name(group)}
         hint = _("If the handler is stuck, restart worker %s and set a handler timeout.")
-        yield Problem("long-running", "warning", text, hint % printable(worker_id), "workers")
+        hint %= printable(worker_id)
+        yield Problem("long-running", "warning", text, hint, "workers", {"worker": worker_id})
 
 
 def _check_workers(snapshot: Snapshot) -> Iterator[Problem]:

@@ -77,3 +77,14 @@ def test_doctor_reports_long_running_handlers(helper: QueueHelper) -> None:
 
     assert "11 min 0 s in group 'stuck-group'" in text
     assert "busy-group" not in text
+
+
+def test_doctor_reports_a_long_running_batch_once(helper: QueueHelper) -> None:
+    beat(helper, *[("export", f"group-{number % 3}", 660) for number in range(9)], ("a", "b", 650))
+
+    [report] = run_cli("doctor", "--json").document["queues"]
+
+    assert [item["text"] for item in report["server"] if item["id"] == "long-running"] == [
+        "handler 'export' has been running for 11 min 0 s in group 'group-0'",
+        "handler 'a' has been running for 10 min 50 s in group 'b'",
+    ]

@@ -6,7 +6,9 @@ import itertools
 import os
 import time
 from collections.abc import Iterator, Sequence
+from operator import itemgetter
 from traceback import FrameSummary
+from typing import TypeVar
 
 import groupqueue
 from groupqueue.core.inspection import running_calls
@@ -17,6 +19,8 @@ from groupqueue.worker.execution.event_loop import EventLoop
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.timeouts import get_thread_stack
 
+T = TypeVar("T")
+
 _PACKAGE_PATH = os.path.dirname(groupqueue.__file__) + os.sep
 
 
@@ -25,6 +29,17 @@ def build_report(table: LeaseTable, loop: EventLoop, queue: str) -> tuple[int, s
     running = [call for call in list(table.running) if call.started_at and call.queue.name == queue]
     running.sort(key=lambda call: call.started_at)
     return len(running), running_calls.encode_report(_describe_calls(running, table, loop))
+
+
+def select_running(messages: Sequence[tuple[T, float]]) -> list[tuple[T, float]]:
+    """Choose the `(message, seconds)` pairs for a worker's status, keeping the longest first.
+
+    Calls contribute a message each in turn, so that a large batch doesn't hide the other calls.
+    """
+    by_call = [list(items) for _seconds, items in itertools.groupby(messages, itemgetter(1))]
+    in_turn = filter(None, itertools.chain.from_iterable(itertools.zip_longest(*by_call)))
+    selected = itertools.islice(in_turn, running_calls.MAX_RUNNING_IN_STATUS)
+    return sorted(selected, key=itemgetter(1), reverse=True)
 
 
 def _describe_calls(

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 
 from groupqueue.core import calls
 from groupqueue.core.display_names import to_label
-from groupqueue.core.inspection.running_calls import MAX_RUNNING_IN_STATUS
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.topic_statistics import encode_stats
 from groupqueue.exceptions import GroupQueueError, WrongShards
@@ -22,7 +21,7 @@ from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.background_threads import ShardThreads
 from groupqueue.worker.handler_metrics import HandlerMetrics
 from groupqueue.worker.logs import OutageLogger
-from groupqueue.worker.services.call_reports import build_report
+from groupqueue.worker.services.call_reports import build_report, select_running
 from groupqueue.worker.services.data_loss import DataLossMonitor
 from groupqueue.worker.services.maintenance import Maintenance
 
@@ -158,7 +157,7 @@ class HeartbeatSender:
         fields["shards"] = self._shard_counts[name]
         fields["running"] = encode_running(
             (to_label(delivery.topic, delivery.name), delivery.group, seconds)
-            for delivery, seconds in longest[:MAX_RUNNING_IN_STATUS]
+            for delivery, seconds in select_running(longest)
         )
         if not shard:
             fields |= self._dispatcher.rotations[name].get_peer_fields(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from groupqueue.worker.services.call_reports import select_running
 from tests.management.conftest import run_cli
 from tests.worker.harness import WorkerHarness
 from tests.worker.services.test_heartbeats import FAST_HEARTBEATS
@@ -97,3 +98,9 @@ def test_lost_worker_names_a_group_that_no_heartbeat_reported(harness: WorkerHar
         ("crash.once", ["culprit"])
     ]
     assert lost["is_final"]
+
+
+def test_large_batch_does_not_hide_other_calls_in_the_status() -> None:
+    messages = [(f"batch-{number}", 90.0) for number in range(12)] + [("a", 80.0), ("b", 70.0)]
+
+    assert select_running(messages) == messages[:8] + messages[-2:]
