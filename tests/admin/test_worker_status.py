@@ -9,6 +9,7 @@ import redis
 from django.core.management import call_command
 from django.test import Client
 
+from groupqueue.admin.pages import workers
 from groupqueue.core import calls
 from groupqueue.core.inspection import running_calls
 from groupqueue.core.inspection.running_calls import RunningCall, StackFrame, encode_report
@@ -69,7 +70,7 @@ def test_lost_worker_stays_listed_but_is_not_counted(
     snapshot = get_queue().snapshot()
     call_command("group_queues", "stats", stdout=output)
 
-    live, row = tables["workers"]
+    row, live = tables["workers"]
     assert (row["Worker"].text, row["State"].text, row["Host"].text) == ("killed", "lost", "web-1")
     assert live["Worker"].text == "live"
     assert (reply.workers, snapshot.worker_count, snapshot.workers_alive) == (1, 1, 1)
@@ -196,6 +197,22 @@ def test_long_lists_of_calls_and_groups_are_cut_visibly(
     assert f"{shown} of 100 calls" in text
     assert "and 12 more" in text
     assert f"{shown} of 200 calls" in get_page(viewer, admin_url("workers")).html
+
+
+def test_workers_are_paginated_with_unresponsive_ones_first(
+    viewer: Client, shard: RedisTransport, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(workers, "WORKERS_PER_PAGE", 2)
+    for worker in ("b", "a", "c"):
+        report(shard, worker, make_call(f"group-{worker}"))
+    silence(shard, "c", 20)
+
+    first, second = (get_page(viewer, admin_url("workers"), start=start) for start in ("0", "2"))
+
+    assert [row["Worker"].text for row in first.tables["workers"]] == ["c group-c", "a"]
+    assert [row["Worker"].text for row in second.tables["workers"]] == ["b"]
+    assert "Next page" in first.texts["workers"]
+    assert sorted(first.groups("calls")) == ["group-a", "group-b"]
 
 
 def test_malformed_report_is_ignored(viewer: Client, shard: RedisTransport) -> None:

@@ -12,6 +12,7 @@ from django.utils.translation import pgettext
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Controls, Notice, Row, Table, Text, numeric
 from groupqueue.admin.formatting import Cell
+from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
 from groupqueue.common.time_formats import format_exact_time
 from groupqueue.core.inspection.running_calls import (
@@ -23,6 +24,7 @@ from groupqueue.core.inspection.running_calls import (
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.core.inspection.worker_status import get_state, is_unresponsive
 
+WORKERS_PER_PAGE = 50
 # These limits don't apply to the page of a single worker.
 MAX_CALLS_SHOWN = 100
 MAX_GROUPS_SHOWN = 5
@@ -74,7 +76,7 @@ def _workers_table(reports: Reports, snapshot: Snapshot, context: PageContext) -
             notes.append(empty)
     if snapshot.worker_count > len(snapshot.workers):
         notes.append(
-            _("Showing %(shown)s of %(total)s workers, oldest heartbeat first.")
+            _("Listing the %(shown)s of %(total)s workers that have the oldest heartbeats.")
             % _format_counts(len(snapshot.workers), snapshot.worker_count)
         )
     if any(_is_silent(worker, snapshot) for worker, _report in reports):
@@ -84,7 +86,13 @@ def _workers_table(reports: Reports, snapshot: Snapshot, context: PageContext) -
                 " under a lost or unresponsive worker are the last that it was known to be running."
             )
         )
-    return Table(
+    # Silent workers come first, most recent first. The others keep their places between refreshes.
+    silent = [item for item in reports if _is_silent(item[0], snapshot)]
+    active = [item for item in reports if not _is_silent(item[0], snapshot)]
+    silent.sort(key=lambda item: item[0].silent_seconds)
+    active.sort(key=lambda item: item[0].id)
+    shown = (silent + active)[get_start(context) :][:WORKERS_PER_PAGE]
+    table = Table(
         id="workers",
         caption=_("Workers"),
         columns=(
@@ -99,10 +107,11 @@ def _workers_table(reports: Reports, snapshot: Snapshot, context: PageContext) -
             numeric(_("Processed")),
             numeric(_("Failed")),
         ),
-        rows=[_worker_row(worker, report, snapshot, context) for worker, report in reports],
+        rows=[_worker_row(worker, report, snapshot, context) for worker, report in shown],
         note=" ".join(notes),
         empty=empty,
     )
+    return paginate(table, context, "workers", size=WORKERS_PER_PAGE, total=len(reports))
 
 
 def _worker_row(
