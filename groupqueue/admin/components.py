@@ -168,7 +168,6 @@ class Notice:
     text: str
     details: Sequence[str] = ()
     title: str = ""
-    link: str = ""
     style: str = "warning"
     """One of `error`, `warning`, `success` or `quiet`."""
 

@@ -53,7 +53,7 @@ def _row(action: Action, context: PageContext) -> Row:
         formatting.plain(action.user),
         formatting.plain(action.action),
         (formatting.message_id if is_id else formatting.identifier)(action.target, link=link),
-        Cell("") if action.count is None else formatting.count(action.count),
+        Cell("", style="number") if action.count is None else formatting.count(action.count),
         formatting.long_text(action.detail),
         formatting.long_text(action.reason),
         formatting.plain(action.source),
