@@ -1,4 +1,4 @@
-"""Build the template context for a page, turning server errors into notices."""
+"""Build the template context for a page: its blocks, its tabs and notices of server errors."""
 
 from __future__ import annotations
 
@@ -9,13 +9,17 @@ from django.utils.translation import gettext as _
 
 from groupqueue import conf
 from groupqueue.admin import formatting
-from groupqueue.admin.components import Block, Notice
-from groupqueue.admin.navigation import page_tabs, queue_tabs
-from groupqueue.admin.pages import OVERVIEW, PAGES, SEARCH, Page
+from groupqueue.admin.components import Block, Notice, Tab
+from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES, SEARCH, Page
 from groupqueue.admin.request_state import PageContext
+from groupqueue.core.inspection.totals import read_totals
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, InvalidMessage, WrongShards
+from groupqueue.outbox.listing import OutboxUnavailable, count_rows
+from groupqueue.periodic import scheduled_handlers
 from groupqueue.transport import connections
+
+MAX_OUTBOX_ROWS_COUNTED = 10_000
 
 
 def get_live_context(page: str, context: PageContext) -> dict[str, Any]:
@@ -31,8 +35,8 @@ def get_live_context(page: str, context: PageContext) -> dict[str, Any]:
         "blocks": blocks,
         "is_available": is_available,
         "menu_label": label,
-        "tabs": queue_tabs(page, context),
-        "pages": page_tabs(page, context, is_available=is_available),
+        "tabs": _queue_tabs(page, context),
+        "pages": _page_tabs(page, context, is_available=is_available),
     }
 
 
@@ -56,6 +60,34 @@ def get_layout_context(page: str, context: PageContext) -> dict[str, Any]:
         # Refresh faster while the user is waiting for the result of an action.
         "refresh_seconds": 1 if context.params.get("follow") else current.refresh_seconds,
     }
+
+
+def _queue_tabs(page: str, context: PageContext) -> list[Tab]:
+    """Return a tab for each queue, and one for the overview if there are several."""
+    tabs = [
+        Tab(
+            name,
+            context.for_queue(name).url(DASHBOARD),
+            name == context.queue_name and page != OVERVIEW,
+        )
+        for name in conf.configured_queues()
+    ]
+    overview = Tab(str(PAGES[OVERVIEW].label), context.url(OVERVIEW), page == OVERVIEW)
+    return [overview, *tabs] if len(tabs) > 1 else tabs
+
+
+def _page_tabs(page: str, context: PageContext, *, is_available: bool) -> list[Tab]:
+    """Return a tab for each page of the queue. The overview has none, because it has no queue."""
+    if page == OVERVIEW:
+        return []
+    # Searches and detail pages can need all of a page's ten round trips.
+    has_counts = is_available and not (PAGES[page].required_param or context.queue.skipped)
+    counts = _read_counts(context) if has_counts else {}
+    return [
+        Tab(str(definition.label), context.url(name), name == page, counts.get(name, ""))
+        for name, definition in PAGES.items()
+        if not definition.required_param and name != OVERVIEW
+    ]
 
 
 def _get_blocks(page: Page, context: PageContext) -> tuple[Sequence[Block], bool]:
@@ -114,3 +146,31 @@ def _location(queue: str) -> str:
         return connections.location(queue)
     except GroupQueueError:
         return f"GROUPQUEUE[{queue!r}]['CONNECTION']"
+
+
+def _read_counts(context: PageContext) -> dict[str, str]:
+    """Return the count for each tab, or none at all if a shard is unavailable."""
+    queue = context.queue
+    try:
+        totals = queue.run(read_totals(queue.shards, queue.skipped))
+    except GroupQueueError:
+        return {}
+    if queue.skipped:
+        return {}
+    try:
+        rows = count_rows(queue.name, MAX_OUTBOX_ROWS_COUNTED)
+    except OutboxUnavailable:
+        rows = 0
+    return {
+        "errors": _format_count(totals.halted, is_exact=totals.is_halted_exact),
+        "groups": _format_count(totals.groups),
+        "dead": _format_count(totals.dead_letters),
+        "scheduled": _format_count(totals.scheduled),
+        "periodic": _format_count(len(scheduled_handlers(queue.name))),
+        "outbox": _format_count(rows, is_exact=rows < MAX_OUTBOX_ROWS_COUNTED),
+        "workers": _format_count(totals.workers),
+    }
+
+
+def _format_count(count: int, *, is_exact: bool = True) -> str:
+    return f"{formatting.format_number(count)}{'' if is_exact else '+'}" if count else ""

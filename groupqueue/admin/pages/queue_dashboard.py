@@ -10,14 +10,13 @@ from django.utils.translation import gettext_lazy, pgettext
 from groupqueue import conf
 from groupqueue.actions.problems import find_problems
 from groupqueue.admin import formatting
-from groupqueue.admin.backlog_tables import shards_table, tiers_table
+from groupqueue.admin.backlog_tables import shards_table, tiers_table, topics_table
 from groupqueue.admin.components import Block, Button, Columns, DefinitionList
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import trend_graph
 from groupqueue.admin.group_tables import reason_field
 from groupqueue.admin.problem_list import problem_list
 from groupqueue.admin.request_state import PageContext
-from groupqueue.admin.topics_table import topics_table
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.snapshot_merging import sum_tiers
 from groupqueue.core.inspection.trends import Trend
