@@ -1,8 +1,8 @@
 """Measure the response time of each admin page on a large queue.
 
 The queue has 100,000 groups with 1,000,000 messages, 10,000 halted groups, 1,000 dead letters,
-100,000 history entries and 200 workers. Exits with status 1 if a page takes more than 300 ms, or
-more than 10 round trips per shard of a queue.
+100,000 history entries and 200 busy workers. Exits with status 1 if a page takes more than 300 ms,
+or more than 10 round trips per shard of a queue.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from benchmarks.server import add_server_options, temporary_server
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id
+from groupqueue.core.inspection.running_calls import RunningCall, StackFrame, encode_report
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.message_history import RawEntry, encode_entry, encode_page
 from groupqueue.core.shard_layout import Layout
@@ -36,6 +37,7 @@ from groupqueue.transport.redis import RedisTransport, raw_envelope
 
 GROUPS, DEPTH, HALTED, DEAD, WORKERS = 100_000, 10, 10_000, 1_000, 200
 MAX_SECONDS, MAX_ROUND_TRIPS = 0.3, 10
+CALLS = 50  # Running in each worker.
 REPEATS = 5
 
 
@@ -105,11 +107,21 @@ def _fill_shard(
                 0,
                 visibility=300,
             )
+    stack = tuple(StackFrame(f"/srv/shop/module_{line}.py", line, "run") for line in range(20))
+    call = RunningCall(
+        topic="orders.paid",
+        name="orders.paid",
+        groups=(groups[0],),
+        group_count=1,
+        seconds=90,
+        stack=stack,
+    )
+    call_report = (CALLS, encode_report([call] * CALLS))
     for number in range(workers):
         running = encode_running([("orders.paid", groups[number % len(groups)], 1.5)])
         fields: dict[str, str | int] = {"host": f"web-{number}", "running": running}
         heartbeat = calls.worker.heartbeat(
-            transport.prefix, f"w-{number}", fields, kept_ms=3_600_000
+            transport.prefix, f"w-{number}", fields, kept_ms=3_600_000, report=call_report
         )
         transport.perform(heartbeat)
         work = [(f"topic-{topic}", TopicStats({"handled": 9, 40: 9})) for topic in range(20)]
