@@ -13,7 +13,7 @@ from django.utils.translation import gettext as _
 
 from groupqueue.actions import bulk, edit_payload, groups, outbox, queues, scheduled_messages
 from groupqueue.actions.base import ActionContext, ActionResult
-from groupqueue.admin.filter_forms import parse_dead_letter_filter, parse_halt_filter
+from groupqueue.admin.filter_params import parse_dead_letter_filter, parse_halt_filter
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.operations.bulk_jobs import JobKind
 from groupqueue.core.operations.halted_group_search import HaltFilter

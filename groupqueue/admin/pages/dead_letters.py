@@ -27,7 +27,7 @@ from groupqueue.admin.components import (
     numeric,
 )
 from groupqueue.admin.error_redaction import should_redact
-from groupqueue.admin.filter_forms import get_filter_params, parse_dead_letter_filter
+from groupqueue.admin.filter_params import get_filter_params, parse_dead_letter_filter
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.admin.pagination import get_start, paginate

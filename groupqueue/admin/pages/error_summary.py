@@ -23,7 +23,7 @@ from groupqueue.admin.components import (
     numeric,
 )
 from groupqueue.admin.error_redaction import should_redact
-from groupqueue.admin.filter_forms import encode_halt_filter
+from groupqueue.admin.filter_params import encode_halt_filter
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import HELD, LARGEST, groups_table, rate_field, reason_field
 from groupqueue.admin.pagination import get_start, paginate

@@ -29,7 +29,7 @@ from groupqueue.admin.components import (
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import group_buttons, reason_field, state_cell
 from groupqueue.admin.pages.audit_log import actions_table
-from groupqueue.admin.pages.inactive_message_tables import incomplete_notice, related_tables
+from groupqueue.admin.pages.related_messages import incomplete_notice, related_tables
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core import calls, json_output

@@ -13,8 +13,8 @@ from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import state_cell
-from groupqueue.admin.pages.inactive_message_tables import incomplete_notice, related_tables
 from groupqueue.admin.pages.payload_search import search_links
+from groupqueue.admin.pages.related_messages import incomplete_notice, related_tables
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.search import MessageLocation, SearchResult

@@ -1,4 +1,4 @@
-"""Convert between form data and the filters for dead letters and halted groups."""
+"""Convert between request parameters and the filters for dead letters and halted groups."""
 
 from __future__ import annotations
 

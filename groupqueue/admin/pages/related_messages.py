@@ -1,4 +1,4 @@
-"""Tables of outbox, scheduled, dead-lettered and finished messages."""
+"""Tables of the outbox, scheduled, dead and finished messages of a group or search."""
 
 from __future__ import annotations
 
