@@ -35,6 +35,7 @@ UNSAFE_FUNCTIONS = {"__import__", "compile", "eval", "exec"}
 # only resolved within the project's own modules.
 ALLOWED_DYNAMIC_IMPORTS = {
     "checks.py": "import_string",
+    "common/compat.py": "import_module",
     "common/lazy_exports.py": "import_module",
     "core/payload_types.py": "import_module",
     "core/periodic_schedules.py": "import_module",
