@@ -537,6 +537,7 @@ def test_package_import_does_not_load_django_or_redis() -> None:
     assert result.stdout == "[]\n"
 
 
+@pytest.mark.long
 def test_redis_is_imported_lazily() -> None:
     program = (
         "import sys, django; from django.conf import settings; "

@@ -324,6 +324,7 @@ def test_unavailable_redis_shows_error(manager: Client, configure: Configure) ->
     assert not LogEntry.objects.exists()
 
 
+@pytest.mark.long
 def test_action_times_out_on_unresponsive_server(
     manager: Client, configure: Configure, own_server: Server
 ) -> None:

@@ -24,6 +24,7 @@ ROOT = "/operations/groupqueue/groupqueue/"
 pytestmark = [pytest.mark.django_db, pytest.mark.urls(__name__)]
 
 
+@pytest.mark.long
 def test_links_and_forms_stay_on_the_site(admin_client: Client, shard: RedisTransport) -> None:
     shard.publish("order-17", b"")
     urls = ["/operations/", ROOT, *(f"{ROOT}{page}/" for page in PAGES)]

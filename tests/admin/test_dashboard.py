@@ -449,6 +449,7 @@ def test_page_of_concurrent_group_shows_the_halted_message(
     assert [letter.message.id for letter in get_queue().dead_letters().letters] == [ids[1]]
 
 
+@pytest.mark.long
 def test_overview_lists_all_queues(viewer: Client, two_queues: None, page_url: str) -> None:
     connections.get_transport("default").publish("order-17", b"")
 

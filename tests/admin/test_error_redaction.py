@@ -39,6 +39,7 @@ def get_group_page(client, **params) -> str:
     return client.get(admin_url("group"), {"group": "order", **params}).content.decode()
 
 
+@pytest.mark.long
 def test_no_page_shows_error_text_when_errors_are_hidden(show_errors, admin_client):
     head_id = get_queue().explain("order").group.head_id
     values = {"entry": get_queue().dead_letters().letters[0].entry}
@@ -58,6 +59,7 @@ def test_no_page_shows_error_text_when_errors_are_hidden(show_errors, admin_clie
     assert find_revealing_pages() == set()
 
 
+@pytest.mark.long
 def test_every_page_renders_without_time_zone_support(show_errors, admin_client, settings):
     settings.USE_TZ = False
     values = {"entry": get_queue().dead_letters().letters[0].entry}

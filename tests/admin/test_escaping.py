@@ -124,6 +124,7 @@ def test_page_and_fragment_are_escaped(
             assert formatting.printable(MARKUP + INVISIBLE) in rows[0]["Group"].title
 
 
+@pytest.mark.long
 def test_action_messages_and_log_entries_are_escaped(
     manager: Client, shard: RedisTransport, default_client: redis.Redis
 ) -> None:

@@ -80,6 +80,7 @@ class BlackHole:
         return bool(select.select([], [self._waiting[-1]], [], 0.2)[1])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("connects", [True, False])
 @pytest.mark.failure_mode(row=37)
 def test_redis_timeouts_for_one_page_add_up_to_less_than_two_seconds(

@@ -22,6 +22,7 @@ def sharded(default_client: redis.Redis, settings: Any) -> ShardedQueue:
     return ShardedQueue(default_client, settings)
 
 
+@pytest.mark.long
 def test_round_trips_and_connections_are_bounded(
     sharded: ShardedQueue, manager: Client, calls_made: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

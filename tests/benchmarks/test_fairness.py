@@ -54,6 +54,7 @@ def test_groups_of_equal_priority_wait_at_most_one_round(run_scenario: Simulate)
         assert max(wait.rounds for wait in run_scenario(scenario)) == 1
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=15)
 def test_new_groups_do_not_starve_backlogged_group(run_scenario: Simulate):
     waits = [wait for wait in run_scenario(fresh("fair")) if wait.kind == "backlogged"]
@@ -62,6 +63,7 @@ def test_new_groups_do_not_starve_backlogged_group(run_scenario: Simulate):
     assert max(wait.rounds for wait in waits) <= 2
 
 
+@pytest.mark.long
 def test_backlogged_group_starves_if_new_groups_are_always_served_first(run_scenario: Simulate):
     *served, last = [wait for wait in run_scenario(fresh("front")) if wait.kind == "backlogged"]
 

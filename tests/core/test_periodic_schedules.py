@@ -37,6 +37,7 @@ def poll_ticks(schedule: Schedule, since: str, until: str) -> list[str]:
     return [f"{tick.astimezone(schedule.times.zone):%d %H:%M %z}" for tick in ticks[1:]]
 
 
+@pytest.mark.long
 def test_tick_in_dst_gap_fires_after_gap() -> None:
     schedule = make_schedule(cron="30 2 * * *", timezone="Europe/Berlin")
 
@@ -45,6 +46,7 @@ def test_tick_in_dst_gap_fires_after_gap() -> None:
     assert ticks == ["27 02:30 +0100", "28 03:00 +0200", "29 02:30 +0200"]
 
 
+@pytest.mark.long
 def test_tick_in_repeated_hour_fires_once() -> None:
     schedule = make_schedule(cron="30 2 * * *", timezone="Europe/Berlin")
 

@@ -124,6 +124,7 @@ def test_idempotency_recipe_survives_snapshot_restore(project: Project, snapshot
         snapshot_server.start()
 
 
+@pytest.mark.long
 def test_transport_examples_run_without_django(default_client: redis.Redis, default_server: Server):
     for example in blocks(TRANSPORTS.read_text(), "python")[:2]:
         code = re.sub(

@@ -274,6 +274,7 @@ def observed(redis_client: redis.Redis) -> tuple[Transitions, Transitions]:
     return group_transitions, head_transitions
 
 
+@pytest.mark.long
 def test_documented_transitions_match_scripts(observed: tuple[Transitions, Transitions]):
     group_transitions, head_transitions = observed
 

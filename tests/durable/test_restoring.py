@@ -566,6 +566,7 @@ def test_group_that_a_sender_is_waiting_for_is_replayed_once(snapshots, monkeypa
     assert (payloads(), len(pages)) == (list(range(31)), 10)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_pages")
 def test_busy_queues_take_turns_before_their_markers_expire(
     settings, snapshots, monkeypatch

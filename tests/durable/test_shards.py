@@ -99,6 +99,7 @@ def test_partly_migrated_group_is_neither_extended_nor_replayed(configure, monke
     assert not get_queue().check_integrity().faults
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost_shard", [b":0}", b":1}"])
 @pytest.mark.parametrize("lost_batch", [1, 2])
 def test_loss_during_resharding_keeps_the_order(

@@ -185,6 +185,7 @@ def fuzz_subcommand(subcommand: str) -> set[int]:
     return codes
 
 
+@pytest.mark.long
 def test_subcommands_exit_with_documented_codes(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:

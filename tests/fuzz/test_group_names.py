@@ -66,6 +66,7 @@ def with_edge_cases(test: Any) -> Any:
     return test
 
 
+@pytest.mark.long
 def test_group_lifecycle_works_with_any_valid_name(
     queue_url: str, redis_client: redis.Redis, superuser_client: Client
 ) -> None:

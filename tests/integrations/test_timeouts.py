@@ -95,6 +95,7 @@ assert ["exception" in event for event in sentry.events] == [True], sentry.event
 """
 
 
+@pytest.mark.long
 def test_log_event_is_dropped_in_a_process_that_has_not_run_a_handler() -> None:
     subprocess.run([sys.executable, "-c", SUPERVISOR], cwd=ROOT, check=True)
 

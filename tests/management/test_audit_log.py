@@ -51,6 +51,7 @@ def test_only_commands_that_make_changes_are_logged(helper: QueueHelper) -> None
     assert "no supplies" not in result.stdout
 
 
+@pytest.mark.long
 def test_log_is_filtered_by_group_and_trimmed(helper: QueueHelper) -> None:
     unusual = Action(
         action="pause", target="Ä\n\x1b", user="eve", reason="two\nlines", source="admin"

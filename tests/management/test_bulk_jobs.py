@@ -139,6 +139,7 @@ def test_job_finishes_even_if_its_worker_stops_after_every_step(helper: QueueHel
     assert run(2) == ("done", 2, 2)
 
 
+@pytest.mark.long
 def test_job_is_taken_over_after_worker_dies(helper: QueueHelper) -> None:
     helper.dead_letter("large", *range(250))
     helper.dead_letter("small", *range(3))

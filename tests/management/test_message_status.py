@@ -49,6 +49,7 @@ def test_status_reflects_message_lifecycle(helper: QueueHelper) -> None:
     ]
 
 
+@pytest.mark.long
 def test_follow_many_reports_the_status_of_each_message(
     helper: QueueHelper,
 ) -> None:

@@ -91,6 +91,7 @@ def test_redacted_values_do_not_match(settings: Any, caplog: pytest.LogCaptureFi
     assert run_cli("find", "ada", "--payloads").code == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "groups"), [({"SHARDS": 2}, 1200), ({}, 30), ({"CONNECTION": fake_redis}, 30)]
 )

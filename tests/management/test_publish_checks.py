@@ -108,6 +108,7 @@ def test_spreadsheet_file_is_detected(helper, tmp_path):
     assert "CSV UTF-8" in publish(tmp_path / "orders.xlsx").error
 
 
+@pytest.mark.long
 def test_oversized_record_is_rejected_without_being_loaded(helper, tmp_path, settings):
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"MAX_PAYLOAD_BYTES": 999}}
     size = 20 * 2**20
@@ -132,6 +133,7 @@ def test_oversized_record_is_rejected_without_being_loaded(helper, tmp_path, set
         assert peak < size
 
 
+@pytest.mark.long
 def test_memory_does_not_grow_with_groups_or_invalid_lines(helper, tmp_path, monkeypatch):
     monkeypatch.setattr(command, "MAX_GROUPS_COUNTED", 10)
     monkeypatch.setattr(deduplication, "KEYS_PER_CALL", 10)

@@ -200,6 +200,7 @@ def test_find_locates_a_message_in_any_state(helper: QueueHelper) -> None:
             }
 
 
+@pytest.mark.long
 def test_find_takes_at_most_eight_round_trips(helper: QueueHelper) -> None:
     ids = helper.publish("group", 1)
     helper.client.hset(f"{helper.queue.prefix}:prio", mapping={f"{n}": "0" for n in range(200_000)})

@@ -136,6 +136,7 @@ def test_each_command_outcome_has_the_expected_exit_code(
     assert "Traceback" not in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_unavailable_redis_causes_exit_code_3(
     settings: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -67,6 +67,7 @@ def test_watch_exit_code_is_3_if_last_poll_failed(settings) -> None:
     assert run_cli("watch", "--count", 1).code == 3
 
 
+@pytest.mark.long
 def test_ctrl_c_exits_cleanly(default_server: Server, helper: QueueHelper) -> None:
     process = subprocess.Popen(
         [sys.executable, "-m", "django", "group_queues", "watch", "--every", "60", "--json"],

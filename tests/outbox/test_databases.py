@@ -81,6 +81,7 @@ def _short_lock_timeout() -> Iterator[None]:
         connections.close_all()
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("database")
 def test_messages_are_queued_in_commit_order_without_blocking_other_transactions(
     caplog: pytest.LogCaptureFixture,

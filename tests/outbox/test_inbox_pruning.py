@@ -60,6 +60,7 @@ def fill(count: int) -> list[str]:
     return list(publish_many([Outgoing("t", number, group="group") for number in range(count)]))
 
 
+@pytest.mark.long
 def test_records_are_kept_while_messages_are_in_redis(configure: Configure) -> None:
     kept = {record(publish("t", 0, group="wide", width=2), "wide")}
     assert get_transport().claim("worker", 300).lane

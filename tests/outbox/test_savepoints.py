@@ -153,6 +153,7 @@ def test_rolled_back_messages_are_dropped_with_and_without_the_outbox(settings: 
     assert [message.payload for message in get_queue("b").peek("group").messages] == [1, 2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("durable", [False, True])
 def test_each_outage_logs_one_warning(
     configure: Configure, own_server: Server, caplog: pytest.LogCaptureFixture, *, durable: bool

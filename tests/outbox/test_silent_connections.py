@@ -85,6 +85,7 @@ def in_thread(function: Callable[[], Any]) -> Any:
         return pool.submit(run).result()
 
 
+@pytest.mark.long
 @on_servers
 @pytest.mark.failure_mode(row=42)
 def test_relay_reports_silent_connection_and_recovers(
@@ -110,6 +111,7 @@ def test_commit_returns_if_connection_goes_silent_before_sending(proxy: Proxy) -
     assert (payloads(), worker().poll(), payloads()) == ([], 1, [1])
 
 
+@pytest.mark.long
 @on_servers
 def test_other_queries_time_out(proxy: Proxy) -> None:
     def publish_two() -> None:
@@ -130,6 +132,7 @@ def test_other_queries_time_out(proxy: Proxy) -> None:
         publish_two()
 
 
+@pytest.mark.long
 @on_servers
 @pytest.mark.parametrize("query", ["read", "write"])
 def test_silent_inbox_query_is_a_transient_error(proxy: Proxy, query: str) -> None:

@@ -60,6 +60,7 @@ def new_relay() -> TableRelay:
     return TableRelay("default", "default", "worker", get_transport())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [1, 3])
 @pytest.mark.failure_mode(row=47)
 def test_whole_backlog_is_delivered_and_kept_but_not_sent_again(
@@ -82,6 +83,7 @@ def test_whole_backlog_is_delivered_and_kept_but_not_sent_again(
     assert caplog.text.count("CONFIRM requirement") == 1
 
 
+@pytest.mark.long
 def test_missing_replicas_are_logged_right_after_an_outage(
     default_server: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -174,6 +176,7 @@ def test_loss_between_two_pages_does_not_reorder_a_group(
     assert payloads() == list(range(8))
 
 
+@pytest.mark.long
 def test_full_group_continues_in_order(configure: Configure) -> None:
     configure(CONFIRM=1, MAX_GROUP_DEPTH=4)
     write_rows(range(8))
@@ -186,6 +189,7 @@ def test_full_group_continues_in_order(configure: Configure) -> None:
     assert payloads() == [1, 2, 3, 4]
 
 
+@pytest.mark.long
 def test_request_leaves_a_group_with_kept_rows_to_the_relay(sent_ids: list[str]) -> None:
     write_rows(range(8))
     worker = new_relay()
@@ -200,6 +204,7 @@ def test_request_leaves_a_group_with_kept_rows_to_the_relay(sent_ids: list[str])
     assert (payloads(), payloads("other")) == (list(range(9)), [0])
 
 
+@pytest.mark.long
 def test_rows_are_deleted_once_a_replica_has_them(
     configure: Configure, own_server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

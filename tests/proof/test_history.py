@@ -176,6 +176,7 @@ def run(redis_client: redis.Redis, queue_prefix: str, tmp_path: Path) -> Iterato
         run.transport.close()
 
 
+@pytest.mark.long
 def test_concurrent_clients_cause_no_violations(run: Run):
     actors = (run.publish, run.publish, run.work, run.work, run.work, run.operate)
     with ThreadPoolExecutor(len(actors)) as threads:

@@ -35,6 +35,7 @@ def unrelated_ca(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
     return Certificates(tmp_path_factory.mktemp("certificates") / "strangers")
 
 
+@pytest.mark.long
 def test_publishing_handling_and_inspection_work_over_tls(
     harness: WorkerHarness, tls: Endpoint
 ) -> None:
@@ -79,6 +80,7 @@ async def test_transports_accept_tls_clients(tls: Endpoint, queue_prefix: str) -
 # Certificate verification ---------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_untrusted_certificate_is_rejected(
     harness: WorkerHarness,
     tls: Endpoint,
@@ -138,6 +140,7 @@ async def test_async_api_rejects_untrusted_certificate(
     await get_async_transport(QUEUE).close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", endpoint_kinds())
 async def test_hostname_mismatch_is_rejected(
     harness: WorkerHarness, tmp_path: Path, kind: str
@@ -153,6 +156,7 @@ async def test_hostname_mismatch_is_rejected(
         await get_async_transport(QUEUE).close()
 
 
+@pytest.mark.long
 def test_connection_error_omits_password(harness: WorkerHarness, tls: Endpoint) -> None:
     for url, expected in [
         # Without TLS.

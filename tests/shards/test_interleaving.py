@@ -165,6 +165,7 @@ def _duplicate(original: Envelope) -> Envelope:
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_messages_are_handled_once_in_order_during_resharding(
     seed: int, configure: Configure, default_client: redis.Redis

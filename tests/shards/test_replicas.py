@@ -65,6 +65,7 @@ def disconnect(primary: Server, replica: Server) -> None:
     send_command(primary, "CLIENT", "KILL", "TYPE", "replica")
 
 
+@pytest.mark.long
 def test_resharding_can_resume_after_replica_timeout(
     configure: Configure, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -144,6 +145,7 @@ def test_replicas_are_discovered_without_info_command(
     assert ReplicaWaiter(get_transport(), 0, print).has_replicas(SOURCE)
 
 
+@pytest.mark.long
 def test_resharding_continues_despite_a_silent_sentinel(
     configure: Configure, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -376,6 +376,7 @@ def test_directory_with_unrelated_files_is_rejected(directory):
     assert stat.S_IMODE(directory.stat().st_mode) == 0o755
 
 
+@pytest.mark.long
 async def test_publish_reports_startup_failure(directory, settings, monkeypatch):
     settings.GROUPQUEUE = {"default": {"CONNECTION": f"embedded://{directory}"}}
     directory.mkdir(mode=0o755)

@@ -82,6 +82,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=19)
 def test_fork_is_safe_while_threads_are_publishing(server: Server, redis_client: redis.Redis):
     children = 10

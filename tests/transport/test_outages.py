@@ -227,6 +227,7 @@ async def test_auth_and_acl_errors_raise_server_refused(
             await transport.publish("group", b"1")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", available_kinds())
 async def test_documented_acl_allows_all_operations_on_cluster_node(
     kind: Kind, tmp_path_factory: pytest.TempPathFactory

@@ -37,6 +37,7 @@ async def test_source_of_uncached_script_is_sent_only_once(proxied_shard: Shard,
     assert proxy.commands == ["EVALSHA", "EVAL", "EVALSHA"]
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=22)
 async def test_operations_survive_script_flush(real_shard: Shard):
     with collect_failures() as row:

@@ -110,6 +110,7 @@ def application(environ, start_response):
 """
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("redis_client")
 def test_forked_process_gets_its_own_ids_connections_and_locks(server: Server):
     result = subprocess.run(

@@ -12,6 +12,7 @@ from support.servers import Server, wait_until
 from tests.worker.harness import WorkerHarness
 
 
+@pytest.mark.long
 def test_leases_are_renewed_past_visibility_timeout(harness: WorkerHarness) -> None:
     harness.configure(VISIBILITY_TIMEOUT=4)
     for topic in ("gate", "gate.async"):
@@ -115,6 +116,7 @@ def test_handler_sees_lease_lost_during_outage(
     worker.wait_for_logged("Lease lost")
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=5)
 def test_lease_is_lost_at_its_deadline_while_the_renewer_waits_on_a_silent_connection(
     valkey_harness: WorkerHarness, valkey: Server
@@ -168,6 +170,7 @@ RedisTransport.renew = failing_renew
 """
 
 
+@pytest.mark.long
 def test_operator_release_sends_lease_lost_signal_once(
     harness: WorkerHarness,
 ) -> None:
@@ -193,6 +196,7 @@ def test_operator_release_sends_lease_lost_signal_once(
     assert [trace.details["arguments"] for trace in lost] == [["delivery"]] * 2
 
 
+@pytest.mark.long
 def test_handler_is_not_called_if_the_lease_expires_before_the_fetch_reply_arrives(
     harness: WorkerHarness,
 ) -> None:
@@ -236,6 +240,7 @@ RedisTransport.begin = begin_late
 # Settlement during outages ----------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=9)
 def test_ack_is_retried_until_server_returns(
     own_harness: WorkerHarness, own_server: Server
@@ -284,6 +289,7 @@ def test_worker_logs_an_unknown_outcome_if_a_settlement_reply_is_lost(
     assert harness.snapshot().counters["acked"] == 2
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=9)
 def test_message_is_redelivered_if_lease_expires_before_settlement(
     own_harness: WorkerHarness, own_server: Server

@@ -125,6 +125,7 @@ def simulate(
     return run
 
 
+@pytest.mark.long
 @pytest.mark.timeout(0)
 def test_invariants_hold_and_every_transition_occurs(
     simulate: Callable[[int], None], transitions: set[tuple[State, State]]

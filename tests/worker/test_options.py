@@ -81,6 +81,7 @@ def test_crashed_process_is_not_restarted_once_max_messages_is_reached(
     worker.wait_for_logged("not restarting")
 
 
+@pytest.mark.long
 def test_worker_waits_for_running_handlers_when_max_seconds_is_reached(
     harness: WorkerHarness,
 ) -> None:

@@ -345,6 +345,7 @@ def start_on_two_servers(harness: WorkerHarness, valkey: Server) -> Worker:
     return worker
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=10)
 def test_fetch_that_reaches_server_after_timing_out_claims_nothing(
     valkey_harness: WorkerHarness, valkey: Server

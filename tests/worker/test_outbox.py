@@ -35,6 +35,7 @@ def shared_outbox(harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch) -> No
     harness.config.databases = {"default": shared}
 
 
+@pytest.mark.long
 def test_burst_worker_drains_outbox_before_exiting(harness: WorkerHarness) -> None:
     for number in range(4):
         publish("kept", {"n": number}, group="g", queue=harness.queue)

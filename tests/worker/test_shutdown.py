@@ -139,6 +139,7 @@ if (pid_1_launcher := get_pid_1_launcher()) is not None:
 # Signals to a single process --------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_sigterm_to_child_restarts_only_that_process(
     harness: WorkerHarness,
 ) -> None:

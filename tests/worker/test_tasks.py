@@ -13,6 +13,7 @@ if not hasattr(settings, "TASKS"):
     pytest.skip("there is no Tasks framework", allow_module_level=True)
 
 
+@pytest.mark.long
 def test_task_that_keeps_crashing_fails_when_max_crashes_is_reached(
     harness: WorkerHarness,
 ) -> None:

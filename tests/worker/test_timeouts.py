@@ -427,6 +427,7 @@ def test_batch_timeout_is_not_blamed_on_the_message_after_the_acknowledged_ones(
     assert not get_dead_letters(shared, group)
 
 
+@pytest.mark.long
 def test_process_stays_responsive_while_a_timeout_is_being_logged(scenario: Scenario) -> None:
     scenario.record_telemetry()
     scenario.harness.open_gate("slow-log")

@@ -71,6 +71,7 @@ OPENTELEMETRY = """
 """
 
 
+@pytest.mark.long
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("setup", [SENTRY, OPENTELEMETRY], ids=["sentry", "opentelemetry"])
 def test_only_handlers_and_receivers_create_spans(

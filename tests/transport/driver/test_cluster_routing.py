@@ -159,6 +159,7 @@ async def test_all_shards_are_reachable_when_seed_node_is_down(
     assert len({await call_async(transport.client_of, prefix) for prefix in prefixes}) == 2
 
 
+@pytest.mark.long
 async def test_fail_fast_calls_do_not_wait_for_slot_migration(
     cluster: Cluster,
     open_transport: TransportFactory,

@@ -61,6 +61,7 @@ print(json.dumps({"interrupted": interrupted, "wrong": wrong}))
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hiredis", ["with hiredis", "without hiredis"])
 @pytest.mark.failure_mode(row=20)
 def test_interrupted_call_leaves_no_stale_reply(

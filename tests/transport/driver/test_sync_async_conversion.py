@@ -83,6 +83,7 @@ def test_all_client_classes_work_sync_and_async(default_server: Server, settings
             assert location("default") == f"redis://localhost:{default_server.port}/3"
 
 
+@pytest.mark.long
 def test_tls_and_credentials_are_preserved(tmp_path: Path, settings: Any):
     certificates = Certificates(tmp_path / "certificates")
     with endpoint(TUNNEL, tmp_path / "server", certificates) as tls:

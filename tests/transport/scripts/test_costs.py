@@ -169,6 +169,7 @@ async def test_cost_is_independent_of_group_depth(
     assert recorder.unbounded == []
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=30)
 async def test_cost_is_independent_of_group_count(
     recorder: CommandRecorder,

@@ -342,6 +342,7 @@ async def test_multiple_groups_can_be_redriven_together(shard: Shard):
     check(shard)
 
 
+@pytest.mark.long
 async def test_large_redrive_preserves_order_with_active_worker(sync_shard: Shard):
     shard = sync_shard
 

@@ -105,6 +105,7 @@ async def drain(shard: Shard) -> str:
     return "".join(sorted(handled)) if is_concurrent else handled
 
 
+@pytest.mark.long
 @parametrize_corruptions
 @pytest.mark.failure_mode(row=32)
 async def test_corruption_is_detected_and_repaired(
@@ -180,6 +181,7 @@ async def test_all_group_states_pass_audit(sync_shard: Shard):
                 assert await audit(shard) == IntegrityReport((), 0, 1, is_complete=True)
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=3)
 async def test_audit_finds_no_faults_after_any_operation(sync_shard: Shard):
     shard = sync_shard
@@ -404,6 +406,7 @@ async def test_audit_stops_if_a_queue_key_has_the_wrong_type(sync_shard: Shard):
 # Concurrency and limits -------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_busy_queue_passes_audit(sync_shard: Shard):
     """The audit finds no faults when messages are published and handled between its steps."""
     shard = sync_shard
@@ -492,6 +495,7 @@ def _low_count_limit() -> Iterator[None]:
         yield
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_low_count_limit")
 async def test_backlog_counter_is_not_repaired_from_an_approximate_count(sync_shard: Shard):
     shard = sync_shard

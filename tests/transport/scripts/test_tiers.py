@@ -96,6 +96,7 @@ async def test_fetch_claims_groups_in_the_requested_priority_order(shard: Shard)
             assert " ".join(lease.group for lease in result.leases) == claimed
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=15)
 async def test_tiers_get_expected_shares(shard: Shard):
     strict = await measure_shares(shard, Preference(preferred=FETCH_SIZE))

@@ -649,6 +649,7 @@ def test_all_scripts_are_covered():
     assert {case.script for case in CASES.values()} | resharding | durable == set(scripts.names())
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=23)
 async def test_wrong_key_type_error_names_the_key_and_nothing_is_written(sync_shard: Shard):
     shard = sync_shard
@@ -702,6 +703,7 @@ def corrupt_counters(shard: Shard, junk: str) -> None:
             shard.redis.hset(shard.named(name), mapping=dict.fromkeys(groups, junk))
 
 
+@pytest.mark.long
 async def test_non_numeric_counters_are_tolerated(sync_shard: Shard):
     shard = sync_shard
     perform = shard.transport.perform

@@ -144,6 +144,7 @@ def test_prefetch_reduces_round_trips(
     assert valkey_harness.client.info("commandstats")["cmdstat_evalsha"]["calls"] < 300
 
 
+@pytest.mark.long
 def test_prefetched_leases_that_wait_too_long_move_to_another_worker(
     harness: WorkerHarness,
 ) -> None:

@@ -28,6 +28,7 @@ def test_group_rate_limit_is_enforced(harness: WorkerHarness) -> None:
         assert score == pytest.approx((ended[0].token + HOUR_US) / 1000, abs=1)
 
 
+@pytest.mark.long
 def test_running_handler_finishes_after_queue_is_stopped(harness: WorkerHarness) -> None:
     queue = get_queue(harness.queue)
     harness.publish("gate")

@@ -86,6 +86,7 @@ def test_burst_worker_drains_all_shards_and_deregisters(
     assert ", 4 shards," in worker.printed
 
 
+@pytest.mark.long
 def test_backlog_does_not_starve_other_shards_or_queues(harness: WorkerHarness) -> None:
     harness.config.constants |= NO_POLLING
     harness.configure(SHARDS=16)

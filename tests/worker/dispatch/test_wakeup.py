@@ -139,6 +139,7 @@ def test_idle_worker_is_woken_while_another_worker_is_busy(harness: WorkerHarnes
     harness.wait_for_ended(6, topic="note")
 
 
+@pytest.mark.long
 def test_min_priority_worker_does_not_consume_wakeups(
     valkey_harness: WorkerHarness,
 ) -> None:

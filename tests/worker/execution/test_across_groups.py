@@ -151,6 +151,7 @@ def test_groups_are_not_claimed_ahead_if_the_last_fetch_may_fill_the_batch(depth
     assert 73 < leased[0] <= 73 + cross_group_batching.MAX_WAITING_CALLS
 
 
+@pytest.mark.long
 def test_claiming_ahead_leases_a_limited_number_of_other_groups():
     leased = []
     declare(lambda _: leased or leased.append(count_leases()), batch=1000)

@@ -398,6 +398,7 @@ def test_process_is_restarted_and_batch_is_split_if_the_batch_times_out(
 # Lost leases -----------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_losing_a_lease_stops_the_batch_and_sends_lease_lost_for_each_started_message(
     batching: WorkerHarness,
 ) -> None:
@@ -455,6 +456,7 @@ def test_timeout_of_cross_group_batch_is_reported_once(batching: WorkerHarness) 
     assert len(batching.traces.all("message_failed")) == 1
 
 
+@pytest.mark.long
 def test_no_group_is_acked_if_batch_handler_returns_early_after_losing_one_lease(
     batching: WorkerHarness,
 ) -> None:

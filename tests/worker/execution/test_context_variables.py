@@ -149,6 +149,7 @@ def test_each_delivery_starts_with_the_context_variables_set_at_worker_startup(
     assert len(clients) == len({trace.thread for trace in observed})
 
 
+@pytest.mark.long
 def test_all_threads_that_run_project_code_have_the_state_of_the_main_thread(
     harness: WorkerHarness,
 ) -> None:

@@ -36,6 +36,7 @@ def test_invalid_conn_max_age_is_rejected(value: str) -> None:
         call_command("run_group_workers", conn_max_age=value)
 
 
+@pytest.mark.long
 @requires_postgresql
 @pytest.mark.parametrize(
     ("options", "suffix", "sessions", "warnings"),

@@ -92,6 +92,7 @@ def test_mysql_error_1290_is_a_read_only_error_only_if_its_message_says_so() -> 
     assert not classify(KeyError(1792))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL, POOL, MARIADB])
 def test_handler_fails_if_it_leaves_uncommitted_work_when_autocommit_is_off(
     kind, database, options, harness: WorkerHarness
@@ -144,6 +145,7 @@ def test_handler_fails_if_it_leaves_uncommitted_work_when_autocommit_is_off(
     assert database.count_notes() == 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL, MARIADB])
 def test_middleware_can_commit_when_autocommit_is_off(
     kind, database, options, harness: WorkerHarness

@@ -295,6 +295,7 @@ def test_codec_error_does_not_crash_worker(
     assert worker.wait() == 0
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=36)
 def test_message_with_unknown_topic_waits_for_a_worker_that_can_handle_it(
     harness: WorkerHarness,

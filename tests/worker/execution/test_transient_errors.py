@@ -88,6 +88,7 @@ def test_transient_errors_do_not_use_up_attempts(settings: Settings) -> None:
     assert (reason, attempts) == ("max_attempts", 15)
 
 
+@pytest.mark.long
 def test_configured_retry_limits_also_apply_to_transient_errors(settings: Settings) -> None:
     for keys, options, expected, seconds in (
         ({"MAX_ATTEMPTS": 5}, {}, "max_attempts", 15),

@@ -20,6 +20,7 @@ FAST_HEARTBEATS = {
 }
 
 
+@pytest.mark.long
 def test_each_process_registers_itself(harness: WorkerHarness) -> None:
     started_before = int(time.time())
     harness.add_queue(f"{harness.queue}.second")

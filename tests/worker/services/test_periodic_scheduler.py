@@ -22,6 +22,7 @@ def tick(delivery):
 """
 
 
+@pytest.mark.long
 def test_two_workers_handle_each_tick_once_in_order(harness: WorkerHarness) -> None:
     harness.add_app("ticking", HANDLERS.format(every="1s", queue=harness.queue))
     harness.start_worker("--processes", 2)

@@ -17,6 +17,7 @@ from tests.worker.traces import Trace, by_group
 # Killed processes -------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=1)
 def test_groups_are_reclaimed_after_lease_expiry(
     harness: WorkerHarness,
@@ -198,6 +199,7 @@ def test_forked_child_exits_after_handler(harness: WorkerHarness) -> None:
     assert harness.snapshot().counters["acked"] == 12
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=7)
 def test_handler_timeout_counts_as_a_crash_and_restarts_the_process(
     harness: WorkerHarness,
@@ -246,6 +248,7 @@ def suspend_and_take_over(harness: WorkerHarness, running: Iterable[Trace]) -> i
     return pid
 
 
+@pytest.mark.long
 @pytest.mark.failure_mode(row=2)
 def test_result_from_stale_lease_does_not_affect_new_lease_holder(
     harness: WorkerHarness,

@@ -92,6 +92,7 @@ def test_busy_worker_fails_readiness_probe_while_cut_off_from_redis(harness: Wor
         worker.worker.wait()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "text"), [("sys.exit()", "has died"), ("time.sleep(600)", "has been stalled")]
 )
@@ -124,6 +125,7 @@ def test_suspended_process_fails_liveness_probe(harness: WorkerHarness) -> None:
     worker.wait_for("/healthz", 200)
 
 
+@pytest.mark.long
 def test_metrics_survive_process_restarts(harness: WorkerHarness) -> None:
     harness.config.constants |= {
         "groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.1,

@@ -207,6 +207,7 @@ def edited(delivery):
 """
 
 
+@pytest.mark.long
 def test_closed_stdout_does_not_stop_worker(harness: WorkerHarness) -> None:
     harness.publish("note")
     read_fd, write_fd = os.pipe()

@@ -43,6 +43,7 @@ open(os.path.join(os.path.dirname(__file__), str(os.getpid())), "w").close()
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("event_level", ["None", "logging.ERROR"])
 def test_process_death_sends_one_sentry_event(harness: WorkerHarness, event_level: str) -> None:
     harness.add_app("shop", SENTRY_APP.format(event_level=event_level))
