@@ -26,7 +26,7 @@ from benchmarks.workloads.contenders import CONTENDERS
 from support.databases import find_program
 
 PAGE = ROOT / "docs" / "reference" / "performance.md"
-MINUTES = 22
+MINUTES = 35
 TIMEOUT_SECONDS = 15 * 60
 # The module and arguments of each part.
 PARTS = {
