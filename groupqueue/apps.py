@@ -13,7 +13,7 @@ class GroupQueueConfig(AppConfig):
 
     def ready(self) -> None:
         from groupqueue import checks, conf, handlers  # noqa: F401, PLC0415 - registers the checks
-        from groupqueue.integrations import django_test_hooks  # noqa: PLC0415
+        from groupqueue.transport import django_test_hooks  # noqa: PLC0415
 
         django_test_hooks.install()
         if conf.task_backends():

@@ -21,9 +21,8 @@ from groupqueue.core.periodic_schedules import tick_payload
 from groupqueue.core.retries import RetryPolicy
 from groupqueue.core.validators import format_duration
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
-from groupqueue.integrations import django_test_hooks
 from groupqueue.outbox.backlog import get_outbox_databases
-from groupqueue.transport import embedded
+from groupqueue.transport import django_test_hooks, embedded
 
 TAG = "groupqueue"
 MIN_VISIBILITY_SECONDS = 5

@@ -233,7 +233,7 @@ def test_urls_are_validated_without_connecting(settings: Settings) -> None:
 def test_handler_with_unknown_queue_causes_a_warning(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     configure(settings, URL)
 
     @handler("orders.paid", queue="billing")
@@ -273,7 +273,7 @@ def test_invalid_task_backend_options_are_errors(settings: Settings) -> None:
 def test_unresolvable_payload_type_causes_a_warning(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     configure(settings, URL)
 
     class Local: ...  # Annotations are resolved in the module's namespace.
@@ -296,7 +296,7 @@ def test_check_warns_if_periodic_handler_has_an_incompatible_payload_type(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("msgspec")
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     configure(settings, URL)
 
     @handler("orders.sum", every="1d")

@@ -15,7 +15,7 @@ from groupqueue.testing import run_until_empty
 
 @pytest.fixture(autouse=True)
 def configure(settings, monkeypatch, default_client):
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     original = settings.GROUPQUEUE["default"]
 
     def configure(**keys):

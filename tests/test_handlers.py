@@ -43,7 +43,7 @@ def make_delivery(topic: str = "orders.paid", payload: object = None) -> Deliver
 @pytest.fixture(autouse=True)
 def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """An empty handler registry for each test."""
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     yield
     sys.modules.pop("tests.handlers_app.handlers", None)
 

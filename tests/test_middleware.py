@@ -53,7 +53,7 @@ events: list[Any] = []
 def reset_state(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> None:
     events.clear()
     # A batch handler increases the lease size, so keep it out of the global registry.
-    monkeypatch.setattr(handlers, "_handlers", dict(handlers._handlers))
+    monkeypatch.setattr(handlers.registry, "_handlers", dict(handlers.registry._handlers))
     handler("middleware.batch", batch=5)(handle_batch)
 
 

@@ -37,7 +37,7 @@ variable = ContextVar("variable", default="unset")
 @pytest.fixture(params=["sync", "async"])
 def handled(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """The recorded calls to the batch handler for topic "t"."""
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     calls = []
 
     def record(deliveries: Any) -> None:

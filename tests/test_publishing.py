@@ -78,8 +78,8 @@ def test_publish_outside_transaction_sends_immediately(recorder: Recorder) -> No
 def test_publishing_to_topic_without_handler_logs_one_warning(
     recorder: Recorder, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(handlers, "_warned_topics", set())
-    monkeypatch.setattr(handlers, "_handlers", {"orders.paid": print})
+    monkeypatch.setattr(handlers.registry, "_warned_topics", set())
+    monkeypatch.setattr(handlers.registry, "_handlers", {"orders.paid": print})
     for topic in ("orders.piad", "orders.paid", "orders.piad"):
         publish(topic, 1, group="g")
 
@@ -88,7 +88,7 @@ def test_publishing_to_topic_without_handler_logs_one_warning(
 
     # No warning in a publish-only project. The built-in task handlers don't count.
     for registry in ({}, {"django.tasks": publish}):
-        monkeypatch.setattr(handlers, "_handlers", registry)
+        monkeypatch.setattr(handlers.registry, "_handlers", registry)
         publish("orders.shipped", 1, group="g")
     assert len(caplog.records) == 1
 
@@ -384,7 +384,7 @@ async def test_apublish_sends_signals(recorder: Recorder, events: list[Event]) -
 
 
 def test_signal_sender_is_the_handler(recorder: Recorder, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     topics: list[str] = []
 
     @handler("orders.paid")

@@ -118,7 +118,7 @@ Publish = Callable[..., Awaitable[str]]
 @pytest.fixture
 def publishers(monkeypatch: pytest.MonkeyPatch) -> list[Publish]:
     """All publish functions, adapted to a common async signature."""
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
 
     @handler("a")
     def handle(delivery: object) -> None: ...

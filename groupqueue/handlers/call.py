@@ -11,7 +11,7 @@ from groupqueue.exceptions import CallEnded
 
 if TYPE_CHECKING:
     from groupqueue.core.delivery import Delivery
-    from groupqueue.handlers import Handler
+    from groupqueue.handlers.base import Handler
 
 CallOutcome = Literal["handled", "retried", "snoozed", "exhausted"]
 

@@ -28,8 +28,8 @@ from groupqueue.exceptions import (
     HandlerError,
     InvalidMessage,
 )
-from groupqueue.handlers import register_handler
 from groupqueue.handlers.base import Handler
+from groupqueue.handlers.registry import register_handler
 
 R = TypeVar("R")
 

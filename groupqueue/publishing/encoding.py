@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from groupqueue import handlers
 from groupqueue.conf import QueueConfig, is_aware
 from groupqueue.core.display_names import get_name
 from groupqueue.core.identifiers import new_id
@@ -17,13 +16,14 @@ from groupqueue.exceptions import (
     InvalidMessage,
     PayloadTooLarge,
 )
+from groupqueue.handlers.registry import warn_if_unhandled
 from groupqueue.middleware import installed, trace_send, with_headers
 
 
 def prepare(config: QueueConfig, message: Outgoing) -> Envelope:
     """Validate a message, add the middleware's headers and encode it."""
     topic, group = validate_topic(message.topic), message.group
-    handlers.warn_if_unhandled(topic)
+    warn_if_unhandled(topic)
     tier = (
         config.default_priority if message.priority is None else priority_to_tier(message.priority)
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from groupqueue import signals, transport
 from groupqueue.conf import get_config
@@ -22,15 +22,21 @@ from groupqueue.exceptions import (
 from groupqueue.middleware import trace_send
 from groupqueue.transport.deadlines import shared_waits
 
-if TYPE_CHECKING:
-    from groupqueue.testing import PublishedMessages
-
 T = TypeVar("T")
 
 MAX_MESSAGES_PER_CALL = 500
 MAX_BYTES_PER_CALL = 4 * 1024 * 1024
 
-captures: list[PublishedMessages] = []
+
+class Capture(Protocol):
+    """Receives the messages for `queue`, or for every queue if that is None."""
+
+    queue: str | None
+
+    def add(self, queue: str, envelopes: Sequence[Envelope]) -> None: ...
+
+
+captures: list[Capture] = []
 """The active `capture_published` blocks. When they are nested, each one receives the message."""
 
 

@@ -38,7 +38,7 @@ def post(
     """Return a function that acts on a group with a dead letter and a halted message."""
     options = {"OUTBOX": True, "DURABLE": True, "SHARDS": 2}
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", request.param)
 
     @handler("t")

@@ -26,7 +26,7 @@ class Payment:
 
 @pytest.fixture(autouse=True)
 def handled(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> list[Delivery]:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     deliveries = []
 
     @handler("pay")

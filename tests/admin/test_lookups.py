@@ -21,7 +21,7 @@ GROUP = "<b>Order-17"
 
 @pytest.fixture
 def helper(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> QueueHelper:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     handler("note")(lambda _: None)
     return QueueHelper(default_client)
 

@@ -204,7 +204,7 @@ def test_scheduled_messages_are_paginated(admin_client: Client, shard: RedisTran
 def test_running_a_schedule_requires_permission(
     sign_in: SignIn, shard: RedisTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
 
     @handler("reports.daily", every="1d", group="reports")
     def report(delivery: Delivery) -> None: ...

@@ -174,7 +174,7 @@ def test_codec_example_compresses_and_restores_messages(project: Project):
 
 
 def test_handler_examples_register_the_expected_topics(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
 
     for page in ("handlers", "retries", "batches", "coalescing"):
         run_examples(DOCS / f"how-to/{page}.md")

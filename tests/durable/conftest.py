@@ -52,7 +52,7 @@ def configure(
         required = {"CONNECTION": default_server.url, "OUTBOX": True, "DURABLE": True}
         settings.GROUPQUEUE = {"default": required | options}
 
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     monkeypatch.setattr(keeper, "SWEEP_DELAY_SECONDS", 0)
     configure()
     return configure

@@ -44,7 +44,7 @@ def client(server: Server, redis_client: redis.Redis, settings: Settings) -> red
 @pytest.fixture
 def handled(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple[str, object]]]:
     """Register a single handler and return the (group, payload) pairs that it receives."""
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     seen: list[tuple[str, object]] = []
 
     @handler("note")

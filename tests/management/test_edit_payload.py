@@ -17,7 +17,7 @@ ORDER = {"zip": "01234", "total": 1, "note": None, "items": [{"sku": "a"}], "a.b
 
 @pytest.fixture(autouse=True)
 def _halted_group(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
 
     @handler("note", coalesce=True)
     def handle(delivery: Delivery) -> None: ...

@@ -26,7 +26,7 @@ Configure = Callable[..., None]
 
 @pytest.fixture(autouse=True)
 def configure(helper: QueueHelper, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Configure:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
 
     def configure(**options: object) -> None:
         settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}

@@ -30,7 +30,7 @@ AN_HOUR_AGO, JUST_NOW = 3600.0, 5.0
 
 @pytest.fixture(autouse=True)
 def registry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
 
 
 def interval_with_last_tick(seconds_ago: float) -> timedelta:
@@ -142,7 +142,7 @@ def test_workers_with_different_schedules_do_not_duplicate_ticks(
     workers = {release: make_scheduler(helper) for release in (old, new)}
 
     def run_scheduler(release: Handler[None]) -> None:
-        monkeypatch.setattr(handlers, "_handlers", {TOPIC: release})
+        monkeypatch.setattr(handlers.registry, "_handlers", {TOPIC: release})
         workers[release]._cursors.clear()
         workers[release].publish_due()
 

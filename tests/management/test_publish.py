@@ -88,7 +88,7 @@ def test_invalid_lines_are_reported_before_publishing(
     helper: QueueHelper, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("msgspec")
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
 
     @handler("orders")
     def typed(delivery: Delivery[dict[str, str]]) -> None: ...

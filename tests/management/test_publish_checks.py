@@ -82,7 +82,7 @@ def test_columns_match_regardless_of_case(helper, tmp_path, monkeypatch):
     path.write_text("Number,NUMBER\n17,18\n")
     assert "Number, NUMBER" in publish(path).error
 
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
 
     @handler("orders")
     def handle(delivery: Delivery[Order]) -> None: ...

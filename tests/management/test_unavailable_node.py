@@ -78,7 +78,7 @@ def outage(
 @pytest.fixture(autouse=True)
 def _configure(outage: Outage, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     settings.GROUPQUEUE = {"default": outage.setting}
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", ())
     monkeypatch.setattr("groupqueue.transport.driver.client_cloning.FAIL_FAST_TIMEOUT_SECONDS", 30)
 

@@ -125,7 +125,7 @@ def test_messages_are_queued_in_commit_order_without_blocking_other_transactions
 def test_concurrent_async_handlers_use_separate_transactions(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     get_queue().pause("added")
     threads: list[int] = []
     results: SimpleQueue[tuple[HandlerCall, CallResult]] = SimpleQueue()
@@ -172,7 +172,7 @@ def test_concurrent_async_handlers_use_separate_transactions(
 def test_large_messages_stay_in_outbox_while_group_is_full(
     configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     configure(MAX_GROUP_DEPTH=5)
     handled = []
 

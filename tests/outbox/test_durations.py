@@ -78,7 +78,7 @@ def _page_sizes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
 @pytest.fixture
 def coalesced(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """Register a coalescing handler, and return the payloads that it receives."""
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     received: list[object] = []
 
     @handler("t", coalesce=True)

@@ -50,7 +50,7 @@ def database(
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[Database]:
     database: Database = SQLite(tmp_path) if request.param is SQLite else request.param()
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     monkeypatch.setattr(queries, "_database_names", {})
     try:
         with django_db_blocker.unblock(), as_default(database):

@@ -90,7 +90,7 @@ def test_retention_is_configurable(configure: Configure) -> None:
 
 
 def test_redelivery_restarts_retention_period(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     handler("t", once=True)(lambda delivery: pytest.fail("handled twice"))
     message_id = record(publish("t", 0, group="group"))
     run_until_empty()

@@ -33,7 +33,7 @@ def _billing(django_db_setup: None, django_db_blocker: Any, tmp_path: Path) -> I
 def test_outbox_and_inbox_use_configured_database(
     configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     configure(OUTBOX=["billing"], MAX_GROUP_DEPTH=1)
     handled = []
 

@@ -266,7 +266,7 @@ def test_system_check_reports_outbox_app_listed_in_tenant_apps(settings: Any) ->
 def test_system_check_rejects_unsupported_database(
     feature: str | None, configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     configure(OUTBOX=feature == "outbox")
     handlers.handler("t", once=feature == "once")(lambda delivery: None)
     assert check_outbox_databases() == []

@@ -16,7 +16,7 @@ from tests.outbox.conftest import Configure
 @pytest.fixture(autouse=True)
 def handled(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The payloads received by a handler that is declared with `once`."""
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     payloads: list[int] = []
 
     @handler("t", once=True)

@@ -118,7 +118,7 @@ def load_row(row: dict[str, Any], shift_ms: int) -> dict[str, Any]:
 @pytest.fixture
 def handled(migrated: None, monkeypatch: pytest.MonkeyPatch) -> Handled:
     """The payloads received by the handler, keyed by group."""
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     payloads: Handled = defaultdict(list)
 
     @handler("promises.once", once=True)

@@ -40,7 +40,7 @@ ALLOWED_DYNAMIC_IMPORTS = {
     "core/payload_types.py": "import_module",
     "core/periodic_schedules.py": "import_module",
     "handlers/discovery.py": "import_module",
-    "integrations/django_test_hooks.py": "import_module",
+    "transport/django_test_hooks.py": "import_module",
     "conf/schema.py": "import_string",
     "tasks/loading.py": "import_string",
     "transport/connections.py": "import_string",

@@ -25,7 +25,7 @@ MESSAGES = [Outgoing("t", number, group=GROUPS[number % 4]) for number in range(
 
 @pytest.fixture(autouse=True)
 def _four_shards(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     configure(4)
 
 
@@ -152,7 +152,7 @@ def test_schedule_keeps_its_latest_tick_after_its_group_is_renamed(
     configure: Configure, default_client: redis.Redis, *, is_moved: bool
 ) -> None:
     def start_worker(group: str) -> None:
-        handlers._handlers.clear()
+        handlers.registry._handlers.clear()
         handler("report", every="300d", group=group)(lambda delivery: None)
         Scheduler("default", get_transport(), send_signal=print).publish_due()
 

@@ -88,7 +88,7 @@ def no_redis(settings: Settings) -> None:
 @pytest.fixture(autouse=True)
 def handled(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """Register only the "note" handler, and return the payloads it receives."""
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     payloads: list[Any] = []
 
     @handler("note")

@@ -112,7 +112,7 @@ def test_message_survives_shutdown_before_middleware_commits(harness: WorkerHarn
 def test_call_with_a_slot_does_not_begin_after_a_forced_exit_has_released_it(
     harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     handled: list[object] = []
     handler("late")(handled.append)
     harness.publish("late")

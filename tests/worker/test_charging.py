@@ -31,7 +31,7 @@ ALWAYS_PREFETCH = {
 @pytest.fixture
 def inline(harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch) -> WorkerHarness:
     """A harness for handlers that the test declares, and runs in its own process."""
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     return harness
 
 

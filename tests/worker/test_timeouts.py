@@ -688,7 +688,7 @@ def test_timeout_is_never_transient(harness: WorkerHarness) -> None:
 def test_time_limits_are_rejected_for_timeouts(
     monkeypatch: pytest.MonkeyPatch, option: str
 ) -> None:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     on_error: Any = {HandlerTimeout: {option: 60}}
 
     with pytest.raises(HandlerError, match="use max_attempts"):

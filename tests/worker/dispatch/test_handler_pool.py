@@ -70,7 +70,7 @@ class Runner:
 
 @pytest.fixture
 def runner(monkeypatch: pytest.MonkeyPatch) -> Iterator[Runner]:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     monkeypatch.setattr(prefetch, "PREFETCH_TIMEOUT_SECONDS", 3600)
     runner = Runner()
     yield runner

@@ -41,7 +41,7 @@ class Tenants:
 @pytest.fixture
 def handled(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """Register the handlers, and return the message numbers that they receive."""
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     numbers: list[Any] = []
 
     @handler("plain")

@@ -62,7 +62,7 @@ def test_message_is_released_if_handler_returns_after_lease_loss(monkeypatch, ki
     async def alose_lease(delivery: Any) -> None:
         lose_lease(delivery)
 
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     handler("t")(lose_lease if kind == "sync" else alose_lease)
     publish("t", None, group="g")
     worker = LocalWorker()

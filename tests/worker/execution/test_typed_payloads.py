@@ -39,7 +39,7 @@ def handled(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """Register two typed handlers and an untyped one, and return the payloads they receive."""
     reset_fake_redis()
     settings.GROUPQUEUE = {"default": {"CONNECTION": "groupqueue.testing.fake_redis"}}
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     payloads: list[Any] = []
 
     @handler("one", max_attempts=5)

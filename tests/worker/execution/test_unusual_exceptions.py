@@ -87,7 +87,7 @@ def test_error_is_recorded_and_reported(
     monkeypatch: pytest.MonkeyPatch,
     sentry: MemoryTransport,  # noqa: F811
 ) -> None:
-    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
     spans, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(spans))
     middleware = [OpenTelemetryMiddleware(provider)]

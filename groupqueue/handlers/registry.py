@@ -1,0 +1,119 @@
+"""The registry of handlers by topic."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any
+
+from django.utils.module_loading import autodiscover_modules
+
+from groupqueue import conf
+from groupqueue.core.handler_source_locations import CallSite, get_dotted_path, wrapped_callables
+from groupqueue.exceptions import HandlerError
+from groupqueue.handlers import discovery
+
+if TYPE_CHECKING:
+    from groupqueue.handlers.base import Handler
+
+log = logging.getLogger("groupqueue")
+
+MAX_WARNED_TOPICS = 100
+
+_handlers: dict[str, Handler[Any]] = {}
+_declared_at: dict[str, Sequence[CallSite]] = {}
+_autodiscovered = False
+_warned_topics: set[str] = set()
+
+
+def register_handler(instance: Handler[Any], sites: Sequence[CallSite]) -> None:
+    """Register a handler.
+
+    A topic can only be registered again by the same function, as happens on a module reload.
+    """
+    existing = _handlers.get(instance.topic)
+    if existing is not None and existing.function is not instance.function:
+        first, second = existing.where, instance.where
+        # All functions that a decorator wraps without functools.wraps have the same local name.
+        if (
+            first == second
+            and "<" in first
+            and wrapped_callables(existing.function) != wrapped_callables(instance.function)
+        ):
+            for old_site, new_site in zip(_declared_at[instance.topic], sites, strict=True):
+                if old_site.differs_from(new_site):
+                    first, second = f"{first} at {old_site}", f"{second} at {new_site}"
+                    break
+        if first != second:
+            raise HandlerError(
+                f"topic {instance.topic!r} has two handlers, {first} and {second}:"
+                " use a different topic for one of them"
+            )
+    _handlers[instance.topic] = instance
+    _declared_at[instance.topic] = sites
+
+
+def get_once_databases() -> list[str]:
+    """Return the database aliases of all handlers and variants that use `once`."""
+    instances = list(registered().values())
+    aliases = [instance.once for instance in instances if instance.once]
+    return aliases + [alias for instance in instances for alias in instance.find_once_databases()]
+
+
+def has_variants() -> bool:
+    """Return whether any handler has variants, which can be declared while a worker runs."""
+    return any(instance.resolve for instance in list(_handlers.values()))
+
+
+def exhausts_on_first_crash(config: conf.QueueConfig) -> bool:
+    """Return whether the queue or any handler applies ON_EXHAUSTED after a single crash.
+
+    Such a configuration is risky, because the crash may have been caused by a different message
+    that the same process was handling.
+    """
+    policies = (config.policy, *(h.policy_for(config.policy) for h in _handlers.values()))
+    return any(policy.is_poison(1) for policy in policies)
+
+
+def get_handler(topic: str) -> Handler[Any] | None:
+    """Return the handler registered for a topic, or None."""
+    return _handlers.get(topic)
+
+
+def registered() -> Mapping[str, Handler[Any]]:
+    """Return a live, read-only view of all handlers, keyed by topic."""
+    discover()
+    return MappingProxyType(_handlers)
+
+
+def discover() -> Sequence[discovery.ImportFailure]:
+    """Find the handlers outside the `handlers` modules, and return any import failures."""
+    return discovery.import_modules(_handlers)
+
+
+def autodiscover() -> None:
+    """Import the `handlers` module of each installed app."""
+    global _autodiscovered  # noqa: PLW0603 - set once, when Django has loaded the apps
+    autodiscover_modules("handlers")
+    _autodiscovered = True
+
+
+def warn_if_unhandled(topic: str) -> None:
+    """Log a warning, once per topic, if the topic has no handler and may be a typo.
+
+    A project without any handlers is assumed to publish for another project's workers.
+    """
+    if topic in _handlers or not _autodiscovered or topic in _warned_topics:
+        return
+    if all(get_dotted_path(instance).startswith("groupqueue.") for instance in _handlers.values()):
+        return  # The built-in task handlers don't count.
+    if len(_warned_topics) < MAX_WARNED_TOPICS:
+        _warned_topics.add(topic)
+        if discovery.may_declare(topic):  # Publishing must not import project code.
+            return
+        log.warning(
+            "Publishing to topic %r, which has no handler in this project",
+            topic,
+            extra={"action": "unknown_topic_published", "topic": topic},
+        )
