@@ -366,7 +366,7 @@ def test_tabs_show_counts(viewer: Client, busy_shard: RedisTransport) -> None:
 def test_number_of_redis_calls_is_independent_of_group_count(
     viewer: Client, shard: RedisTransport, page_url: str, calls_made: list[str]
 ) -> None:
-    for thousand in range(10):
+    for thousand in range(100):
         shard.publish_envelopes(
             [raw_envelope(f"g-{thousand}-{number}", b"", thousand % 5) for number in range(1000)]
         )
@@ -375,7 +375,7 @@ def test_number_of_redis_calls_is_independent_of_group_count(
     page = get_page(viewer, page_url)
 
     assert calls_made == ["inspect", "trend", "sample", "trend", "inspect"]
-    assert page.totals["tiers"]["Due"].text == "10,000"
+    assert page.totals["tiers"]["Due"].text == "100,000"
 
 
 # Several queues -----------------------------------------------------------------------
