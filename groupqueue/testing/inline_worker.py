@@ -421,7 +421,7 @@ class _ShardTimers:
             earlier = " ".join(
                 str(us - math.ceil(by_ms * 1000)) for us in self._read_rate_state(key)
             )
-            client.set(key, earlier, keepttl=True)
+            client.set(key, earlier, keepttl=True, xx=True)  # It may have expired since the scan.
         for key in (f"{prefix}:failures", f"{prefix}:outages"):
             for group, value in client.hgetall(key).items():
                 count, since_ms = value.split()
