@@ -31,7 +31,7 @@ TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-admin test test-all test-long test-browser model mutants fuzz soak commits cluster matrix matrix-corners lint format docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
+.PHONY: help install demo demo-admin test test-all test-long test-browser model mutants fuzz soak commits cluster matrix matrix-corners lint format reference docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
 .NOTPARALLEL:
 
 help: ## List the available targets
@@ -50,11 +50,13 @@ PYTEST := $(RUN) -m pytest --numprocesses=$(AT_ONCE) --dist=loadfile --no-loadsc
 
 test: $(TEST) ## Run the main test suite (SEED=7 fixes the order, MARKS selects other tests)
 	$(if $(MARKS),sh scripts/promtool $(VENV)/bin)
+	$(if $(MARKS),sh scripts/mysql $(VENV).mysql)
 	$(PYTEST) $(if $(MARKS),-m '$(MARKS)')
 
 # Coverage runs separately because it makes process startup several times slower.
 test-all: $(DEV) ## Run all tests on every server and transport
 	sh scripts/promtool $(VENV)/bin
+	sh scripts/mysql $(VENV).mysql
 	$(PYTEST) --cov --cov-report=term
 	GROUPQUEUE_TEST_ALL=1 $(PYTEST) --ignore=tests/model --ignore=tests/fuzz
 	GROUPQUEUE_TEST_ALL=1 FUZZ_TIMES=$(TIMES) MODEL_EXAMPLES=$(EXAMPLES) \
@@ -108,6 +110,9 @@ format: $(LINT) ## Format the code and templates
 	$(RUN) -m ruff format .
 	$(if $(TEMPLATES),-$(RUN) -m djlint --reformat --quiet $(TEMPLATES))
 
+reference: $(TEST) ## Regenerate the API and command references in docs/reference
+	$(RUN) scripts/reference.py
+
 docs: $(DOCS) ## Build the documentation in build/docs
 	NO_COLOR=1 $(RUN) -m sphinx --fail-on-warning --fresh-env --quiet docs build/docs
 	@echo "Open build/docs/index.html"
@@ -143,7 +148,7 @@ build: $(DEV) ## Build the sdist and wheel in dist/
 	$(RUN) -m build
 
 clean: ## Remove environments, caches and build output
-	rm -rf $(VENV) $(VENV).tools $(VENV).peers $(VENV).redis $(NOX) build dist htmlcov .coverage .coverage.*
+	rm -rf $(VENV) $(VENV).tools $(VENV).peers $(VENV).redis $(VENV).mysql $(NOX) build dist htmlcov .coverage .coverage.*
 	rm -rf .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 

@@ -17,27 +17,32 @@ GROUPS = {"message": 10_000, "group": MESSAGES}
 WARM_UP = 100_000
 
 
-def get_benchmarks() -> list[Benchmark]:
+def get_benchmarks(*, drains: bool) -> list[Benchmark]:
     return [
-        Benchmark(f"memory_per_{unit}", partial(_measure_backlog, unit), smallest_call)
+        Benchmark(
+            f"memory_per_{unit}", partial(_measure_backlog, unit, drains=drains), smallest_call
+        )
         for unit in GROUPS
     ]
 
 
-def _measure_backlog(unit: str, bench: Bench) -> Sequence[Reading]:
-    """Publish a backlog, drain it with a worker and measure memory use along the way."""
+def _measure_backlog(unit: str, bench: Bench, *, drains: bool) -> Sequence[Reading]:
+    """Publish a backlog, optionally drain it with a worker, and measure memory use."""
     count, groups = bench.scaled(MESSAGES), bench.scaled(GROUPS[unit])
     warm_up = bench.scaled(WARM_UP)
     fill(bench.transport, BACKLOG_BATCH_SIZE)  # Warm up the server's script cache and buffers.
     bench.client.flushdb()
     empty = used_bytes(bench.client)
     fill(bench.transport, count, groups=groups, body=BODY)
-    full = used_bytes(bench.client)
+    overhead = (used_bytes(bench.client) - empty) / count - len(BODY)
+    full = Reading(f"memory_per_{unit}_beyond_payload", overhead, "bytes")
+    if not drains:
+        return [full]
     warm, final = measure_worker_memory(bench, count, warm_up=warm_up)
     drained = used_bytes(bench.client)
     leaked = find_leaked_keys(bench.client, bench.transport.prefix)
     return [
-        Reading(f"memory_per_{unit}_beyond_payload", (full - empty) / count - len(BODY), "bytes"),
+        full,
         Reading(f"memory_left_per_{unit}", (drained - empty) / count, "bytes"),
         Reading(f"keys_left_by_{unit}s", len(leaked), "keys"),
         Reading(f"worker_warm_with_{unit}s", warm / 1e6, "MB"),

@@ -20,6 +20,7 @@ from benchmarks.workloads.costs import COUNTED_WORKLOADS, count_costs
 from benchmarks.workloads.servers import running_database
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.transport.redis import RedisTransport
+from support.databases import find_program
 
 BASELINE = Path(__file__).parent / "guard.json"
 # Byte counts vary slightly with the length of timestamps and counters.
@@ -40,12 +41,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.guard", description=__doc__)
     parser.add_argument("--update", action="store_true", help="rewrite the baseline")
     options = parser.parse_args(arguments)
-    baseline, current = json.loads(BASELINE.read_text()), count_all()
-    skipped = {
-        name: baseline.pop(name)
-        for name in COUNTED_WORKLOADS
-        if name in baseline and name not in current
-    }
+    names = [name for name in (*OPERATIONS, *COUNTED_WORKLOADS) if can_count(name)]
+    baseline, current = json.loads(BASELINE.read_text()), count(names)
+    skipped = {name: baseline.pop(name) for name in list(baseline) if not can_count(name)}
     if skipped:
         print(f"skipped because PostgreSQL is not installed: {', '.join(skipped)}")
     if options.update:
@@ -81,24 +79,26 @@ def compare(baseline: Mapping[str, Any], current: Mapping[str, Any]) -> tuple[li
     return regressions, improvements
 
 
-def count_all() -> Costs:
-    """Start temporary servers and count the resources used by each operation and workload."""
-    with running_server() as server:
-        costs = {name: _count(server, setup, work) for name, (setup, work) in OPERATIONS.items()}
-        return costs | _count_workloads(server)
+def needs_database(name: str) -> bool:
+    return name in COUNTED_WORKLOADS and COUNTED_WORKLOADS[name].workload.uses_database
 
 
-def _count_workloads(server: Server) -> Costs:
-    """Count each workload's costs. Database workloads are skipped if PostgreSQL isn't installed."""
+def can_count(name: str) -> bool:
+    return not needs_database(name) or find_program("initdb") is not None
+
+
+def count(names: Sequence[str]) -> Costs:
+    """Start temporary servers and count the resources used by these operations and workloads."""
     with contextlib.ExitStack() as stack:
+        server = stack.enter_context(running_server())
         database = None
-        if any(counted.workload.uses_database for counted in COUNTED_WORKLOADS.values()):
-            with contextlib.suppress(FileNotFoundError):
-                database = stack.enter_context(running_database())
+        if any(map(needs_database, names)):
+            database = stack.enter_context(running_database())
         return {
-            name: count_costs(counted, server, database)
-            for name, counted in COUNTED_WORKLOADS.items()
-            if database or not counted.workload.uses_database
+            name: _count(server, *OPERATIONS[name])
+            if name in OPERATIONS
+            else count_costs(COUNTED_WORKLOADS[name], server, database)
+            for name in names
         }
 
 

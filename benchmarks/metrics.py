@@ -83,15 +83,6 @@ def new_bench(server: Server, *, scale: float) -> Bench:
     return Bench(server, server.client(), new_transport("default"), scale)
 
 
-def limit_rounds(rounds: int, minutes: float) -> Iterator[int]:
-    """Yield round numbers while another round of average duration fits within the time limit."""
-    started = time.monotonic()
-    for number in range(rounds):
-        if number and (time.monotonic() - started) / number * (number + 1) > minutes * 60:
-            return
-        yield number
-
-
 def bare_round_trips(bench: Bench, call: ScriptCall[Any]) -> float:
     """Return how many times per second redis-py can call an empty script."""
     sha = bench.client.script_load("return 1")

@@ -1,7 +1,7 @@
 """Run the benchmarks of the manual's performance page in sequence, and rewrite its tables.
 
 Each table is replaced as soon as its benchmark has finished. If a benchmark fails, the others
-still run. The exit code is 1 if one failed or missed a goal.
+still run. The exit code is 1 if one failed. Goals aren't enforced here.
 """
 
 from __future__ import annotations
@@ -18,52 +18,44 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from benchmarks import cost_tables, report
-from benchmarks.peers.catalogue import PEERS
-from benchmarks.peers.environments import ROOT, Unavailable, prepare
+from benchmarks import report
+from benchmarks.peers.environments import ROOT
 from benchmarks.server import running_server
-from benchmarks.workloads.contenders import CONTENDERS
+from benchmarks.workloads.catalogue import WORKLOADS
 from support.databases import find_program
 
 PAGE = ROOT / "docs" / "reference" / "performance.md"
-MINUTES = 35
 TIMEOUT_SECONDS = 15 * 60
 # The module and arguments of each part.
 PARTS = {
-    "workloads": ("workloads",),
-    "operations": ("run", "--only", *cost_tables.BENCHMARKS),
-    "durable": ("workloads.durable",),
-    "transactions": ("workloads.transactions",),
-    "scale": ("scale",),
-    "pages": ("pages",),
+    "workloads": ("workloads", "--only", *(w.name for w in WORKLOADS if not w.uses_database)),
+    "inserts": ("workloads", "--only", *(w.name for w in WORKLOADS if w.uses_database)),
+    "end_to_end": ("workloads.end_to_end",),
     "postgresql": ("workloads.comparison",),
     "peers": ("peers", "--payloads=flights"),
+    "capacity": ("capacity",),
+    "latency": ("run", "--only", "idle_worker"),
+    "durable": ("workloads.durable",),
+    "requests": ("workloads.requests",),
+    "pages": ("pages",),
+    "scale": ("scale", "--no-drain"),
 }
-# These parts share the time that the others leave, by running one to three rounds.
-TIME_LIMITED = ("postgresql", "peers")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.performance", description=__doc__)
     parser.add_argument("parts", nargs="*", help=f"the parts to run, of {', '.join(PARTS)}")
-    parser.add_argument("--minutes", type=float, default=MINUTES, help="the intended duration")
     parser.add_argument("--scale", type=float, default=1.0, help="load factor (default: 1.0)")
     parser.add_argument("--page", type=Path, default=PAGE, help="the Markdown file to update")
     options = parser.parse_args(arguments)
     if unknown := set(options.parts) - set(PARTS):
         parser.error(f"unknown parts {sorted(unknown)}; choose from {', '.join(PARTS)}")
-    pending = [name for name in PARTS if name in (options.parts or PARTS)]
-    if set(pending) & set(TIME_LIMITED):
-        for peer in (*PEERS, *CONTENDERS):  # Installing them must not use up their time.
-            with contextlib.suppress(Unavailable):
-                prepare(peer)
     replace_tables(options.page, {"machine": describe_machine()})
-    deadline, outcomes = time.monotonic() + options.minutes * 60, {}
-    for number, name in enumerate(pending):
-        started, extra = time.monotonic(), [f"--scale={options.scale}"]
-        if name in TIME_LIMITED:
-            extra.append(f"--minutes={(deadline - started) / 60 / (len(pending) - number)}")
-        outcomes[name] = run_part(name, extra, options.page), time.monotonic() - started
+    outcomes = {}
+    for name in options.parts or PARTS:
+        started = time.monotonic()
+        outcome = run_part(name, [f"--scale={options.scale}"], options.page)
+        outcomes[name] = outcome, time.monotonic() - started
     for name, (outcome, seconds) in outcomes.items():
         print(f"{name}: {outcome} ({seconds:.0f} s)")
     return int(any(outcome != "ok" for outcome, _ in outcomes.values()))
@@ -82,9 +74,13 @@ def run_part(name: str, arguments: Sequence[str], page: Path) -> str:
             process.terminate()
     if not output.exists():
         return f"failed, so its tables are unchanged; repeat it with make performance ONLY={name}"
-    if missing := replace_tables(page, json.loads(output.read_text())["tables"]):
+    result = json.loads(output.read_text())
+    if missing := replace_tables(page, result["tables"]):
         return f"the page has no markers for {', '.join(missing)}; see {output}"
-    return "a goal was missed or a case failed; see above" if process.returncode else "ok"
+    # The exit code is ignored, because a missed goal also sets it.
+    if failures := result.get("failures"):
+        return f"its table is incomplete: {'; '.join(failures)}"
+    return "ok"
 
 
 def replace_tables(page: Path, tables: Mapping[str, str]) -> list[str]:

@@ -6,7 +6,6 @@ import argparse
 import datetime
 import importlib.util
 import json
-import math
 import os
 import platform
 import statistics
@@ -39,9 +38,7 @@ class Comparison(NamedTuple):
     denominator: str
 
 
-def add_options(
-    parser: argparse.ArgumentParser, name: str, *, rounds: bool = True, minutes: bool = False
-) -> None:
+def add_options(parser: argparse.ArgumentParser, name: str, *, rounds: bool = True) -> None:
     """Add the options that set the size of a run and the path of its report."""
     parser.add_argument("--scale", type=float, default=1.0, help="load factor (default: 1.0)")
     parser.add_argument(
@@ -49,10 +46,6 @@ def add_options(
     )
     if rounds:
         parser.add_argument("--rounds", type=int, default=3, help="number of rounds (default: 3)")
-    if minutes:
-        parser.add_argument(
-            "--minutes", type=float, default=math.inf, help="skip rounds that would end later"
-        )
 
 
 def build(
@@ -170,9 +163,25 @@ def format_markdown(rows: Sequence[Sequence[str]], *, without: Sequence[str] = (
     return "\n".join([header, "|" + "---|" * len(rows[0]), *body])
 
 
-def format_with_rounds(table: str, rounds: int) -> str:
-    """Add the number of rounds to a table, for benchmarks whose rounds depend on a time limit."""
-    return f"{table}\n\n{f'Medians of {rounds} rounds.' if rounds > 1 else 'One round.'}"
+def format_number(value: float, digits: int = 0) -> str:
+    """Format a number with `digits` decimal places, and large ones to three significant digits."""
+    return f"{float(f'{value:.3g}') if abs(value) >= 1000 else value:,.{digits}f}"
+
+
+def format_median(rounds: Sequence[float], digits: int = 0) -> str:
+    return format_number(statistics.median(rounds), digits)
+
+
+def format_spread(rounds: Sequence[float], digits: int = 0) -> str:
+    """Format the median of the rounds, followed by their range unless they agree."""
+    low, high = (format_number(value, digits) for value in (min(rounds), max(rounds)))
+    median = format_median(rounds, digits)
+    return median if low == high else f"{median} ({low}\N{EN DASH}{high})"
+
+
+def format_ratio(rates: Sequence[float], baseline_rates: Sequence[float]) -> str:
+    """Format a median rate divided by the baseline's, so that above 1 always means faster."""
+    return f"{statistics.median(rates) / statistics.median(baseline_rates):.2f}"
 
 
 LEGEND = """\

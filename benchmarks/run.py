@@ -7,7 +7,7 @@ import fnmatch
 import sys
 from collections.abc import Sequence
 
-from benchmarks import cost_tables, group_scaling, operations, report, workers
+from benchmarks import group_scaling, latency_table, operations, report, workers
 from benchmarks.metrics import Bench, Benchmark, bare_round_trips, new_bench
 from benchmarks.report import Round
 from benchmarks.server import Server, add_server_options, temporary_server
@@ -61,7 +61,7 @@ def measure(server: Server, options: argparse.Namespace) -> None:
     rounds = measure_all(bench, benchmarks, times=options.rounds)
     comparisons = [*workers.PROCESS_COMPARISONS, *group_scaling.comparisons(datasets)]
     result = report.build(rounds, comparisons, server=server.describe(), scale=options.scale)
-    report.write(result | {"tables": cost_tables.format_tables(result)}, options.output)
+    report.write(result | {"tables": latency_table.format_tables(result)}, options.output)
     print(report.headline(result), report.format_table(result), report.LEGEND, sep="\n\n")
 
 

@@ -9,6 +9,7 @@ from groupqueue.common.lazy_exports import export_lazily
 if TYPE_CHECKING:
     from groupqueue import exceptions as exceptions
     from groupqueue.core.calls import FetchResult as FetchResult
+    from groupqueue.core.calls import Preference as Preference
     from groupqueue.core.calls import Settlement as Settlement
     from groupqueue.core.codec import Codec as Codec
     from groupqueue.core.codec import Content as Content
@@ -73,7 +74,7 @@ export_lazily(
     globals(),
     {
         "exceptions": "exceptions CallEnded HandlerTimeout Reject Retry Snooze",
-        "core.calls": "FetchResult Settlement",
+        "core.calls": "FetchResult Preference Settlement",
         "core.codec": "Codec Content JSONCodec",
         "core.delivery": "Delivery",
         "core.inspection.dead_letters": "DeadLetter DeadLetterFilter DeadLetterPage",

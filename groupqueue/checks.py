@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import datetime
 import importlib.util
+import logging
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -77,6 +78,7 @@ def check_discovery(**_kwargs: Any) -> Messages:
             id=f"{TAG}.W014",
         )
         for failure in handlers.discover()
+        if failure.level > logging.DEBUG
     ]
 
 
@@ -130,12 +132,23 @@ def check_outbox_schema(**_kwargs: Any) -> Messages:
 
 @checks.register(TAG)
 def check_outbox_databases(**_kwargs: Any) -> Messages:
-    """Check that the outbox and the inbox are only used on supported databases (E010)."""
+    """Check that outbox and inbox databases are supported (E010) and wait for locks (W015)."""
     try:
         aliases = {alias for queue in _get_configs() for alias in get_outbox_databases(queue.name)}
     except ConfigurationError:  # See E008.
         return []
-    return [
+    warnings: Messages = [
+        checks.Warning(
+            f"database {alias!r} uses SQLite's deferred transactions, which can fail with"
+            ' "database is locked" whenever a worker writes to the outbox or the inbox',
+            hint=f"Add 'transaction_mode': 'IMMEDIATE' to DATABASES[{alias!r}]['OPTIONS'], so that"
+            " transactions wait for the lock. They wait for 'timeout' seconds, 5 by default.",
+            id=f"{TAG}.W015",
+        )
+        for alias in sorted(aliases)
+        if alias in db.connections and _defers_write_lock(db.connections[alias])
+    ]
+    return warnings + [
         checks.Error(
             f"database {alias!r} uses {db.connections[alias].display_name}, which the outbox and"
             " once handlers do not support",
@@ -249,8 +262,8 @@ def check_shared_cache(**_kwargs: Any) -> Messages:
             hint=(
                 "cache.clear() flushes the whole database"
                 + (
-                    ". DURABLE restores the queue's messages, but not its pauses, rate limits or"
-                    " task results."
+                    ". DURABLE restores the queue's messages, stops, pauses and rate limits, but"
+                    " not its task results."
                     if config.durable
                     else ", including the queue's messages."
                 )
@@ -266,7 +279,7 @@ def check_shared_cache(**_kwargs: Any) -> Messages:
 
 @checks.register(TAG, deploy=True)
 def check_servers(**_kwargs: Any) -> Messages:
-    """Check that servers are reachable (W004) and safely configured (E101-E104, W101-W103)."""
+    """Check that servers are reachable (W004) and safely configured (E101-E104, W101-W104)."""
     # Imported lazily because no other check needs it.
     from groupqueue.transport.diagnostics import preflight  # noqa: PLC0415
 
@@ -297,6 +310,7 @@ _SERVER_CHECK_IDS = {
     "no-append-only-file": "W101",
     "not-known": "W102",
     "few-replicas": "W103",
+    "snapshots-only": "W104",
     "no-answer": "W004",
 }
 
@@ -309,6 +323,12 @@ def _get_configs() -> Iterator[conf.QueueConfig]:
         return
     for name in names:
         yield conf.get_config(name)
+
+
+def _defers_write_lock(connection: Any) -> bool:
+    mode = str(connection.settings_dict["OPTIONS"].get("transaction_mode")).upper()
+    is_file = connection.vendor == "sqlite" and not connection.is_in_memory_db()
+    return is_file and mode not in ("IMMEDIATE", "EXCLUSIVE")
 
 
 def _get_tick_payload_error(handler: handlers.Handler[Any]) -> str:

@@ -286,7 +286,8 @@ class CallEnded(GroupQueueError):
 
     A task that a handler starts shares the call's transaction and the state that middleware set up,
     such as the current tenant. Once the call has rolled back or left required middleware, the
-    task's queries and messages would bypass both, so they raise this exception instead.
+    task's queries and messages would bypass both, so they raise this exception instead. They also
+    do after a timeout, when they could overtake the group's next message.
 
     Start a task that must outlive the call in a fresh `Context`::
 

@@ -1,61 +1,78 @@
-"""Publish the messages of periodic handlers and report the status of their schedules."""
+"""Publish the messages of schedules, and report their status."""
 
 from __future__ import annotations
 
 import datetime
 import logging
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+
+from django.dispatch import Signal
 
 from groupqueue.common.trace_suppression import resume_tracing
 from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.scheduling import TickResult
-from groupqueue.core.identifiers import new_id
+from groupqueue.core.display_names import TASK_TOPICS
+from groupqueue.core.identifiers import derive_id, new_id
 from groupqueue.core.inspection.partial_reads import read_shards
 from groupqueue.core.inspection.snapshot import GroupView, decode_group
+from groupqueue.core.message_options import build_envelope_options
 from groupqueue.core.messages import Envelope, Outgoing, from_epoch_ms
 from groupqueue.core.periodic_schedules import Schedule, ScheduleState, ScheduleStatus, tick_payload
 from groupqueue.core.shard_router import Shards
 from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import GroupFull, GroupQueueError, InvalidArgument, ServerUnavailable
-from groupqueue.handlers import Handler, registered
+from groupqueue.handlers import registered
 from groupqueue.middleware import installed, with_headers
 from groupqueue.queues import PartialQueue, Queue
-from groupqueue.signals import send_published_signals
+from groupqueue.signals import send, send_published_signals
 
 log = logging.getLogger("groupqueue.worker")
 
-ScheduledHandler = tuple[Handler[Any], Schedule]
+task_tick_published = Signal()
+"""For internal use. Sent with the `payload` and `message_id` of a scheduled task."""
 
 HALTED_HINT = (
     "Resume the group or skip its first message. To keep a schedule running after a failed run,"
-    ' declare its handler with on_exhausted="dead_letter".'
+    ' declare its handler or task with on_exhausted="dead_letter".'
+)
+DIFFERING_FIELD = "differing_schedules"
+"""The heartbeat field with the schedules on which a process disagrees with its supervisor."""
+DIFFERING_HINT = (
+    "Every version runs. Don't derive a schedule from random values or the current time, and"
+    " restart the worker after changing one."
 )
 ON_TIME_SECONDS = 60
 """A tick counts as missed after this delay, which allows time to restart the workers."""
 
 
-def scheduled_handlers(queue: str) -> list[ScheduledHandler]:
-    """Return a queue's periodic handlers with their schedules."""
-    return [
-        (handler, handler.schedule)
+def get_schedules(queue: str) -> dict[str, Schedule]:
+    """Return the schedules of a queue's handlers and tasks, keyed by topic or dotted path."""
+    return {
+        schedule.topic: schedule
         for handler in list(registered().values())
-        if handler.schedule is not None and handler.queue == queue
-    ]
+        for schedule in (handler.schedule, *handler.find_schedules())
+        if schedule is not None and schedule.queue == queue
+    }
+
+
+def describe_schedules(queues: Iterable[str]) -> dict[str, str]:
+    """Return the times and group of each schedule, on which all processes must agree."""
+    schedules = (schedule for queue in queues for schedule in get_schedules(queue).values())
+    return {item.topic: f"{item.times} in group {item.group!r}" for item in schedules}
 
 
 def upcoming(queue: Queue) -> list[ScheduleStatus]:
     """Return the status of a queue's schedules, ordered by next run."""
     layout = queue.shards.layout
     by_route = defaultdict(list)
-    for handler, schedule in scheduled_handlers(queue.name):
+    for schedule in get_schedules(queue.name).values():
         route = layout.shard_of(schedule.group), layout.shard_of(schedule.group, has_left=True)
-        by_route[route].append((handler, schedule))
+        by_route[route].append(schedule)
     statuses = [
         status
         for scheduled in by_route.values()
@@ -73,31 +90,34 @@ def run_now(queue: Queue, topic: str) -> Envelope:
         InvalidArgument: If the topic has no schedule on this queue.
         GroupFull: If the schedule's group is full.
     """
-    by_topic = {
-        handler.topic: (handler, schedule) for handler, schedule in scheduled_handlers(queue.name)
-    }
+    by_topic = get_schedules(queue.name)
     if topic not in by_topic:
         topics = ", ".join(by_topic) or "none"
         raise InvalidArgument(
             f"topic {topic!r} has no schedule on this queue; scheduled topics: {topics}"
         )
-    handler, schedule = by_topic[topic]
-    envelope = build_tick_envelope(handler, schedule, datetime.datetime.now(datetime.UTC))
-    result = queue.run(tick_flow(handler, schedule, envelope, tick_ms=None))
+    schedule = by_topic[topic]
+    envelope = build_tick_envelope(schedule, datetime.datetime.now(datetime.UTC))
+    envelope = envelope._replace(id=new_id())  # Each manual run is a separate message.
+    result = queue.run(tick_flow(schedule, envelope, tick_ms=None))
     if result.word == "full":
         limit = get_config(queue.name).max_group_depth or 0
         raise GroupFull(schedule.group, limit, limit)
     send_published_signals(queue.name, [envelope], ())
+    if task := schedule.message:
+        send(task_tick_published, None, payload=task.payload, message_id=envelope.id)
     return envelope
 
 
-def build_tick_envelope(
-    handler: Handler[Any], schedule: Schedule, tick: datetime.datetime
-) -> Envelope:
-    """Build a tick's message. The payload holds the due time in the schedule's time zone."""
-    config = get_config(handler.queue)
-    payload = tick_payload(tick.astimezone(schedule.times.zone))
-    message = Outgoing(handler.topic, payload, group=schedule.group)
+def build_tick_envelope(schedule: Schedule, tick: datetime.datetime) -> Envelope:
+    """Build a tick's message. A handler's payload has the due time in the schedule's time zone.
+
+    Every worker derives the same id, so that `once` skips a tick that is repeated after a loss.
+    """
+    config = get_config(schedule.queue)
+    message = schedule.message or Outgoing(
+        schedule.topic, tick_payload(tick.astimezone(schedule.times.zone)), group=schedule.group
+    )
     middleware = installed(config)
     try:
         with resume_tracing():  # Otherwise, the headers would mark the trace as not sampled.
@@ -105,11 +125,15 @@ def build_tick_envelope(
     except Exception as error:
         raise GroupQueueError(f"a required middleware failed: {format_error(error)}") from error
     body = config.codec.encode(message.topic, message.payload, message.headers)
-    return Envelope(new_id(), schedule.group, config.default_priority, body, topic=handler.topic)
+    message_id = derive_id(round(tick.timestamp() * 1000), config.name, schedule.topic)
+    tier = config.default_priority if schedule.priority is None else schedule.priority
+    options = build_envelope_options(message, body, default_dedup_window=1, aware_only=False)
+    return Envelope(
+        message_id, schedule.group, tier, body, options, message.topic, result_ms=schedule.result_ms
+    )
 
 
 def tick_flow(
-    handler: Handler[Any],
     schedule: Schedule,
     envelope: Envelope,
     *,
@@ -117,9 +141,10 @@ def tick_flow(
     since_ms: int = 0,
 ) -> Flow[TickResult]:
     """Publish a tick's message to its group's shard, at most once. See `calls.scheduling.tick`."""
-    config = get_config(handler.queue)
+    config = get_config(schedule.queue)
     tick = partial(
         calls.scheduling.tick,
+        name=schedule.topic,
         times=str(schedule.times),
         envelope=envelope,
         tick_ms=tick_ms,
@@ -128,53 +153,54 @@ def tick_flow(
         overlap=schedule.overlap,
         arrival=config.arrival,
         max_group_depth=config.max_group_depth or 0,
+        operation=new_id(),
     )
     return config.shards.run_for_group(schedule.group, tick)
 
 
-def status_flow(
-    shards: Shards, scheduled: Sequence[ScheduledHandler]
-) -> Flow[list[ScheduleStatus]]:
+def status_flow(shards: Shards, scheduled: Sequence[Schedule]) -> Flow[list[ScheduleStatus]]:
     """Read the last tick of up to 200 schedules, and the state of each schedule's group."""
 
     def read(prefix: str, indexes: list[int]) -> Flow[list[ScheduleStatus]]:
         local = [scheduled[index] for index in indexes]
-        last = yield calls.scheduling.ticks(prefix, [handler.topic for handler, _ in local])
+        names = [schedule.topic for schedule in local]
+        last = yield calls.scheduling.ticks(prefix, [*names, *TASK_TOPICS])
+        ticks = dict(zip([*names, *TASK_TOPICS], last.ticks, strict=True))
         now_ms, rows = yield calls.inspection.describe(
-            prefix, [schedule.group for _, schedule in local]
+            prefix, [schedule.group for schedule in local]
         )
         groups = [decode_group(row, now_ms) for row in rows]
         return [
             replace(
-                _unknown_status(handler, schedule, from_epoch_ms(now_ms)),
+                _unknown_status(schedule, from_epoch_ms(now_ms)),
                 last_at=from_epoch_ms(tick.tick_ms) if tick.tick_ms else None,
                 became=tick.became,
-                state=_get_state(group, tick),
+                state=_get_state(schedule, group, ticks),
                 backlog=group.depth + group.started,
             )
-            for (handler, schedule), tick, group in zip(local, last.ticks, groups, strict=True)
+            for schedule, tick, group in zip(local, last.ticks[: len(local)], groups, strict=True)
         ]
 
-    return shards.run_for_groups([schedule.group for _, schedule in scheduled], read)
+    return shards.run_for_groups([schedule.group for schedule in scheduled], read)
 
 
-def log_halted(handler: Handler[Any], schedule: Schedule) -> None:
+def log_halted(schedule: Schedule) -> None:
     """Log that a schedule doesn't run because its group is halted."""
     log.warning(
         "Schedule %r is halted because a message in group %r failed. %s",
-        handler.topic,
+        schedule.topic,
         schedule.group,
         HALTED_HINT,
         extra={
             "action": "schedule_halted",
-            "queue": handler.queue,
-            "topic": handler.topic,
+            "queue": schedule.queue,
+            "topic": schedule.topic,
             "group": schedule.group,
         },
     )
 
 
-def _read_statuses(queue: Queue, scheduled: Sequence[ScheduledHandler]) -> list[ScheduleStatus]:
+def _read_statuses(queue: Queue, scheduled: Sequence[Schedule]) -> list[ScheduleStatus]:
     try:
         return queue.run(status_flow(queue.shards, scheduled))
     except ServerUnavailable:
@@ -187,14 +213,12 @@ def _read_statuses(queue: Queue, scheduled: Sequence[ScheduledHandler]) -> list[
         if not queue.skipped:
             raise
     now = datetime.datetime.now(datetime.UTC)
-    return [_unknown_status(handler, schedule, now) for handler, schedule in scheduled]
+    return [_unknown_status(schedule, now) for schedule in scheduled]
 
 
-def _unknown_status(
-    handler: Handler[Any], schedule: Schedule, now: datetime.datetime
-) -> ScheduleStatus:
+def _unknown_status(schedule: Schedule, now: datetime.datetime) -> ScheduleStatus:
     return ScheduleStatus(
-        topic=handler.topic,
+        topic=schedule.topic,
         group=schedule.group,
         times=str(schedule.times),
         missed=schedule.missed,
@@ -206,8 +230,12 @@ def _unknown_status(
     )
 
 
-def _get_state(group: GroupView, tick: calls.scheduling.LastTick) -> ScheduleState:
-    if group.held_since:
+def _get_state(
+    schedule: Schedule, group: GroupView, ticks: dict[str, calls.scheduling.LastTick]
+) -> ScheduleState:
+    # A task is paused either by its path or by the topic of its messages.
+    tick, message_topic = ticks[schedule.topic], (schedule.message or schedule).topic
+    if group.held_since or tick.is_paused or ticks[message_topic].is_paused:
         return "halted" if group.state == "halted" else "paused"
     # A concurrent group continues past a halted message, but overlap="skip" waits for it.
     return "halted" if group.halted and tick.became == "running" else "active"

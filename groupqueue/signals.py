@@ -15,8 +15,8 @@ the other receivers.
 
 Most receivers run in the thread that sends the signal and block it, so keep them fast. When a
 running handler loses its lease, when Redis has lost data, and during worker shutdown, receivers run
-in the "groupqueue-signals" thread instead. A worker that is shutting down waits up to a second for
-them.
+in the "groupqueue-signals" thread instead. A worker that is shutting down waits for them until its
+shutdown timeout.
 """
 
 from __future__ import annotations

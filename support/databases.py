@@ -6,6 +6,7 @@ import atexit
 import os
 import pwd
 import shutil
+import signal
 import socket
 import subprocess
 import tempfile
@@ -18,6 +19,17 @@ import psycopg
 from support.servers import free_port, guardian, wait_until
 
 USER = "postgres"
+INSTALLED_MYSQLD = Path(__file__).parents[1] / ".venv.mysql" / "bin" / "mysqld"
+"""Where scripts/mysql installs the MySQL server."""
+# The data is temporary, so these options trade durability for a fast start and fast DDL.
+INNODB_OPTIONS = (
+    "--innodb-buffer-pool-size=64M",
+    "--innodb-doublewrite=OFF",
+    "--innodb-flush-log-at-trx-commit=0",
+    "--innodb-flush-method=nosync",
+    "--skip-log-bin",
+)
+MYSQL_OPTIONS = ("--auto-generate-certs=OFF", "--innodb-redo-log-capacity=32M", "--mysqlx=OFF")
 
 
 class PostgreSQL:
@@ -75,6 +87,15 @@ class PostgreSQL:
         self._process.wait()
         guardian.unwatch(self._process.pid)
 
+    def crash(self) -> None:
+        """Kill all of the server's processes, which loses the WAL buffers. Requires Linux."""
+        # A suspended postmaster neither starts nor reaps children, so their pids stay valid.
+        self._process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, self.pid, os.WSTOPPED)
+        for child in Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split():
+            os.kill(int(child), signal.SIGKILL)
+        self.kill()
+
     def _spawn(self) -> None:
         options = ("-h", "127.0.0.1", "-k", "", "-p", self._port, *self._options)
         self._process = self._run("postgres", "-D", self._data, *options)
@@ -96,6 +117,11 @@ def find_program(name: str) -> str | None:
     return shutil.which(name, path=os.environ.get("GROUPQUEUE_TEST_DATABASE_PATH", default))
 
 
+def find_mysql() -> str | None:
+    """Find MySQL's server. PATH isn't searched, because MariaDB also installs a `mysqld`."""
+    return os.environ.get("GROUPQUEUE_TEST_MYSQLD") or shutil.which(INSTALLED_MYSQLD)
+
+
 def start_postgresql() -> str:
     """Start PostgreSQL; return its URL."""
     server = PostgreSQL(_directory() / "postgresql", "-c", "fsync=off")
@@ -107,11 +133,11 @@ def start_postgresql() -> str:
 def start_mysql(server: str) -> int:
     """Start a MariaDB or MySQL executable with a passwordless root user; return its port."""
     directory, port = _directory(), free_port()
-    options = ["--no-defaults", f"--datadir={directory}/data", *_as_user("root")]
+    options = ["--no-defaults", f"--datadir={directory}/data", *INNODB_OPTIONS, *_as_user("root")]
     if b"MariaDB" in subprocess.check_output([server, "--version"]):
         install = ["mariadb-install-db", *options, "--auth-root-authentication-method=normal"]
     else:
-        options.append("--mysqlx=OFF")
+        options.extend(MYSQL_OPTIONS)
         install = [server, *options, "--initialize-insecure"]
     subprocess.run(install, check=True, capture_output=True)
     address = ["--bind-address=127.0.0.1", f"--port={port}", f"--socket={directory}/socket"]

@@ -40,6 +40,8 @@ class Proxy:
         """The names of the commands sent since the list was last cleared."""
         self.before_loss: Callable[[], object] = lambda: None
         """Called when a reply is dropped, before the client is disconnected."""
+        self.on_round_trip: Callable[[], object] = lambda: None
+        """Called for a connection's first request, and for the first one after each reply."""
         self._planned: deque[tuple[Fault, str]] = deque()
         self._held: list[bytes] = []
         self._delays: dict[Direction, float] = {}
@@ -187,6 +189,9 @@ class Proxy:
                 if fault in ("lose request", "hold request"):
                     self._cut([link])
                 link.loses_reply |= fault == "lose reply"
+                if not link.awaits_reply:
+                    link.awaits_reply = True
+                    self.on_round_trip()
                 self._wait_to_send(link, "requests")
                 link.server.sendall(request)
         with contextlib.suppress(OSError):
@@ -200,6 +205,7 @@ class Proxy:
                     self.before_loss()
                     return
                 self._wait_to_send(link, "replies")
+                link.awaits_reply = False
                 link.client.sendall(reply)
 
     def _record_command(self, request: bytes) -> Fault | None:
@@ -241,6 +247,7 @@ class _Link:
     server: socket.socket
     blocked: set[Direction] = field(default_factory=set)
     """The directions in which data is being held back."""
+    awaits_reply: bool = False
     loses_reply: bool = False
     is_cut: bool = False
 

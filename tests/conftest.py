@@ -36,7 +36,8 @@ from tests import speedups
 if not hasattr(pytest_django, "Settings"):  # The oldest supported version has another name for it.
     pytest_django.Settings = pytest_django.fixtures.SettingsWrapper
 
-speedups.install()
+if not ALL:  # The full run checks the libraries as they are.
+    speedups.install()
 
 
 class Servers:

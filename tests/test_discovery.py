@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import json
+import logging
 import re
+import signal
 import subprocess
+import uuid
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 
+from groupqueue import handlers
+from groupqueue.exceptions import UnknownTask
+from groupqueue.tasks.loading import load_task
 from support.servers import Server
 from tests.docs.project import Project
 from tests.worker.fork_server import run_python
 from tests.worker.harness import Worker
 from tests.worker.traces import wait_until
+
+if TYPE_CHECKING:
+    from pytest_django import Settings
 
 HANDLER = """
 from groupqueue import handler
@@ -145,6 +155,93 @@ def test_tasks_module_of_an_uninstalled_task_queue_is_ignored(project: Project) 
     assert manage(project, "check", "--fail-level", "DEBUG").stderr == ""
 
 
+@pytest.fixture
+def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: Settings) -> Path:
+    """The directory of an empty app that is installed in this process."""
+    directory = tmp_path / f"app_{uuid.uuid4().hex}"
+    directory.mkdir()
+    (directory / "__init__.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, directory.name]
+    settings.TASKS = {"default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend"}}
+    return directory
+
+
+MISSING = "import missing_package\n"
+USES = "from groupqueue import publish\n"
+SIBLING = "from . import jobs\n"
+WRAPPED = f"try:\n    {SIBLING}except ImportError:\n    raise RuntimeError\n"
+
+
+@pytest.mark.parametrize(
+    ("tasks", "jobs", "level"),
+    [
+        (MISSING + USES, "", logging.ERROR),
+        (MISSING + "@handler('topic')\ndef handle(delivery): ...", "", logging.ERROR),
+        (MISSING + "from django.tasks import task", "", logging.ERROR),
+        (MISSING + "from django_tasks import task", "", logging.ERROR),
+        (SIBLING, MISSING + USES, logging.ERROR),
+        (SIBLING, USES + "syntax error", logging.ERROR),
+        (WRAPPED, MISSING + USES, logging.ERROR),
+        ("raise OSError('the database is starting')", "", logging.WARNING),
+        (MISSING + "# TODO: import groupqueue", USES, logging.DEBUG),
+        (SIBLING, MISSING, logging.DEBUG),
+    ],
+)
+def test_failed_import_is_an_error_only_if_groupqueue_is_involved(
+    app: Path,
+    caplog: pytest.LogCaptureFixture,
+    tasks: str,
+    jobs: str,
+    level: int,
+) -> None:
+    (app / "tasks.py").write_text(tasks)
+    (app / "jobs.py").write_text(jobs)
+
+    with caplog.at_level(logging.DEBUG, "groupqueue"):
+        unimported = handlers.get_unimported_modules()
+
+    assert unimported == ([f"{app.name}.tasks"] if level == logging.ERROR else [])
+    assert [record.levelno for record in caplog.records] == [level]
+
+
+def test_tasks_for_another_backend_do_not_affect_readiness(app: Path, settings: Settings) -> None:
+    settings.TASKS = {}
+    (app / "tasks.py").write_text(MISSING + "from django.tasks import task")
+
+    assert handlers.get_unimported_modules() == []
+
+
+def test_loading_a_task_leaves_no_handlers_of_a_half_imported_module(app: Path) -> None:
+    (app / "jobs.py").write_text(declare(app.name) + MISSING)
+
+    with pytest.raises(UnknownTask, match="missing_package"):
+        load_task(f"{app.name}.jobs.export")
+
+    assert handlers.get_handler(app.name) is None
+
+
+TASK_OPTIONS = """
+INSTALLED_APPS += ["groupqueue.outbox"]
+OPTIONS = {"max_block": 60, "on_error": {"shop.tasks.Declined": "halt"}}
+TASKS = {"default": {
+    "BACKEND": "groupqueue.tasks.GroupQueueBackend",
+    "OPTIONS": {"TASK_OPTIONS": {"shop.tasks.typo": OPTIONS}},
+}}
+"""
+
+
+def test_only_the_check_command_imports_tasks_for_system_checks(project: Project) -> None:
+    append(project, "mysite/settings.py", TASK_OPTIONS)
+    append(project, "shop/tasks.py", "class Declined(Exception): ...\nprint('tasks imported')\n")
+
+    migrate, check = manage(project, "migrate"), manage(project, "check")
+
+    assert ("tasks imported" in migrate.stdout, migrate.stderr) == (False, "")
+    assert "tasks imported" in check.stdout
+    assert "W012" in check.stderr
+
+
 def test_stop_signal_during_discovery_stops_the_worker(project: Project) -> None:
     append(project, "shop/tasks.py", "import signal\nsignal.raise_signal(signal.SIGTERM)\n")
 
@@ -171,6 +268,53 @@ def test_reload_notices_a_repaired_tasks_module(project: Project) -> None:
         tasks.with_suffix(".new").write_text(declare("in.tasks"))
         tasks.with_suffix(".new").replace(tasks)
         wait_until(is_listed, "the reload")
+    finally:
+        worker.request_stop()
+        worker.close()
+
+
+@pytest.mark.long
+def test_reload_survives_errors_that_prevent_startup(project: Project) -> None:
+    environment = {
+        "DJANGO_SETTINGS_MODULE": "mysite.settings",
+        "PYTHONPATH": str(project.directory),
+    }
+    worker = Worker(["--reload"], environment)
+    waiting = "waiting for a code change"
+
+    def write(path: Path, text: str) -> None:
+        path.with_suffix(".new").write_text(text)
+        path.with_suffix(".new").replace(path)
+
+    def break_file(path: Path) -> None:
+        waits, stops = worker.log.count(waiting), worker.printed.count("processed")
+        write(path, "syntax error")
+
+        def has_stopped() -> bool:
+            path.touch()  # The watcher's first scan only records modification times.
+            return worker.printed.count("processed") > stops
+
+        wait_until(has_stopped, "the reload")
+        worker.wait_for_logged(waiting, times=waits + 1)
+
+    def repair_file(path: Path, text: str) -> None:
+        starts = worker.printed.count("handler  in.views")
+        write(path, text)
+        wait_until(lambda: worker.printed.count("handler  in.views") > starts, "the restart")
+
+    try:
+        worker.wait_for_printed("handler  in.views")
+        # These fail while loading the settings, and during the system checks.
+        for name in ("mysite/settings.py", "shop/views.py"):
+            path = project.directory / name
+            original = path.read_text()
+            break_file(path)
+            repair_file(path, original)
+        break_file(project.directory / "shop/handlers.py")
+        worker.signal_all(signal.SIGINT)
+
+        assert worker.wait() == 0
+        assert worker.log.count("SyntaxError") >= 3
     finally:
         worker.request_stop()
         worker.close()

@@ -30,31 +30,27 @@ def main(arguments: Sequence[str] | None = None) -> int:
     ]
     with temporary_server(options.server, options.connect) as server:
         bench = new_bench(server, scale=options.scale)
-        measured = measure(
-            bench,
-            available,
-            rounds=options.rounds,
-            minutes=options.minutes,
-            payloads=options.payloads,
-        )
+        measured = measure(bench, available, rounds=options.rounds, payloads=options.payloads)
         result = results.build(
             measured,
             environments=environments,
             server=server.describe(),
             scale=options.scale,
         )
-    tables = {"peers": results.format_ratios(result, options.payloads[0])}
-    report.write(result | {"tables": tables}, options.output)
-    rates = (results.format_rates(result, payload) for payload in options.payloads)
-    print(report.headline(result), *rates, results.LEGEND, sep="\n\n")
-    for failure in results.describe_failures(result):
+    tables = {payload: results.format_table(result, payload) for payload in options.payloads}
+    failures = results.describe_failures(result)
+    manual = {"peers": tables[options.payloads[0]]}
+    report.write(result | {"tables": manual, "failures": failures}, options.output)
+    texts = (f"{name}: {results.DESCRIPTIONS[name]}\n\n{table}" for name, table in tables.items())
+    print(report.headline(result), *texts, results.LEGEND, sep="\n\n")
+    for failure in failures:
         print(failure, file=sys.stderr)
     return int(bool(measured.failures))
 
 
 def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.peers", description=__doc__)
-    report.add_options(parser, "peers", minutes=True)
+    report.add_options(parser, "peers")
     parser.add_argument("--payloads", nargs="+", choices=PAYLOADS, default=PAYLOADS)
     parser.add_argument(
         "--only",

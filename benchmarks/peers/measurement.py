@@ -16,7 +16,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from benchmarks.metrics import Bench, bare_round_trips, limit_rounds, smallest_call
+from benchmarks.metrics import Bench, bare_round_trips, smallest_call
 from benchmarks.peers import base_program
 from benchmarks.peers.base_program import Job
 from benchmarks.peers.catalogue import Peer
@@ -62,7 +62,7 @@ class Results(NamedTuple):
     readings: list[Reading]
     failures: list[Failure]
     settings: dict[str, list[str]]
-    rounds: int = 0
+    rounds: int
 
 
 def measure(
@@ -70,17 +70,15 @@ def measure(
     peers: Sequence[tuple[Peer, Environment]],
     *,
     rounds: int,
-    minutes: float,
     payloads: Sequence[str],
 ) -> Results:
-    """Measure all peers in rounds, skipping rounds that would exceed the time limit."""
-    results = Results([], [], {})
-    for number in limit_rounds(rounds, minutes):
+    """Measure all peers in rounds."""
+    results = Results([], [], {}, rounds)
+    for number in range(rounds):
         for payload in payloads:
             for peer, environment in rotated(peers, number):
                 print(f"round {number + 1} of {rounds}: {peer.name}, {payload}", file=sys.stderr)
                 _PeerRun(bench, peer, environment, payload, results).run()
-        results = results._replace(rounds=number + 1)
     return results
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from benchmarks import report
@@ -14,10 +14,10 @@ from benchmarks.peers.measurement import FIGURES, PAYLOADS, Failure, Reading, Re
 from benchmarks.report import Report
 
 HEADINGS = {
-    "handled_1": "Handled, concurrency 1",
-    "handled_16": "Concurrency 16",
-    "published_1": "Published singly",
-    "published_100": "100 per call",
+    "handled_1": "Handled per second",
+    "handled_16": "At concurrency 16",
+    "published_1": "Published per second",
+    "published_100": "At 100 per call",
 }
 DESCRIPTIONS = {
     "flights": "27,000 rows of the demo's flights, each a dictionary of ten strings",
@@ -116,48 +116,27 @@ def _summarize(readings: Sequence[Reading], ours: Sequence[Reading]) -> dict[str
             statistics.median(reading.cpu_microseconds for reading in readings), 1
         ),
         "ratio_to_bare": ratio(readings, [reading.bare for reading in readings]),
-        "groupqueue_to_it": ratio(ours, [reading.per_second for reading in readings]),
+        "ratio_to_groupqueue": ratio(readings, [reading.per_second for reading in ours]),
     }
 
 
 def ratio(readings: Sequence[Reading], others: Sequence[float]) -> float | None:
-    """Return the median rate divided by the median of `others`, or None without readings."""
+    """Return the median rate divided by the median of `others`, or None without others."""
     rates = [reading.per_second for reading in readings]
-    return round(statistics.median(rates) / statistics.median(others), 3) if rates else None
+    return round(statistics.median(rates) / statistics.median(others), 3) if others else None
 
 
 # Text output -----------------------------------------------------------------------------
 
 
-def format_rates(result: Report, payload: str) -> str:
-    """Format one payload's rates, each followed by its ratio in parentheses."""
-
-    def format_cell(figure: Mapping[str, Any]) -> str:
-        return f"{figure['median']:,.0f} ({_format_ratio(figure)})".removesuffix(" ()")
-
-    return f"{payload}: {DESCRIPTIONS[payload]}\n\n{_format_table(result, payload, format_cell)}"
-
-
-def format_ratios(result: Report, payload: str) -> str:
-    """Format one payload's ratios for the manual, which has groupqueue's rates in other tables."""
-    table = _format_table(result, payload, _format_ratio)
-    return report.format_with_rounds(table, result["rounds"])
-
-
-def _format_table(
-    result: Report, payload: str, format_cell: Callable[[Mapping[str, Any]], str]
-) -> str:
+def format_table(result: Report, payload: str) -> str:
+    """Format one payload's rates as a Markdown table."""
     rows = [["Queue", "Acknowledges", *(HEADINGS[figure] for figure in FIGURES)]]
     for name, peer in result["peers"].items():
         figures = [result["figures"][payload][figure].get(name) for figure in FIGURES]
-        cells = [format_cell(figure) if figure else "" for figure in figures]
+        cells = [report.format_spread(figure["rounds"]) if figure else "" for figure in figures]
         rows.append([name.replace("--batch 32", "`--batch 32`"), peer["acknowledges"], *cells])
     return report.format_markdown(rows)
-
-
-def _format_ratio(figure: Mapping[str, Any]) -> str:
-    speedup = figure["groupqueue_to_it"]
-    return "" if speedup is None else f"{speedup:.{2 if speedup < 2 else 1}f}"
 
 
 def describe_failures(result: Report) -> list[str]:
@@ -174,6 +153,6 @@ def describe_failures(result: Report) -> list[str]:
 
 
 LEGEND = """\
-Rates are median messages per second. A cell is empty if the case is unsupported or failed.
-In parentheses: groupqueue's rate divided by the rate in that cell.
+Figures are messages per second: the median of the rounds, and their range in parentheses.
+A cell is empty if the case is unsupported or failed.
 The JSON report also has each peer's configuration and CPU time per message."""

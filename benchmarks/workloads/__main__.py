@@ -40,7 +40,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     result = goals.evaluate(
         result, [goal for workload in workloads for goal in results.get_goals(workload)]
     )
-    tables = results.format_tables(result, workloads, without=("Threads", "Range"))
+    tables = results.format_tables(result, workloads, without=results.NOT_IN_MANUAL)
     report.write(result | {"tables": tables}, options.output)
     print(report.headline(result), *results.format_tables(result, workloads).values(), sep="\n\n")
     return goals.exit_code(result)

@@ -19,11 +19,13 @@ class Workload(NamedTuple):
     """The label in the table of results."""
     topic: str = "sync"
     groups: int = 1000
-    depth: int = 50
+    depth: int = 25
     """Messages per group, on average if the groups are skewed."""
     skew: float = 0.0
     """The exponent of the Zipf distribution of messages over groups, or 0 for equal groups."""
     concurrency: int = 1
+    batch: int | None = None
+    """The worker's --batch option."""
     seconds: float = 1.0
     """The maximum duration of the measurement."""
     is_drained: bool = False
@@ -74,14 +76,18 @@ class Workload(NamedTuple):
 
 
 def _deep(name: str, title: str) -> Workload:
-    return Workload(name, title, groups=30, depth=1500, baseline="deep")
+    return Workload(name, title, groups=30, depth=800, baseline="deep")
 
 
 def _drained(name: str, title: str) -> Workload:
-    return Workload(name, title, depth=20, concurrency=4, is_drained=True)
+    return Workload(name, title, depth=10, concurrency=4, is_drained=True)
 
 
-def _insert(name: str, title: str, topic: str = "insert", groups: int = 6000) -> Workload:
+def _skewed(name: str, title: str) -> Workload:
+    return _drained(name, title)._replace(skew=1.1, baseline="uniform")
+
+
+def _insert(name: str, title: str, topic: str = "insert", groups: int = 3000) -> Workload:
     return Workload(name, title, topic, groups, depth=1, concurrency=4, baseline="insert")
 
 
@@ -114,12 +120,11 @@ WORKLOADS = (
     Workload("sentry", "Sentry, errors only", depth=12, min_ratio=0.5, tracing="sentry"),
     Workload("sentry_traces", "Sentry, every message traced", depth=8, tracing="sentry_traces"),
     Workload("opentelemetry", "OpenTelemetry", depth=12, tracing="opentelemetry"),
-    Workload("latency", "1 ms of added latency to Redis", depth=30, latency_seconds=0.001),
-    Workload("one_group", "One busy group", groups=1, depth=12_000),
+    Workload("latency", "1 ms of added latency to Redis", depth=15, latency_seconds=0.001),
+    Workload("one_group", "One busy group", groups=1, depth=4000),
     _drained("uniform", "Uniform groups, concurrency 4"),
-    _drained("skewed", "Skewed groups, concurrency 4")._replace(
-        skew=1.1, baseline="uniform", min_ratio=0.5
-    ),
+    _skewed("skewed", "Skewed groups, concurrency 4"),
+    _skewed("skewed_batch", "Skewed groups, concurrency 4, `--batch 100`")._replace(batch=100),
     _deep("deep", "30 deep groups")._replace(baseline="sync"),
     _deep("deep_unused_batch", "30 deep groups, unused batch handler")._replace(
         has_batch_handlers=True, min_ratio=0.9
@@ -128,13 +133,13 @@ WORKLOADS = (
         has_batch_handlers=True, is_batch_handler_busy=True
     ),
     _insert("insert", "One insert per message")._replace(baseline=None),
-    _insert("insert_across", "`across_groups=True`", "insert.across", 30_000)._replace(min_ratio=6),
+    _insert("insert_across", "`across_groups=True`", "insert.across", 15_000)._replace(min_ratio=6),
     _insert("insert_minimal_inbox", "Minimal hand-written inbox", "insert.minimal_inbox"),
     _insert("insert_once", "`once=True`", "insert.once")._replace(
         baseline="insert_minimal_inbox", min_ratio=0.6
     ),
     _insert(
-        "insert_once_across", "`once=True`, `across_groups=True`", "insert.once.across", 30_000
+        "insert_once_across", "`once=True`, `across_groups=True`", "insert.once.across", 15_000
     )._replace(min_ratio=4),
     _insert("insert_reconnecting", "`CONN_MAX_AGE = 0`")._replace(has_persistent_connections=False),
     _insert("insert_conn_max_age", "`CONN_MAX_AGE = 0`, `--conn-max-age 600`")._replace(

@@ -9,15 +9,18 @@ import random
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Literal, NamedTuple
 
 from django.apps import apps
 from django.core.management import call_command
 
 from benchmarks.peers.base_program import JOB_VARIABLE, exit_when_stdin_closes, send_result
+from benchmarks.workloads.steady_requests import Send, run_requests
 
 PROCESSES = 2
 THREADS = 4
+BUSY_ACCOUNTS = 10
 
 
 class Job(NamedTuple):
@@ -27,15 +30,20 @@ class Job(NamedTuple):
     """The path of the handler log."""
     accounts: int
     depth: int
-    """Messages per account."""
+    """Messages per account. The busy accounts share as many messages again."""
     options: tuple[tuple[str, int], ...] = ()
-    role: Literal["publish", "work"] = "publish"
+    role: Literal["publish", "request", "work"] = "publish"
     process: int = 0
     """The index of this worker process."""
+
+    @property
+    def backlog(self) -> int:
+        return 2 * self.accounts * self.depth
 
     def messages(self) -> Iterator[tuple[int, int]]:
         """Yield `(account, sequence number)` pairs in a shuffled but reproducible order."""
         accounts = list(range(self.accounts)) * self.depth
+        accounts += [number % min(BUSY_ACCOUNTS, self.accounts) for number in range(len(accounts))]
         random.Random(1).shuffle(accounts)  # noqa: S311
         counts = Counter[int]()
         for account in accounts:
@@ -49,7 +57,9 @@ def job() -> Job:
     return Job(**json.loads(os.environ[JOB_VARIABLE]))
 
 
-def run(*, publish: Callable[[], object], work: Callable[[], object]) -> None:
+def run(
+    *, publish: Callable[[], object], work: Callable[[], object], send: Send | None = None
+) -> None:
     """Run this process's job. A publisher creates the tables first."""
     threading.Thread(target=exit_when_stdin_closes, daemon=True).start()
     if job().role == "work":
@@ -58,5 +68,9 @@ def run(*, publish: Callable[[], object], work: Callable[[], object]) -> None:
     call_command("migrate", run_syncdb=True, verbosity=0)
     model = apps.get_model("workloads.Account")
     model.objects.bulk_create(model(pk=number) for number in range(job().accounts))
-    publish()
-    send_result(published=True)
+    if job().role == "publish":
+        publish()
+    send_result(is_ready=True)
+    if job().role == "request":
+        run_requests(send, job().accounts, Path(job().journal))
+        threading.Event().wait()  # Shutting down would count as CPU time of the requests.

@@ -14,14 +14,14 @@ from benchmarks.peers.catalogue import Peer
 from benchmarks.peers.environments import Environment
 from benchmarks.peers.processes import Program, ProgramFailed, running
 from benchmarks.workloads import handler_log
+from benchmarks.workloads.contenders import configure
 from benchmarks.workloads.deposit_job import PROCESSES, Job
 from benchmarks.workloads.project import Project
 from benchmarks.workloads.servers import execute, reset
 
 TIMEOUT_SECONDS = 120.0
-MEASURED_SECONDS = 4.0
-# Measure between these fractions of the backlog, to exclude worker startup and idle time.
-WARM, NEARLY_DRAINED = 0.1, 0.9
+# The fraction of the backlog that is handled before measuring, to exclude worker startup.
+WARM = 0.1
 
 Figures = dict[str, float]
 
@@ -34,34 +34,32 @@ def measure(
     servers: Mapping[str, int],
 ) -> Figures:
     """Publish a backlog and measure the workers. `servers` maps server names to pids."""
-    options = dict(contender.options)
-    accounts = job.accounts * options.get("accounts_factor", 1)
+    accounts = job.accounts * dict(contender.options).get("backlog_factor", 1)
     job = job._replace(options=contender.options, accounts=accounts)
-    queues = (("default", "durable" if "durable" in options else "plain"),)
-    project = project._replace(handlers="deposits", library=contender.program, queues=queues)
-    environment = project.apply_to(environment)
+    environment = configure(project, contender).apply_to(environment)
     reset(project)
     with running(environment, job) as publisher:
         publisher.read_result(TIMEOUT_SECONDS)
     # Database-backed queues need statistics for query planning.
     execute(project.database or {}, "ANALYZE")
-    backlog = job.accounts * job.depth
     with Path(job.journal).open("w+b", buffering=0) as file, contextlib.ExitStack() as stack:
         workers = [
             stack.enter_context(running(environment, job._replace(role="work", process=number)))
             for number in range(PROCESSES)
         ]
         monitor = _Monitor(file, workers, servers)
-        start = monitor.wait_for(backlog * WARM, TIMEOUT_SECONDS)
-        if start.messages >= backlog * NEARLY_DRAINED:
+        start = monitor.wait_for(job.backlog * WARM)
+        if start.messages >= job.backlog:
             raise ProgramFailed("the warm-up used up the backlog; raise --scale")
-        end = monitor.wait_for(backlog * NEARLY_DRAINED, MEASURED_SECONDS)
+        # The busy accounts finish last, so any cutoff would omit the slowest part.
+        end = monitor.wait_for(job.backlog)
     messages, seconds = end.messages - start.messages, end.at - start.at
     spent = {name: end.cpu_seconds[name] - before for name, before in start.cpu_seconds.items()}
     total = sum(spent.values())
     return {
         "per_second": messages / seconds,
         **{f"{name}_microseconds": part / messages * 1e6 for name, part in spent.items()},
+        "total_microseconds": total / messages * 1e6,
         "queue_percent": (spent["worker"] + spent["redis"]) / total * 100,
         "busy_cores": total / seconds,
         "load": os.getloadavg()[0],
@@ -69,6 +67,22 @@ def measure(
         "overlapping": handler_log.count_overlaps(monitor.entries),
         "out_of_order": sum(entry.is_late for entry in monitor.entries),
     }
+
+
+def read_cpu_seconds() -> Mapping[int, float]:
+    """Return each pid's CPU time, including that of its running and exited descendants."""
+    parents, ticks = {}, {}
+    for path in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # The process may have just exited.
+            pid, fields = int(path.name), (path / "stat").read_text().rpartition(")")[2].split()
+            parents[pid], ticks[pid] = int(fields[1]), sum(map(int, fields[11:15]))
+    spent: defaultdict[int, float] = defaultdict(float)
+    for pid, count in ticks.items():
+        ancestor = pid
+        while ancestor in parents:
+            spent[ancestor] += count / os.sysconf("SC_CLK_TCK")
+            ancestor = parents[ancestor]
+    return spent
 
 
 class _Checkpoint(NamedTuple):
@@ -91,30 +105,19 @@ class _Monitor:
         self._servers = servers
         self._messages = 0
 
-    def wait_for(self, messages: float, seconds: float) -> _Checkpoint:
-        """Return a checkpoint once the message count is reached or the timeout expires."""
-        before, deadline = self._messages, time.monotonic() + seconds
-        while self._messages < messages and time.monotonic() < deadline:
+    def wait_for(self, messages: float) -> _Checkpoint:
+        """Return a checkpoint once the message count is reached."""
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while self._messages < messages:
+            if time.monotonic() > deadline:
+                errors = self._workers[0].stderr_tail()
+                raise ProgramFailed(f"only {self._messages} messages were handled. {errors}")
             time.sleep(0.02)
             entries = handler_log.read(self._file)
             self.entries += entries
             self._messages += sum(entry.messages for entry in entries)
-        if self._messages == before:
-            raise ProgramFailed(f"nothing was handled. {self._workers[0].stderr_tail()}")
-        now, by_pid = time.monotonic(), _cpu_seconds()
+        now, by_pid = time.monotonic(), read_cpu_seconds()
         handler = sum(entry.cpu_seconds for entry in self.entries)
         worker = sum(by_pid[program.pid] for program in self._workers) - handler
         servers = {name: by_pid[pid] for name, pid in self._servers.items()}
         return _Checkpoint(now, self._messages, {"handler": handler, "worker": worker, **servers})
-
-
-def _cpu_seconds() -> Mapping[int, float]:
-    """Return each pid's CPU time, including that of its running and exited children."""
-    spent: defaultdict[int, float] = defaultdict(float)
-    for path in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # The process may have just exited.
-            fields = (path / "stat").read_text().rpartition(")")[2].split()
-            parent, ticks = int(fields[1]), sum(map(int, fields[11:15]))
-            for pid in (int(path.name), parent):
-                spent[pid] += ticks / os.sysconf("SC_CLK_TCK")
-    return spent

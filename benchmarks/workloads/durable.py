@@ -1,7 +1,7 @@
 """Compare a durable queue with the plain outbox on PostgreSQL. Requires Linux.
 
 The two queues take turns, so that changes in the machine's speed affect both alike. To replay a
-million messages, pass `--only replay --scale 10`.
+million messages, pass `--only replay --scale 40`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import django
 import redis
@@ -35,12 +35,20 @@ from support.servers import guardian
 
 QUEUES = ("outbox", "durable")
 GROUPS = 1000
-TURN_SECONDS = 0.2
+TURN_SECONDS = 0.1
 STALL_SECONDS = 120
+RATE = "(messages/s)"
 KEPT_TABLE = "groupqueue_outbox_keptmessage"
 
-Row = list[str]
 Pids = Mapping[str, int]
+
+
+class Row(NamedTuple):
+    """One round of a measurement, by queue."""
+
+    label: str
+    figures: Mapping[str, float]
+    digits: int = 0
 
 
 def main() -> None:
@@ -48,24 +56,24 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.workloads.durable", description=__doc__
     )
-    report.add_options(parser, "durable", rounds=False)
+    report.add_options(parser, "durable")
     parser.add_argument("--only", choices=("publishing", "handling", "replay"))
     options = parser.parse_args()
     cases: Sequence[tuple[str, Callable[[int], Iterator[Row]], int]] = (
-        ("publishing", lambda count: _measure_publishing(count, 0), 2000),
-        ("publishing", lambda count: _measure_publishing(max(count // 100, 10), count), 100_000),
-        ("handling", lambda count: _measure_handling(count, "plain", "one write"), 15_000),
-        ("handling", lambda count: _measure_handling(count, "empty", "no write"), 150_000),
-        ("handling", _measure_unchecked_backlog, 50_000),
-        ("replay", _measure_replay, 100_000),
+        ("publishing", lambda count: _measure_publishing(count, 0), 400),
+        ("publishing", lambda count: _measure_publishing(max(count // 100, 10), count), 10_000),
+        ("handling", lambda count: _measure_handling(count, "plain", "one write"), 4000),
+        ("handling", lambda count: _measure_handling(count, "empty", "no write"), 30_000),
+        ("handling", _measure_unchecked_backlog, 15_000),
+        ("replay", _measure_replay, 25_000),
     )
-    rows = [["Measurement", "`OUTBOX`", "`DURABLE`", "Ratio"]]
+    rounds: dict[str, list[Row]] = {}
     with running_servers() as (project, _):
         queues = tuple((queue, queue) for queue in QUEUES)
         os.environ |= project._replace(handlers="notes", queues=queues).variables
         django.setup()
         call_command("migrate", run_syncdb=True, verbosity=0)
-        for name, measure, count in cases:
+        for name, measure, count in [*cases] * options.rounds:
             if options.only in (None, name):
                 _flush_redis()
                 _execute(
@@ -73,10 +81,10 @@ def main() -> None:
                 )
                 for row in measure(max(100, round(count * options.scale))):
                     print(*row, sep="  ", file=sys.stderr)
-                    rows.append(row)
-    tables = {"durable": report.format_markdown(rows)}
-    report.write({"tables": tables}, options.output)
-    print(*tables.values())
+                    rounds.setdefault(row.label, []).append(row)
+    table = _format_table(rounds)
+    report.write({"rounds": rounds, "tables": {"durable": table}}, options.output)
+    print(table)
 
 
 def _measure_publishing(count: int, depth: int) -> Iterator[Row]:
@@ -92,9 +100,9 @@ def _measure_publishing(count: int, depth: int) -> Iterator[Row]:
             with transaction.atomic():
                 notes.create(number=number)
                 publish("plain", number, group=f"group-{number % groups}", queue=queue)
-            timings[queue].append((time.perf_counter() - started_at) * 1000)
+            timings[queue].append(time.perf_counter() - started_at)
     label = f"Publishing to a group of {depth:,}" if depth else "Publishing in a transaction"
-    yield _compare(f"{label} (ms)", {q: statistics.median(timings[q]) for q in QUEUES}, ".2f")
+    yield Row(f"{label} {RATE}", {q: 1 / statistics.median(timings[q]) for q in QUEUES})
 
 
 def _measure_handling(count: int, topic: str, label: str) -> Iterator[Row]:
@@ -120,8 +128,8 @@ def _drain(count: int, label: str) -> Iterator[Row]:
         rates = _take_turns(pids, "acked", count * 0.9)
         [(kept,)] = _execute(f"SELECT count(*) FROM {KEPT_TABLE}")  # noqa: S608
         finished = kept - (count - _get_counter("durable", "acked"))
-    yield _compare(f"Handling, {label} (messages/s)", rates)
-    yield [f"Cleanup lag, {label} (s)", "", f"{finished / rates['durable']:.1f}", ""]
+    yield Row(f"Handling, {label} {RATE}", rates)
+    yield Row(f"Cleanup lag, {label} (s)", {"durable": finished / rates["durable"]}, 1)
 
 
 def _measure_replay(count: int) -> Iterator[Row]:
@@ -135,19 +143,18 @@ def _measure_replay(count: int) -> Iterator[Row]:
             os.killpg(pid, signal.SIGCONT)
             _wait_for(queue, "published", count)
         memory = {queue: _get_peak_megabytes(pid) for queue, pid in pids.items()}
-    yield _compare(f"Relaying or replaying {count:,} (messages/s)", rates)
-    yield _compare(f"Peak memory for {count:,} (MB)", memory)
+    yield Row(f"Relaying or replaying {count:,} {RATE}", rates)
+    yield Row(f"Peak memory for {count:,} (MB)", memory)
     polls = {queue: _measure_idle_poll(queue) for queue in QUEUES}
     for index, unit in enumerate(("queries", "kept rows read", "ms")):
-        figures = (f"{polls[queue][index]:,.1f}" for queue in QUEUES)
-        yield [f"Idle poll with {count:,} ({unit})", *figures, ""]
+        yield Row(f"Idle poll with {count:,} ({unit})", {q: polls[q][index] for q in QUEUES}, 1)
 
 
 def _measure_idle_poll(queue: str, polls: int = 50) -> tuple[float, float, float]:
     """Return the queries, the kept rows read and the milliseconds per poll of the relay."""
     table = _run_relay(queue)
     poll = partial(table.poll, leader_only=False)
-    poll()  # PostgreSQL reads the index entries of updated rows once more.
+    poll()  # PostgreSQL reads the index entries of any dead rows once more.
     rows_before, started_at = _count_rows_read(), time.perf_counter()
     with CaptureQueriesContext(connection) as queries:
         for _ in range(polls):
@@ -230,7 +237,9 @@ def _wait_for(queue: str, counter: str, target: int) -> None:
 
 
 def _get_counter(queue: str, name: str) -> int:
-    return get_queue(queue).snapshot(limit=1).counters.get(name, 0)
+    counters = get_queue(queue).snapshot(limit=1).counters
+    names = (name, "restored") if name == "published" else (name,)
+    return sum(counters.get(name, 0) for name in names)
 
 
 def _get_peak_megabytes(pid: int) -> float:
@@ -259,9 +268,16 @@ def _execute(sql: str) -> list[Any]:
         return cursor.fetchall() if cursor.description else []
 
 
-def _compare(label: str, figures: Mapping[str, float], spec: str = ",.0f") -> Row:
-    plain, durable = (figures[queue] for queue in QUEUES)
-    return [label, f"{plain:{spec}}", f"{durable:{spec}}", f"{durable / plain:.2f}"]
+def _format_table(rounds: Mapping[str, Sequence[Row]]) -> str:
+    """Format the rates with their ratios, followed by the costs, which have none."""
+    rows = [["Measurement", "`OUTBOX`", "`DURABLE`", "Ratio"]]
+    for label in sorted(rounds, key=lambda label: RATE not in label):
+        measured = rounds[label]
+        plain, durable = ([row.figures[q] for row in measured if q in row.figures] for q in QUEUES)
+        digits = measured[0].digits
+        cells = (report.format_spread(side, digits) if side else "" for side in (plain, durable))
+        rows.append([label, *cells, report.format_ratio(durable, plain) if RATE in label else ""])
+    return report.format_markdown(rows)
 
 
 if __name__ == "__main__":

@@ -9,16 +9,8 @@ from benchmarks.goals import Goal
 from benchmarks.report import Comparison, Report
 from benchmarks.workloads.catalogue import WORKLOADS, Workload
 
-HEADER = (
-    "Workload",
-    "Messages per second",
-    "Worker µs",
-    "Threads",
-    "Baseline",
-    "Ratio",
-    "Range",
-    "Goal",
-)
+HEADER = ("Workload", "Messages per second", "Worker µs", "Threads", "Baseline", "Ratio", "Goal")
+NOT_IN_MANUAL = ("Threads", "Goal")
 _TITLES = {workload.name: workload.title for workload in WORKLOADS}
 
 
@@ -56,19 +48,18 @@ def format_tables(
 
 
 def _row(result: Report, workload: Workload) -> list[str]:
-    rate, cpu, threads = (
-        result["figures"][workload.name + suffix]["median"] for suffix in ("", "_cpu", "_threads")
+    rates, cpu, threads = (
+        result["figures"][workload.name + suffix]["rounds"] for suffix in ("", "_cpu", "_threads")
     )
-    comparison = ["", "", ""]
+    comparison = ["", ""]
     if workload.baseline:
-        ratios = result["comparisons"][f"{workload.name}_ratio"]
         comparison = [
             _TITLES[workload.baseline] + (", plus the wait" if workload.wait_seconds else ""),
-            f"{ratios['value']:.2f}",
-            f"{min(ratios['rounds']):.2f}\N{EN DASH}{max(ratios['rounds']):.2f}",
+            f"{result['comparisons'][f'{workload.name}_ratio']['value']:.2f}",
         ]
     goals = ", ".join(
         text if result["goals"][goal.name]["met"] else f"{text} (missed)"
         for goal, text in get_goals(workload).items()
     )
-    return [workload.title, f"{rate:,.0f}", f"{cpu:,.0f}", f"{threads:.0f}", *comparison, goals]
+    costs = (report.format_median(rounds) for rounds in (cpu, threads))
+    return [workload.title, report.format_spread(rates), *costs, *comparison, goals]

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from django.utils.translation import gettext as _
 
-from groupqueue.core.operations.audit_log import Action
+from groupqueue.core.operations.audit_log import Action, record_action
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
@@ -60,7 +60,12 @@ class ActionContext:
     reason: str = ""
 
     def record(
-        self, result: ActionResult, target: str = "", *, count: int | None = None
+        self,
+        result: ActionResult,
+        target: str = "",
+        *,
+        count: int | None = None,
+        groups: Collection[str] = (),
     ) -> ActionResult:
         """Write a result to the audit log, unless the action changed nothing.
 
@@ -68,6 +73,7 @@ class ActionContext:
             result: The result of the action.
             target: The group, message or job that was changed, if there was only one.
             count: The number of messages, groups or dead letters affected.
+            groups: The affected groups, whose logs include the entry even if it has another target.
 
         Returns:
             The result. If the log can't be written, the change has still been made, so the error
@@ -86,7 +92,7 @@ class ActionContext:
             source=self.source,
         )
         try:
-            self.queue.log_action(entry)
+            self.queue.perform(record_action(self.queue.prefix, entry, groups))
         except GroupQueueError as error:
             return result.with_warning(
                 _("The change was made but not recorded in the audit log: %s") % error

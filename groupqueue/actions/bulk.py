@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import datetime
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall, run_flow
-from groupqueue.core.calls.common import T
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.messages import from_epoch_ms
+from groupqueue.core.operations import foreground_bulk_runner
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.text_formatting import printable
@@ -40,12 +41,10 @@ def resume_halted(
     that halted after the confirmation are then left alone.
     """
     groups = context.queue.halted(selection) if confirmed is None else confirmed
-    count = _run_counted(
-        context,
-        selection,
-        "resume",
-        lambda queue: queue.resume_halted(groups, per_second=per_second),
-    )
+    names = {group.group for group in groups}
+    calls.common.validate_per_second(per_second)
+    flow = foreground_bulk_runner.resume_halted(context.queue.shards, groups, per_second)
+    count = _run_counted(context, selection, "resume", flow, names)
     if isinstance(count, ActionResult):
         return count
     skipped = len(groups) - count
@@ -58,7 +57,7 @@ def resume_halted(
     result = ActionResult("ok", text % {"count": count, "filter": describe_filter(selection)}, data)
     if skipped:
         result = result.with_warning(_("Groups skipped because their state changed: %d.") % skipped)
-    return context.record(result, count=count)
+    return context.record(result, count=count, groups=names)
 
 
 def redrive(
@@ -74,38 +73,19 @@ def redrive(
     uses this cutoff excludes the messages that are dead-lettered again after the redrive.
     """
     until, upto = context.queue.dead_letters(limit=1).until, get_shard_cutoff(context.queue)
-    count = _run_counted(
-        context,
-        selection,
-        "redrive",
-        lambda queue: queue.redrive(selection, to_tail=to_tail, per_second=per_second),
-    )
-    if isinstance(count, ActionResult):
-        return count
     cutoff = {}
     if until:
         cutoff["until"] = until.isoformat(timespec="milliseconds")
         if upto:
             cutoff["upto"] = upto
-    text = ngettext(
-        "Redrove %(count)d dead letter (%(filter)s).",
-        "Redrove %(count)d dead letters (%(filter)s).",
-        count,
+    return _process_dead_letters(
+        context, "redrive", selection, cutoff, to_tail=to_tail, per_second=per_second
     )
-    return _record_dead_letters(context, selection, text, count, **cutoff)
 
 
 def drop(context: ActionContext, selection: DeadLetterFilter) -> ActionResult:
     """Delete dead letters."""
-    count = _run_counted(context, selection, "drop", lambda queue: queue.drop(selection))
-    if isinstance(count, ActionResult):
-        return count
-    text = ngettext(
-        "Deleted %(count)d dead letter (%(filter)s).",
-        "Deleted %(count)d dead letters (%(filter)s).",
-        count,
-    )
-    return _record_dead_letters(context, selection, text, count)
+    return _process_dead_letters(context, "drop", selection, {})
 
 
 def submit_job(
@@ -135,6 +115,17 @@ def submit_job(
         text += " " + _("Items that matched when you confirmed the job: %d.") % count
     # The worker logs the number of changes, so a count in this entry would duplicate it.
     return context.record(ActionResult("ok", text, {"job": job_id}), _get_target(selection))
+
+
+def record_export(
+    context: ActionContext, selection: DeadLetterFilter, *, with_payloads: bool
+) -> ActionResult:
+    """Log an export before it starts, because even an aborted one may have disclosed payloads."""
+    text = _("Exported dead letters without payloads (%s).")
+    if with_payloads:
+        text = _("Exported dead letters with payloads (%s).")
+    result = ActionResult("ok", text % describe_filter(selection))
+    return context.record(result, _get_target(selection))
 
 
 def stop_job(context: ActionContext, job_id: str) -> ActionResult:
@@ -168,6 +159,7 @@ def describe_job(job: BulkJob) -> str:
     """Describe a bulk job's operation and filter."""
     operations = {
         "resume": _("Resume halted groups"),
+        "retry": _("Retry failing groups"),
         "redrive": _("Redrive dead letters"),
         "drop": _("Delete dead letters"),
     }
@@ -210,56 +202,64 @@ def _format_value(value: str | datetime.datetime | Collection[str]) -> str:
     return text
 
 
-def _record_dead_letters(
-    context: ActionContext, selection: DeadLetterFilter, template: str, count: int, **data: str
+def _process_dead_letters(
+    context: ActionContext,
+    kind: JobKind,
+    selection: DeadLetterFilter,
+    data: dict[str, str],
+    **options: Any,
 ) -> ActionResult:
+    queue, groups = context.queue, set[str]()
+    flow = foreground_bulk_runner.process_dead_letters(
+        queue.shards, conf.get_config(queue.name).codec, kind, selection, groups=groups, **options
+    )
+    count = _run_counted(context, selection, kind, flow, groups)
+    if isinstance(count, ActionResult):
+        return count
     if not count:
         return make_result("none", _("No matching dead letters."), letters=0)
-    text = template % {"count": count, "filter": describe_filter(selection)}
+    redriven = ngettext(
+        "Redrove %(count)d dead letter (%(filter)s).",
+        "Redrove %(count)d dead letters (%(filter)s).",
+        count,
+    )
+    deleted = ngettext(
+        "Deleted %(count)d dead letter (%(filter)s).",
+        "Deleted %(count)d dead letters (%(filter)s).",
+        count,
+    )
+    params = {"count": count, "filter": describe_filter(selection)}
+    text = (redriven if kind == "redrive" else deleted) % params
     result = ActionResult("ok", text, {"letters": count, **data})
-    return context.record(result, _get_target(selection), count=count)
-
-
-class _CountingQueue(Queue):
-    """A `Queue` that keeps a running total of the items changed by a given Lua script.
-
-    If an action is interrupted, the total shows how far it got.
-    """
-
-    def __init__(self, queue: Queue, script: str) -> None:
-        super().__init__(queue.name)
-        self.count = 0
-        self._queue = queue
-        self._script = script
-
-    def run(self, flow: Flow[T]) -> T:
-        def perform(call: ScriptCall[Any]) -> Any:
-            result = self._queue.perform(call)
-            if call.script == self._script:
-                self.count += result
-            return result
-
-        return run_flow(flow, perform, time.sleep)
+    return context.record(result, _get_target(selection), count=count, groups=groups)
 
 
 def _run_counted(
     context: ActionContext,
     selection: HaltFilter | DeadLetterFilter,
     script: str,
-    operation: Callable[[Queue], int],
+    flow: Flow[int],
+    groups: Collection[str],
 ) -> int | ActionResult:
-    """Run a bulk operation. If it is interrupted or fails, log the changes that it has made."""
-    queue, target = _CountingQueue(context.queue, script), _get_target(selection)
+    """Run a bulk operation. If it is interrupted or fails, log the changes that `script` made."""
+    count, target = 0, _get_target(selection)
     text = _(
         "Interrupted before finishing (filter: %s). Run the same command again to continue."
     ) % describe_filter(selection)
+
+    def perform(call: ScriptCall[Any]) -> Any:
+        nonlocal count
+        result = context.queue.perform(call)
+        count += result if call.script == script else 0
+        return result
+
     try:
-        return operation(queue)
+        return run_flow(flow, perform, time.sleep)
     except KeyboardInterrupt:
-        return context.record(ActionResult("interrupted", text), target, count=queue.count)
+        return context.record(ActionResult("interrupted", text), target, count=count, groups=groups)
     except GroupQueueError:
-        if queue.count:
-            context.record(ActionResult("interrupted", text), target, count=queue.count)
+        if count:
+            context.record(ActionResult("interrupted", text), target, count=count, groups=groups)
         raise
 
 

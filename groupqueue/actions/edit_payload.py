@@ -226,7 +226,7 @@ def _check_handler(message: EditableMessage, queue: str) -> str:
     handler, delivery = message.handler, Delivery(message.lease, message.content, queue)
     if not (using := (handler.resolve(delivery) if handler.resolve else handler).once):
         return ""
-    from groupqueue.outbox import inbox_queries  # noqa: PLC0415 - needs the outbox app
+    from groupqueue.outbox.inbox import queries as inbox_queries  # noqa: PLC0415 - needs the outbox app
 
     try:
         return "handled" if delivery.id in inbox_queries.read(using, [delivery]).handled_ids else ""

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import replace
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from groupqueue import conf
+from groupqueue.actions import topics
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.core import calls
 from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.inactive_message_search import Query, look_up
 from groupqueue.core.message_validation import validate_group
+from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import get_backlog
 from groupqueue.queues import Queue
 
@@ -21,9 +24,16 @@ def pause(context: ActionContext, group: str, note: str) -> ActionResult:
     """Pause a group. `note` is displayed with the group until it is resumed."""
     if not context.queue.pause(group, note):
         return make_result("held", _("Group %(group)s is already paused or halted."), group=group)
-    return context.record(
-        make_result("ok", _("Paused group %(group)s."), group=group), group, count=1
-    )
+    result = make_result("ok", _("Paused group %(group)s."), group=group)
+    with contextlib.suppress(GroupQueueError):  # The change has been made.
+        view = context.queue.explain(group).group
+        if not (view.depth or view.started) and topics.is_known(context.queue, group):
+            warning = _(
+                "The group is empty, and a topic has the same name. To stop that topic's messages,"
+                " resume the group and pause the topic, on its admin page or with `pause-topic`."
+            )
+            result = result.with_warning(warning)
+    return context.record(result, group, count=1)
 
 
 def resume(context: ActionContext, group: str) -> ActionResult:
@@ -47,6 +57,8 @@ def retry(context: ActionContext, group: str) -> ActionResult:
     result = make_result("ok", _("Queued group %(group)s for a retry."), group=group, id=head_id)
     if explanation.stopped_since:
         result = result.with_warning(_("The queue is stopped. Start it to run the retry."))
+    if view.paused_topic and not view.started:
+        result = result.with_warning(_("Its topic is paused. Resume the topic to run the retry."))
     return context.record(result, group, count=1)
 
 

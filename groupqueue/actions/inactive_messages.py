@@ -6,13 +6,14 @@ from typing import Any, NamedTuple
 
 from groupqueue import conf
 from groupqueue.core import json_output
+from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.dead_letters import DeadLetter
 from groupqueue.core.inspection.inactive_message_search import Query, look_up
 from groupqueue.core.inspection.stored_messages import Scheduled
 from groupqueue.core.message_history import History
 from groupqueue.core.message_validation import validate_group
 from groupqueue.outbox.listing import OutboxRow, search_outbox
-from groupqueue.queues import Queue
+from groupqueue.queues import PartialQueue, Queue
 
 
 class RelatedMessages(NamedTuple):
@@ -55,9 +56,13 @@ def find_related(queue: Queue, query: Query) -> RelatedMessages:
     The outbox is read before Redis, so that a message isn't missed if it is sent in between.
     """
     validate_group(query.text)
-    config, view = conf.get_config(queue.name), queue.partial()
-    outbox = search_outbox(queue.name, query)
-    matches = view.run(look_up(view.shards, config.codec, config.history, query, view.skipped))
+    view = queue.partial()
+    return view.run(_read_related(view, query))  # The admin redacts the results of flows.
+
+
+def _read_related(queue: PartialQueue, query: Query) -> Flow[RelatedMessages]:
+    config, outbox = conf.get_config(queue.name), search_outbox(queue.name, query)
+    matches = yield from look_up(queue.shards, config.codec, config.history, query, queue.skipped)
     return RelatedMessages(
         outbox.rows,
         matches.scheduled,

@@ -12,11 +12,11 @@ from django.utils.translation import gettext as _
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.core import calls
 from groupqueue.core.text_formatting import printable
+from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
-from groupqueue.outbox.inbox_transaction import autocommit
+from groupqueue.outbox.inbox.transaction import autocommit
 from groupqueue.outbox.listing import OutboxRow, list_rows, translate_errors
-from groupqueue.outbox.query_timeouts import query_timeout
 from groupqueue.queues import Queue
 from groupqueue.transport.connections import get_transport, new_transport
 
@@ -34,14 +34,17 @@ def relay(context: ActionContext, rejected: Literal["retry", "drop"] | None) -> 
     for using in get_outbox_databases(name):
         from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
         from groupqueue.outbox.relay import TableRelay  # noqa: PLC0415
-        from groupqueue.outbox.sender import Sender  # noqa: PLC0415
+        from groupqueue.outbox.senders.backlog import BacklogSender  # noqa: PLC0415
 
         with autocommit(using):
             if rejected == "retry":
                 queries.retry_rejected(using, name)
             transport = get_transport(name)
-            sent += Sender(name, using, transport).send_all(float("inf"))
-            TableRelay(name, using, "group_queues relay", transport).poll()
+            table = TableRelay(name, using, "group_queues relay", transport)
+            # A poll restores the controls before it sends, but only logs its errors.
+            while table.poll(leader_only=False) and table.is_busy and not table.is_failing:
+                pass
+            sent += table.sent + BacklogSender(name, using, transport).send_all(float("inf"))
             if rejected == "drop":
                 deleted += queries.delete_rejected(using, name)
     remaining = get_backlog(name) or Backlog()
@@ -61,7 +64,7 @@ def retry(context: ActionContext, ids: Collection[str]) -> ActionResult:
     if not (rows := list_rows(name, ids=ids).rows):
         return _not_found()
     from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
-    from groupqueue.outbox.sender import Sender  # noqa: PLC0415
+    from groupqueue.outbox.senders.backlog import BacklogSender  # noqa: PLC0415
 
     for using in dict.fromkeys(row.database for row in rows):
         keys = [row.key for row in rows if row.database == using]
@@ -73,7 +76,7 @@ def retry(context: ActionContext, ids: Collection[str]) -> ActionResult:
             for key in keys:  # On MySQL, an IN clause may block on other transactions' row locks.
                 with query_timeout(connections[using]):
                     queries.get_queue_rows(using, name).filter(pk=key).update(refused="")
-            Sender(name, using, transport).send_all(MAX_SEND_SECONDS)
+            BacklogSender(name, using, transport).send_all(MAX_SEND_SECONDS)
     states = [row.state for row in list_rows(name, ids=ids).rows]
     data = {
         "sent": len(rows) - len(states),
@@ -83,7 +86,9 @@ def retry(context: ActionContext, ids: Collection[str]) -> ActionResult:
     text = _("Messages sent: %(sent)d, rejected: %(rejected)d, still waiting: %(waiting)d.") % data
     has_changed = states != [row.state for row in rows]
     result = ActionResult("ok" if has_changed else "not sent", text, data)
-    return context.record(result, _get_target(rows), count=data["sent"])
+    return context.record(
+        result, _get_target(rows), count=data["sent"], groups={row.group for row in rows}
+    )
 
 
 def delete(context: ActionContext, ids: Collection[str], state: str | None = None) -> ActionResult:
@@ -108,7 +113,41 @@ def delete(context: ActionContext, ids: Collection[str], state: str | None = Non
             "Messages skipped because they were already sent or their state changed: %d."
         ) % len(skipped)
         result = result.with_warning(failure or warning)
-    return context.record(result, _get_target(deleted), count=len(deleted))
+    return context.record(
+        result, _get_target(deleted), count=len(deleted), groups={row.group for row in deleted}
+    )
+
+
+def adopt_kept_rows(context: ActionContext, databases: Collection[str]) -> ActionResult:
+    """Have the relay restore every kept row that Redis lacks, including inherited ones."""
+    from groupqueue.outbox.durable import origins  # noqa: PLC0415 - needs the outbox app
+    from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415
+
+    for using in databases:
+        with translate_errors(using), autocommit(using):
+            origins.adopt(KeptRows(context.queue.name, using))
+    text = _("The kept rows were adopted. Workers will restore the messages that Redis lacks.")
+    return context.record(ActionResult("ok", text))
+
+
+def discard_kept_rows(
+    context: ActionContext, databases: Collection[str], *, is_all: bool
+) -> ActionResult:
+    """Delete the rows that `find_discardable` selects. Redis keeps its messages."""
+    from groupqueue.outbox.durable import origins  # noqa: PLC0415 - needs the outbox app
+    from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415
+
+    counts = []
+    for using in databases:
+        with translate_errors(using), autocommit(using):
+            rows = KeptRows(context.queue.name, using)
+            if upto := context.queue.run(origins.find_discardable(rows, is_all=is_all)):
+                counts.append(origins.discard(rows, upto))
+    if not counts:
+        text = _("The database isn't known to be a copy. To delete all rows anyway, pass --all.")
+        return ActionResult("none", text, {"messages": 0})
+    result = ActionResult("ok", _("Rows deleted: %d.") % sum(counts), {"messages": sum(counts)})
+    return context.record(result, count=sum(counts))
 
 
 def _delete_row(queue: Queue, row: OutboxRow) -> bool:
@@ -120,7 +159,7 @@ def _delete_row(queue: Queue, row: OutboxRow) -> bool:
         with query_timeout(connections[using]):
             return bool(stored.exclude(refused="")._raw_delete(using))
     # Rows are relayed without locking. Withdraw the message in Redis first to avoid a race.
-    database = queries.get_database_name(using)
+    database = queries.read_database_name(using)
     flow = queue.shards.run_for_group(
         row.group, lambda prefix: calls.publish.withdraw(prefix, row.group, row.id, database)
     )

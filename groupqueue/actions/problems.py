@@ -5,21 +5,27 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Literal, get_args
+from typing import TYPE_CHECKING, Literal, get_args
 
 from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 
+from groupqueue.actions.topics import describe_older_workers
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
 from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic
 from groupqueue.core.inspection.snoozes import SnoozeSummary
+from groupqueue.core.inspection.topic_pauses import PausedTopic
+from groupqueue.core.inspection.trends import read_topic_summaries
 from groupqueue.core.inspection.worker_status import MAX_LOST_WORKERS, is_unresponsive
 from groupqueue.core.text_formatting import printable, truncate
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox.backlog import Backlog
-from groupqueue.periodic import HALTED_HINT, upcoming
+from groupqueue.periodic import DIFFERING_FIELD, DIFFERING_HINT, HALTED_HINT, upcoming
 from groupqueue.queues import Queue
+
+if TYPE_CHECKING:
+    from groupqueue.outbox.durable.status import KeptStatus
 
 Severity = Literal["error", "warning", "notice"]
 """A notice can be normal for a healthy queue, so it never affects the exit code of `doctor`."""
@@ -30,6 +36,9 @@ RESTART_SECONDS = 60.0
 LONG_WAIT_SECONDS = 300.0
 SLOW_MESSAGE_SECONDS = 600.0
 """Warn about a message that has been running or snoozing for this long."""
+MIN_FAILURES, FAILURE_MINUTES = 20, 5
+"""Report a topic with this many failures and no success in this time."""
+MAX_FAILING_TOPICS = 10
 MAX_SLOW_HANDLERS = 10
 MAX_NAME_LENGTH = 60
 MAX_REASON_LENGTH = 120
@@ -53,7 +62,7 @@ def find_problems(queue: Queue, snapshot: Snapshot | None, outbox: Backlog | Non
     """Return a queue's problems, most severe first.
 
     Args:
-        queue: The queue. Its schedules are read only if any groups are halted.
+        queue: The queue. Its recent statistics are read, and its schedules if groups are halted.
         snapshot: The queue's snapshot, or None if Redis couldn't be read.
         outbox: The outbox backlog, or None if the queue has no outbox.
     """
@@ -62,6 +71,7 @@ def find_problems(queue: Queue, snapshot: Snapshot | None, outbox: Backlog | Non
         problems += (
             *_check_server(queue, snapshot),
             *_check_groups(snapshot),
+            *_check_topics(queue, snapshot),
             *_check_schedules(queue, snapshot),
             *_check_controls(snapshot),
             *_check_waiting(snapshot),
@@ -70,6 +80,8 @@ def find_problems(queue: Queue, snapshot: Snapshot | None, outbox: Backlog | Non
         )
     if outbox:
         problems += _check_outbox(outbox)
+    if outbox and snapshot:
+        problems += _check_missing(queue, outbox)
     return sorted(problems, key=lambda problem: SEVERITIES.index(problem.level))
 
 
@@ -91,6 +103,21 @@ def describe_unhandled(topic: UnhandledTopic) -> str:
         "time": format_time(topic.since),
         "count": _number(topic.groups),
     }
+
+
+def describe_paused(pause: PausedTopic) -> str:
+    """Describe who paused a topic, when and why."""
+    text = _("topic '%(topic)s' has been paused since %(time)s")
+    if pause.user:
+        text = _("topic '%(topic)s' has been paused by %(user)s since %(time)s")
+    text %= {
+        "topic": _name(pause.topic),
+        "user": _name(pause.user),
+        "time": format_time(pause.since),
+    }
+    reason = truncate(printable(pause.reason), MAX_REASON_LENGTH)
+    text += f" ({reason}); " if reason else "; "
+    return text + _("groups waiting: %s") % _number(pause.groups)
 
 
 def describe_stopped(snapshot: Snapshot) -> str:
@@ -146,8 +173,8 @@ def _check_server(queue: Queue, snapshot: Snapshot) -> Iterator[Problem]:
         if is_durable := get_config(queue.name).durable:
             hint = _(
                 "Workers restore the messages that were published through the outbox, so don't"
-                " publish them again. Handlers without once=True may repeat messages. Check whether"
-                " any pauses or rate limits need to be set again. This error is reported for a day."
+                " publish them again. Handlers without once=True may repeat messages. This error is"
+                " reported for a day."
             )
         else:
             hint = _(
@@ -190,6 +217,26 @@ def _check_groups(snapshot: Snapshot) -> Iterator[Problem]:
         yield Problem("dead-letters", "notice", text, hint, "dead")
 
 
+def _check_topics(queue: Queue, snapshot: Snapshot) -> Iterator[Problem]:
+    if not snapshot.has_worker_registry:
+        return
+    paused = {pause.topic for pause in snapshot.paused_topics}
+    failing = [
+        summary
+        for summary in queue.run(read_topic_summaries(queue.shards, FAILURE_MINUTES))
+        if summary.failed >= MIN_FAILURES and not summary.handled
+        if paused.isdisjoint((summary.topic, summary.name))
+    ]
+    for summary in heapq.nlargest(MAX_FAILING_TOPICS, failing, key=lambda summary: summary.failed):
+        text = _("topic '%(topic)s' has had no success in five minutes; failed attempts: %(count)s")
+        text %= {"topic": _name(summary.name), "count": _number(summary.failed)}
+        hint = _(
+            "Run `group_queues errors` to see why. If a service is down, `group_queues pause-topic`"
+            " keeps the messages from using up their attempts."
+        )
+        yield Problem("topic-failing", "notice", text, hint, "topic", {"topic": summary.name})
+
+
 def _check_schedules(queue: Queue, snapshot: Snapshot) -> Iterator[Problem]:
     try:
         statuses = upcoming(queue) if snapshot.halted else []
@@ -212,6 +259,13 @@ def _check_controls(snapshot: Snapshot) -> Iterator[Problem]:
             " publishing still works."
         )
         yield Problem("stopped", "warning", describe_stopped(snapshot), hint)
+    for pause in snapshot.paused_topics:
+        hint = _("Run `group_queues resume-topic` to deliver its messages again.")
+        text = describe_paused(pause)
+        yield Problem("topic-paused", "warning", text, hint, "topic", {"topic": pause.topic})
+    if snapshot.paused_topics and (hint := describe_older_workers(snapshot)):
+        text = _("paused topics are still being delivered")
+        yield Problem("pause-ignored", "warning", text, hint, "workers")
     if len({shard.rate for shard in snapshot.shards}) > 1:
         text = _("the queue's rate limit is not the same in all of its shards")
         hint = _("Set the rate limit again with `group_queues rate`.")
@@ -261,6 +315,13 @@ def _check_workers(snapshot: Snapshot) -> Iterator[Problem]:
         text = _("unresponsive workers: %s") % _number(count)
         hint = _("They may have been killed, may be frozen, or may be unable to reach Redis.")
         yield Problem("unresponsive-workers", "notice", text, hint, "workers")
+    alive = (worker for worker in snapshot.workers if not is_unresponsive(worker))
+    if names := max(
+        (worker.fields.get(DIFFERING_FIELD, "") for worker in alive), key=len, default=""
+    ):
+        text = _("schedules that differ among a worker's processes: %s")
+        text %= truncate(printable(names), MAX_REASON_LENGTH)
+        yield Problem("schedules-differ", "warning", text, DIFFERING_HINT, "workers")
     if count := len(snapshot.lost_workers):
         number = _number(count, is_exact=count < MAX_LOST_WORKERS)
         text = _("workers lost in the last hour: %s") % number
@@ -279,12 +340,60 @@ def _check_outbox(outbox: Backlog) -> Iterator[Problem]:
             " the outbox until the group has room for them."
         )
         yield Problem("outbox-waits", "warning", text, hint, "outbox")
+    for status in outbox.statuses:
+        yield from _check_kept_rows(status)
     if outbox.refused:
         text = _("outbox messages rejected because of dedup key conflicts: %s")
         hint = _(
             "Retry them with `relay --rejected retry` or delete them with `relay --rejected drop`."
         )
         yield Problem("outbox-refused", "warning", text % _number(outbox.refused), hint, "outbox")
+
+
+def _check_missing(queue: Queue, outbox: Backlog) -> Iterator[Problem]:
+    for status in outbox.statuses:
+        from groupqueue.outbox.durable.missing import count_missing  # noqa: PLC0415 - optional app
+
+        if not status.rows or status.is_inherited:
+            continue
+        if count := queue.run(count_missing(queue.name, status.using, queue.partial().skipped)):
+            text = _("lost messages waiting to be restored from database '%(database)s': %(count)s")
+            number = _number(count, is_exact=count == status.rows)
+            text %= {"database": _name(status.using), "count": number}
+            hint = _("Start a worker or run `group_queues relay`. Don't publish them again.")
+            yield Problem("restore-pending", "warning", text, hint, "workers")
+
+
+def _check_kept_rows(status: KeptStatus) -> Iterator[Problem]:
+    fields = {"database": _name(status.using), "count": _number(status.rows)}
+    if status.is_inherited:
+        text = _(
+            "database '%(database)s' has messages that were published with another database and"
+            " another Redis, so their groups are waiting"
+        )
+        hint = _(
+            "If it is a copy, run `group_queues kept-rows discard`. If it replaces the original,"
+            " run `group_queues kept-rows adopt`."
+        )
+        yield Problem("rows-inherited", "error", text % fields, hint)
+    if status.has_conflict:
+        text = _("workers on two Redis servers are relaying from database '%(database)s'")
+        hint = _("Messages are handled on both. Stop the workers of one of the servers.")
+        yield Problem("relays-conflict", "error", text % fields, hint)
+    if not status.is_durable:
+        text = _("DURABLE is off, but database '%(database)s' has kept rows: %(count)s")
+        hint = _(
+            "They are still restored after a loss, but newer messages can overtake them. Turn the"
+            " setting on, wait for them to finish, or run `group_queues kept-rows discard`."
+        )
+        yield Problem("durable-off", "warning", text % fields, hint)
+    if status.rows and not status.has_relay:
+        text = _("no relay is maintaining the kept rows in database '%(database)s': %(count)s")
+        hint = _(
+            "Without one, finished rows pile up and lost messages aren't restored. Start a worker"
+            " in this project, or run `group_queues relay` every minute."
+        )
+        yield Problem("no-relay", "warning", text % fields, hint)
 
 
 def _name(text: str) -> str:

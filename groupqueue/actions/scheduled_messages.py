@@ -6,19 +6,23 @@ import datetime
 
 from django.utils.translation import gettext as _
 
+from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.common.durations import Duration, to_seconds
 from groupqueue.common.time_formats import format_duration
+from groupqueue.core.inspection.search import find_in_group
 from groupqueue.core.text_formatting import printable
 from groupqueue.periodic import run_now
+from groupqueue.queues import Queue
 
 
 def cancel(context: ActionContext, message_id: str) -> ActionResult:
     """Cancel a scheduled message."""
+    groups = _find_groups(context.queue, message_id)
     if not context.queue.cancel(message_id):
         return _not_scheduled(message_id)
     result = make_result("ok", _("Cancelled message %(id)s."), id=message_id)
-    return context.record(result, message_id, count=1)
+    return context.record(result, message_id, count=1, groups=groups)
 
 
 def reschedule(
@@ -29,19 +33,33 @@ def reschedule(
     eta: datetime.datetime | None,
 ) -> ActionResult:
     """Change when a scheduled message is due."""
+    groups = _find_groups(context.queue, message_id)
     if not context.queue.reschedule(message_id, delay=delay, eta=eta):
         return _not_scheduled(message_id)
     due = eta.isoformat(" ", "seconds") if eta else _("in %s") % format_duration(to_seconds(delay))
     text = _("Rescheduled message %(id)s. Due: %(due)s.") % {"id": message_id, "due": due}
     result = ActionResult("ok", printable(text), {"id": message_id})
-    return context.record(result, message_id, count=1)
+    return context.record(result, message_id, count=1, groups=groups)
 
 
 def run_periodic(context: ActionContext, topic: str) -> ActionResult:
     """Publish a periodic message now, without changing its schedule."""
-    message_id = run_now(context.queue, topic).id
+    envelope = run_now(context.queue, topic)
     text = _("Published message %(id)s with topic %(topic)s.")
-    return context.record(make_result("ok", text, topic=topic, id=message_id), count=1)
+    result = make_result("ok", text, topic=topic, id=envelope.id)
+    return context.record(result, count=1, groups=[envelope.group])
+
+
+def _find_groups(queue: Queue, message_id: str) -> list[str]:
+    """Return the group of a scheduled message, if there is one, for the audit log."""
+    codec = conf.get_config(queue.name).codec
+    flow = queue.shards.run_for_message(
+        message_id,
+        lambda prefix: find_in_group(prefix, codec, "", message_id),
+        lambda found: found.scheduled is not None,
+    )
+    scheduled = queue.run(flow).scheduled
+    return [scheduled.group] if scheduled else []
 
 
 def _not_scheduled(message_id: str) -> ActionResult:

@@ -11,7 +11,15 @@ from django import forms
 from django.core.exceptions import ValidationError
 from django.utils.translation import gettext as _
 
-from groupqueue.actions import bulk, edit_payload, groups, outbox, queues, scheduled_messages
+from groupqueue.actions import (
+    bulk,
+    edit_payload,
+    groups,
+    outbox,
+    queues,
+    scheduled_messages,
+    topics,
+)
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.admin.filter_params import parse_dead_letter_filter, parse_halt_filter
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
@@ -32,6 +40,11 @@ class ActionForm:
     def group(self) -> str:
         """The group name."""
         return unquote(self.data.get("group", ""))
+
+    @property
+    def topic(self) -> str:
+        """The topic, or a task's dotted path."""
+        return unquote(self.get_required("topic"))
 
     @property
     def message_id(self) -> str:
@@ -91,7 +104,7 @@ class AdminAction(NamedTuple):
     run: Callable[[ActionContext, ActionForm], ActionResult]
     permission: Literal["act", "act_in_bulk", "edit_payloads"] = "act"
     follows_message: bool = False
-    """Whether to show the status of the group's first message after the action."""
+    """Whether to go from the group's page to that of the retried message after the action."""
 
 
 def _outdated_form() -> InvalidArgument:
@@ -136,9 +149,7 @@ GROUP_ACTIONS: Actions = {
     "pause": AdminAction(
         lambda context, form: groups.pause(context, form.group, _reason_with_user(context))
     ),
-    "resume": AdminAction(
-        lambda context, form: groups.resume(context, form.group), follows_message=True
-    ),
+    "resume": AdminAction(lambda context, form: groups.resume(context, form.group)),
     "retry": AdminAction(
         lambda context, form: groups.retry(context, form.group), follows_message=True
     ),
@@ -152,9 +163,7 @@ GROUP_ACTIONS: Actions = {
     "set-tier": AdminAction(
         lambda context, form: groups.set_tier(context, form.group, form.get_int("tier"))
     ),
-    "release": AdminAction(
-        lambda context, form: groups.release(context, form.group, form.token), follows_message=True
-    ),
+    "release": AdminAction(lambda context, form: groups.release(context, form.group, form.token)),
     "purge": AdminAction(
         lambda context, form: groups.purge(context, form.group, form.get_required("upto")),
         "act_in_bulk",
@@ -165,6 +174,16 @@ QUEUE_ACTIONS: Actions = {
         lambda context, _form: queues.stop(context, _reason_with_user(context)), "act_in_bulk"
     ),
     "start": AdminAction(lambda context, _form: queues.start(context), "act_in_bulk"),
+    "pause-topic": AdminAction(
+        lambda context, form: topics.pause(context, form.topic), "act_in_bulk"
+    ),
+    "resume-topic": AdminAction(
+        lambda context, form: topics.resume(context, form.topic), "act_in_bulk"
+    ),
+    "retry-topic": AdminAction(
+        lambda context, form: topics.retry(context, form.topic, per_second=form.per_second),
+        "act_in_bulk",
+    ),
     "resume-many": _job_action("resume"),
     "redrive": _job_action("redrive"),
     "drop": _job_action("drop"),

@@ -66,7 +66,7 @@ def topics_table(snapshot: Snapshot, trend: Trend, context: PageContext) -> Tabl
     names = dict.fromkeys((*summaries, *longest, *backlog))
     rows = [
         Row(
-            formatting.plain(name) if name else Cell(_("others")),
+            context.topic_cell(name) if name else Cell(_("others")),
             (
                 formatting.count(backlog[name]) if backlog[name] else BLANK,
                 *_statistics_cells(summaries.get(name)),

@@ -12,7 +12,7 @@ from django.core.exceptions import PermissionDenied
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.admin.request_state import Permissions
+from groupqueue.admin.request_state import PageContext, Permissions
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
 from groupqueue.core.inspection.explanations import Explanation
@@ -21,6 +21,7 @@ from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.operations.audit_log import Action
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.retries import LIMIT_REASONS
+from groupqueue.outbox.listing import OutboxRow
 from groupqueue.queues import PartialQueue
 
 T = TypeVar("T")
@@ -34,8 +35,9 @@ _BUILT_IN_REASONS = frozenset({
     "timeout", *LIMIT_REASONS,
 })  # fmt: skip
 # Audit log entries for these actions include the filter, which may contain exception text.
-_BULK_ACTIONS = ("resume", "resume-many", "redrive", "drop")
+_BULK_ACTIONS = ("resume", "resume-many", "redrive", "drop", "export")
 _EXCEPTION_CLASS = re.compile(r"[A-Z]\w*: ", re.ASCII)
+_DEDUP_KEY = re.compile(r"(?<=\Adedup key ).*(?= was already used by message )", re.DOTALL)
 
 
 def should_redact(queue: str, permissions: Permissions) -> bool:
@@ -51,6 +53,12 @@ def reject_error_filters(queue: str, permissions: Permissions, params: Mapping[s
     is_by_reason = params.get("reason", "").strip() not in _BUILT_IN_REASONS
     if (is_by_text or is_by_reason) and should_redact(queue, permissions):
         raise PermissionDenied("Filtering by error text requires access to payloads.")
+
+
+def redact(context: PageContext, value: T) -> T:
+    """Redact data that was read from the database instead of through the page's queue."""
+    queue = context.queue
+    return cast("T", queue._redact(value)) if isinstance(queue, RedactingQueue) else value
 
 
 class RedactingQueue(PartialQueue):
@@ -86,6 +94,9 @@ class RedactingQueue(PartialQueue):
                 "reason",
             ):
                 is_sensitive = value not in _BUILT_IN_REASONS
+            case OutboxRow(), "rejection":
+                text, has_key = _DEDUP_KEY.subn(lambda _match: _("(hidden)"), value)
+                return text if has_key else self._redact_text(value, keep_class=False)
             case Action(action=action), "detail":
                 is_sensitive = action in _BULK_ACTIONS and "'" in value
             case _:
@@ -95,9 +106,9 @@ class RedactingQueue(PartialQueue):
         return self._redact_text(value, keep_class=name in ("error", "error_kind", "last_error"))
 
     def _redact_text(self, text: str, *, keep_class: bool) -> str:
-        if callable(redact := conf.get_config(self.name).show_errors):
+        if callable(show := conf.get_config(self.name).show_errors):
             try:
-                if isinstance(redacted := redact(text), str) and redacted.strip():
+                if isinstance(redacted := show(text), str) and redacted.strip():
                     return redacted
             except Exception:
                 log.exception("SHOW_ERRORS raised an exception; hiding the error")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 from collections.abc import Mapping
 from dataclasses import asdict
@@ -23,6 +24,8 @@ def parse_dead_letter_filter(params: Mapping[str, str]) -> DeadLetterFilter:
     values = get_filter_params(params)
     days = {name: _parse_day(values.pop(name)) for name in ("since", "until") if name in values}
     until = days.get("until")
+    if until and until.date() == datetime.date.max:  # There is no next day, or later dead letter.
+        until = None
     selection = DeadLetterFilter(
         **values,
         since=days.get("since"),
@@ -58,12 +61,12 @@ def parse_halt_filter(params: Mapping[str, str]) -> HaltFilter:
 
 
 def _parse_cutoff(text: str) -> datetime.datetime:
-    try:
-        return datetime.datetime.fromisoformat(text)
-    except ValueError:
-        raise InvalidArgument(
-            _("The form's timestamp is missing or invalid. Reload the page and try again.")
-        ) from None
+    with contextlib.suppress(ValueError):
+        if timezone.is_aware(cutoff := datetime.datetime.fromisoformat(text)):
+            return cutoff
+    raise InvalidArgument(
+        _("The form's timestamp is missing or invalid. Reload the page and try again.")
+    )
 
 
 def _parse_day(text: str) -> datetime.datetime:

@@ -45,7 +45,7 @@ class Cell:
         return any(len(word) > MAX_UNBROKEN_LENGTH for word in self.text.split())
 
 
-def count(number: int, *, link: str = "", warn: bool = False) -> Cell:
+def count(number: float, *, link: str = "", warn: bool = False) -> Cell:
     """Return a cell for a count. Zero is greyed out, and `warn` highlights non-zero counts."""
     if not number:
         return Cell("0", style="number quiet")
@@ -125,7 +125,7 @@ def plain(text: str) -> Cell:
     )
 
 
-def format_number(number: int) -> str:
+def format_number(number: float) -> str:
     """Format a number with localised thousands separators."""
     return number_format(number, force_grouping=True)
 

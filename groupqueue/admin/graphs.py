@@ -1,13 +1,16 @@
-"""Draw a queue's throughput and backlog as SVG graphs with a data table."""
+"""Draw the activity of a queue or topic as SVG graphs with a data table."""
 
 from __future__ import annotations
 
+import datetime
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
+from groupqueue.actions.topic_details import DAY_STEP_MINUTES, TopicDetails
 from groupqueue.admin import formatting
 from groupqueue.admin.components import (
     GRAPH_HEIGHT,
@@ -24,9 +27,11 @@ from groupqueue.admin.components import (
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.common.time_formats import format_exact_time
-from groupqueue.core.inspection.trends import Minute, read_counts
+from groupqueue.core.inspection.trends import read_counts
+from groupqueue.core.topic_statistics import percentile
 
-DAY_STEP_MINUTES = 15
+Series = tuple[str, str, Sequence[float]]
+"""The CSS name and the label of a line, and its value in each interval."""
 
 
 def trend_graph(context: PageContext, page: str, *, index: int = 0) -> Graph:
@@ -34,57 +39,99 @@ def trend_graph(context: PageContext, page: str, *, index: int = 0) -> Graph:
 
     Published messages have their own axis, because a burst would flatten the other lines.
     """
-    name, queue = f"trend-{index}", context.queue
-    hours = "24" if context.params.get("hours") == "24" else "1"
-    if hours == "24":
-        rows, step, tick_minutes = 24 * 60 // DAY_STEP_MINUTES + 1, DAY_STEP_MINUTES, 6 * 60
-        unit = _("per %(minutes)s minutes") % {"minutes": DAY_STEP_MINUTES}
-    else:
-        rows, step, tick_minutes = 60, 1, 15
-        unit = _("per minute")
+    queue, (rows, step, unit) = context.queue, _get_range(context)
     # The current interval is incomplete.
-    minutes = queue.run(read_counts(queue.shards, rows, step, queue.skipped))[:-1]
-    published, backlog = {"published": _("Published")}, {"backlog": _("Backlog")}
-    outcomes = {"finished": _("Handled"), "failed": _("Failed")}
-    table = _table(name, minutes, published | outcomes | backlog)
+    minutes = queue.run(read_counts(queue.shards, rows + 1, step, queue.skipped))[:-1]
+
+    def series(field: str, label: str) -> Series:
+        return field, label, [getattr(minute, field) for minute in minutes]
+
+    plots = [
+        (unit, [series("finished", _("Handled")), series("failed", _("Failed"))]),
+        (unit, [series("published", _("Published"))]),
+        (_("estimated, with scheduled messages"), [series("backlog", _("Backlog"))]),
+    ]
+    caption = _("Activity of %(queue)s") % {"queue": context.queue_name}
+    times, url = [minute.at for minute in minutes], partial(context.url, page)
+    return _graph(context, f"trend-{index}", caption, times, plots, url=url)
+
+
+def topic_graph(context: PageContext, details: TopicDetails) -> Graph:
+    """Return a graph of a topic's outcomes and durations in the last hour or 24 hours."""
+    rows, step, unit = _get_range(context)
+    intervals = details.get_intervals(rows, step)
+    stats = intervals.values()
+
+    def durations(quantile: float) -> list[float]:
+        return [round(1000 * percentile(item, quantile), 1) for item in stats]
+
+    outcomes: list[Series] = [
+        ("finished", _("Handled"), [item["handled"] for item in stats]),
+        ("failed", _("Failed"), [item["failed"] for item in stats]),
+    ]
+    latencies: list[Series] = [
+        ("published", _("Median (ms)"), durations(0.5)),
+        ("backlog", _("p95 (ms)"), durations(0.95)),
+    ]
+    plots, url = (
+        [(unit, outcomes), ("", latencies)],
+        partial(context.url, "topic", topic=details.name),
+    )
+    return _graph(context, "trend", _("Activity"), list(intervals), plots, url=url)
+
+
+def _get_range(context: PageContext) -> tuple[int, int, str]:
+    """Return the number of complete intervals to show, their length in minutes and their unit."""
+    if context.params.get("hours") != "24":
+        return 59, 1, _("per minute")
+    unit = _("per %(minutes)s minutes") % {"minutes": DAY_STEP_MINUTES}
+    return 24 * 60 // DAY_STEP_MINUTES, DAY_STEP_MINUTES, unit
+
+
+def _graph(
+    context: PageContext,
+    name: str,
+    caption: str,
+    times: Sequence[datetime.datetime],
+    plots: Sequence[tuple[str, Sequence[Series]]],
+    *,
+    url: Callable[..., str],
+) -> Graph:
+    hours = "24" if context.params.get("hours") == "24" else "1"
+    table = _table(name, times, [line for _title, lines in plots for line in lines])
     return Graph(
         id=name,
-        caption=_("Activity of %(queue)s") % {"queue": context.queue_name},
+        caption=caption,
         ranges=[
-            Tab(label, f"{context.url(page, hours=value)}#{name}", value == hours)
+            Tab(label, f"{url(hours=value)}#{name}", value == hours)
             for value, label in (("1", _("1 hour")), ("24", _("24 hours")))
         ],
-        plots=[
-            _plot(unit, minutes, outcomes),
-            _plot(unit, minutes, published),
-            _plot(_("estimated, with scheduled messages"), minutes, backlog),
-        ],
+        plots=list(itertools.starmap(_plot, plots)),
         intervals=[
-            (_time_tick(minute, tick_minutes), _tooltip(row, table.columns))
-            for minute, row in zip(minutes, reversed(table.rows), strict=True)
+            (_time_tick(time, 15 * int(hours)), _tooltip(row, table.columns))
+            for time, row in zip(times, reversed(table.rows), strict=True)
         ],
         time_label=_("Times are in %(zone)s") % {"zone": timezone.get_current_timezone_name()},
         table=table,
     )
 
 
-def _plot(title: str, minutes: Sequence[Minute], labels: dict[str, str]) -> Plot:
-    series = {field: [getattr(minute, field) for minute in minutes] for field in labels}
-    top = _axis_maximum(max(max(values) for values in series.values()))
+def _plot(title: str, lines: Sequence[Series]) -> Plot:
+    top = _axis_maximum(max(max(values) for _style, _label, values in lines))
     return Plot(
         title,
         [formatting.format_number(value) for value in (top, top // 2, 0)],
-        [Line(labels[field], field, _points(values, top)) for field, values in series.items()],
+        [Line(label, style, _points(values, top)) for style, label, values in lines],
     )
 
 
-def _axis_maximum(peak: int) -> int:
+def _axis_maximum(peak: float) -> int:
     """Round `peak` up to a number such as 40 or 600, so that the middle tick is an integer."""
     steps = (int(digit * 10**power) for power in itertools.count() for digit in (2, 4, 6, 8, 10))
     return next(step for step in steps if step >= peak)
 
 
-def _points(values: Sequence[int], top: int) -> str:
+def _points(values: Sequence[float], top: int) -> str:
     step = GRAPH_WIDTH / len(values)
     return " ".join(
         f"{(index + 0.5) * step:.1f},{GRAPH_HEIGHT * (1 - value / top):.1f}"
@@ -92,8 +139,8 @@ def _points(values: Sequence[int], top: int) -> str:
     )
 
 
-def _time_tick(minute: Minute, tick_minutes: int) -> str:
-    local = timezone.localtime(minute.at)
+def _time_tick(time: datetime.datetime, tick_minutes: int) -> str:
+    local = timezone.localtime(time)
     return "" if (local.hour * 60 + local.minute) % tick_minutes else f"{local:%H:%M}"
 
 
@@ -102,21 +149,18 @@ def _tooltip(row: Row, columns: Sequence[Column]) -> str:
     return "\n".join([row.header.text, *(f"{column.text}: {cell.text}" for column, cell in cells)])
 
 
-def _table(name: str, minutes: Sequence[Minute], labels: dict[str, str]) -> Table:
+def _table(name: str, times: Sequence[datetime.datetime], lines: Sequence[Series]) -> Table:
+    rows = [
+        Row(
+            Cell(f"{timezone.localtime(time):%H:%M %Z}", format_exact_time(time)),
+            [formatting.count(values[index]) for _style, _label, values in lines],
+        )
+        for index, time in enumerate(times)
+    ]
     return Table(
         id=f"{name}-table",
         caption=_("Data table"),
-        columns=(Column(_("Time")), *map(numeric, labels.values())),
-        rows=[
-            Row(
-                _time_cell(minute),
-                [formatting.count(getattr(minute, field)) for field in labels],
-            )
-            for minute in reversed(minutes)
-        ],
+        columns=(Column(_("Time")), *(numeric(label) for _style, label, _values in lines)),
+        rows=rows[::-1],
         is_compact=True,
     )
-
-
-def _time_cell(minute: Minute) -> Cell:
-    return Cell(f"{timezone.localtime(minute.at):%H:%M %Z}", format_exact_time(minute.at))

@@ -94,9 +94,10 @@ def _name_cell(group: GroupView, context: PageContext) -> Cell:
     For a concurrent group, the cell also shows how many messages are being handled. If the row
     describes one of those messages, the cell shows the message's id instead.
     """
-    name = formatting.identifier(group.group, link=context.url("group", group=group.group))
+    name = context.group_cell(group.group)
     if group.is_started:
-        return replace(name, text=f"{name.text} {formatting.identifier(group.head_id).text}")
+        message = context.message_cell(group.head_id, group.group)
+        return replace(name, text=f"{name.text} {message.text}", link=message.link)
     if group.width:
         usage = _("%(in_flight)s of %(width)s in flight") % {
             "in_flight": formatting.format_number(group.in_flight),
@@ -224,11 +225,44 @@ def group_buttons(group: GroupView) -> Sequence[Button]:
     )
     if group.state == "leased" or not group.head_id:
         return (resume,)
-    skip = Button(
+    return (resume, skip_button(group))
+
+
+def retry_button(group: str, hidden: Mapping[str, str]) -> Button:
+    """Return the button that retries a group's failed message."""
+    return Button(
+        action="retry",
+        label=_("Retry now"),
+        description=_("Retry group %(group)s now") % {"group": formatting.identifier(group).text},
+        group=quote(group, safe=""),
+        hidden=hidden,
+    )
+
+
+def release_button(group: GroupView, hidden: Mapping[str, str]) -> Button:
+    """Return the button that releases a group's current lease."""
+    name = formatting.identifier(group.group).text
+    return Button(
+        action="release",
+        label=_("Release lease"),
+        description=_("Release the lease on group %(group)s") % {"group": name},
+        group=quote(group.group, safe=""),
+        confirmation=_(
+            "The message will be delivered again. The current handler keeps running, but its"
+            " result will be rejected."
+        ),
+        hidden={**hidden, "token": str(group.token)},
+    )
+
+
+def skip_button(group: GroupView) -> Button:
+    """Return the button that dead-letters a group's first message."""
+    name = formatting.identifier(group.group).text
+    return Button(
         action="skip",
         label=_("Skip first message"),
         description=_("Skip the first message of group %(group)s") % {"group": name},
-        group=encoded,
+        group=quote(group.group, safe=""),
         # The id of a corrupt message may contain bytes that are not UTF-8.
         message_id=quote(group.head_id, safe="", errors="surrogateescape"),
         confirmation=_(
@@ -238,4 +272,3 @@ def group_buttons(group: GroupView) -> Sequence[Button]:
         % {"id": printable(group.head_id)},
         fields=[reason_field()],
     )
-    return (resume, skip)

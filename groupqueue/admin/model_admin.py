@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import cache, partial, wraps
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, cast
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import parse_qsl, unquote, urlencode
 
 from django.contrib import admin, messages
 from django.contrib.admin.utils import unquote as unquote_object_id
@@ -51,6 +51,9 @@ if TYPE_CHECKING:
     _ModelAdmin = admin.ModelAdmin[GroupQueue]
 else:
     _ModelAdmin = admin.ModelAdmin
+
+# These pages showed a single message if they were given its id in this parameter.
+_FORMER_MESSAGE_PAGES = {"outbox": "id", "group": "follow"}
 
 
 @admin.register(GroupQueue)
@@ -152,6 +155,11 @@ class GroupQueueAdmin(_ModelAdmin):
             raise Http404(f"The {name!r} parameter is required.")
         if (read := PAGES[page].get_json) and request.GET.get("format") == "json":
             return _json_response(partial(read, context))
+        if page in _FORMER_MESSAGE_PAGES and (
+            message_id := context.params.get(_FORMER_MESSAGE_PAGES[page])
+        ):
+            group = context.params.get("group", "")
+            return HttpResponseRedirect(context.url("message", id=message_id, group=group))
         if (export := PAGES[page].export) and request.GET.get("format") == "jsonl":
             # ModelAdmin's views are declared to return HttpResponse, but may stream.
             return cast(HttpResponse, self._download(request, export, context, page))
@@ -164,13 +172,17 @@ class GroupQueueAdmin(_ModelAdmin):
     def _download(
         self,
         request: HttpRequest,
-        export: Callable[[PageContext], Iterator[str]],
+        export: Callable[[PageContext, ActionContext], Iterator[str]],
         context: PageContext,
         page: str,
     ) -> HttpResponseBase:
         """Stream a page's export, or return to the page if the export can't start."""
+        user = request.user.get_username()
+        action = ActionContext(queue=context.queue, name="export", user=user, source="admin")
         try:
-            return stream_lines(request, export(context), f"{context.queue_name}-{page}.jsonl")
+            return stream_lines(
+                request, export(context, action), f"{context.queue_name}-{page}.jsonl"
+            )
         except GroupQueueError as error:
             text = _("The download failed: %s") % printable(str(error))
             self.message_user(request, text, messages.ERROR)
@@ -270,9 +282,16 @@ class GroupQueueAdmin(_ModelAdmin):
 
     def _redirect_back(self, form: ActionForm, queue: str, message_id: str) -> HttpResponse:
         match form.data.get("back"):
+            case "group" if message_id:
+                url = self._page_url(queue, "message", id=message_id, group=form.group, follow="1")
             case "group":
-                params = {"follow": message_id} if message_id else {}
-                url = self._page_url(queue, "group", group=form.group, **params)
+                url = self._page_url(queue, "group", group=form.group)
+            case "message":
+                group = unquote(form.get_text("back_group"))
+                message_id = form.get_text("back_id")
+                url = self._page_url(queue, "message", id=message_id, group=group, follow="1")
+            case "topic" if form.get_text("topic"):
+                url = self._page_url(queue, "topic", topic=form.topic)
             case "groups":
                 url = self._page_url(queue, "groups", order=form.get_text("order"))
             case "jobs" | "periodic" | "outbox" | "scheduled" as page:

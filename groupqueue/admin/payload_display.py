@@ -14,7 +14,6 @@ from groupqueue.core.text_formatting import printable, truncate
 from groupqueue.payloads import visibility
 from groupqueue.payloads.visibility import Message
 
-MAX_DISPLAY_LENGTH = 20_000
 MAX_PREVIEW_LENGTH = 500
 
 
@@ -33,9 +32,9 @@ def payload_blocks(message: Message, context: PageContext) -> list[Text]:
     if not message.topic:
         text = _("The message is corrupt, or the queue's codec can't decode it.")
         return [Text(id="payload", caption=_("Payload"), text=text)]
-    blocks = [Text(id="payload", caption=_("Payload"), text=_format_json(data["payload"]))]
+    blocks = [Text(id="payload", caption=_("Payload"), text=format_json(data["payload"]))]
     if data.get("headers"):
-        blocks.append(Text(id="headers", caption=_("Headers"), text=_format_json(data["headers"])))
+        blocks.append(Text(id="headers", caption=_("Headers"), text=format_json(data["headers"])))
     return blocks
 
 
@@ -50,6 +49,6 @@ def payload_preview(message: Message, context: PageContext) -> formatting.Cell:
     return formatting.Cell(truncate(text, formatting.MAX_TEXT_LENGTH), text, "long-text preview")
 
 
-def _format_json(value: object) -> str:
-    text = json.dumps(value, indent=2, ensure_ascii=False, sort_keys=True)
-    return truncate(formatting.escape_lines(text), MAX_DISPLAY_LENGTH)
+def format_json(value: object) -> str:
+    """Format a value as indented JSON, with control characters escaped."""
+    return formatting.escape_lines(json.dumps(value, indent=2, ensure_ascii=False, sort_keys=True))

@@ -23,7 +23,7 @@ def problem_list(
     Further problems of the same kind come last, so that they don't push others out of view.
     """
     labels = {"error": _("Error"), "warning": _("Warning"), "notice": _("Notice")}
-    ranked, seen = [], Counter[tuple[str, str]]()
+    ranked, seen, hints = [], Counter[tuple[str, str]](), _get_hints()
     for context, problems in found:
         queue = Cell(context.queue_name, link=context.url("now")) if len(found) > 1 else None
         for problem in problems:
@@ -31,7 +31,7 @@ def problem_list(
                 problem.level,
                 labels[problem.level],
                 str(capfirst(printable(problem.text))),
-                printable(problem.hint),
+                printable(hints.get(problem.id, problem.hint)),
                 problem.page and context.url(problem.page, **problem.params),
                 queue,
             )
@@ -44,3 +44,25 @@ def problem_list(
         empty = _("No problems were found in the available shards.")
     rows = [row for _rank, row in sorted(ranked, key=lambda item: item[0])]
     return ProblemList(rows=rows, empty=empty, buttons=buttons)
+
+
+def _get_hints() -> dict[str, str]:
+    """Return the hints that name a button where those of `doctor` name a command."""
+    return {
+        "halted": _("Open Errors to see why. Once it's fixed, choose “Retry one” or “Resume all”."),
+        "dead-letters": _("Open Dead letters to see why, then choose “Redrive” or “Delete”."),
+        "topic-failing": _(
+            "The topic's page shows why. If a service is down, “Pause topic” keeps the messages"
+            " from using up their attempts."
+        ),
+        "topic-paused": _("Choose “Resume topic” on the topic's page to deliver its messages."),
+        "stopped": _(
+            "Choose “Start queue” on the dashboard to resume delivery. Running handlers can finish,"
+            " and publishing still works."
+        ),
+        "outbox-waits": _(
+            "Start a worker, or choose “Retry” on the Outbox page. If a group is full, its messages"
+            " stay in the outbox until the group has room for them."
+        ),
+        "outbox-refused": _("Choose “Retry” or “Delete” on the Outbox page."),
+    }

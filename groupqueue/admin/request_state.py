@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
+from groupqueue.admin import formatting
+from groupqueue.admin.formatting import Cell
 from groupqueue.queues import PartialQueue
 
 
@@ -36,6 +38,22 @@ class PageContext:
     """The queue, configured to time out quickly and skip unavailable shards."""
     draft: Mapping[str, str] = field(default_factory=dict)
     """The submitted data, if a form is being reviewed or redisplayed."""
+
+    def group_cell(self, group: str) -> Cell:
+        """Return a cell that links to a group's page."""
+        return formatting.identifier(group, link=group and self.url("group", group=group))
+
+    def topic_cell(self, name: str) -> Cell:
+        """Return a cell that links to the page of a topic or task."""
+        return replace(formatting.plain(name), link=name and self.url("topic", topic=name))
+
+    def message_cell(self, message_id: str, group: str, entry: str = "") -> Cell:
+        """Return a cell that links to a message's page. `entry` is that of a dead letter."""
+        params = {"id": message_id, "group": group, "entry": entry}
+        link = self.url("message", **{name: value for name, value in params.items() if value})
+        if not message_id.isalnum():  # A corrupt id may not survive the trip through a URL.
+            link = entry and self.url("letter", entry=entry)
+        return formatting.message_id(message_id, link=link)
 
     def get_int(self, name: str, default: int, *, maximum: int) -> int:
         """Return an integer query parameter, or `default` if it is missing or invalid."""

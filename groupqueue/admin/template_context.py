@@ -10,13 +10,14 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Notice, Tab
+from groupqueue.admin.filter_params import get_filter_params
 from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES, SEARCH, Page
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.totals import read_totals
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, InvalidMessage, WrongShards
 from groupqueue.outbox.listing import OutboxUnavailable, count_rows
-from groupqueue.periodic import scheduled_handlers
+from groupqueue.periodic import get_schedules
 from groupqueue.transport import connections
 
 MAX_OUTBOX_ROWS_COUNTED = 10_000
@@ -50,6 +51,11 @@ def get_layout_context(page: str, context: PageContext) -> dict[str, Any]:
         titles["title"] = (
             f"{current.label} {formatting.identifier(context.params[current.required_param]).text}"
         )
+    refresh_seconds = current.refresh_seconds
+    if context.params.get("follow"):  # The user is waiting for the result of an action.
+        refresh_seconds = 1
+    elif page == "dead" and get_filter_params(context.params):  # It may be a long search.
+        refresh_seconds = 0
     return {
         **titles,
         "search_url": context.url(SEARCH),
@@ -57,8 +63,7 @@ def get_layout_context(page: str, context: PageContext) -> dict[str, Any]:
         "json_url": current.get_json and context.url(page, **{**context.params, "format": "json"}),
         "page_url": context.url(page, **context.params),
         "live_url": context.url(page, **context.params, part="live"),
-        # Refresh faster while the user is waiting for the result of an action.
-        "refresh_seconds": 1 if context.params.get("follow") else current.refresh_seconds,
+        "refresh_seconds": refresh_seconds,
     }
 
 
@@ -166,7 +171,7 @@ def _read_counts(context: PageContext) -> dict[str, str]:
         "groups": _format_count(totals.groups),
         "dead": _format_count(totals.dead_letters),
         "scheduled": _format_count(totals.scheduled),
-        "periodic": _format_count(len(scheduled_handlers(queue.name))),
+        "periodic": _format_count(len(get_schedules(queue.name))),
         "outbox": _format_count(rows, is_exact=rows < MAX_OUTBOX_ROWS_COUNTED),
         "workers": _format_count(totals.workers),
     }

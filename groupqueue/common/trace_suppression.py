@@ -1,4 +1,4 @@
-"""Keep the polling of background threads out of Sentry's and OpenTelemetry's traces.
+"""Keep the polling of background threads out of Sentry's, OpenTelemetry's and ddtrace's traces.
 
 Without a parent span, each instrumented query or Redis command would start a trace of its own. An
 SDK is only used if the project has imported it.
@@ -45,4 +45,18 @@ def _set_suppressed(*, is_suppressed: bool) -> Iterator[None]:
                 scope.span = traces.NoOpSpan() if is_suppressed else None
             else:  # Version 2.
                 scope.streamed_span = traces.NoOpStreamedSpan() if is_suppressed else None
+        with suppress(Exception):
+            # `tracer.configure()` would replace the project's processors.
+            processors = sys.modules["ddtrace.trace"].tracer._span_aggregator.dd_processors
+            if _DatadogFilter not in processors:
+                processors.insert(0, _DatadogFilter)
         yield
+
+
+class _DatadogFilter:
+    """Drops the traces that end in a suppressed block, since ddtrace can't be paused per thread."""
+
+    @staticmethod
+    def process_trace(spans: list[Any]) -> list[Any] | None:
+        has_ended = sys.modules["ddtrace.trace"].tracer.current_span() is None
+        return None if has_ended and _is_suppressed.get() else spans

@@ -57,7 +57,9 @@ class Delivery(Generic[P_co]):
         "_message",
         "_own_lease",
         "_queue",
+        "get_call",
         "task_result",
+        "task_start_ms",
     )
 
     def __init__(
@@ -72,6 +74,10 @@ class Delivery(Generic[P_co]):
         self._is_lost = self._is_acknowledged = False
         self.task_result: TaskSuccess | None = None
         """A task's result that the worker must store with the settlement. For internal use."""
+        self.task_start_ms = 0
+        """If a task's start is unrecorded, the retention of its record. For internal use."""
+        self.get_call: Callable[[], Any] | None = None
+        """A weak reference to the worker's call, which has the clock. For internal use."""
 
     @property
     def message(self) -> Message:
@@ -108,6 +114,8 @@ class Delivery(Generic[P_co]):
     @property
     def lease_lost(self) -> bool:
         """Whether the lease has expired or was ended in Redis. Once true, it stays true."""
+        if self.get_call and (call := self.get_call()):
+            call.check_leases()
         return self._is_lost
 
     @property
@@ -193,6 +201,10 @@ class Delivery(Generic[P_co]):
     def mark_lost(self) -> None:
         """Mark the lease as lost. The worker calls this from a background thread."""
         self._is_lost = True
+
+    def __getstate__(self) -> tuple[None, dict[str, Any]]:
+        # A weak reference can't be pickled.
+        return None, {name: getattr(self, name) for name in self.__slots__} | {"get_call": None}
 
     def __repr__(self) -> str:
         # Omit the payload so that deliveries are safe to log.

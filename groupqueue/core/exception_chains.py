@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Iterator, Sequence
 from dataclasses import FrozenInstanceError
 from types import TracebackType
@@ -49,6 +50,16 @@ def get_traceback(error: BaseException) -> TracebackType | None:
     """Return an exception's traceback."""
     traceback: TracebackType | None = _read(error, "__traceback__")
     return traceback
+
+
+def get_source_files(error: BaseException) -> set[str]:
+    """Return the files in the tracebacks of an exception's chain, and those with syntax errors."""
+    files = set()
+    for related in walk(error, with_context=True):
+        files |= {item.f_code.co_filename for item, _ in traceback.walk_tb(get_traceback(related))}
+        if issubclass(type(related), SyntaxError):
+            files.add(str(_read(related, "filename", SyntaxError)))
+    return files
 
 
 def get_exc_info(

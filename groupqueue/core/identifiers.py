@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 
 from uuid_utils import reseed_rng, uuid7
@@ -21,6 +22,12 @@ def new_id() -> str:
         # may be the one that inherited the parent's, so reseeding once wouldn't be enough.
         reseed_rng()
     return uuid7().hex
+
+
+def derive_id(timestamp_ms: int, *names: str) -> str:
+    """Return an id that depends only on the arguments. It must be the same in every release."""
+    digits = hashlib.sha256("\0".join([str(timestamp_ms), *names]).encode()).hexdigest()
+    return f"{timestamp_ms:012x}7{digits[:3]}8{digits[3:18]}"
 
 
 def _reseed() -> None:

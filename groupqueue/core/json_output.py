@@ -55,6 +55,8 @@ def snapshot_to_dict(snapshot: Snapshot) -> dict[str, Any]:
     }
     if snapshot.lost_workers:
         data["lost_workers"] = [to_dict(worker) for worker in snapshot.lost_workers]
+    if snapshot.paused_topics:
+        data["paused_topics"] = [to_dict(pause) for pause in snapshot.paused_topics]
     if snapshot.snoozed:
         data["snoozed"] = to_dict(snapshot.snoozed)
     if snapshot.shards or snapshot.worker_count > len(snapshot.workers):

@@ -175,6 +175,8 @@ class Envelope(NamedTuple):
     """The display name, for tracing. Only set if the queue has middleware."""
     headers: Mapping[str, Any] | None = None
     """The headers in the body, for tracing. Only set if the queue has middleware."""
+    result_ms: int = 0
+    """How long to keep the task record that is created with the message. Not kept in the outbox."""
 
 
 class Leased(bytes):

@@ -1,22 +1,24 @@
-"""Cron and interval schedules for periodic handlers."""
+"""Cron and interval schedules for periodic handlers and tasks."""
 
 from __future__ import annotations
 
 import datetime
 import importlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 from zoneinfo import ZoneInfo
 
 from groupqueue.core import validators
-from groupqueue.core.message_validation import validate_group
+from groupqueue.core.message_validation import priority_to_tier, validate_group
+from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import ConfigurationError, InvalidMessage
 
 Missed = Literal["once", "skip"]
 Overlap = Literal["queue", "skip"]
 ScheduleState = Literal["active", "halted", "paused", "unavailable"]
 
+SCHEDULE_OPTIONS = ("cron", "every", "timezone", "missed", "overlap")
 MIN_INTERVAL_SECONDS = 1
 """The shortest allowed interval, because tick payloads have a resolution of one second."""
 _REFERENCE_DATE = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
@@ -106,14 +108,23 @@ _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
-    """When a periodic handler's messages are published, and to which group."""
+    """When periodic messages are published, and where."""
 
+    topic: str
+    """Identifies the schedule. For a task, this is its dotted path."""
+    queue: str
     times: Interval | Cron
     group: str
     missed: Missed
     """Whether to publish a catch-up message for ticks missed while no worker was running."""
     overlap: Overlap
     """Whether a tick is queued or skipped while the previous tick's message is unfinished."""
+    priority: int | None = None
+    """The messages' tier, or None for the queue's DEFAULT_PRIORITY."""
+    message: Outgoing | None = field(default=None, compare=False)
+    """For a task, the message that each tick publishes."""
+    result_ms: int = 0
+    """For a task, how long to keep the record of a waiting tick."""
 
 
 def tick_payload(tick: datetime.datetime) -> dict[str, str]:
@@ -123,22 +134,22 @@ def tick_payload(tick: datetime.datetime) -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleStatus:
-    """The status of a periodic handler's schedule.
+    """The status of a schedule.
 
     Attributes:
-        topic: The handler's topic.
+        topic: The handler's topic, or the task's dotted path.
         group: The group that its messages are published to.
         times: The schedule, such as "0 3 * * * Europe/Berlin" or "every 15m".
-        missed: The handler's `missed` option.
-        overlap: The handler's `overlap` option.
+        missed: The `missed` option.
+        overlap: The `overlap` option.
         next_at: Time of the next tick, or None if the cron expression has no future matches.
         last_at: Time of the last tick, or None if there hasn't been one.
         became: The outcome of the last tick, or an empty string before the first tick. It is
             "published" unless the tick was skipped for one of these reasons: "new" (the tick
-            predates the schedule), "late" (the tick was missed), "running" (the previous message
-            hadn't finished) or "full" (the group was full).
+            predates the schedule), "paused" (the topic was paused), "late" (the tick was missed),
+            "running" (the previous message hadn't finished) or "full" (the group was full).
         state: "active", "halted", "paused" or "unavailable". Nothing runs while the group is halted
-            or paused, even though ticks may be published.
+            or paused, even though ticks may be published, or while the topic is paused.
         backlog: Number of messages in the group, or None if its shard is unavailable.
     """
 
@@ -156,52 +167,50 @@ class ScheduleStatus:
 
 def build_schedule(
     topic: str,
-    *,
-    cron: str | None,
-    every: float | datetime.timedelta | str | None,
-    timezone: str | None,
-    group: str | None,
-    missed: Missed | None,
-    overlap: Overlap | None,
+    queue: str,
+    options: Mapping[str, Any],
+    describe: Callable[[str], str],
+    get_default_zone: Callable[[], str],
 ) -> Schedule | None:
-    """Build a schedule from a handler's options, or return None if the handler isn't periodic.
+    """Build a schedule from SCHEDULE_OPTIONS, `group` and `priority`, or return None if unset.
 
     Raises:
-        ConfigurationError: If an option is invalid, or `cron` is given without `timezone`.
+        ConfigurationError: If an option is invalid. `describe` gives its name in the message.
     """
-
-    def path(name: str) -> str:
-        return f"@handler({topic!r}, {name}=…)"
-
+    cron, every, zone, missed, overlap = map(options.get, SCHEDULE_OPTIONS)
     if cron is None and every is None:
-        dependent_options = {
-            "timezone": timezone,
-            "group": group,
-            "missed": missed,
-            "overlap": overlap,
-        }
-        for name, value in dependent_options.items():
-            if value is not None:
-                raise ConfigurationError(f"{path(name)} requires the cron or every option")
+        for name in (*SCHEDULE_OPTIONS, "group", "priority"):
+            if options.get(name) is not None:
+                raise ConfigurationError(f"{describe(name)} requires the cron or every option")
         return None
     if cron is not None and every is not None:
-        raise ConfigurationError(f"{path('cron')} and 'every' are mutually exclusive")
+        raise ConfigurationError(f"{describe('cron')} and 'every' are mutually exclusive")
     times: Interval | Cron
     if every is not None:
-        if timezone is not None:
-            raise ConfigurationError(f"{path('timezone')} applies to 'cron', not to 'every'")
-        times = Interval(_validate_interval(path("every"), every))
+        if zone is not None:
+            raise ConfigurationError(f"{describe('timezone')} applies to 'cron', not to 'every'")
+        times = Interval(_validate_interval(describe("every"), every))
     else:
-        times = _validate_cron(path("cron"), cron, _validate_timezone(path("timezone"), timezone))
-    try:
-        validate_group(topic if group is None else group)
-    except InvalidMessage as error:
-        raise ConfigurationError(f"{path('group')}: {error}") from error
+        zone = get_default_zone() if zone is None else zone
+        times = _validate_cron(
+            describe("cron"), cron, _validate_timezone(describe("timezone"), zone)
+        )
+
+    def validate(name: str, check: Callable[[Any], Any], default: Any) -> Any:
+        value = default if options.get(name) is None else options[name]
+        try:
+            return None if value is None else check(value)
+        except InvalidMessage as error:
+            raise ConfigurationError(f"{describe(name)}: {error}") from error
+
     return Schedule(
+        topic=topic,
+        queue=queue,
         times=times,
-        group=topic if group is None else group,
-        missed=validators.one_of(get_args(Missed))(path("missed"), missed or "once"),
-        overlap=validators.one_of(get_args(Overlap))(path("overlap"), overlap or "queue"),
+        group=validate("group", validate_group, topic),
+        missed=validators.one_of(get_args(Missed))(describe("missed"), missed or "once"),
+        overlap=validators.one_of(get_args(Overlap))(describe("overlap"), overlap or "queue"),
+        priority=validate("priority", priority_to_tier, None),
     )
 
 

@@ -15,6 +15,8 @@ MAX_TRACEBACK_CHARACTERS = 4000
 
 Outcome = Literal["ack", "retry", "crash", "release", "dead", "dead_group", "halt"]
 
+PAUSE_MARK = "\npaused "
+"""Separates a message's label from the paused topic that its group waits for."""
 _SCORE = re.compile(rb"-?(?:inf|\d+(?:\.\d+)?(?:e[-+]?\d+)?)")
 
 
@@ -25,11 +27,13 @@ class TaskSuccess(NamedTuple):
         lease: The task's own message, which may be a later message of the settled lease.
         detail: The encoded return value.
         kept_ms: How long to keep the result.
+        others: The results of other tasks in the lease, to store at the same time.
     """
 
     lease: Lease
     detail: bytes
     kept_ms: int
+    others: tuple[TaskSuccess, ...] = ()
 
 
 class Settlement(NamedTuple):
@@ -179,6 +183,11 @@ class Settlement(NamedTuple):
         return release._replace(note=truncate_for_storage(topic))
 
     @classmethod
+    def paused(cls, lease: Lease, delay_seconds: float, label: str, topic: str) -> Settlement:
+        """Release the message and park its group because `topic`, a part of `label`, is paused."""
+        return cls.release(lease, delay_seconds)._replace(note=f"{label}{PAUSE_MARK}{topic}")
+
+    @classmethod
     def dead(cls, lease: Lease, reason: str, error: str = "", *, done: int = 0) -> Settlement:
         """Dead-letter the message so that its group can continue.
 
@@ -203,6 +212,11 @@ class Settlement(NamedTuple):
     def with_details(self, topic: str, traceback: str = "") -> Settlement:
         """Return a copy that includes the topic and the last 4,000 characters of the traceback."""
         return self._replace(details=format_details(topic, traceback))
+
+    @property
+    def is_split(self) -> bool:
+        """Whether this was created by `split()`, rather than for a topic of that name."""
+        return self.note == "split" and not self.error
 
     @property
     def span(self) -> str:

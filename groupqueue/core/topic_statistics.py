@@ -74,7 +74,7 @@ def encode_stats(stats: TopicStats) -> str:
 
 def decode_stats(text: str) -> TopicStats:
     """Decode the output of `encode_stats()`, ignoring malformed entries."""
-    stats = TopicStats()
+    totals: dict[str, int] = {}  # Faster than a Counter, which matters for a day of statistics.
     for name, count in _STAT_PATTERN.findall(text):
-        stats[int(name) if name.isdecimal() else name] += int(count)
-    return stats
+        totals[name] = totals.get(name, 0) + int(count)
+    return TopicStats({int(name) if name.isdecimal() else name: n for name, n in totals.items()})

@@ -43,9 +43,9 @@ _EQUIVALENTS = (
     ("at_front priority", "priority", "use publish(priority=…)"),
     ("job_id task_id", "dedup_key", "use publish(dedup_key=…) to prevent duplicates"),
     ("meta", "headers", ""),
-    ("crontab cron_string cron", "cron", "schedules are declared with @handler(cron=…)"),
-    ("run_every interval every", "every", "schedules are declared with @handler(every=…)"),
-    ("schedule periodic repeat", "", "schedules are declared with @handler(cron=…) or every=…"),
+    ("crontab cron_string cron", "cron", "set cron on the handler or task"),
+    ("run_every interval every", "every", "set every on the handler or task"),
+    ("schedule periodic repeat", "", "set cron or every on the handler or task"),
     ("tz", "timezone", ""),
     ("bind context", "takes_context", "a handler always receives its Delivery"),
     ("name actor_name", "", "a handler is named by its topic, and a task by its dotted path"),
@@ -58,7 +58,7 @@ _EQUIVALENTS = (
     (
         "ignore_result store_results result_ttl",
         "result_retention",
-        "only tasks store results, for their backend's RESULT_RETENTION",
+        "only tasks store results; set result_retention on the task",
     ),
 )
 # These options aren't drop-in replacements.
@@ -67,6 +67,7 @@ _NOTES = {
     "backoff": "It takes the initial and maximum delay, in seconds.",
     "on_error": "It maps exception classes to policies; by default, every exception is retried.",
     "timeout": "It is in seconds.",
+    "result_retention": "It is in seconds, and 0 stores no result.",
     "run_after": "It takes a datetime.",
 }
 

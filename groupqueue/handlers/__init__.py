@@ -10,6 +10,7 @@ from groupqueue.handlers.registry import discover as discover
 from groupqueue.handlers.registry import exhausts_on_first_crash as exhausts_on_first_crash
 from groupqueue.handlers.registry import get_handler as get_handler
 from groupqueue.handlers.registry import get_once_databases as get_once_databases
+from groupqueue.handlers.registry import get_unimported_modules as get_unimported_modules
 from groupqueue.handlers.registry import has_variants as has_variants
 from groupqueue.handlers.registry import registered as registered
 

@@ -94,6 +94,8 @@ class Handler(TopicPublisher, Generic[R_co]):
         """For tasks, returns the result to store for a message that committed before a crash."""
         self.find_once_databases: Callable[[], list[str]] = list
         """For tasks, lists the databases of the variants that use `once`."""
+        self.find_schedules: Callable[[], list[Schedule]] = list
+        """For tasks, lists the schedules of the variants."""
         self.defers_once = False
         """Whether the function applies `once` itself. See `variant`."""
         self.options = HandlerOptions(policy_changes, error_policies, timeout_seconds, once)

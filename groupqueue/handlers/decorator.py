@@ -10,6 +10,7 @@ from typing import Any, Literal, Never, TypeVar, overload
 from django.utils.timezone import get_default_timezone_name
 
 from groupqueue.common.durations import Duration
+from groupqueue.common.signatures import get_signature
 from groupqueue.conf.handler_options import Backoff, Describe, ErrorPolicy, parse_options
 from groupqueue.core import validators
 from groupqueue.core.calls.worker import MAX_BATCH
@@ -57,6 +58,7 @@ def handler(
     every: Duration | None = None,
     timezone: str | None = None,
     group: str | None = None,
+    priority: int | None = None,
     missed: Missed | None = None,
     overlap: Overlap | None = None,
     once: bool | str = False,
@@ -84,6 +86,7 @@ def handler(
     every: Duration | None = None,
     timezone: str | None = None,
     group: str | None = None,
+    priority: int | None = None,
     missed: Missed | None = None,
     overlap: Overlap | None = None,
     once: bool | str = False,
@@ -111,6 +114,7 @@ def handler(
     every: Duration | None = None,
     timezone: str | None = None,
     group: str | None = None,
+    priority: int | None = None,
     missed: Missed | None = None,
     overlap: Overlap | None = None,
     once: bool | str = False,
@@ -157,6 +161,7 @@ def handler(
         every: Publish a message to the topic at a fixed interval, such as `"15m"`.
         timezone: Time zone for `cron`. Defaults to TIME_ZONE.
         group: Group for periodic messages. Defaults to a group named after the topic.
+        priority: Priority of periodic messages, from 0 to 4. Defaults to DEFAULT_PRIORITY.
         missed: By default, ticks missed while no worker was running produce one catch-up message.
             Pass "skip" to drop them.
         overlap: By default, a periodic message is queued even if the previous one hasn't finished.
@@ -189,19 +194,9 @@ def handler(
     if not isinstance(queue, str):
         raise invalid_value(describe("queue"), "a queue name", queue, HandlerError)
     options = parse_options(arguments, describe)
-    if cron is not None and timezone is None:
-        timezone = get_default_timezone_name()
     try:
         window_ms = _parse_batching(batch, across_groups, coalesce, window, describe)
-        schedule = build_schedule(
-            topic,
-            cron=cron,
-            every=every,
-            timezone=timezone,
-            group=group,
-            missed=missed,
-            overlap=overlap,
-        )
+        schedule = build_schedule(topic, queue, arguments, describe, get_default_timezone_name)
     except ConfigurationError as error:
         raise HandlerError(str(error)) from error
 
@@ -256,14 +251,15 @@ def _parse_batching(
 def _validate_function(topic: str, function: object) -> None:
     """Raise HandlerError if the object cannot be used as a handler."""
     label = f"the handler of {topic!r}, {get_dotted_path(function)},"
-    if not callable(function) or isinstance(function, type):
+    is_task = hasattr(type(function), "enqueue")
+    if not callable(function) or isinstance(function, type) or is_task:
         raise HandlerError(f"{label} must be a function that takes a delivery")
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise HandlerError(f"{label} must not be a generator: its body would never run")
     try:
         # Check the outermost signature: a decorator may pass extra arguments to the function
         # that it wraps.
-        inspect.signature(function, follow_wrapped=False).bind(object())
+        get_signature(function, follow_wrapped=False).bind(object())
     except TypeError as error:
         raise HandlerError(f"{label} must take one argument, the delivery: {error}") from error
     except ValueError:

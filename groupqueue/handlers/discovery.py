@@ -9,9 +9,10 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import logging
+import re
 import sys
 import traceback
-from collections.abc import Iterator, MutableMapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -20,9 +21,15 @@ from django.apps import apps
 from django.urls import get_resolver
 from django.utils.module_loading import module_has_submodule
 
+from groupqueue import conf
+from groupqueue.core.exception_chains import get_source_files
 from groupqueue.core.text_formatting import format_error
 
 log = logging.getLogger("groupqueue")
+
+_PACKAGE = Path(__file__).parents[1]
+_USES_GROUPQUEUE = r"^[ \t]*(@handler\b|(from|import) [^#\n]*\bgroupqueue\b)"
+_USES_DJANGO_TASKS = r"^[ \t]*(from|import) django(\.|_| import )tasks\b"
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,32 +40,43 @@ class ImportFailure:
     error: str
     files: frozenset[str]
     """The source files in the error's traceback."""
+    level: int
+    """ERROR if it uses groupqueue, DEBUG if it is for an uninstalled task queue, else WARNING."""
 
 
 _failures: dict[tuple[Any, ...], Sequence[ImportFailure]] = {}
 """The result for each URLconf and list of apps, which tests can override."""
 
 
-def import_modules(registry: MutableMapping[str, Any]) -> Sequence[ImportFailure]:
-    """Import the modules once, and return the failures. Do nothing until Django is set up.
-
-    The handlers of a module that fails halfway are removed from `registry`.
-    """
-    if not apps.ready:
+def import_modules(load: Callable[[str], None]) -> Sequence[ImportFailure]:
+    """Import the modules once with `load`, if `may_import()`, and return the failures."""
+    if not may_import():
         return ()
-    urlconf = _get_urlconf()
-    key = (urlconf, *apps.app_configs)
-    if key not in _failures:
+    if (key := _get_key()) not in _failures:
         # The URLconf comes first, as in a web process, in case of circular imports.
-        names = filter(None, (urlconf, *_find_task_modules()))
-        _failures[key] = [failure for name in names if (failure := _import(name, registry))]
+        names = filter(None, (_get_urlconf(), *_find_task_modules()))
+        _failures[key] = [failure for name in names if (failure := _import(name, load))]
     return _failures[key]
+
+
+def may_import() -> bool:
+    """Return False during setup, and in the system checks of commands such as `migrate`."""
+    if not apps.ready or _get_key() in _failures:
+        return apps.ready
+    # Django doesn't tell a check which command is running it.
+    callers = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None)}
+    is_checking = "django.core.checks.registry" in callers
+    return not is_checking or "django.core.management.commands.check" in callers
 
 
 def may_declare(topic: str) -> bool:
     """Return whether a `tasks` module that hasn't been imported mentions a topic."""
     pending = (name for name in _find_task_modules() if name not in sys.modules)
-    return any(_mentions(name, f'"{topic}"', f"'{topic}'") for name in pending)
+    return any(_contains(_find_files(name), f"[\"']{re.escape(topic)}[\"']") for name in pending)
+
+
+def _get_key() -> tuple[Any, ...]:
+    return _get_urlconf(), *apps.app_configs
 
 
 def _get_urlconf() -> str:
@@ -75,42 +93,45 @@ def _find_task_modules() -> Iterator[str]:
             yield f"{app.name}.tasks"
 
 
-def _import(name: str, registry: MutableMapping[str, Any]) -> ImportFailure | None:
-    known = set(registry)
+def _import(name: str, load: Callable[[str], None]) -> ImportFailure | None:
     try:
-        importlib.import_module(name)
+        load(name)
     except (Exception, SystemExit) as error:
         if isinstance(error, SystemExit) and type(error) is not SystemExit:
             raise  # From the worker's signal handler.
-        for topic in set(registry) - known:
-            if registry[topic].__module__ not in sys.modules:
-                del registry[topic]
-        is_unrelated = (
-            isinstance(error, ImportError)
-            and name != _get_urlconf()
-            and not _mentions(name, "groupqueue", "@handler")
-        )
+        files = frozenset(get_source_files(error))
+        sources = [Path(file) for file in files if not Path(file).is_relative_to(_PACKAGE)]
+        has_tasks = conf.task_backends(include_subclasses=True)
+        pattern = _USES_GROUPQUEUE + (f"|{_USES_DJANGO_TASKS}" if has_tasks else "")
+        level = logging.WARNING
+        if _contains([*sources, *_find_files(name)], pattern):
+            level = logging.ERROR
+        elif isinstance(error, ImportError) and name != _get_urlconf():
+            level = logging.DEBUG
         log.log(
-            logging.DEBUG if is_unrelated else logging.WARNING,
+            level,
             "Could not import %s; any handlers that it declares will not run",
             name,
             exc_info=True,
             extra={"action": "discovery_failed"},
         )
-        if not is_unrelated:
-            files = {frame.filename for frame in traceback.extract_tb(error.__traceback__)}
-            if isinstance(error, SyntaxError) and error.filename:
-                files.add(error.filename)
-            return ImportFailure(name, format_error(error), frozenset(files))
+        return ImportFailure(name, format_error(error), files, level)
     return None
 
 
-def _mentions(name: str, *words: str) -> bool:
-    """Return whether the source of a module or package contains any of the words."""
-    with contextlib.suppress(ImportError, OSError, ValueError):
+def _find_files(name: str) -> list[Path]:
+    """Return the source files of a module or package."""
+    with contextlib.suppress(Exception):  # This imports the parent package.
         if spec := importlib.util.find_spec(name):
             folders = spec.submodule_search_locations or ()
             paths = [path for folder in folders for path in Path(folder).rglob("*.py")]
-            sources = (path.read_bytes() for path in paths or [Path(spec.origin or "")])
-            return any(word.encode() in source for source in sources for word in words)
+            return paths or [Path(spec.origin or "")]
+    return []
+
+
+def _contains(paths: Iterable[Path], pattern: str) -> bool:
+    for path in paths:
+        with contextlib.suppress(OSError, ValueError):
+            if re.search(pattern, path.read_text("utf-8-sig", "replace"), re.MULTILINE):
+                return True
     return False

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import importlib
 import logging
+import sys
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -56,7 +58,7 @@ def register_handler(instance: Handler[Any], sites: Sequence[CallSite]) -> None:
 
 def get_once_databases() -> list[str]:
     """Return the database aliases of all handlers and variants that use `once`."""
-    instances = list(registered().values())
+    instances = list(registered().values()) if conf.has_outbox() else []
     aliases = [instance.once for instance in instances if instance.once]
     return aliases + [alias for instance in instances for alias in instance.find_once_databases()]
 
@@ -89,7 +91,24 @@ def registered() -> Mapping[str, Handler[Any]]:
 
 def discover() -> Sequence[discovery.ImportFailure]:
     """Find the handlers outside the `handlers` modules, and return any import failures."""
-    return discovery.import_modules(_handlers)
+    return discovery.import_modules(import_or_unregister)
+
+
+def get_unimported_modules() -> list[str]:
+    """Return the modules that use groupqueue but could not be imported."""
+    return [failure.module for failure in discover() if failure.level == logging.ERROR]
+
+
+def import_or_unregister(name: str) -> None:
+    """Import a module. If that fails halfway, unregister the handlers that it had declared."""
+    known = set(_handlers)
+    try:
+        importlib.import_module(name)
+    except BaseException:
+        for topic in set(_handlers) - known:
+            if _handlers[topic].__module__ not in sys.modules:
+                del _handlers[topic]
+        raise
 
 
 def autodiscover() -> None:

@@ -151,6 +151,9 @@ def _add_queue(metrics: _Metrics, queue: str, reading: Reading) -> None:
         ),
     ):
         metrics.gauge(name, text, value, queue=queue)
+    for pause in snapshot.paused_topics:
+        text = "Groups waiting for a paused topic or task; only present during the pause"
+        metrics.gauge("paused_topic_groups", text, pause.groups, queue=queue, topic=pause.topic)
     if snapshot.has_worker_registry:
         text = "Worker processes with a recent heartbeat"
         metrics.gauge("workers", text, snapshot.workers_alive, queue=queue)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import sentry_sdk
 from sentry_sdk import Scope, tracing_utils
-from sentry_sdk.scope import add_global_event_processor
+from sentry_sdk.scope import global_event_processors
 from sentry_sdk.utils import event_from_exception, get_lines_from_file
 
 from groupqueue.core.text_formatting import format_error
@@ -52,7 +52,8 @@ class SentryMiddleware:
     """Run each handler call in its own scope and trace, and report permanent failures."""
 
     def __init__(self) -> None:
-        add_global_event_processor(_drop_duplicate_log_events)
+        # If Sentry's deduplication saw a log event, it would drop our event for the same exception.
+        global_event_processors.insert(0, _drop_duplicate_log_events)
 
     def publishing(self, message: Outgoing, queue: str) -> Mapping[str, str]:  # noqa: ARG002
         """Propagate the publisher's trace.

@@ -189,6 +189,11 @@ def add_group(parser: CommandParser) -> None:
     parser.add_argument("group", metavar="GROUP", help="Name of the group.")
 
 
+def add_topic(parser: CommandParser) -> None:
+    """Add the TOPIC argument."""
+    parser.add_argument("topic", metavar="TOPIC", help="A topic, or a task's dotted path.")
+
+
 def add_start(parser: CommandParser, item: str) -> None:
     """Add the --start option. `item` is the noun to use in the help text."""
     parser.add_argument(

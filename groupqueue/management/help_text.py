@@ -9,11 +9,12 @@ from django.core.management.base import DjangoHelpFormatter
 
 SECTIONS = {
     "Monitor a queue": ("stats", "watch", "workers", "groups", "topics", "errors", "log"),
-    "Inspect groups and messages": ("find", "explain", "peek", "history"),
+    "Inspect groups and messages": ("find", "message", "explain", "peek", "history"),
     "Manage groups": ("pause", "resume", "retry", "edit", "skip", "release", "set-tier", "purge"),
+    "Manage topics": ("topic", "pause-topic", "resume-topic", "retry-topic"),
     "Manage dead letters and bulk jobs": ("dead", "redrive", "drop", "jobs", "stop-job"),
     "Publish and schedule messages": ("publish", "scheduled", "reschedule", "cancel", "schedule"),
-    "Manage the outbox": ("outbox", "outbox-retry", "outbox-delete", "relay"),
+    "Manage the outbox": ("outbox", "outbox-retry", "outbox-delete", "relay", "kept-rows"),
     "Control and maintain a queue": ("stop", "start", "rate", "reshard", "doctor"),
 }
 
@@ -23,11 +24,14 @@ EXAMPLES = {
     "groups": ("--order messages --limit 10", "--state held --all"),
     "log": ("--group order-17",),
     "find": ("order-1", "ada@example.com --payloads"),
+    "message": ("019a4c0e5b7d7c31a2f4e8d09b6c1f57 --payloads",),
     "explain": ("order-17",),
     "peek": ("order-17 --payloads",),
     "history": ("order-17 --limit 100",),
     "pause": ('order-17 --comment "Refund pending"',),
     "resume": ("--error TimeoutError --per-second 50", "order-17", "--all --background"),
+    "pause-topic": ('crm.sync --comment "The CRM is down"',),
+    "retry-topic": ("crm.sync --per-second 50",),
     "retry": ("order-17",),
     "edit": ("order-17", "order-17 --set currency=EUR --set items.0.quantity=2"),
     "errors": ("--topic mail.receipt --error timeout",),
@@ -45,6 +49,7 @@ EXAMPLES = {
     "stop": ('--comment "Database maintenance"',),
     "rate": ("100/s", "10/m --group customer-7"),
     "relay": ("--rejected retry",),
+    "kept-rows": ("discard --yes", "adopt"),
     "reshard": ("--to 4 --allow-previous",),
     "doctor": ("--repair", "--fail-level warning"),
 }

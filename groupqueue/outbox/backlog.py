@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from django.db import Error, connections
+from django.db import Error, connections, transaction
 from django.db.models import Count, Min, Q
 
 from groupqueue import conf
+from groupqueue.core.database_errors import ErrorKind, classify
+from groupqueue.core.messages import Envelope
+from groupqueue.database.connection_recovery import discard_if_broken
+from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.handlers import get_once_databases
-from groupqueue.outbox.connection_recovery import discard_if_broken
-from groupqueue.outbox.query_timeouts import query_timeout
+
+if TYPE_CHECKING:
+    from groupqueue.outbox.durable.status import KeptStatus
 
 
 class _BacklogFields(NamedTuple):
@@ -29,6 +35,8 @@ class Backlog(_BacklogFields):
 
     kept: int = 0
     """The number of sent rows that a durable queue keeps. It is not part of the tuple."""
+    statuses: Sequence[KeptStatus] = ()
+    """The state of the kept rows in each database. It is not part of the tuple either."""
 
     @property
     def text(self) -> str:
@@ -58,7 +66,8 @@ def get_backlog(queue: str, group: str | None = None) -> Backlog | None:
         sum(backlog.refused for backlog in backlogs),
         "; ".join(backlog.trouble for backlog in backlogs if backlog.trouble),
     )
-    total.kept = sum(backlog.kept for backlog in backlogs)
+    total.statuses = [status for backlog in backlogs for status in backlog.statuses]
+    total.kept = sum(status.rows for status in total.statuses)
     return total
 
 
@@ -72,13 +81,40 @@ def has_row(queue: str, message_id: str) -> bool:
     return False
 
 
-def has_live_kept_row(queue: str, message_id: str) -> bool:
-    """Return whether a durable queue would deliver a message again if Redis had lost it."""
-    if not conf.get_config(queue).durable:
-        return False
+def find_unfinished(queue: str, message_id: str) -> tuple[Envelope, bool] | None:
+    """Return a durable queue's message that has a row, and whether it is a dead letter."""
+    if not (conf.get_config(queue).durable and message_id.isascii() and message_id.isalnum()):
+        return None
+    from groupqueue.outbox import queries  # noqa: PLC0415 - imports models
+    from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415 - likewise
+
+    for using in get_outbox_databases(queue):
+        # Look here first, because a row moves to the other table.
+        for data, name, reason in queries.find(using, [message_id], "envelope, queue, refused"):
+            if name == queue and not reason:
+                return queries.deserialize(bytes(data)), False
+        rows = KeptRows(queue, using)
+        for data, key, is_live in rows.find([message_id], "envelope, queue_key, dead IS NULL"):
+            if key == rows.queue_key:
+                return queries.deserialize(bytes(data)), not is_live
+    return None
+
+
+def has_kept_rows(queue: str, using: str) -> bool:
+    """Return whether a queue is durable, or has rows from another process that had the setting."""
+    if conf.get_config(queue).durable:
+        return True
     from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415 - imports models
 
-    return any(KeptRows(queue, using).is_live(message_id) for using in get_outbox_databases(queue))
+    is_atomic = connections[using].in_atomic_block
+    try:
+        with transaction.atomic(using=using) if is_atomic else contextlib.nullcontext():
+            return KeptRows(queue, using).exist()
+    except Error as error:
+        # A project that has never used the setting may lack the table, or access to it.
+        if classify(error) not in (ErrorKind.MISSING_SCHEMA, ErrorKind.PERMANENT):
+            raise
+        return False
 
 
 def _query_backlog(using: str, queue: str, group: str | None) -> Backlog:
@@ -96,7 +132,7 @@ def _query_backlog(using: str, queue: str, group: str | None) -> Backlog:
                 rejected=Count("pk", filter=~is_waiting),
                 since_ms=Min("published_ms", filter=is_waiting),
             )
-            kept = _count_kept(using, queue) if group is None else 0
+            statuses = _get_statuses(using, queue) if group is None else []
     except Error as error:
         if connections[using].autocommit:
             discard_if_broken(using, error)
@@ -106,14 +142,11 @@ def _query_backlog(using: str, queue: str, group: str | None) -> Backlog:
             connections[using].close()
     age_seconds = time.time() - (totals["since_ms"] or 0) / 1000 if totals["waiting"] else 0.0
     backlog = Backlog(totals["waiting"], round(max(0.0, age_seconds), 3), totals["rejected"])
-    backlog.kept = kept
+    backlog.statuses = statuses
     return backlog
 
 
-def _count_kept(using: str, queue: str) -> int:
-    from groupqueue.outbox.models import KeptMessage  # noqa: PLC0415 - needs the outbox app
-    from groupqueue.outbox.queries import get_digest  # noqa: PLC0415
+def _get_statuses(using: str, queue: str) -> list[KeptStatus]:
+    from groupqueue.outbox.durable.status import get_status  # noqa: PLC0415 - imports models
 
-    if not conf.get_config(queue).durable:
-        return 0
-    return KeptMessage.objects.using(using).filter(queue_key=get_digest(queue.encode())).count()
+    return [get_status(queue, using)] if has_kept_rows(queue, using) else []

@@ -7,11 +7,12 @@ likely to need it: after a long transaction, or when it cannot send the row itse
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import time
 import weakref
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, cast
 
 from django.db import Error
@@ -19,12 +20,15 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from groupqueue.core.identifiers import get_timestamp_ms
 from groupqueue.core.messages import Envelope
+from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.outbox import queries
-from groupqueue.outbox.connection_recovery import discard_if_broken
 from groupqueue.outbox.queries import Row
+from groupqueue.transport.deadlines import SharedWaits, time_limit
 
 log = logging.getLogger("groupqueue")
 
+# The total wait for Redis and the database. It leaves a margin below the documented five seconds.
+MAX_SECONDS_AFTER_COMMIT = 4.8
 # If a commit follows the publish call within this time, the publish time is accurate enough.
 TOLERANCE_MS = 50
 # A publisher is presumed dead if it doesn't send a row or record its commit time within this time.
@@ -39,8 +43,8 @@ _by_message_id: weakref.WeakValueDictionary[str, Commit] = weakref.WeakValueDict
 class Commit:
     """The commit time of a transaction's messages."""
 
-    def __init__(self, using: str) -> None:
-        self._using = using
+    def __init__(self, using: str, waits: SharedWaits) -> None:
+        self._using, self._waits = using, waits
         self.message_ids: list[str] = []
         self.time_ms: int | None = None
 
@@ -48,7 +52,7 @@ class Commit:
         """Note the commit time. If the transaction was long, also write it to the outbox rows."""
         self.time_ms = queries.commit_time_ms()
         if self.time_ms - get_timestamp_ms(self.message_ids[0]) > TOLERANCE_MS:
-            record(self._using, self.message_ids, self.time_ms)
+            record(self._using, self.message_ids, self.time_ms, self._waits)
 
 
 class ClockReading(NamedTuple):
@@ -74,7 +78,9 @@ class ClockReading(NamedTuple):
         return round(min(max(0, lowest), highest) / OFFSET_STEP_MS) * OFFSET_STEP_MS
 
 
-def track(connection: BaseDatabaseWrapper, envelopes: Iterable[Envelope]) -> Commit | None:
+def track(
+    connection: BaseDatabaseWrapper, envelopes: Iterable[Envelope], waits: SharedWaits
+) -> Commit | None:
     """Track the current transaction's commit time.
 
     The caller must keep a reference to the returned object.
@@ -85,7 +91,7 @@ def track(connection: BaseDatabaseWrapper, envelopes: Iterable[Envelope]) -> Com
     hooks = cast(list[Any], connection.run_on_commit)
     commit = getattr(hooks[0][1], "__self__", None) if hooks else None
     if not isinstance(commit, Commit):
-        commit = Commit(connection.alias)
+        commit = Commit(connection.alias, waits)
         # A TestCase never commits, and captureOnCommitCallbacks() relies on the hooks' positions.
         if not getattr(connection.atomic_blocks[0], "_from_testcase", False):
             # Run this hook first, because the project's hooks may be slow or raise an exception.
@@ -107,15 +113,28 @@ def local_time_ms(message_id: str) -> int | None:
     return None if commit is None else commit.time_ms or queries.now_ms()
 
 
-def record(using: str, message_ids: Collection[str], time_ms: int) -> None:
+@contextlib.contextmanager
+def limit_after_commit(waits: SharedWaits, share: float = 1) -> Iterator[None]:
+    """Charge the block to the time limit that all of the outbox's work after a commit shares."""
+    started_at = time.monotonic()
+    try:
+        with time_limit(share * MAX_SECONDS_AFTER_COMMIT - waits.outbox_seconds):
+            yield
+    finally:
+        waits.outbox_seconds += time.monotonic() - started_at
+
+
+def record(using: str, message_ids: Collection[str], time_ms: int, waits: SharedWaits) -> None:
     """Write a commit time to outbox rows.
 
     Errors are logged rather than raised, because the commit has already succeeded.
     """
     try:
-        queries.set_commit_time(using, message_ids, time_ms)
+        with limit_after_commit(waits):
+            queries.set_commit_time(using, message_ids, time_ms)
     except Error as error:
-        discard_if_broken(using, error)
+        with limit_after_commit(waits):
+            discard_if_broken(using, error)
         fields = {"action": "outbox_commit_time_failed", "database": using}
         log.warning("Could not record the commit time of outbox rows: %s", error, extra=fields)
 

@@ -13,10 +13,10 @@ from django.db import Error, connections
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.validators import validate_choice
+from groupqueue.database.connection_recovery import discard_if_broken
+from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import get_outbox_databases
-from groupqueue.outbox.connection_recovery import discard_if_broken
-from groupqueue.outbox.query_timeouts import query_timeout
 
 STATES = ("rejected", "waiting")
 MAX_SCANNED_ROWS = 1000

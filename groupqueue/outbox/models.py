@@ -6,6 +6,8 @@ from typing import Any, ClassVar, Self, TypeVar
 
 from django.db import models
 
+from groupqueue.outbox.indexes import RejectedIndex, WaitingIndex
+
 M = TypeVar("M", bound=models.Model)
 
 
@@ -41,9 +43,10 @@ class OutgoingMessage(_Model):
 
     class Meta:
         indexes = (
-            models.Index(fields=("group_key", "id"), name="gq_outgoing_group"),
-            models.Index(fields=("queue", "id"), name="gq_outgoing_queue"),
             models.Index(fields=("message_id",), name="gq_outgoing_message"),
+            RejectedIndex(fields=("queue", "group_key"), name="gq_outgoing_rejected"),
+            WaitingIndex(fields=("queue", "group_key", "id"), name="gq_outgoing_group"),
+            WaitingIndex(fields=("queue", "id"), name="gq_outgoing_queue"),
         )
 
     def __str__(self) -> str:
@@ -125,7 +128,7 @@ class KeptMessage(_Model):
     previous = models.BigIntegerField()
     """The position of the group's preceding row when this one was kept, or 0."""
     joins = models.BigIntegerField()
-    """Orders a group's rows as their messages joined it."""
+    """Orders a group's rows as their messages joined it, or joined the dead letters."""
     committed_ms = models.BigIntegerField()
     """The commit time, or 0 if no option depends on it."""
     due_ms = models.BigIntegerField()
@@ -134,7 +137,7 @@ class KeptMessage(_Model):
     changed_us = models.BigIntegerField(default=0)
     """The time of the last change that was applied to the row."""
     checked = models.BigIntegerField(default=0)
-    """The number of the last check that found the message in Redis."""
+    """The number of the last check that found the message in Redis; see `Checkpoint.covered`."""
 
     class Meta:
         # Two senders can't both extend a group from the same row.
@@ -164,3 +167,22 @@ class KeptCheckpoint(_Model):
 
     def __str__(self) -> str:
         return self.queue_key
+
+
+class QueueState(_Model):
+    """A fact about a durable queue other than a message, such as a pause. See durable/state.py."""
+
+    queue_key = models.CharField(max_length=32)
+    name_key = models.CharField(max_length=32)
+    """A digest of `name`, so that comparisons don't depend on the collation."""
+    name = models.BinaryField()
+    value = models.TextField()
+    """JSON in ASCII, which every character set can store."""
+
+    class Meta:
+        constraints = (
+            models.UniqueConstraint(fields=("name_key", "queue_key"), name="gq_state_name"),
+        )
+
+    def __str__(self) -> str:
+        return self.name_key

@@ -1,8 +1,4 @@
-"""Insert, read and delete outbox rows.
-
-The three statements that every publish runs are raw SQL, because the ORM takes longer to build them
-than the database takes to run them.
-"""
+"""Insert, read and delete outbox rows."""
 
 # ruff: noqa: S608 - only internal names, integers and placeholders are interpolated
 
@@ -13,18 +9,19 @@ import hashlib
 import itertools
 import json
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from django.db import Error, connections, transaction
-from django.db.models import QuerySet
+from django.db import DataError, Error, connections, transaction
+from django.db.models import Q, QuerySet
 
 from groupqueue.core.calls.common import chunked
 from groupqueue.core.identifiers import get_timestamp_ms, new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
-from groupqueue.outbox.connection_recovery import discard_if_broken
-from groupqueue.outbox.models import DatabaseName, KeptMessage, OutgoingMessage
-from groupqueue.outbox.query_timeouts import query_timeout
+from groupqueue.database.connection_recovery import discard_if_broken
+from groupqueue.database.query_timeouts import query_timeout
+from groupqueue.outbox import sql
+from groupqueue.outbox.models import DatabaseName, OutgoingMessage
 
 MAX_BATCH_ROWS = 500
 MAX_BATCH_BYTES = 4 * 1024 * 1024
@@ -33,6 +30,10 @@ MAX_HEADER_BYTES = 16_384
 
 _TABLE = OutgoingMessage._meta.db_table
 _COLUMNS = ("message_id", "queue", "group_key", "size", "envelope", "published_ms", "refused")
+# Unlike a comparison with '', this doesn't make the indexes of waiting rows eligible.
+_IS_WAITING = "LENGTH(refused) = 0"
+
+_database_names: dict[str, str] = {}
 
 
 class _Sized(Protocol):
@@ -78,8 +79,8 @@ def _insert(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
     if not values:
         return
     if len(values) == 1:
-        sql = f"INSERT INTO {_TABLE} ({', '.join(_COLUMNS)}) VALUES {_params(_COLUMNS)}"
-        execute(using, sql, values[0])
+        into = f"INSERT INTO {_TABLE} ({', '.join(_COLUMNS)})"
+        sql.insert(using, f"{into} VALUES {sql.placeholders(_COLUMNS)}", values[0])
         return
     # Databases limit the size of a statement, for example to 16 MiB on MariaDB.
     max_rows = MAX_BATCH_BYTES // max(row[3] for row in values)
@@ -98,50 +99,6 @@ class RowInfo(NamedTuple):
     group_key: str
     size: int
     committed_ms: int
-    tail: str | None = None
-    """If it was requested, "<id>:<position>" of the group's last kept row."""
-
-
-def list_pending(
-    using: str,
-    queue: str,
-    *,
-    limit: int,
-    only: Collection[str] | None = None,
-    exclude: Collection[str] = (),
-    after: int = 0,
-    skip: Collection[str] = (),
-    with_tails: bool = False,
-) -> list[RowInfo]:
-    """Return the oldest pending rows, in insertion order.
-
-    `only` and `exclude` filter by group key. `after` is a primary key. `skip` has message ids.
-    """
-    columns = _get_info_columns(using, queue, with_tails=with_tails)
-    sql = f"SELECT {'id, message_id' if skip else columns} FROM {_TABLE}"
-    sql += " WHERE queue = %s AND refused = ''"
-    names = [queue]
-    if connections[using].vendor == "mysql":  # Its default collations ignore case.
-        sql += " AND CAST(queue AS BINARY) = %s"
-        names.append(queue)
-    if after:
-        sql += f" AND id > {after:d}"
-    if only is not None:
-        sql += f" AND group_key IN {_params(only)}"
-    if exclude:
-        sql += f" AND group_key NOT IN {_params(exclude)}"
-    sql += f" ORDER BY id LIMIT {limit + len(skip):d}"
-    rows = select(using, sql, [*names, *(only or ()), *exclude])
-    if skip:  # A cursor can't replace this, because ids are not in commit order.
-        keys = [key for key, message_id in rows if message_id not in skip]
-        rows = sorted(_select_pending(using, columns, keys[:limit]))
-    return [RowInfo(*row) for row in rows]
-
-
-def list_with_tails(using: str, queue: str, entries: Sequence[RowInfo]) -> list[RowInfo]:
-    """List a page of rows again, with their groups' tails as of the same moment."""
-    columns = _get_info_columns(using, queue, with_tails=True)
-    return [RowInfo(*row) for row in _select_pending(using, columns, [row.key for row in entries])]
 
 
 def get_page_size(entries: Sequence[_Sized]) -> int:
@@ -151,35 +108,54 @@ def get_page_size(entries: Sequence[_Sized]) -> int:
 
 
 def read(
-    using: str, entries: Sequence[RowInfo], known: Iterable[Envelope] = (), *, bodies: bool = True
+    using: str, entries: Sequence[RowInfo], known: Mapping[str, Envelope], *, bodies: bool = True
 ) -> list[Row]:
-    """Read the rows that are still pending. Envelopes in `known` aren't read again."""
-    envelopes = {envelope.id: envelope for envelope in known}
-    unknown = [row.key for row in entries if row.message_id not in envelopes]
+    """Read the rows that are still pending. Envelopes in `known` aren't read again.
+
+    Raises:
+        DataError: If `bodies` is true and a row is corrupt.
+    """
+    unknown = [row.key for row in entries if row.message_id not in known]
     column = "envelope" if bodies else f"SUBSTR(envelope, 1, {TYPICAL_HEADER_BYTES})"
     rows = {}
     for key, stored, time_ms in _select_pending(using, f"id, {column}, published_ms", unknown):
         data = bytes(stored)
         if b"\n" not in data:  # The header is unusually long and was truncated.
             data = b"".join(full_data for (full_data,) in _select_pending(using, "envelope", [key]))
-        if data:
+            if not data:
+                continue
+        try:
             rows[key] = Row(key, deserialize(data if bodies else data.partition(b"\n")[0]), time_ms)
+        except DataError:
+            if bodies:
+                raise
+            rows[key] = Row(key, Envelope("", "", 0, b""), time_ms)  # Fail when it is sent.
     return [
-        rows.get(row.key) or Row(row.key, envelopes[row.message_id], row.committed_ms)
+        rows.get(row.key) or Row(row.key, known[row.message_id], row.committed_ms)
         for row in entries
-        if row.key in rows or row.message_id in envelopes
+        if row.key in rows or row.message_id in known
     ]
 
 
 def read_headers(using: str, keys: Iterable[int]) -> dict[int, Envelope]:
     """Return the envelopes of pending or rejected rows by primary key, without their bodies."""
     envelopes = {}
-    for chunk in chunked(list(keys), MAX_BATCH_ROWS):
-        sql = f"SELECT id, SUBSTR(envelope, 1, {MAX_HEADER_BYTES}) FROM {_TABLE}"
-        for key, data in select(using, f"{sql} WHERE id IN {_params(chunk)}", chunk):
-            with contextlib.suppress(ValueError, TypeError):  # A manually edited row.
-                envelopes[key] = deserialize(bytes(data).partition(b"\n")[0])
+    for key, data in _select(using, f"id, SUBSTR(envelope, 1, {MAX_HEADER_BYTES})", keys):
+        with contextlib.suppress(DataError):
+            envelopes[key] = deserialize(bytes(data).partition(b"\n")[0])
     return envelopes
+
+
+def find(using: str, message_ids: Collection[str], columns: str) -> list[Any]:
+    """Read pending or rejected rows by the ids of their messages."""
+    condition, values = sql.is_in(using, "message_id", message_ids)
+    table = sql.scan(using, OutgoingMessage, "gq_outgoing_message")
+    return sql.select(using, f"SELECT {columns} FROM {table} WHERE {condition}", values)
+
+
+def existing_ids(using: str, message_ids: Collection[str]) -> set[str]:
+    """Return the subset of `message_ids` that are in the outbox."""
+    return {message_id for (message_id,) in find(using, message_ids, "message_id")}
 
 
 def stored_times(using: str, keys: Iterable[int]) -> dict[int, int]:
@@ -190,8 +166,7 @@ def stored_times(using: str, keys: Iterable[int]) -> dict[int, int]:
 def set_commit_time(using: str, message_ids: Collection[str], time_ms: int) -> None:
     """Replace the rows' publish time with the commit time."""
     for chunk in chunked(list(message_ids), MAX_BATCH_ROWS):
-        sql = f"SELECT id FROM {_TABLE} WHERE message_id IN {_params(chunk)} AND published_ms <> %s"
-        keys = [key for (key,) in select(using, sql, [*chunk, time_ms])]
+        keys = [key for key, stored in find(using, chunk, "id, published_ms") if stored != time_ms]
         _update_pending(using, keys, "published_ms = %s", [time_ms])
 
 
@@ -217,18 +192,29 @@ def commit_time_ms() -> int:
 
 
 def get_database_name(using: str) -> str:
-    """Return the name that identifies a database to Redis, creating it on first use."""
-    if using not in _database_names:
-        names = DatabaseName.objects.using(using)
+    """Return the name that identifies a database to Redis, as this process last saw it."""
+    return _database_names.get(using) or read_database_name(using)
+
+
+def read_database_name(using: str) -> str:
+    """Read a database's name, which changes if another database's dump is restored into it."""
+    query = f"SELECT name FROM {DatabaseName._meta.db_table} WHERE id = 1"
+    rows = sql.select(using, query)
+    # If a known name has vanished, a dump may be about to insert the next one.
+    if not rows and using not in _database_names:
         with query_timeout(connections[using]):
-            if not names.filter(pk=1).exists():
-                # Unlike save(), this sends no signal. A project's receivers may publish.
-                names.bulk_create([DatabaseName(pk=1, name=new_id())], ignore_conflicts=True)
-            _database_names[using] = names.values_list("name", flat=True).get(pk=1)
+            # Unlike save(), this sends no signal. A project's receivers may publish.
+            first = DatabaseName(pk=1, name=new_id())
+            DatabaseName.objects.using(using).bulk_create([first], ignore_conflicts=True)
+            rows = list(DatabaseName.objects.using(using).filter(pk=1).values_list("name"))
+    for (name,) in rows:
+        note_database_name(using, name)
     return _database_names[using]
 
 
-_database_names: dict[str, str] = {}
+def note_database_name(using: str, name: str) -> None:
+    """Remember the name that a query has just returned."""
+    _database_names[using] = name
 
 
 def delete(using: str, rows: Iterable[Row]) -> None:
@@ -238,9 +224,12 @@ def delete(using: str, rows: Iterable[Row]) -> None:
 
 def delete_keys(using: str, keys: Sequence[int]) -> int:
     """Delete the rows with these primary keys, and return their number."""
-    if keys and connections[using].vendor == "mysql":
-        return execute(using, f"DELETE message FROM {_mysql_join(keys)}", keys)
-    return execute(using, f"DELETE FROM {_TABLE} WHERE id IN {_params(keys)}", keys) if keys else 0
+    if not keys:
+        return 0
+    if connections[using].vendor == "mysql":
+        return sql.execute(using, f"DELETE message FROM {_mysql_join(keys)}", keys)
+    table, condition, values = _by_keys(using, keys)
+    return sql.execute(using, f"DELETE FROM {table} WHERE {condition}", values)
 
 
 def lock_available(using: str, keys: Sequence[int]) -> set[int]:
@@ -248,23 +237,38 @@ def lock_available(using: str, keys: Sequence[int]) -> set[int]:
     connection = connections[using]
     if connection.vendor == "mysql":
         skip = " SKIP LOCKED" if connection.features.has_select_for_update_skip_locked else ""
-        sql = f"SELECT message.id FROM {_mysql_join(keys)} FOR UPDATE{skip}"
+        rows = sql.select(
+            using, f"SELECT message.id FROM {_mysql_join(keys)} FOR UPDATE{skip}", keys
+        )
     else:
         # Once a transaction has read data, SQLite doesn't wait for the write lock.
-        execute(using, f"DELETE FROM {_TABLE} WHERE 0", [])
-        sql = f"SELECT id FROM {_TABLE} WHERE id IN {_params(keys)}"
-    return {key for (key,) in select(using, sql, keys)}
+        check_access(using)
+        rows = list(_select(using, "id", keys))
+    return {key for (key,) in rows}
+
+
+def check_access(using: str) -> None:
+    """Raise a database error if no row can be deleted, as when the whole table is locked."""
+    sql.execute(using, f"DELETE FROM {_TABLE} WHERE 1 = 0")
 
 
 def reject(using: str, row: Row, reason: str) -> bool:
     """Mark a row as rejected. Return False if another sender has already processed it."""
-    return _update_pending(using, [row.key], "refused = %s", [reason]) > 0
+    try:
+        return _update_pending(using, [row.key], "refused = %s", [reason], sql.INDEXED) > 0
+    except (Error, UnicodeError):
+        if reason.isascii():
+            raise
+    # The database's character set may lack a character of the dedup key.
+    return reject(using, row, reason.encode("ascii", "backslashreplace").decode())
 
 
 def get_queue_rows(using: str, queue: str) -> QuerySet[OutgoingMessage]:
     """Return the pending and rejected rows of a queue."""
+    # Naming both states lets the database combine their indexes.
+    rows = OutgoingMessage.objects.using(using).filter(Q(refused="") | ~Q(refused=""))
     # On MySQL, startswith is case-sensitive but equality is not.
-    return OutgoingMessage.objects.using(using).filter(queue=queue, queue__startswith=queue)
+    return rows.filter(queue=queue, queue__startswith=queue)
 
 
 def retry_rejected(using: str, queue: str) -> None:
@@ -275,13 +279,6 @@ def retry_rejected(using: str, queue: str) -> None:
 def delete_rejected(using: str, queue: str) -> int:
     """Delete rejected rows without sending model signals, and return the number deleted."""
     return get_queue_rows(using, queue).exclude(refused="")._raw_delete(using)
-
-
-def existing_ids(using: str, message_ids: Collection[str]) -> set[str]:
-    """Return the subset of `message_ids` that are in the outbox."""
-    rows = OutgoingMessage.objects.using(using).filter(message_id__in=message_ids)
-    with query_timeout(connections[using]):
-        return set(rows.values_list("message_id", flat=True))
 
 
 def get_group_key(group: str) -> str:
@@ -301,69 +298,58 @@ def serialize(envelope: Envelope) -> bytes:
 
 
 def deserialize(data: bytes) -> Envelope:
-    """Return the message that a row's `envelope` column holds."""
+    """Return the message that a row's `envelope` column holds, or raise DataError."""
     header, _, body = data.partition(b"\n")
-    message_id, group, tier, topic, options = json.loads(header)
-    return Envelope(message_id, group, tier, body, options and EnvelopeOptions(*options), topic)
-
-
-def to_array(values: Iterable[str | int]) -> str:
-    """Return a PostgreSQL array literal.
-
-    If it were given a list, the driver would adapt each element separately.
-    """
-    return f"{{{json.dumps(list(values), ensure_ascii=False)[1:-1]}}}"
-
-
-def select(using: str, sql: str, values: Sequence[Any]) -> Sequence[tuple[Any, ...]]:
-    """Run a query and return its rows."""
-    connection = connections[using]
-    with query_timeout(connection), connection.cursor() as cursor:
-        cursor.execute(sql, values)
-        return list(cursor.fetchall())
-
-
-def execute(using: str, sql: str, values: Sequence[Any]) -> int:
-    """Execute a statement and return its row count. Errors mark the transaction for rollback."""
-    connection = connections[using]
     try:
-        with query_timeout(connection), connection.cursor() as cursor:
-            cursor.execute(sql, values)
-            return int(cursor.rowcount)
-    except Exception:
-        with transaction.mark_for_rollback_on_error(using):
-            raise
+        message_id, group, tier, topic, options = json.loads(header)
+        return Envelope(message_id, group, tier, body, options and EnvelopeOptions(*options), topic)
+    except (ValueError, TypeError) as error:
+        raise DataError(f"a row's envelope column is corrupt: {error}") from error
 
 
-def _get_info_columns(using: str, queue: str, *, with_tails: bool) -> str:
-    columns = "id, message_id, group_key, size, published_ms"
-    if not with_tails:
-        return columns
-    is_mysql = connections[using].vendor == "mysql"
-    tail = "CONCAT(kept.message_id, ':', place)" if is_mysql else "kept.message_id || ':' || place"
+def select_keys(
+    using: str, columns: str, keys: Collection[int], *, is_pending: bool
+) -> sql.Fragment:
+    """Return a query for rows by primary key."""
+    table, condition, values = _by_keys(using, keys)
     return (
-        f"{columns}, (SELECT {tail} FROM {KeptMessage._meta.db_table} AS kept"
-        f" WHERE kept.group_key = {_TABLE}.group_key AND queue_key = '{get_digest(queue.encode())}'"
-        " ORDER BY previous DESC LIMIT 1)"
+        f"SELECT {columns} FROM {table} WHERE {condition}{f' AND {_IS_WAITING}' * is_pending}",
+        values,
     )
 
 
-def _select_pending(using: str, columns: str, keys: Iterable[int]) -> Iterator[tuple[Any, ...]]:
+def _select(
+    using: str, columns: str, keys: Iterable[int], *, is_pending: bool = False
+) -> Iterator[Any]:
     for chunk in chunked(list(keys), MAX_BATCH_ROWS):
-        sql = f"SELECT {columns} FROM {_TABLE} WHERE id IN {_params(chunk)} AND refused = ''"
-        yield from select(using, sql, chunk)
+        yield from sql.select(using, *select_keys(using, columns, chunk, is_pending=is_pending))
 
 
-def _update_pending(using: str, keys: Iterable[int], assignment: str, values: list[Any]) -> int:
+def _select_pending(using: str, columns: str, keys: Iterable[int]) -> Iterator[Any]:
+    return _select(using, columns, keys, is_pending=True)
+
+
+def _update_pending(
+    using: str,
+    keys: Iterable[int],
+    assignment: str,
+    values: list[Any],
+    settings: sql.Settings = sql.UNFLUSHED,
+) -> int:
     count = 0
     for chunk in chunked(sorted(keys), MAX_BATCH_ROWS):
         if connections[using].vendor == "mysql":
-            sql = f"UPDATE {_mysql_join(chunk)} SET {assignment} WHERE refused = ''"
-            count += execute(using, sql, [*chunk, *values])
+            query = f"UPDATE {_mysql_join(chunk)} SET {assignment} WHERE {_IS_WAITING}"
+            count += sql.execute(using, query, [*chunk, *values])
         else:
-            sql = f"UPDATE {_TABLE} SET {assignment} WHERE id IN {_params(chunk)} AND refused = ''"
-            count += execute(using, sql, [*values, *chunk])
+            table, condition, key_values = _by_keys(using, chunk)
+            query = f"UPDATE {table} SET {assignment} WHERE {condition} AND {_IS_WAITING}"
+            count += sql.execute(using, query, [*values, *key_values], settings)
     return count
+
+
+def _by_keys(using: str, keys: Collection[int]) -> tuple[str, str, list[Any]]:
+    return sql.by_keys(using, OutgoingMessage, keys, "gq_outgoing_message")
 
 
 def _mysql_join(keys: Sequence[int]) -> str:
@@ -374,7 +360,3 @@ def _mysql_join(keys: Sequence[int]) -> str:
     wanted = " UNION ALL SELECT ".join(["%s AS id", *["%s"] * (len(keys) - 1)])
     table = f"{_TABLE} AS message FORCE INDEX (PRIMARY)"
     return f"(SELECT {wanted}) AS wanted STRAIGHT_JOIN {table} ON message.id = wanted.id"
-
-
-def _params(values: Collection[object]) -> str:
-    return f"({', '.join(['%s'] * len(values)) or 'NULL'})"

@@ -18,18 +18,19 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from groupqueue import conf
 from groupqueue.common.service_threads import ServiceThread, mark_busy, mark_idle
 from groupqueue.core import calls
+from groupqueue.database.connection_recovery import discard_if_broken
+from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.exceptions import GroupQueueError, NotConfirmed, ServerUnavailable
 from groupqueue.handlers import has_variants
 from groupqueue.outbox import queries
 from groupqueue.outbox.backlog import get_outbox_databases
-from groupqueue.outbox.connection_recovery import discard_if_broken
 from groupqueue.outbox.durable.keeper import Keeper
-from groupqueue.outbox.inbox_pruning import InboxPruner
-from groupqueue.outbox.inbox_transaction import autocommit
-from groupqueue.outbox.query_timeouts import query_timeout
-from groupqueue.outbox.sender import Sender
-from groupqueue.outbox.unconfirmed_rows import UnconfirmedRows
+from groupqueue.outbox.failures import PROBE_TIMEOUT_SECONDS
+from groupqueue.outbox.inbox.pruning import InboxPruner
+from groupqueue.outbox.inbox.transaction import autocommit
+from groupqueue.outbox.senders.backlog import BacklogSender, Progress
 from groupqueue.transport.connections import new_transport
+from groupqueue.transport.deadlines import time_limit
 from groupqueue.transport.redis import RedisTransport
 
 log = logging.getLogger("groupqueue.worker")
@@ -103,7 +104,10 @@ class Relay(ServiceThread):
             busy = sum(other.is_busy or other is table for other in self._tables.values())
             sent = table.poll(leader_only=leader_only, if_due=if_due, share=1 / busy)
             self._has_sent |= sent > 0
+        relayed = {using for _, using in self._tables}
         for connection in connections.all(initialized_only=True):
+            # Only signal receivers use the other databases, and they aren't retried.
+            connection.health_check_enabled |= connection.alias not in relayed
             if not (leader_only and self._keep_open(connection)):
                 # The next poll reports any error.
                 with contextlib.suppress(Error), query_timeout(connection):
@@ -144,15 +148,14 @@ class TableRelay:
         self._deleted: dict[str, list[str]] = {}
         self._pruner = InboxPruner(queue, using)
         self._keeper = Keeper(queue, using)
-        self._is_server_tracking = False
-        """Whether any shard has the ids of kept rows."""
         self._database_name = ""
         self._roles: set[str] = set()
         """The shards on which this worker holds the relay role."""
         self._rotation = itertools.count()
-        self._cursor = 0
-        self._unconfirmed = UnconfirmedRows()
+        self._progress = Progress(queue, using)
         self._has_database_failed = self._is_unconfirmed = False
+        self.sent = 0
+        """The number of rows that all polls have sent."""
         self.is_failing = False
         """Whether the last poll failed."""
         self.is_busy = False
@@ -179,18 +182,12 @@ class TableRelay:
         """
         if self.is_failing or not if_due:
             self._next_poll_at = 0.0
-        sender, restored = None, self._keeper.restorer.restored
+        sender, before = None, self._count_work()
         self.is_busy = self.is_pruning = False
         try:
             if self._transport is None:
                 self._transport = new_transport(self._queue)
-            sender = Sender(
-                self._queue,
-                self._using,
-                self._transport,
-                cursor=self._cursor,
-                unconfirmed=self._unconfirmed,
-            )
+            sender = BacklogSender(self._queue, self._using, self._transport, self._progress)
             self._poll(self._transport, sender, share, leader_only=leader_only)
         except Exception as error:  # No error may stop the relay; the next poll retries.
             self._has_database_failed = not isinstance(error, GroupQueueError)
@@ -211,54 +208,94 @@ class TableRelay:
             self.is_failing = self._has_database_failed = False
         if sender is None:
             return 0
-        self._cursor = sender.cursor
-        count = sender.sent + sender.kept + self._keeper.restorer.restored - restored
+        self.sent += sender.sent
+        count = sender.sent + self._count_work() - before
         return count or int(not self.is_failing and self._keeper.has_more)
 
+    def _count_work(self) -> int:
+        return self._keeper.restorer.restored + self._progress.unconfirmed.added
+
     def _poll(
-        self, transport: RedisTransport, sender: Sender, share: float, *, leader_only: bool
+        self, transport: RedisTransport, sender: BacklogSender, share: float, *, leader_only: bool
     ) -> None:
         deadline = time.monotonic() + MAX_POLL_SECONDS * share
         # After a database error, don't acquire the relay role until sending succeeds again. A
         # healthy worker can then take over, and this worker still recovers if it is the only one.
         is_leader = not self._has_database_failed and self._acquire_leadership(transport)
+        self._keeper.is_brief = not leader_only
         must_send = is_leader or self._has_database_failed or not leader_only
         if not (must_send or self._has_unattended_shard(transport)):
             # The role may come back, so only forget the kept rows once they have been deleted.
-            if self._unconfirmed.markers:
+            if self._progress.unconfirmed.markers:
                 with autocommit(self._using):
-                    self._unconfirmed.release_probes(self._using, self._shards.layout)
+                    self._progress.unconfirmed.release_probes(self._using, self._shards.layout)
             return
         if (started_at := time.monotonic()) < self._next_poll_at:
             return
-        with autocommit(self._using):
+        with autocommit(self._using), self._autocommit_mirror():
             while True:
-                try:
-                    self._run_slice(transport, sender, share)  # Then the role has to be renewed.
+                try:  # After each slice, the role has to be renewed.
+                    failure = self._run_slice(transport, sender, share)
                 finally:
                     self.is_busy = sender.has_more or bool(self._deleted) or self._keeper.has_more
-                if time.monotonic() > deadline or not self.is_busy:
+                if failure or time.monotonic() > deadline or not self.is_busy:
                     break
                 is_leader = is_leader and self._acquire_leadership(transport)
-            if is_leader:
+            if is_leader and not isinstance(failure, ServerUnavailable):
                 self._prune(transport, deadline)
                 self.is_busy |= self.is_pruning
+        if failure:
+            raise failure
         # Blocked groups are retried soon, because their handlers may be about to make room.
         if not (self.is_busy or sender.has_blocked_groups):
             self._next_poll_at = started_at + self._interval_seconds
 
-    def _run_slice(self, transport: RedisTransport, sender: Sender, share: float) -> None:
-        failure = None
+    def _run_slice(
+        self, transport: RedisTransport, sender: BacklogSender, share: float
+    ) -> Exception | None:
+        """Do each kind of work for a while, even if another fails. Return the first error."""
+        restorer, failure = self._keeper.restorer, None
+
+        def send() -> None:
+            self._progress.last_inherited = self._keeper.last_inherited
+            try:
+                sender.send_all(RENEWAL_INTERVAL_SECONDS * share)
+            finally:
+                restorer.broken_groups |= sender.broken_groups
+                sender.broken_groups.clear()
+
+        for step in self._keeper.get_steps(transport, share, send):
+            self._follow_database_name()
+            try:
+                step()
+            except Exception as error:
+                failure = failure or error
+                if isinstance(error, Error):
+                    self._raise_if_unreachable(error)
+        sender.retry_restored(restorer.repaired_groups)
+        restorer.repaired_groups.clear()
+        return failure
+
+    def _follow_database_name(self) -> None:
+        """Start afresh if a listing has shown that the database was replaced with another one."""
+        if (name := queries.get_database_name(self._using)) != self._database_name:
+            self._database_name = name
+            self._keeper.restart()
+
+    def _raise_if_unreachable(self, error: Error) -> None:
+        """Give up on the poll, rather than wait for the same database in every step."""
+        discard_if_broken(self._using, error)
         try:
-            sender.send_all(RENEWAL_INTERVAL_SECONDS * share)
-        except GroupQueueError as error:  # Finished rows must be deleted even if Redis is full.
-            failure = error
-        if not isinstance(failure, ServerUnavailable) or self._shards.layout.in_use > 1:
-            broken = sender.broken_groups
-            self._keeper.run(transport, broken, share, is_server_tracking=self._is_server_tracking)
-            sender.retry_restored(broken - self._keeper.restorer.broken_groups)
-        if failure:
-            raise failure
+            with time_limit(PROBE_TIMEOUT_SECONDS):
+                queries.read_database_name(self._using)
+        except Error:
+            raise error from error.__cause__
+
+    def _autocommit_mirror(self) -> contextlib.AbstractContextManager[None]:
+        """Restoring reads the controls from the first database, which may be another one."""
+        using = next(iter(conf.get_config(self._queue).outbox), self._using)
+        is_manual = using != self._using and not connections[using].settings_dict["AUTOCOMMIT"]
+        return autocommit(using) if is_manual else contextlib.nullcontext()
 
     def _acquire_leadership(self, transport: RedisTransport) -> bool:
         """Ask every shard to make this worker its outbox relay, or to renew that role.
@@ -267,7 +304,7 @@ class TableRelay:
         """
         deleted, self._deleted = self._deleted, {}
         self._roles.clear()
-        self._is_server_tracking = False
+        self._keeper.is_server_tracking = False
         errors = []
         for prefix in self._shards.prefixes:
             try:
@@ -304,12 +341,11 @@ class TableRelay:
         The shard keeps these ids to detect duplicates. An id is no longer needed once its outbox
         row has been deleted.
         """
-        if not self._database_name:
-            with autocommit(self._using):
-                self._database_name = queries.get_database_name(self._using)
+        with contextlib.nullcontext() if self._database_name else autocommit(self._using):
+            self._follow_database_name()
         call = calls.publish.relay(prefix, self._database_name, self._worker_id, deleted)
         _, is_leader, tracked_ids, is_tracking = transport.perform(call)
-        self._is_server_tracking |= is_tracking
+        self._keeper.is_server_tracking |= is_tracking
         if is_leader:
             self._roles.add(prefix)
         return set(tracked_ids)

@@ -16,9 +16,9 @@ from groupqueue.core.codec import Content
 from groupqueue.core.inspection.partial_reads import read_shards
 from groupqueue.core.inspection.snapshot import decode_group
 from groupqueue.core.inspection.worker_status import is_unresponsive
+from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.listing import OutboxRow, translate_errors
-from groupqueue.outbox.query_timeouts import query_timeout
 from groupqueue.queues import PartialQueue
 
 NORMAL_WAIT = datetime.timedelta(seconds=10)

@@ -26,6 +26,10 @@ class SlicedFlow:
         """Whether the last slice ran out of time."""
         return self._suspended is not None
 
+    def abandon(self) -> None:
+        """Start a new flow next time."""
+        self._suspended = None
+
     def run(self, transport: RedisTransport, deadline: float) -> None:
         """Continue the current flow or start one, until it ends or `deadline` has passed."""
         flow, step = self._suspended or (self._start(), 0.0)

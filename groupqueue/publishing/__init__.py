@@ -201,13 +201,17 @@ def publish_with_callback(
     queue: str,
     on_commit: bool,
     using: str | None,
+    get_result_ms: Callable[[Outgoing], int],
 ) -> str:
     """Like `publish`, but run a callback once the message is sent.
 
     The callback receives two ids: the one generated for this message, and that of the stored
-    message. They only differ if this message was skipped as a duplicate.
+    message. They only differ if this message was skipped as a duplicate. `get_result_ms` is
+    called once the message is known to be valid; see `Envelope.result_ms`.
     """
     envelope = prepare(get_config(queue), message)
+    if result_ms := get_result_ms(message):
+        envelope = envelope._replace(result_ms=result_ms)
     return dispatch_with_callback(queue, envelope, callback, on_commit=on_commit, using=using)
 
 

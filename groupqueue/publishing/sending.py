@@ -50,11 +50,11 @@ def send_now(queue: str, envelopes: Sequence[Envelope], outbox_db: str) -> Dupli
     with trace_send(get_config(queue), envelopes):
         if not outbox_db:
             return _send(queue, envelopes)
-        from groupqueue.outbox.sender import Sender  # noqa: PLC0415 - needs the outbox app
+        from groupqueue.outbox.senders.commit import CommitSender  # noqa: PLC0415 - optional app
 
         # Outbox rows use the real transport, even if a capture has started since they were written.
-        sender = Sender(queue, outbox_db, transport.connections.get_transport(queue))
-        return sender.send_committed(envelopes)
+        sender = CommitSender(queue, outbox_db, transport.connections.get_transport(queue))
+        return sender.send(envelopes)
 
 
 async def asend(queue: str, envelopes: Sequence[Envelope]) -> Duplicates:

@@ -291,17 +291,17 @@ def _send_after_commit(
         if isinstance(owner, _CommitHook) and (outbox_db or owner.savepoints == savepoints):
             predecessor = owner
         break
-    commit = None
-    if outbox_db and any(envelope.options for envelope in envelopes):
-        from groupqueue.outbox import commit_times  # noqa: PLC0415 - needs the outbox app
-
-        commit = commit_times.track(transaction, envelopes)
     previous = predecessor or _get_last_hook(transaction)
     # A TestCase keeps the hooks that it has run.
     if previous and not previous.confirmations.has_committed:
         confirmations = previous.confirmations
     else:
         confirmations = _Confirmations()
+    commit = None
+    if outbox_db and any(envelope.options for envelope in envelopes):
+        from groupqueue.outbox import commit_times  # noqa: PLC0415 - needs the outbox app
+
+        commit = commit_times.track(transaction, envelopes, confirmations.waits)
     sender = _CommitHook(
         queue,
         envelopes,

@@ -5,12 +5,13 @@ from __future__ import annotations
 from groupqueue.core import calls
 from groupqueue.core.operations.audit_log import Action, read_actions, record_action
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView, read_jobs, submit_job
+from groupqueue.core.operations.groups import resume_topic
 from groupqueue.core.operations.integrity import IntegrityReport, audit_shards, repair_shards
 from groupqueue.queues.base import BaseQueue, validate_total
 
 
 class AdministrationMixin(BaseQueue):
-    """Stop and repair the queue, and use its audit log and bulk jobs."""
+    """Stop and repair the queue, pause its topics, and use its audit log and bulk jobs."""
 
     def stop(self, reason: str = "") -> bool:
         """Stop delivering messages from the whole queue.
@@ -40,6 +41,45 @@ class AdministrationMixin(BaseQueue):
     async def astart(self) -> bool:
         """Async version of `start`."""
         return True in await self.arun(self._broadcast(calls.operations.start))
+
+    def pause_topic(self, topic: str, reason: str = "", *, user: str = "") -> bool:
+        """Stop delivering a topic's messages, and suspend its schedule if it has one.
+
+        A group whose first message has the topic waits without using attempts. Running deliveries
+        are allowed to finish. `snapshot().paused_topics` lists the pauses.
+
+        Args:
+            topic: A topic, or a task's dotted path.
+            reason: Reason shown to operators.
+            user: Name shown to operators.
+
+        Returns:
+            False if the topic was already paused, otherwise True.
+
+        Raises:
+            InvalidArgument: If 100 topics are paused, or the topic isn't printable.
+        """
+        return True in self.run(self._broadcast(calls.operations.pause_topic, topic, reason, user))
+
+    async def apause_topic(self, topic: str, reason: str = "", *, user: str = "") -> bool:
+        """Async version of `pause_topic`."""
+        flow = self._broadcast(calls.operations.pause_topic, topic, reason, user)
+        return True in await self.arun(flow)
+
+    def resume_topic(self, topic: str) -> bool:
+        """Deliver a paused topic's messages again. Ticks that were skipped don't run.
+
+        Args:
+            topic: A topic, or a task's dotted path.
+
+        Returns:
+            False if the topic was not paused, otherwise True.
+        """
+        return True in self.run(self._broadcast(resume_topic, topic))
+
+    async def aresume_topic(self, topic: str) -> bool:
+        """Async version of `resume_topic`."""
+        return True in await self.arun(self._broadcast(resume_topic, topic))
 
     def log_action(self, action: Action) -> None:
         """Add an entry to the audit log. The other methods of `Queue` don't write to the audit log.

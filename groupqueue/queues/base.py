@@ -150,4 +150,4 @@ def validate_page_size(limit: int) -> int:
 
 
 def _is_durable_action(queue: str, call: ScriptCall[Any]) -> bool:
-    return call.script in calls.durable.ACTION_SCRIPTS and conf.get_config(queue).durable
+    return call.action is not None and conf.get_config(queue).durable

@@ -157,7 +157,7 @@ class OverviewMixin(BaseQueue):
         """Search for groups by name and for messages by id.
 
         Args:
-            text: Part of a group name (case-insensitive), or at least the first 8 characters of a
+            text: Part of a group name (case-insensitive), or 8 or more digits from either end of a
                 message id.
             limit: Maximum number of results, 1 to 200.
             max_calls: Maximum number of Redis calls. The default covers about 100,000 groups and

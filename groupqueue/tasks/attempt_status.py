@@ -28,8 +28,11 @@ from groupqueue.tasks.serialization import (
     build_result,
     deserialize_task,
     encode_return_value,
+    get_backend_options,
     serialize_error,
 )
+
+MAX_SHARED_RESULT_BYTES = 4096
 
 
 class Attempt:
@@ -40,7 +43,7 @@ class Attempt:
     def __init__(self, delivery: Delivery) -> None:
         self._delivery = delivery
         self._config = conf.get_config(delivery.queue)
-        self._options = conf.task_options(delivery.payload["using"]["backend"])
+        self._options = get_backend_options(delivery.payload)
         self._entries: tuple[TaskEvent, ...] = ()
         self._result: TaskResult[..., Any] | None = None
         self._detail = b""
@@ -54,11 +57,9 @@ class Attempt:
 
         A first attempt usually needs no separate record. While it runs, the `result` script can
         tell from the group's lease that it has started. When it ends, its start is stored together
-        with its outcome.
+        with its outcome. For the later tasks of a lease, see `task_progress`.
         """
-        delivery = self._delivery
-        is_inferred = delivery.deliveries == 1 and delivery.is_head
-        return self.stores_result and (needs_history or not is_inferred)
+        return self.stores_result and (needs_history or self._delivery.deliveries != 1)
 
     def start(self, task: Task[..., Any], sender: type, *, needs_history: bool) -> None:
         """Mark the task as running and send `task_started`."""
@@ -71,6 +72,8 @@ class Attempt:
                 self._start_locally()
         else:
             self._start_locally()
+            if self.stores_result and not self._delivery.is_head:
+                self._delivery.task_start_ms = self._options.get_retention_ms(is_finished=False)
         # Building a result costs more than a fast task, so only do it if something will read it.
         if needs_history or self.has_finish_receivers or is_logged():
             task = deserialize_task(self._delivery.payload, task)
@@ -97,11 +100,12 @@ class Attempt:
     def must_record_success(self) -> bool:
         """Return whether the result has to be stored before the message is settled.
 
-        Receivers may look it up, and the settlement of a longer lease waits for its other messages.
+        Receivers may look it up, and the results of a longer lease must fit in one call.
         """
         delivery = self._delivery
         is_alone = delivery.is_head and not delivery.lease.rest
-        return self.stores_result and (self.has_finish_receivers or not is_alone)
+        is_large = not is_alone and len(self._detail) > MAX_SHARED_RESULT_BYTES
+        return self.stores_result and (self.has_finish_receivers or is_large)
 
     def succeed(self, sender: type) -> None:
         """Store the result that was passed to `keep` if necessary, and send `task_finished`."""

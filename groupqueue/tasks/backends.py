@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 import contextlib
-import logging
-from bisect import bisect_right
-from dataclasses import replace
+from datetime import datetime
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 from django.core.checks import CheckMessage
+from django.core.signals import setting_changed
 from django.db import connections
-from django.utils import timezone
+from django.dispatch import receiver
 
 from groupqueue import conf, publishing, signals
 from groupqueue.checks import get_backend_errors
-from groupqueue.common.durations import to_seconds
 from groupqueue.common.sync_calls import call_sync
 from groupqueue.core import calls
+from groupqueue.core.handler_source_locations import get_dotted_path
 from groupqueue.core.inspection.message_existence import find_stored
-from groupqueue.core.messages import Outgoing
 from groupqueue.core.task_results import TaskRecord
-from groupqueue.exceptions import ConfigurationError, GroupQueueError, UnknownTask
+from groupqueue.exceptions import ConfigurationError, UnknownTask
 from groupqueue.handlers.call import once_database
 from groupqueue.outbox import backlog
 from groupqueue.publishing import sending
@@ -37,10 +35,9 @@ from groupqueue.tasks.compat import (
     TaskResult,
     TaskResultDoesNotExist,
     TaskResultStatus,
-    normalize_json,
     task_enqueued,
 )
-from groupqueue.tasks.decorators import GroupTask, apply_rule, resolve_group, validate_templates
+from groupqueue.tasks.decorators import GroupTask, resolve_group, validate_templates
 from groupqueue.tasks.loading import load_task, validate_importable
 from groupqueue.tasks.options import (
     get_options,
@@ -48,26 +45,31 @@ from groupqueue.tasks.options import (
     record_declaration,
     validate_options,
 )
+from groupqueue.tasks.schedules import declare_schedule
 from groupqueue.tasks.serialization import (
     ASYNC_TOPIC,
     TOPIC,
+    build_message,
     build_result,
     deserialize_task,
     enqueued_at,
-    get_topic,
-    serialize_task,
+    get_backend_options,
+    get_record_ms,
+    normalize_arguments,
 )
-
-log = logging.getLogger("groupqueue")
+from groupqueue.worker.execution import task_progress
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
-# The lowest task priority in tiers 1, 2, 3 and 4.
-TIER_THRESHOLDS = (-50, 0, 1, 51)
 MAX_SEARCHES = 3
-# A task that starts just before it expires needs its record while it runs.
-MIN_RETENTION_AFTER_EXPIRY_SECONDS = 3600
+
+_validated: dict[tuple[type, str, str], tuple[Task[..., Any], set[str]]] = {}
+"""The last valid task and the backend's queues, by backend class, alias and the task's path."""
+
+
+class _InvalidRunAfter(InvalidTask, AttributeError):
+    """`run_after` is not a datetime. Django raises AttributeError for this."""
 
 
 class _RemovedTask(TaskResultDoesNotExist, UnknownTask):
@@ -90,6 +92,14 @@ class _BaseGroupBackend(BaseTaskBackend):
         Raises:
             InvalidTask: If the task or its group is invalid.
         """
+        key = type(self), self.alias, get_dotted_path(task.func)
+        if (last := _validated.get(key)) and last[0] is task and last[1] == self.queues:
+            return
+        if not isinstance(task.run_after, datetime | None):
+            raise _InvalidRunAfter(
+                f"{task.module_path}: run_after must be a datetime, got {task.run_after!r}. For a"
+                " delay, pass timezone.now() + timedelta(…)"
+            )
         if self.queues and task.queue_name not in self.queues:
             raise InvalidTask(
                 f"{task.module_path}: queue {task.queue_name!r} is not in"
@@ -102,6 +112,8 @@ class _BaseGroupBackend(BaseTaskBackend):
         with contextlib.suppress(ConfigurationError):  # Reported by `check` and by `enqueue`.
             validate_templates(get_options(task, self.alias), task)
             record_declaration(task)
+            declare_schedule(task, self.alias)
+            _validated[key] = task, set(self.queues)
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
         """Run the system checks for this backend.
@@ -124,6 +136,11 @@ class _BaseGroupBackend(BaseTaskBackend):
         """Async version of `enqueue`."""
         return await call_sync(self.enqueue, task=task, args=args, kwargs=kwargs)
 
+    def _resolve(self, task: Task[P, R], args: list[Any], kwargs: dict[str, Any]) -> Task[P, R]:
+        """Validate the arguments, and return the task with the name of its group."""
+        normalize_arguments(task, args, kwargs)
+        return resolve_group(task, args, kwargs, get_options(task, task.backend).get("group"))[0]
+
 
 class GroupQueueBackend(_BaseGroupBackend):
     """Publish tasks to a queue, to be run by `run_group_workers`."""
@@ -132,6 +149,7 @@ class GroupQueueBackend(_BaseGroupBackend):
     supports_async_task = True
     supports_get_result = True
     supports_priority = True
+    supports_schedules = True
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
@@ -160,19 +178,9 @@ class GroupQueueBackend(_BaseGroupBackend):
         with shared_exceptions():
             validate_importable(task)
         settings, options = conf.task_options(self.alias), get_options(task, self.alias)
-        normalized: Any = normalize_json([args, kwargs])
-        args, kwargs = normalized
-        task, group = resolve_group(task, args, kwargs)
-        payload = serialize_task(task, args, kwargs)
-        message = Outgoing(
-            get_topic(task),
-            payload,
-            group=group,
-            priority=bisect_right(TIER_THRESHOLDS, task.priority),
-            eta=task.run_after,
-            dedup_key=apply_rule(options.get("dedup_key"), task, args, kwargs),
-            expires_in=options.get("expires_in"),
-        )
+        args, kwargs = normalize_arguments(task, args, kwargs)
+        task, group = resolve_group(task, args, kwargs, options.get("group"))
+        message = build_message(task, args, kwargs, group, options)
         result: TaskResult[P, R] = TaskResult(
             task=task,
             id="",
@@ -189,53 +197,20 @@ class GroupQueueBackend(_BaseGroupBackend):
         )
         message_id = publishing.publish_with_callback(
             message,
-            partial(self._on_sent, result, message),
+            partial(self._on_sent, result),
             queue=task.queue_name,
             on_commit=settings.on_commit,
             using=_choose_database(settings.database),
+            get_result_ms=get_record_ms,
         )
         object.__setattr__(result, "id", message_id)
         return result
 
-    def _on_sent(
-        self, result: TaskResult[..., Any], message: Outgoing, own_id: str, stored_id: str
-    ) -> None:
-        """Record the task's group for result lookups and send `task_enqueued`."""
+    def _on_sent(self, result: TaskResult[..., Any], own_id: str, stored_id: str) -> None:
         object.__setattr__(result, "id", stored_id)
         object.__setattr__(result, "enqueued_at", enqueued_at(result.id))
-        if stored_id != own_id:
-            return  # A duplicate.
-        # An ungrouped task can be found by its id, unless it is cancelled or expires.
-        if self.supports_get_result and (message.group or message.eta or message.expires_in):
-            self._record(result, message)
-        signals.send(task_enqueued, type(self), task_result=result)
-
-    def _record(self, result: TaskResult[..., Any], message: Outgoing) -> None:
-        task, config = result.task, conf.get_config(result.task.queue_name)
-        group, settings = message.group or result.id, conf.task_options(self.alias)
-        delay_seconds = (task.run_after - timezone.now()).total_seconds() if task.run_after else 0.0
-        body = config.codec.encode(message.topic, message.payload, None)
-        kept_ms = settings.get_retention_ms(delay_seconds, is_finished=False)
-        # An expired task never runs, so no worker would shorten the retention of its record later.
-        if message.expires_in:
-            extra_seconds = max(settings.result_retention, MIN_RETENTION_AFTER_EXPIRY_SECONDS)
-            kept_ms = round((to_seconds(message.expires_in) + extra_seconds) * 1000)
-
-        def record(prefix: str) -> calls.ScriptCall[TaskRecord]:
-            call = calls.tasks.record_published(prefix, result.id, group, body, kept_ms=kept_ms)
-            # The task is stored in the outbox, so there is no need to wait for a failover.
-            return replace(call, patient=not config.outbox)
-
-        try:
-            sending.run(config.name, config.shards.run_for_group(group, record, append_only=True))
-        except GroupQueueError as error:
-            # The task is already queued. Raising could make the caller enqueue it twice.
-            log.warning(
-                "The result of task %s will be unavailable until the task runs: %s",
-                result.id,
-                error,
-                extra={"action": "result_not_recorded", "message_id": result.id},
-            )
+        if stored_id == own_id:  # Otherwise, it is a duplicate.
+            signals.send(task_enqueued, type(self), task_result=result)
 
     @shared_exceptions()
     def get_result(self, result_id: str) -> TaskResult[..., Any]:
@@ -248,15 +223,13 @@ class GroupQueueBackend(_BaseGroupBackend):
             The result with the task's current status.
 
         Raises:
-            TaskResultDoesNotExist: If the id is unknown, the result has expired, RESULT_RETENTION
-                is 0 or the task no longer exists.
+            TaskResultDoesNotExist: If the id is unknown, the result has expired, its retention is 0
+                or the task no longer exists.
             ServerUnavailable: If Redis cannot be reached.
         """
-        if not self.supports_get_result:
-            raise TaskResultDoesNotExist(
-                f"{result_id}: results are not stored because RESULT_RETENTION is 0"
-            )
-        for queue in sorted(self.queues) or conf.configured_queues():
+        task_progress.flush()  # A task may read the result of an earlier one in its lease.
+        queues = sorted(self.queues) or conf.configured_queues()
+        for queue in queues:
             record = _read_record(queue, result_id)
             if record is not None and record.state == "FAILED" and record.is_missing:
                 if _may_be_waiting(queue, record, result_id):
@@ -265,7 +238,15 @@ class GroupQueueBackend(_BaseGroupBackend):
                     record = _read_record(queue, result_id)
             if record is not None:
                 return _load_result(queue, result_id, record)
-        raise TaskResultDoesNotExist(result_id)
+        for queue in queues:  # Redis may have lost the record, which isn't restored.
+            if found := backlog.find_unfinished(queue, result_id):
+                envelope, is_dead = found
+                rebuilt = TaskRecord(
+                    "FAILED" if is_dead else "READY", envelope.group, envelope.body, ()
+                )
+                return _load_result(queue, result_id, _read_record(queue, result_id) or rebuilt)
+        note = "" if self.supports_get_result else ": RESULT_RETENTION is 0"
+        raise TaskResultDoesNotExist(f"{result_id}{note}")
 
     async def aget_result(self, result_id: str) -> TaskResult[..., Any]:
         """Async version of `get_result`."""
@@ -288,7 +269,7 @@ class ImmediateBackend(_BaseGroupBackend, compat.ImmediateBackend):
         Returns:
             The finished result.
         """
-        return super().enqueue(resolve_group(task, args, kwargs)[0], args, kwargs)
+        return super().enqueue(self._resolve(task, args, kwargs), args, kwargs)
 
 
 class DummyBackend(_BaseGroupBackend, compat.DummyBackend):
@@ -307,7 +288,7 @@ class DummyBackend(_BaseGroupBackend, compat.DummyBackend):
         Returns:
             A result whose `task.group` is the resolved group name.
         """
-        return super().enqueue(resolve_group(task, args, kwargs)[0], args, kwargs)
+        return super().enqueue(self._resolve(task, args, kwargs), args, kwargs)
 
     @shared_exceptions()
     def get_result(self, result_id: str) -> TaskResult[..., Any]:
@@ -326,6 +307,11 @@ class DummyBackend(_BaseGroupBackend, compat.DummyBackend):
         return self.get_result(result_id)
 
 
+@receiver(setting_changed)
+def _clear_validated(**_: object) -> None:
+    _validated.clear()
+
+
 def _choose_database(database: str | None) -> str | None:
     """Choose the database whose transaction the task is enqueued in.
 
@@ -342,6 +328,8 @@ def _load_result(queue: str, result_id: str, record: TaskRecord) -> TaskResult[.
     topic, payload, _ = codec.decode(record.body)
     if topic not in (TOPIC, ASYNC_TOPIC):
         raise TaskResultDoesNotExist(result_id)
+    if not get_backend_options(payload).result_retention:
+        raise TaskResultDoesNotExist(f"{result_id}: the task's result retention is 0")
     try:
         task = deserialize_task(payload, load_task(payload["task"]))
     except UnknownTask as error:
@@ -354,14 +342,14 @@ def _may_be_waiting(queue: str, record: TaskRecord, message_id: str) -> bool:
     if not record.entries and backlog.has_row(queue, message_id):
         return True
     has_failed = bool(record.entries) and record.entries[-1].state == "FAILED"
-    if not has_failed and backlog.has_live_kept_row(queue, message_id):
+    if not has_failed and (found := backlog.find_unfinished(queue, message_id)) and not found[1]:
         return True
     search = partial(find_stored, messages=[(record.group, message_id)], include_dead=False)
     shards = conf.get_config(queue).shards
     for _ in range(MAX_SEARCHES):
-        found = sending.run(queue, shards.run_for_group(record.group, search))
-        if found is not None:
-            return bool(found)
+        stored = sending.run(queue, shards.run_for_group(record.group, search))
+        if stored is not None:
+            return bool(stored)
     # Redrives kept invalidating the search. Only report a failure that was recorded.
     return not has_failed
 

@@ -12,6 +12,7 @@ from groupqueue import conf
 from groupqueue.checks import TAG, get_retry_warnings
 from groupqueue.core.validators import reject_unknown_keys
 from groupqueue.exceptions import ConfigurationError, HandlerError, UnknownTask
+from groupqueue.handlers.discovery import may_import
 from groupqueue.tasks.compat import InvalidTask
 from groupqueue.tasks.decorators import validate_templates
 from groupqueue.tasks.loading import load_task
@@ -51,6 +52,8 @@ def check_task_options(**_kwargs: Any) -> list[checks.CheckMessage]:
 def check_task_retry_limits(**_kwargs: Any) -> list[checks.CheckMessage]:
     """Check for a `max_block` that is never reached because the attempts run out first (W013)."""
     messages: list[checks.CheckMessage] = []
+    if not may_import():  # `on_error` can refer to a class in a `tasks` module.
+        return messages
     for alias, backend in conf.task_backends(include_subclasses=True).items():
         # The other checks report invalid options.
         with contextlib.suppress(ConfigurationError, HandlerError, InvalidTask):
@@ -74,9 +77,9 @@ def _check_limits(name: str, queue: str, options: Mapping[str, Any]) -> list[che
 
 def _validate_entry(where: str, pattern: str, options: Mapping[str, Any]) -> None:
     reject_unknown_keys(where, options, OPTIONS)
-    validate_options(where, options)
+    validate_options(where, options if may_import() else {**options, "on_error": None})
     validate_templates(options)
-    if set("*?[").isdisjoint(pattern):
+    if may_import() and set("*?[").isdisjoint(pattern):
         try:
             validate_templates(options, load_task(pattern))
         except UnknownTask as error:

@@ -3,16 +3,27 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import re
 import string
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields
 from datetime import datetime
-from typing import Any, Concatenate, Generic, Literal, Never, ParamSpec, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    Literal,
+    Never,
+    ParamSpec,
+    TypeVar,
+    overload,
+)
 
 from groupqueue.common.durations import Duration
+from groupqueue.common.signatures import get_cached_signature
 from groupqueue.conf.handler_options import Backoff, ErrorPolicy
+from groupqueue.core.periodic_schedules import SCHEDULE_OPTIONS, Missed, Overlap
 from groupqueue.core.retries import OnExhausted
 from groupqueue.core.unknown_options import hide_unknown, reject_keywords, reject_options
 from groupqueue.tasks import compat
@@ -26,6 +37,11 @@ Group = str | Callable[..., str | None]
 
 CONFIGURED = ""
 """A marker for group names read from a message. The task's current group rule applies."""
+_CELERY_METHODS = {
+    "delay": ".enqueue(*args, **kwargs)",
+    "apply_async": ".using(run_after=…, queue_name=…).enqueue(*args, **kwargs)",
+    "apply": ".call(*args, **kwargs)",
+}
 
 
 class GroupName(str):
@@ -67,6 +83,18 @@ class GroupTask(GenericTask[P, R], Generic[P, R]):
     """Only the first task with this key is stored within the queue's DEDUP_WINDOW."""
     expires_in: Duration | None = None
     """The time after which the task is dropped if it hasn't started."""
+    result_retention: Duration | None = None
+    """Overrides the backend's RESULT_RETENTION."""
+    cron: str | None = None
+    """The cron schedule on which the task runs."""
+    every: Duration | None = None
+    """The interval at which the task runs."""
+    timezone: str | None = None
+    """The time zone for `cron`."""
+    missed: Missed | None = None
+    """What happens to ticks that were missed while no worker was running."""
+    overlap: Overlap | None = None
+    """What happens to a tick while the previous one is unfinished."""
 
     @hide_unknown
     def using(
@@ -101,19 +129,19 @@ class GroupTask(GenericTask[P, R], Generic[P, R]):
         """
         if unknown:
             reject_keywords(self.using, unknown)
+        changes: dict[str, Any] = {} if expires_in is None else {"expires_in": expires_in}
+        for name, value in (("group", group), ("dedup_key", dedup_key)):
+            if value is not None:
+                changes[name] = as_group_name(value)
         # super() without arguments fails in a dataclass with slots.
         changed: Any = Task.using(
-            self,
+            copy_task(self, **changes),
             priority=priority,
             queue_name=queue_name,
             run_after=run_after,
             backend=backend,
         )
-        changes: dict[str, Any] = {} if expires_in is None else {"expires_in": expires_in}
-        for name, value in (("group", group), ("dedup_key", dedup_key)):
-            if value is not None:
-                changes[name] = as_group_name(value)
-        return replace(changed, **changes) if changes else changed
+        return changed  # type: ignore[no-any-return]
 
     def get_result(self, result_id: str) -> TaskResult[P, R]:
         """Look up a result of this task.
@@ -131,6 +159,22 @@ class GroupTask(GenericTask[P, R], Generic[P, R]):
         """Async version of `get_result`."""
         with shared_exceptions():
             return await Task.aget_result(self, result_id)
+
+    if not TYPE_CHECKING:  # Type checkers should still reject these mistakes.
+        do_not_call_in_templates = True
+
+        def __call__(self, *_args, **_kwargs):
+            raise TypeError(
+                f"the task {self.module_path} is not callable: use .enqueue() to run it in a"
+                " worker, or .call() to run it here"
+            )
+
+        def __getattr__(self, name):
+            if name not in _CELERY_METHODS:
+                return object.__getattribute__(self, name)  # Raises the usual error.
+            raise AttributeError(
+                f"the task {self.module_path} has no method {name}(): use {_CELERY_METHODS[name]}"
+            )
 
 
 @overload
@@ -153,6 +197,12 @@ def task(
     on_error: Mapping[Any, ErrorPolicy] | None = None,
     timeout: Duration | None = None,
     once: bool | str | None = None,
+    result_retention: Duration | None = None,
+    cron: str | None = None,
+    every: Duration | None = None,
+    timezone: str | None = None,
+    missed: Missed | None = None,
+    overlap: Overlap | None = None,
     **options: Any,
 ) -> Callable[[Callable[P, R]], GroupTask[P, R]]: ...
 
@@ -173,6 +223,12 @@ def task(
     on_error: Mapping[Any, ErrorPolicy] | None = None,
     timeout: Duration | None = None,
     once: bool | str | None = None,
+    result_retention: Duration | None = None,
+    cron: str | None = None,
+    every: Duration | None = None,
+    timezone: str | None = None,
+    missed: Missed | None = None,
+    overlap: Overlap | None = None,
     **options: Any,
 ) -> Callable[[Callable[Concatenate[TaskContext[Any, Any], P], R]], GroupTask[P, R]]: ...
 
@@ -194,6 +250,12 @@ def task(
     on_error: Mapping[Any, ErrorPolicy] | None = None,
     timeout: Duration | None = None,
     once: bool | str | None = None,
+    result_retention: Duration | None = None,
+    cron: str | None = None,
+    every: Duration | None = None,
+    timezone: str | None = None,
+    missed: Missed | None = None,
+    overlap: Overlap | None = None,
     **options: Any,
 ) -> Any:
     """Define a task like Django's `@task`, with a group and the options of a handler.
@@ -222,6 +284,14 @@ def task(
         timeout: Overrides the queue's HANDLER_TIMEOUT.
         once: Apply database writes exactly once. Pass True for the backend's DATABASE, or a
             database alias.
+        result_retention: How long to keep the result, which includes the arguments. Pass 0 to store
+            nothing. Overrides the backend's RESULT_RETENTION.
+        cron: Also run the task on a cron schedule, such as `"0 3 * * *"`. The task must have no
+            required arguments. Without a `group`, its ticks share one named after its dotted path.
+        every: Like `cron`, but at a fixed interval, such as `"15m"`.
+        timezone: Time zone for `cron`. Defaults to TIME_ZONE.
+        missed: Pass "skip" to drop the ticks that were missed while no worker was running.
+        overlap: Pass "skip" to drop a tick if the previous one hasn't finished.
         **options: Passed on to the backend's task class.
 
     Returns:
@@ -231,9 +301,8 @@ def task(
         InvalidTask: If an option is invalid, or the backend doesn't support groups.
     """
     arguments = locals()
-    extras = {
-        name: arguments[name] for name in ("group", *HANDLER_OPTIONS) if arguments[name] is not None
-    }
+    names = ("group", "result_retention", *HANDLER_OPTIONS, *SCHEDULE_OPTIONS)
+    extras = {name: arguments[name] for name in names if arguments[name] is not None}
     options.update(
         priority=priority, queue_name=queue_name, backend=backend, takes_context=takes_context
     )
@@ -246,8 +315,9 @@ def task(
             return task_class(func=function, run_after=None, **options, **extras)
         if unsupported := sorted(extras.keys() - _get_field_names(task_class)):
             raise InvalidTask(
-                f"backend {backend!r} does not support {', '.join(unsupported)}; in tests, use"
-                " groupqueue.tasks.ImmediateBackend or groupqueue.tasks.DummyBackend"
+                f"backend {backend!r} does not support {', '.join(unsupported)}: set TASKS ="
+                f' {{"{backend}": {{"BACKEND": "groupqueue.tasks.GroupQueueBackend"}}}}, or use'
+                " groupqueue.tasks.ImmediateBackend or groupqueue.tasks.DummyBackend in tests"
             )
         keywords: dict[str, Any] = {**options, **extras}
         return compat.task(**keywords)(function)
@@ -270,10 +340,9 @@ def validate_templates(options: Mapping[str, Any], task: Task[..., Any] | None =
 
 
 def resolve_group(
-    task: Task[P, R], args: Sequence[Any], kwargs: Mapping[str, Any]
+    task: Task[P, R], args: Sequence[Any], kwargs: Mapping[str, Any], rule: Group | None
 ) -> tuple[Task[P, R], str | None]:
-    """Resolve the group from the arguments, and return the updated task and the group name."""
-    rule = get_options(task, task.backend).get("group")
+    """Apply a task's `group` option, and return the updated task and the group name."""
     if isinstance(rule, GroupName):
         if rule.rule is None:
             return task, str(rule)
@@ -296,7 +365,10 @@ def apply_rule(
     if isinstance(rule, GroupName):
         return str(rule)
     context = [None] if task.takes_context else []
-    bound = inspect.signature(task.func).bind(*context, *args, **kwargs)
+    try:
+        bound = get_cached_signature(task.func).bind(*context, *args, **kwargs)
+    except TypeError as error:
+        raise TypeError(f"the task {task.module_path} takes different arguments: {error}") from None
     bound.apply_defaults()
     return rule.format(**(bound.kwargs | bound.arguments))
 
@@ -341,7 +413,7 @@ def _validate_template(option: str, template: str, task: Task[..., Any] | None) 
         raise InvalidTask(f"{option} {template!r} is not a valid format string: {error}") from error
     if task is None:
         return
-    parameters = inspect.signature(task.func).parameters
+    parameters = get_cached_signature(task.func).parameters
     has_var_kwargs = any(item.kind is item.VAR_KEYWORD for item in parameters.values())
     for name in names:
         root = re.split(r"[.\[]", name)[0]

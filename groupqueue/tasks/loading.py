@@ -13,6 +13,7 @@ from django.utils.module_loading import import_string
 
 from groupqueue.core.exception_chains import get_message
 from groupqueue.exceptions import UnknownTask
+from groupqueue.handlers.registry import import_or_unregister
 from groupqueue.tasks.compat import InvalidTask, Task
 from groupqueue.tasks.options import get_options, select_handler_options
 
@@ -25,6 +26,8 @@ def load_task(path: str) -> Task[..., Any]:
     if module not in sys.modules and not _is_in_project(module):
         raise UnknownTask(f"{path!r} is not in an installed app or in the settings package")
     try:
+        if module not in sys.modules:
+            import_or_unregister(module)
         task = import_string(path)
     except (Exception, SystemExit) as error:
         raise UnknownTask(f"the task {path!r} cannot be imported: {get_message(error)}") from error

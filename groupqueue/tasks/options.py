@@ -12,9 +12,10 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from groupqueue import conf
 from groupqueue.conf import handler_options
 from groupqueue.conf.handler_options import HandlerOptions, merge_options, parse_options
+from groupqueue.conf.schema import TASK_KEYS
 from groupqueue.core.message_options import build_envelope_options
 from groupqueue.core.messages import Outgoing
-from groupqueue.exceptions import HandlerError, InvalidMessage
+from groupqueue.exceptions import ConfigurationError, HandlerError, InvalidMessage
 from groupqueue.handlers import Handler, discover
 from groupqueue.tasks.compat import InvalidTask, Task
 
@@ -22,7 +23,7 @@ HANDLER_OPTIONS = tuple(
     name for name in handler_options.OPTIONS if name not in handler_options.QUEUE_AND_HANDLER_ONLY
 )
 """The options that a worker reads from its own code and settings, not from the message."""
-OPTIONS = ("group", "dedup_key", "expires_in", *HANDLER_OPTIONS)
+OPTIONS = ("group", "dedup_key", "expires_in", "result_retention", *HANDLER_OPTIONS)
 
 _DECLARED = "_groupqueue_options"
 _once_databases: set[str] = set()
@@ -88,7 +89,9 @@ def validate_options(where: str, options: Mapping[str, Any]) -> None:
             build_envelope_options(message, b"", default_dedup_window=1, aware_only=False)
         if select_handler_options(options):
             parse_handler_options(where, options)
-    except InvalidMessage as error:
+        if (retention := options.get("result_retention")) is not None:
+            TASK_KEYS["RESULT_RETENTION"].check("result_retention", retention)
+    except (ConfigurationError, InvalidMessage) as error:
         raise InvalidTask(f"{where}: {error}") from None
     except HandlerError as error:
         raise InvalidTask(str(error)) from None

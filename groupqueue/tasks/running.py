@@ -17,6 +17,7 @@ from django.core.signals import setting_changed
 from django.dispatch import receiver
 
 from groupqueue import signals
+from groupqueue.common.signatures import get_signature
 from groupqueue.conf.handler_options import HandlerOptions
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import get_name
@@ -33,6 +34,7 @@ from groupqueue.tasks.compat import (
     task_started,
 )
 from groupqueue.tasks.loading import load_task
+from groupqueue.tasks.schedules import find_schedules
 from groupqueue.tasks.serialization import ASYNC_TOPIC, TOPIC
 
 # During a deploy, an old worker may receive a task or an argument that only the new code defines.
@@ -213,9 +215,9 @@ def _check_arguments(payload: Any) -> str:
 def _check_signature(task: Task[..., Any], args: list[Any], kwargs: dict[str, Any]) -> None:
     """Raise UnknownTask if the arguments don't match the task function's current signature."""
     try:
-        inspect.signature(task.func, follow_wrapped=False).bind(*args, **kwargs)
+        get_signature(task.func, follow_wrapped=False).bind(*args, **kwargs)
         # A decorator may supply further arguments to the function that it wraps.
-        inspect.signature(task.func).bind_partial(*args, **kwargs)
+        get_signature(task.func).bind_partial(*args, **kwargs)
     except TypeError as error:
         raise _describe_mismatch(task, error) from None
 
@@ -266,4 +268,5 @@ run.set_resolver(partial(_resolve, run))
 arun.set_resolver(partial(_resolve, arun))
 run.check_arguments = arun.check_arguments = _check_arguments
 run.get_result = arun.get_result = recover_result
-run.find_once_databases = options.find_once_databases  # These include the async tasks' databases.
+# These include the async tasks.
+run.find_once_databases, run.find_schedules = options.find_once_databases, find_schedules

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import datetime
 import logging
+import time
+from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from inspect import iscoroutinefunction
@@ -12,13 +14,17 @@ from typing import Any
 from django.utils import timezone
 
 from groupqueue import conf
+from groupqueue.common.durations import to_seconds
+from groupqueue.common.signatures import get_cached_signature
 from groupqueue.core.codec import Codec, to_json_types
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.identifiers import get_timestamp_ms
-from groupqueue.core.messages import from_epoch_ms
+from groupqueue.core.messages import Outgoing, from_epoch_ms
+from groupqueue.core.periodic_schedules import SCHEDULE_OPTIONS
 from groupqueue.core.task_results import TaskRecord
 from groupqueue.core.text_formatting import format_traceback
+from groupqueue.core.validators import MAX_DURATION_SECONDS
 from groupqueue.exceptions import GroupQueueError, PayloadTooLarge, Reject
 from groupqueue.tasks.compat import (
     Task,
@@ -27,23 +33,93 @@ from groupqueue.tasks.compat import (
     TaskResultStatus,
     normalize_json,
 )
-from groupqueue.tasks.decorators import CONFIGURED, GroupName, as_group_name, copy_task
+from groupqueue.tasks.decorators import CONFIGURED, GroupName, apply_rule, as_group_name, copy_task
 from groupqueue.tasks.options import OPTIONS
 
 log = logging.getLogger("groupqueue.worker")
 
 TOPIC, ASYNC_TOPIC = TASK_TOPICS
+# The lowest task priority in tiers 1, 2, 3 and 4.
+TIER_THRESHOLDS = (-50, 0, 1, 51)
 # Longer tracebacks are truncated at the start, because the end shows where the error was raised.
 MAX_TRACEBACK_LENGTH = 10_000
+# A task that starts just before it expires needs its record while it runs.
+MIN_RETENTION_AFTER_EXPIRY_SECONDS = 3600
 _MESSAGE_REMOVED = (
     "the task's message expired, was dead-lettered or was deleted before the task finished"
 )
-_UNSTORED_FIELDS = {"func", "takes_context", *OPTIONS} - {"group"}
+_UNSTORED_FIELDS = {"func", "takes_context", *OPTIONS, *SCHEDULE_OPTIONS} - {"group"}
 
 
-def get_topic(task: Task[..., Any]) -> str:
-    """Return the topic under which a task is published."""
-    return ASYNC_TOPIC if iscoroutinefunction(task.func) else TOPIC
+def build_message(
+    task: Task[..., Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    group: str | None,
+    options: Mapping[str, Any],
+) -> Outgoing:
+    """Build the message for a task whose group has been resolved."""
+    payload = serialize_task(task, args, kwargs)
+    # Part of the message, so that it also applies in a worker that cannot import the task.
+    if "result_retention" in options:
+        payload["result_retention"] = to_seconds(options["result_retention"])
+    return Outgoing(
+        ASYNC_TOPIC if iscoroutinefunction(task.func) else TOPIC,
+        payload,
+        group=group,
+        priority=bisect_right(TIER_THRESHOLDS, task.priority),
+        eta=task.run_after,
+        dedup_key=apply_rule(options.get("dedup_key"), task, args, kwargs),
+        expires_in=options.get("expires_in"),
+    )
+
+
+def get_backend_options(payload: Mapping[str, Any]) -> conf.TaskOptions:
+    """Return the OPTIONS of a message's backend, with the task's own result retention."""
+    options = conf.task_options(payload["using"]["backend"])
+    seconds = payload.get("result_retention")
+    if isinstance(seconds, int | float) and 0 <= seconds <= MAX_DURATION_SECONDS:
+        return options._replace(result_retention=seconds)
+    return options
+
+
+def get_record_ms(message: Outgoing) -> int:
+    """Return how long to keep the record of a waiting task, or 0 if it doesn't need one."""
+    options = get_backend_options(message.payload)
+    # An ungrouped task can be found by its id, unless it is cancelled or expires.
+    if not (options.result_retention and (message.group or message.eta or message.expires_in)):
+        return 0
+    # An expired task never runs, so no worker would shorten the retention of its record later.
+    if message.expires_in:
+        extra_seconds = max(options.result_retention, MIN_RETENTION_AFTER_EXPIRY_SECONDS)
+        return round(float(to_seconds(message.expires_in) + extra_seconds) * 1000)
+    delay_seconds = message.eta.timestamp() - time.time() if message.eta else 0.0
+    return options.get_retention_ms(delay_seconds, is_finished=False)
+
+
+def normalize_arguments(
+    task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> tuple[list[Any], dict[str, Any]]:
+    """Convert the arguments to JSON types. An error names the argument that can't be converted."""
+
+    def normalize(key: int | str, value: Any) -> Any:
+        try:
+            return normalize_json(value)
+        except (TypeError, ValueError) as error:
+            parameters = get_cached_signature(task.func).parameters.values()
+            names = [item.name for item in parameters if item.kind <= item.POSITIONAL_OR_KEYWORD]
+            if isinstance(key, int):
+                key = dict(enumerate(names[task.takes_context :])).get(key, key + 1)
+            raise (TypeError if isinstance(error, TypeError) else ValueError)(
+                f"argument {key!r} of the task {task.module_path} is not JSON ({error}): pass str()"
+                " of a lazy string, UUID or Decimal, isoformat() of a date, the primary key of a"
+                " model instance, a list instead of a set or queryset, or bytes as base64"
+            ) from error
+
+    return (
+        [normalize(index, value) for index, value in enumerate(args)],
+        {name: normalize(name, value) for name, value in kwargs.items()},
+    )
 
 
 def serialize_task(

@@ -19,7 +19,7 @@ from groupqueue.common.sync_calls import call_sync
 from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.messages import TIERS
-from groupqueue.core.settlements import Settled, Settlement
+from groupqueue.core.settlements import PAUSE_MARK, Settled, Settlement
 from groupqueue.exceptions import (
     GroupQueueError,
     HandlerError,
@@ -189,11 +189,11 @@ class _InlineWorker:
         for source in self._sources:
             skip_windows(self._transport, source.prefix)
         self._table = LeaseTable(max_messages=limit)
-        self._planner = Planner(self._table, use_windows=False)
+        self._planner = Planner(self._table, use_windows=False, runs_suspects=True)
         self._raise_errors = raise_errors
         self._processed = 0
         self._failures: list[Failure] = []
-        # Groups whose head was released because it has no handler or was snoozed.
+        # Groups whose head was released because it has no handler, was snoozed or is paused.
         self._unhandled: set[bytes] = set()
 
     def result(self) -> RunResult:
@@ -216,8 +216,9 @@ class _InlineWorker:
             while len(table):
                 self._step()
         except BaseException:
-            for held, settlement in table.close(lambda _: False)[0].items():
-                self._send(held, settlement)
+            with table.closing() as settlements:
+                for held, settlement in settlements.items():
+                    self._send(held, settlement)
             raise
         return True
 
@@ -225,8 +226,6 @@ class _InlineWorker:
         """Run the next call, settle the finished leases and re-raise an error if requested."""
         table, planner = self._table, self._planner
         planner.update(-math.inf)  # No other worker could take a lease, so none is overdue.
-        if suspect := planner.quarantine.next_suspect:
-            self._run(planner.run_suspect(suspect))
         table.enqueue(planner.take_ready())
         if call := table.start_next():
             table.begin(call)
@@ -317,9 +316,11 @@ class _InlineWorker:
         report_settlement(self._table, held, settled)
         if settled.word == "ok":
             self._processed += settlement.done
+            if PAUSE_MARK in settlement.note:
+                self._unhandled.add(held.lease.key)
             has_error = error is not None or settlement.error
             is_given_back = settlement.outcome == "release" and not has_error
-            if settlement.outcome == "ack" or settlement.note == "split" or is_given_back:
+            if settlement.outcome == "ack" or settlement.is_split or is_given_back:
                 return None
         failure = _build_failure(held, settlement, settled, error)
         self._failures.append(failure)

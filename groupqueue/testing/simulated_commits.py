@@ -42,10 +42,10 @@ def flush_outbox(queue: str) -> int:
     """
     sent = 0
     for using in get_outbox_databases(queue):
-        from groupqueue.outbox.sender import Sender  # noqa: PLC0415 - needs the outbox app
+        from groupqueue.outbox.senders.backlog import BacklogSender  # noqa: PLC0415 - optional app
 
         if _only_testcase_is_open(connections[using]) and _is_allowed(connections[using]):
-            sent += Sender(queue, using, get_transport(queue)).send_all(math.inf)
+            sent += BacklogSender(queue, using, get_transport(queue)).send_all(math.inf)
             if get_config(queue).durable:
                 _apply_journals(queue, using)
     return sent

@@ -26,7 +26,6 @@ from groupqueue.core.validators import to_milliseconds, validate_integer, valida
 from groupqueue.exceptions import InvalidArgument, InvalidMessage, ServerUnavailable
 from groupqueue.transport import argument_validation, scripts
 from groupqueue.transport.deadlines import is_past_deadline
-from groupqueue.transport.driver import write_confirmation
 from groupqueue.transport.driver.client_cloning import MAX_WAIT_SECONDS, has_sentinels, is_fake
 from groupqueue.transport.driver.cluster_routing import (
     Address,
@@ -59,9 +58,6 @@ BRIEF_OUTAGE_SECONDS = 0.7
 # How long the search for a primary waits for one node before it tries the next.
 DISCOVERY_TIMEOUT_SECONDS = 0.25
 POLL_SECONDS = 0.05
-
-# Workers send these calls from one thread per shard. Skipping one could cause a lease to be lost.
-_LEASE_SCRIPTS = frozenset({"renew", "turn", "recover"})
 
 # All transports in this process, so that they can be reset after a fork.
 _transports: weakref.WeakSet[Transport[Any]] = weakref.WeakSet()
@@ -205,7 +201,7 @@ class Transport(ABC, Generic[N]):
         This doesn't apply to Redis Cluster.
         """
         outage = self._health.outage(None)
-        if outage is None or not outage.is_frozen or call.script in _LEASE_SCRIPTS:
+        if outage is None or not outage.is_frozen or call.affects_leases:
             return
         if self._fail_fast:  # Admin pages and metrics still try one shard to detect recovery.
             should_reject = outage.trial_shards.setdefault(self.prefix, call.prefix) != call.prefix
@@ -224,7 +220,7 @@ class Transport(ABC, Generic[N]):
     def _confirmation(self, call: ScriptCall[Any]) -> Confirmation | None:
         if call.replicas:
             replicas, patient = call.replicas, True
-        elif self.confirm and call.confirmed and call.script in write_confirmation.SCRIPTS:
+        elif self.confirm and call.confirmed:
             replicas, patient = self.confirm, not self._fail_fast and call.patient
         else:
             return None

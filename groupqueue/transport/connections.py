@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import threading
 from typing import Any
 
@@ -16,7 +17,7 @@ from groupqueue import conf
 from groupqueue.common import fork_safety, key_prefix_for_tests
 from groupqueue.exceptions import ConfigurationError
 from groupqueue.transport.async_redis import AsyncRedisTransport
-from groupqueue.transport.driver.client_cloning import is_fake
+from groupqueue.transport.driver.client_cloning import has_sentinels, is_fake
 from groupqueue.transport.driver.cluster_routing import Cluster, format_address, get_cluster
 from groupqueue.transport.driver.node_health import Health
 from groupqueue.transport.driver.sync_async_conversion import (
@@ -140,6 +141,21 @@ def location(queue: str) -> str:
     return _format_location(_get_client(conf.get_config(queue)))
 
 
+@functools.cache
+def get_identity(queue: str) -> str:
+    """Return the configured server and key prefix of a queue. A failover doesn't change them."""
+    config = conf.get_config(queue)
+    client = _get_client(config)
+    parts = [config.prefix, _normalize_location(_format_location(client))]
+    if not isinstance(client, Cluster) and has_sentinels(client):
+        pool: Any = client.connection_pool
+        parts += [
+            pool.service_name,
+            *sorted(map(_format_location, pool.sentinel_manager.sentinels)),
+        ]
+    return " ".join(parts)
+
+
 def shares_cache_database(queue: str, alias: str) -> bool:
     """Return whether a queue uses the same Redis database as the cache `alias`."""
     cache_urls = [
@@ -182,6 +198,7 @@ def reset_transports() -> None:
         dropped = list(_transports.values())
         _transports.clear()
         _clusters.clear()
+        get_identity.cache_clear()
         while _health:
             _health.popitem()[1].outages.clear()  # Stops the probes.
         _stale_transports.extend(

@@ -46,7 +46,7 @@ class SharedWaits:
     lagging_nodes: set[Hashable] = field(default_factory=set)
     """The nodes whose replicas have timed out."""
     outbox_seconds: float = 0.0
-    """The time spent sending outbox rows to Redis."""
+    """The time that the outbox has spent on Redis and the database."""
     outbox_rows: Counter[str] = field(default_factory=Counter)
     """The number of outbox rows that the operation has tried to send, by queue."""
 

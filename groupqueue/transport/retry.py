@@ -62,7 +62,7 @@ def retry_call(call: ScriptCall[T], error: ServerUnavailable, delays: Iterable[f
         except PUBLISH_REJECTIONS as rejection:
             if (
                 never_executed
-                or not _has_sequence_number(call)
+                or not call.has_sequence_number
                 or (yield from _confirm_rejection(call, error, rejection))
             ):
                 raise
@@ -85,14 +85,6 @@ def backoff_until(deadline: float) -> Iterator[float]:
     while (remaining := deadline - time.monotonic()) > 0:
         yield min(remaining, random.SystemRandom().uniform(max_delay / 2, max_delay))
         max_delay = min(2 * max_delay, MAX_BACKOFF_SECONDS)
-
-
-def _has_sequence_number(call: ScriptCall[Any]) -> bool:
-    """Return whether a call has a sequence number.
-
-    Calls that publish outbox rows have none, because the rows are deduplicated by id.
-    """
-    return call.script in ("publish", "publish_with") and not str(call.arguments[0]).startswith("@")
 
 
 def _confirm_rejection(

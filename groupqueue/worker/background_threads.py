@@ -1,20 +1,47 @@
-"""Start, track and join short-lived background threads."""
+"""Start, track and join background threads."""
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 import time
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
 from functools import partial
 
 from groupqueue import conf
 from groupqueue.common.service_threads import ServiceThread, mark_busy
+from groupqueue.common.trace_suppression import suppress_tracing
 
 log = logging.getLogger("groupqueue.worker")
 
 # The total time to wait for all shards of a queue.
 MAX_WAIT_SECONDS = 0.4
+
+
+class PeriodicThread(ServiceThread):
+    """Calls a function at once and then at an interval, even if it raises an error."""
+
+    def __init__(self, name: str, step: Callable[[], float | None], seconds: float) -> None:
+        """Initialise the thread. `step` may return a shorter time to wait before its next call."""
+        super().__init__(f"groupqueue-{name}")
+        self._step = step
+        self._seconds = seconds
+        self._stopped = threading.Event()
+
+    def stop(self) -> None:
+        """End the thread after the current step."""
+        self._stopped.set()
+
+    def run(self) -> None:
+        """Call the function until stopped."""
+        while not self._stopped.is_set():
+            mark_busy()
+            seconds = None
+            # `worker_started` may have loaded a tracing SDK since the last step.
+            with _log_errors(self.name.removeprefix("groupqueue-")), suppress_tracing():
+                seconds = self._step()
+            self._stopped.wait(self._seconds if seconds is None else min(seconds, self._seconds))
 
 
 class ThreadGroup:
@@ -90,11 +117,15 @@ class ShardThreads:
 
     def _call(self, function: Callable[[], object]) -> None:
         mark_busy()
-        try:
+        with _log_errors(self._name):
             function()
-        except Exception:
-            log.exception(
-                "Unexpected error in the %s thread",
-                self._name,
-                extra={"action": "lease_keeper_failed"},
-            )
+
+
+@contextlib.contextmanager
+def _log_errors(thread: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception:
+        log.exception(
+            "Unexpected error in the %s thread", thread, extra={"action": "lease_keeper_failed"}
+        )

@@ -6,20 +6,21 @@ Each lease has a fixed-size slot, so an update is a single write without a syste
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import faulthandler
 import math
 import mmap
 import os
+import resource
 import signal
 import struct
 import tempfile
 import time
+from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
-MAX_SLOTS = 65_536
-"""The number of leases that a process can hold. Unused slots take no memory."""
 DUMP_SIGNAL = signal.SIGVTALRM
 """Makes a process append the stacks of its threads to the board's file."""
 MAX_DUMP_BYTES = 1 << 20
@@ -32,7 +33,14 @@ _STATUS = struct.Struct("=ddQ256pB")
 _SLOT = struct.Struct(f"={_IDENTITY}{_STATUS.format[1:]}")
 _SLOT_BYTES = 1024
 _STATUS_OFFSET, _ACTIVITY_OFFSET = _SLOT.size - _STATUS.size, _SLOT.size - 1
-_BOARD_BYTES = (1 + MAX_SLOTS) * _SLOT_BYTES
+_SESSION_BYTES = 512 * 1024
+_MIN_BYTES, _MAX_BYTES = 1 << 20, 1 << 26  # Unused slots take no memory.
+# A sandbox may lack or deny memfd_create(), and a container may have no writable /tmp.
+_FILE_OPENERS: tuple[Callable[[], IO[bytes]], ...] = (
+    lambda: open(os.memfd_create("groupqueue-board"), "r+b"),  # noqa: SIM115
+    lambda: tempfile.TemporaryFile(dir="/dev/shm"),  # noqa: SIM115
+    tempfile.TemporaryFile,
+)
 
 
 class Activity(enum.IntEnum):
@@ -69,7 +77,12 @@ class Board:
     def __init__(self, fd: int = -1) -> None:
         """Map the file of a board. Without a file, the board is private to this process."""
         self.fd = fd
-        self._memory = mmap.mmap(fd, _BOARD_BYTES)
+        size = _MAX_BYTES if fd < 0 else min(os.fstat(fd).st_size, _MAX_BYTES)
+        self._memory = mmap.mmap(fd, size)
+        self.capacity = (size - _SESSION_BYTES) // _SLOT_BYTES - 1
+        """The number of leases that the process can hold."""
+        self.sessions = self._memory, range(len(self._memory))[-_SESSION_BYTES:]
+        """The memory and the offsets that are reserved for records of database sessions."""
         self._free: list[int] = []
         self._used = 0
         self.write = partial(_SLOT.pack_into, self._memory)
@@ -77,18 +90,16 @@ class Board:
 
     @classmethod
     def create(cls) -> Board:
-        """Create an empty board whose file can be passed to a new process."""
-        if hasattr(os, "memfd_create"):
-            fd = os.memfd_create("groupqueue-board")
-        else:
-            with tempfile.TemporaryFile() as file:
-                fd = os.dup(file.fileno())
-        try:
-            os.ftruncate(fd, _BOARD_BYTES)
-            return cls(fd)
-        except OSError:
-            os.close(fd)
-            raise
+        """Create an empty board for a new process. It is private if no file can be created."""
+        limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+        size = _MAX_BYTES if limit < 0 else min(limit - MAX_DUMP_BYTES, _MAX_BYTES)
+        for open_file in _FILE_OPENERS if size >= _MIN_BYTES else ():
+            with contextlib.suppress(AttributeError, OSError), open_file() as file:
+                file.truncate(size)
+                board = cls(file.fileno())
+                board.fd = os.dup(board.fd)
+                return board
+        return cls()
 
     def close(self) -> None:
         """Free the board's memory and close its file."""
@@ -101,7 +112,7 @@ class Board:
     def enable_dumps(self) -> None:
         """Respond to DUMP_SIGNAL, even if a handler holds the GIL."""
         if self.fd >= 0:
-            os.lseek(self.fd, _BOARD_BYTES, os.SEEK_SET)
+            os.lseek(self.fd, len(self._memory), os.SEEK_SET)
             faulthandler.register(DUMP_SIGNAL, self.fd)
 
     def pulse(self) -> None:
@@ -176,4 +187,4 @@ class Board:
 
     def read_dump(self) -> str:
         """Return the stacks that the process wrote in response to DUMP_SIGNAL."""
-        return os.pread(self.fd, MAX_DUMP_BYTES, _BOARD_BYTES).decode(errors="replace")
+        return os.pread(self.fd, MAX_DUMP_BYTES, len(self._memory)).decode(errors="replace")

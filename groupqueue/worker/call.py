@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import math
+import os
+import time
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.settlements import Settlement
+from groupqueue.worker.leases import RUNNING, HeldLease
 
 if TYPE_CHECKING:
     from groupqueue.exceptions import HandlerTimeout
     from groupqueue.handlers import Handler
     from groupqueue.handlers.call import Scope
-    from groupqueue.outbox.inbox_queries import State
-    from groupqueue.worker.leases import HeldLease
+    from groupqueue.outbox.inbox.queries import State
 
 
 class CallResult(NamedTuple):
@@ -30,7 +32,7 @@ class CallResult(NamedTuple):
     @property
     def is_split(self) -> bool:
         """Whether the unfinished messages must run again in smaller calls to find the cause."""
-        return self.settlement is not None and self.settlement.note == "split"
+        return self.settlement is not None and self.settlement.is_split
 
     @property
     def is_failure(self) -> bool:
@@ -40,6 +42,11 @@ class CallResult(NamedTuple):
 
 class HandlerCall:
     """One call to a handler, with the next messages of one or more leases of the same queue."""
+
+    stalled_seconds = 0.0
+    """How long the process was unable to run during the call."""
+    _has_expired = False
+    _valid_until = 0.0
 
     def __init__(
         self, handler: Handler[Any], leases: Sequence[HeldLease], deliveries: Sequence[Delivery]
@@ -60,9 +67,11 @@ class HandlerCall:
         self.timeout: HandlerTimeout | None = None
         """Set by the watchdog when the deadline passes. The call may still succeed."""
         self.is_held_up = False
-        """Whether other tasks blocked the event loop for much of the call's grace period."""
+        """Whether the event loop or the whole process was blocked for too long to make up for."""
         self.is_committed = False
         """Whether `once` has recorded all of the call's messages in the inbox."""
+        self.awaits_commit = bool(handler.once)
+        """Whether messages that the handler has acknowledged may still be rolled back."""
         self.is_abandoned = False
         """Whether the process is exiting without waiting for the result."""
         self.scope: Scope | None = None
@@ -84,15 +93,30 @@ class HandlerCall:
     @property
     def is_lost(self) -> bool:
         """Whether any lease has been lost. If so, the handler may have returned early."""
-        for held in self.leases:  # noqa: SIM110 - faster than any() for a single lease
+        for held in self.leases:
             if held.is_lost:
                 return True
-        return False
+        return self._has_expired
 
     @property
     def expires_at(self) -> float:
         """The earliest time at which one of the leases expires."""
         return min(held.expires_at for held in self.leases)
+
+    def check_leases(self) -> None:
+        """Mark the messages of expired leases as lost. After a freeze, no other thread has yet."""
+        now = time.monotonic()
+        # A forked child doesn't see renewals.
+        if now < self._valid_until or os.getpid() != self.leases[0].source.pid:
+            return
+        for held in self.leases:
+            if now >= held.expires_at and held.state is RUNNING:
+                self._has_expired = True  # Even if a renewal is about to succeed.
+                for delivery in held.deliveries:
+                    delivery.mark_lost()
+        self._valid_until = min(
+            (held.expires_at for held in self.leases if held.expires_at > now), default=math.inf
+        )
 
     def may_start(self, *, is_stopping: bool) -> bool:
         """Return whether the leases were valid when the call got its slot, and it should run."""

@@ -26,6 +26,7 @@ from typing import Any
 WORKER_ENV_VAR = "GROUPQUEUE_WORKER_PROCESS"
 """The environment variable that marks a worker process. It holds the file descriptors of the
 command pipe, the report pipe and the board, and is removed before any handler runs."""
+SCHEDULES_ENV_VAR = "GROUPQUEUE_WORKER_SCHEDULES"
 
 
 def main() -> int:
@@ -44,6 +45,7 @@ def main() -> int:
     # A supervisor from before an upgrade may provide no board.
     fds = command_fd, startup["report_to"], startup.get("board", -1)
     os.environ[WORKER_ENV_VAR] = " ".join(map(str, fds))
+    os.environ[SCHEDULES_ENV_VAR] = json.dumps(startup.get("schedules", {}))
     try:
         if startup["program"]:
             return run_entry_point(startup["program"], startup["path"])
@@ -98,6 +100,8 @@ def work() -> int:
         os.set_inheritable(fd, False)
     if not (options := _read_line(command_fd)):
         return 0
+    schedules = json.loads(os.environ.pop(SCHEDULES_ENV_VAR, "{}"))
+    options = json.dumps(json.loads(options) | {"schedules": schedules})
     # Unbuffered, because a blocked thread that holds a buffer's lock breaks interpreter shutdown.
     commands = open(command_fd, "rb", buffering=0)  # noqa: SIM115 - read until the process exits
     return run(options, commands, report_to=report_to, board_fd=board_fd)

@@ -12,6 +12,6 @@ EXIT_INTERNAL_ERROR = 70
 RECYCLING = "recycling"
 """The stop reason of a process that is replaced after reaching a per-process limit."""
 
-FINAL_STOP_REASONS = frozenset({"burst", "max_messages", "max_seconds"})
+FINAL_STOP_REASONS = frozenset({"burst", "max_messages", "max_seconds", "quarantine empty"})
 """Stop reasons after which a process isn't restarted. Exit code 0 isn't enough to decide, because a
 handler may call `os._exit(0)`, or a single process may have been sent SIGTERM."""

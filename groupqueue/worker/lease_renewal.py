@@ -5,20 +5,18 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
 from groupqueue import signals
-from groupqueue.common.service_threads import ServiceThread, mark_busy
-from groupqueue.common.trace_suppression import suppress_tracing
 from groupqueue.core import calls
 from groupqueue.core.settlements import Settlement
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import get_handler
+from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.worker.background_threads import ShardThreads
+from groupqueue.worker.background_threads import PeriodicThread, ShardThreads
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import FINISHED, HeldLease, Source
 from groupqueue.worker.logs import OutageLogger, describe_shard
@@ -26,59 +24,36 @@ from groupqueue.worker.message_history import encode_history
 
 log = logging.getLogger("groupqueue.worker")
 
-MIN_TICK_SECONDS = 0.02
-# Half the shortest schedule interval, so that each tick is published before the next is due.
-MAX_TICK_SECONDS = 0.5
+MIN_TICK_SECONDS, MAX_TICK_SECONDS = 0.02, 0.5
 
 
-class LeaseRenewer(ServiceThread):
-    """Renews all leases in the table, on dedicated connections that handlers can't block.
+class LeaseRenewer(PeriodicThread):
+    """Renews all leases in the table, on dedicated connections that nothing else can block.
 
-    A lease is renewed after a third of its timeout, so it survives two failed renewals. Signals are
-    sent through `send_signal`, which must not block.
+    A lease is renewed after a third of its timeout, so it survives two failed renewals. Receivers
+    and log handlers are project code, so they run through `send_signal` and `defer`, which must not
+    block.
     """
 
     def __init__(
         self,
         table: LeaseTable,
-        transports: Mapping[str, RedisTransport],
-        min_visibility_seconds: float,
+        sources: Sequence[Source],
         *,
         outages: Mapping[tuple[str, int], OutageLogger],
         send_signal: Callable[..., None],
-        on_tick: Callable[[], None],
+        defer: Callable[[Callable[[], None]], None],
     ) -> None:
-        """Initialise the renewer.
-
-        `on_tick` is called between renewals, at least once a second.
-        """
-        super().__init__("groupqueue-lease-renewer")
+        seconds = max(min(source.visibility_seconds for source in sources) / 6, MIN_TICK_SECONDS)
+        super().__init__("lease-renewer", self._renew_due, min(seconds, MAX_TICK_SECONDS))
         self._table = table
-        self._transports = transports
-        self._tick_seconds = max(min_visibility_seconds / 6, MIN_TICK_SECONDS)
+        queues = {source.queue.name for source in sources}
+        self._transports = {queue: new_transport(queue, fail_fast=True) for queue in queues}
         self._outages = outages
+        self._failing: set[OutageLogger] = set()
         self._send_signal = send_signal
-        self._on_tick = on_tick
+        self._defer = defer
         self._renewals = ShardThreads("renewal")
-        self._stopped = threading.Event()
-
-    def stop(self) -> None:
-        """Stop the thread and all renewals."""
-        self._stopped.set()
-
-    def run(self) -> None:
-        """Renew until stopped."""
-        while not self._stopped.wait(min(self._tick_seconds, MAX_TICK_SECONDS)):
-            mark_busy()
-            try:
-                with suppress_tracing():  # `worker_started` may have loaded an SDK meanwhile.
-                    self._renew_due()
-                    self._on_tick()
-            except Exception:
-                # Keep running, because the other leases still need to be renewed.
-                log.exception(
-                    "Unexpected error in the lease renewer", extra={"action": "lease_keeper_failed"}
-                )
 
     def _renew_due(self) -> None:
         now = time.monotonic()
@@ -96,9 +71,12 @@ class LeaseRenewer(ServiceThread):
         try:
             ended = transport.renew(leases, source.visibility_seconds, prefix=source.prefix)
         except GroupQueueError as error:
-            outage.record_failure(error)
+            self._failing.add(outage)
+            self._defer(partial(outage.record_failure, error))
             return  # The leases remain valid until they expire; see `expire_leases`.
-        outage.record_success()
+        if outage in self._failing:
+            self._failing.discard(outage)
+            self._defer(outage.record_success)
         tokens = {lease.token for lease in ended}
         self._table.renew((h for h in due if h.lease.token not in tokens), requested_at)
         # A finished lease may just have been settled. The fetch reply shows if it was lost.
@@ -131,13 +109,12 @@ def release_all(
     sources: Iterable[Source],
     settlements: Mapping[HeldLease, Settlement],
     records: Sequence[tuple[Source, calls.ScriptCall[calls.worker.Blame]]] = (),
-) -> int:
-    """Send a process's last settlements, and return the number of leases that were ended.
+) -> None:
+    """Send a process's last settlements.
 
     The leases of a fetch that has had no reply yet are released too. `records` store the timeouts
     of the leases that are left to the supervisor.
     """
-    counts: list[int] = []
 
     def release(source: Source) -> None:
         config, transport = source.queue, transports[source.queue.name]
@@ -155,24 +132,21 @@ def release_all(
                 history=history,
             )
             with _log_release_errors(source, has_leases=True):
-                counts.append(sum(s.word == "ok" for s in transport.perform(call).settled))
+                transport.perform(call)
         own_records = [call for target, call in records if target is source]
         with _log_release_errors(source, has_leases=bool(leases or own_records)):
             for record in own_records:
                 transport.perform(record)
             # This also stops fetches that are still in transit from claiming messages.
             token, prefix = source.last_token, source.prefix
-            counts.append(
-                transport.recover(
-                    worker_id, token, calls.worker.ALL_FETCHES, prefix=prefix, rates=config.rates
-                )
+            transport.recover(
+                worker_id, token, calls.worker.ALL_FETCHES, prefix=prefix, rates=config.rates
             )
 
     threads = ShardThreads("release")
     for source in sources:
         threads.run(source.queue.name, source.shard, partial(release, source))
     threads.join()
-    return sum(counts)
 
 
 @contextlib.contextmanager

@@ -6,11 +6,12 @@ are derived from the table.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from groupqueue.core.calls.worker import (
@@ -19,10 +20,11 @@ from groupqueue.core.calls.worker import (
     decode_lease,
     decode_token,
     is_last_message,
+    was_interrupted,
 )
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.settlements import Settlement
-from groupqueue.worker.board import MAX_SLOTS, Activity, Board
+from groupqueue.worker.board import Activity, Board
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.leases import (
     FINISHED,
@@ -48,6 +50,8 @@ class Claims(NamedTuple):
     expires_at: float
     lease_size: int
     """The number of messages per lease that the fetch requested."""
+    preferred: int = 0
+    """How many of the first leases were claimed by priority."""
 
 
 class LeaseTable:
@@ -121,7 +125,7 @@ class LeaseTable:
 
     def clamp(self, groups: int) -> int:
         """Limit the number of groups to claim to what the table can take."""
-        groups, left = min(groups, MAX_SLOTS - len(self)), self.messages_left
+        groups, left = min(groups, self.board.capacity - len(self)), self.messages_left
         return max(0, groups if left is None else min(groups, left))
 
     def get_running(self, source: Source | None = None) -> list[tuple[Delivery, float]]:
@@ -322,43 +326,38 @@ class LeaseTable:
             delivery.mark_lost()
         return deliveries
 
-    def close(
-        self, has_crashed: Callable[[HandlerCall], bool], *, is_aborted: bool = False
-    ) -> tuple[dict[HeldLease, Settlement], list[HandlerCall]]:
+    @contextlib.contextmanager
+    def closing(self, *, has_manual_commits: bool = False) -> Iterator[dict[HeldLease, Settlement]]:
         """Abandon all calls and lose all leases, because the process is about to exit.
 
-        Return the settlements to send, and the running calls for which `has_crashed` is true. The
-        leases of those calls get no settlement, so that they last until the process is gone. If an
-        error has aborted the process, neither does a lease that was being prepared.
+        Yield a settlement for each lease that was still valid. No call ends within the block.
         """
         with self._lock:
             self._is_closed = True
-            calls = {held: call for call in self.running if call.started_at for held in call.leases}
-            crashed = [call for call in self.running if call.started_at and has_crashed(call)]
-            crashed = [call for call in crashed if not call.is_committed]
-            settlements = {
-                held: held.settlement or _get_interrupted_settlement(held, calls.get(held))
-                for held in self.all()
-                if not held.is_lost and calls.get(held) not in crashed
-                if not (is_aborted and held.state is PREPARING)
-            }
-            for held, call in calls.items():
+            calls = {held: call for call in self.running for held in call.leases}
+            for call in self.running:
                 call.is_abandoned = True
-                if held in settlements:
-                    self.board.write_activity(held.slot, _UNSTARTED)
-        for held in self.all():
-            self.lose(held)
-        return settlements, crashed
+                call.awaits_commit |= has_manual_commits
+            settlements = {
+                held: held.settlement or _release_unfinished(held, calls.get(held))
+                for held in self.all()
+                if not held.is_lost
+            }
+            for held in self.all():
+                self.lose(held)
+            yield settlements
 
     def _decode(self) -> None:
         while self._undecoded:
-            source, rows, places, expires_at, lease_size = self._undecoded.pop(0)
-            for row, place in zip(rows, places, strict=True):
+            source, rows, places, expires_at, lease_size, preferred = self._undecoded.pop(0)
+            for index, (row, place) in enumerate(zip(rows, places, strict=True)):
                 size = MAX_BATCH if len(row) > 6 and is_last_message(row) else lease_size
                 lease, slot = decode_lease(row), self.board.allocate()
                 held = self._leases[slot] = HeldLease(
-                    source, lease, place, expires_at, size, slot, []
+                    source, lease, place, expires_at, size, slot, [], index < preferred
                 )
+                if row[3] != b"0":
+                    held.was_interrupted = was_interrupted(row)
                 self._claimed.append(held)
 
     def _finish_shared(self, call: HandlerCall, result: CallResult) -> None:
@@ -390,7 +389,7 @@ class LeaseTable:
         held.move(FINISHED)
         self.board.write_activity(held.slot, _RAN if held.started else _UNSTARTED)
         if held.lease.rest or not held.started:
-            settlement = _add_unused(settlement, held)
+            settlement = _add_finished_results(_add_unused(settlement, held), held)
         held.settlement, held.error = settlement, error
         held.source.finished.append(held)
         outcome, done = settlement.outcome, settlement.done
@@ -402,7 +401,7 @@ class LeaseTable:
         messages = done + 1
         self.failed += outcome != "release"
         if is_charged:  # A batch that is split counts when its messages run again.
-            self.charged += done if settlement.note == "split" else messages
+            self.charged += done if settlement.is_split else messages
         self.attempted += messages if done or error is not None else 0
 
 
@@ -430,6 +429,16 @@ def _add_task_result(settlement: Settlement, call: HandlerCall) -> Settlement:
     return settlement
 
 
+def _add_finished_results(settlement: Settlement, held: HeldLease) -> Settlement:
+    """Add the unstored results of all tasks that the settlement acknowledges."""
+    results = [delivery.task_result for delivery in held.deliveries[: settlement.done]]
+    unstored = [result for result in results if result and result is not settlement.result]
+    if not unstored:
+        return settlement
+    result = settlement.result or unstored.pop()
+    return settlement._replace(result=result._replace(others=tuple(unstored)))
+
+
 def _add_unused(settlement: Settlement, held: HeldLease) -> Settlement:
     """Return the rate allowance of the messages that never ran."""
     if not settlement.lease.id:  # It isn't known which messages the lease still covers.
@@ -439,23 +448,19 @@ def _add_unused(settlement: Settlement, held: HeldLease) -> Settlement:
     return settlement._replace(unused=unused) if unused > 0 else settlement
 
 
-def _get_interrupted_settlement(held: HeldLease, call: HandlerCall | None) -> Settlement:
-    """Return a settlement that acknowledges the finished messages and releases the rest."""
+def _release_unfinished(held: HeldLease, call: HandlerCall | None) -> Settlement:
     done = held.done
-    if call is not None and call.is_committed and call.timeout is not None:
+    if call and call.is_committed and call.timeout:  # Running it again would only hang again.
         done = held.started
-    elif call is not None and not call.handler.once:  # Otherwise they are about to be rolled back.
+    elif call and not call.awaits_commit:
         done += len(set(call.get_acknowledged()).intersection(held.deliveries))
-    if done:
-        settlement = Settlement.ack(held.lease, done)
-    elif held.started:
-        settlement = Settlement.release(held.lease)
-    else:
-        settlement = Settlement.unclaim(held.lease, held.place)
-    if call is not None and call.is_committed:
-        settlement = _add_task_result(settlement, call)
+    lease = held.lease
+    settlement = Settlement.ack(lease, done) if done else Settlement.release(lease)
+    if not held.started:
+        settlement = Settlement.unclaim(lease, held.place)
     settlement = _add_unused(settlement, held)
-    if held.state < QUEUED and not held.started and held.handler and held.handler.coalesce:
-        # The planner may be waiting for the reply to a call that has replaced the head.
-        return settlement._replace(lease=held.lease._replace(id=""))
-    return settlement
+    if call and call.is_committed:
+        settlement = _add_task_result(settlement, call)
+    elif not done:  # The planner may be waiting for the reply to a call that replaced the head.
+        settlement = settlement._replace(lease=lease._replace(id=""))
+    return _add_finished_results(settlement, held)

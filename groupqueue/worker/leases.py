@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import enum
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -26,7 +27,7 @@ class State(enum.IntEnum):
     PREPARING = 1
     """Its messages are being decoded and validated, or its task is being imported."""
     WAITING = 2
-    """The planner holds it, for example to fill a batch or to run it alone."""
+    """The planner holds it, for example to fill a batch."""
     QUEUED = 3
     """Its call is waiting for one of the --concurrency slots."""
     RUNNING = 4
@@ -39,7 +40,7 @@ class State(enum.IntEnum):
 CLAIMED, PREPARING, WAITING, QUEUED, RUNNING, FINISHED, SETTLED = State
 
 TRANSITIONS = {
-    CLAIMED: {PREPARING, WAITING, FINISHED},
+    CLAIMED: {PREPARING, FINISHED},
     PREPARING: {PREPARING, WAITING, RUNNING, FINISHED},
     WAITING: {PREPARING, QUEUED, FINISHED, SETTLED},
     QUEUED: {RUNNING, FINISHED},
@@ -61,8 +62,12 @@ class Source:
     """The position of the queue in the worker's options."""
     max_batch: int | None = None
     """The --batch option. If it is set, a lease's messages are handled in consecutive calls."""
+    is_isolated: bool = False
+    """Whether this is the isolation process, which only claims quarantined messages."""
     last_token: int = 0
     """The highest token received."""
+    paused_topics: Sequence[str] = ()
+    """The topics and task names that were paused at the last claim."""
     finished: list[HeldLease] = field(default_factory=list)
     """The leases to settle, oldest first."""
     pid: int = field(default_factory=os.getpid)
@@ -99,7 +104,10 @@ class HeldLease:
     """The lease's position on the board."""
     deliveries: list[Delivery]
     """The messages that have been decoded so far, in order."""
+    was_preferred: bool = False
+    """Whether the group was claimed for its priority, rather than for its waiting time."""
     state: State = CLAIMED
+    was_interrupted: bool = False
     is_lost: bool = False
     handler: Handler[Any] | None = None
     batch_size: int = 1

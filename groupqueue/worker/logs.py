@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from django.dispatch import Signal
@@ -15,7 +14,7 @@ from groupqueue import conf, signals
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.exception_chains import get_exc_info
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.periodic import log_halted, scheduled_handlers
+from groupqueue.periodic import get_schedules, log_halted
 from groupqueue.worker import log_escaping
 
 log = logging.getLogger("groupqueue.worker")
@@ -27,7 +26,6 @@ LOG_INTERVAL_SECONDS = 30.0
 UNREACHABLE_SECONDS = 20.0
 
 MAX_LOGGED_INTERRUPTIONS = 20
-LOGGING_TIMEOUT_SECONDS = 1.0
 
 # The keys are stored in heartbeats and passed to signal receivers, so they must not change.
 _STOP_REASONS = {
@@ -41,6 +39,7 @@ _STOP_REASONS = {
     "max_messages": "it reached the --max-messages limit",
     "recycling": "it is being replaced",
     "burst": "no more groups are due (--burst)",
+    "quarantine empty": "no more messages are quarantined",
 }
 
 
@@ -133,16 +132,16 @@ def _log_expired(message_id: str, group: str, queue: str, **_: Any) -> None:
 
 
 def _log_dead(**fields: Any) -> None:
-    text = "A message in group %r was dead-lettered (reason: %s). Error: %s"
+    text = "Message %r in group %r was dead-lettered (reason: %s). Error: %s"
     _log_exhausted("message_dead", text, **fields)
 
 
 def _log_group_halted(**fields: Any) -> None:
-    text = "Group %r is halted until an operator resumes it (reason: %s). Error: %s"
+    text = "Message %r halted group %r until an operator resumes it (reason: %s). Error: %s"
     _log_exhausted("group_halted", text, **fields)
-    for handler, schedule in scheduled_handlers(fields["queue"]):
+    for schedule in get_schedules(fields["queue"]).values():
         if schedule.group == fields["group"]:
-            log_halted(handler, schedule)
+            log_halted(schedule)
 
 
 def _log_exhausted(
@@ -161,6 +160,7 @@ def _log_exhausted(
     fields = {"message_id": message_id, "group": group, "queue": queue, "reason": reason}
     log.error(
         text,
+        delivery.name if delivery else message_id,
         group,
         reason,
         error,
@@ -276,32 +276,16 @@ class OutageLoggers(dict[tuple[str, int], OutageLogger]):
 # Interrupted messages ---------------------------------------------------------------------
 
 
-@contextlib.contextmanager
-def log_interrupted(running: Sequence[tuple[Delivery, float]]) -> Iterator[None]:
-    """Log interrupted messages in a background thread while the `with` block runs.
-
-    `running` lists the messages as `(delivery, seconds)` pairs. The caller releases their leases
-    inside the block. Slow logging then can't delay the release, and an unresponsive server can't
-    delay the logging.
-    """
-    lost = {delivery for delivery, _ in running if delivery.lease_lost}
-    thread = threading.Thread(target=_log_interruptions, args=(running, lost), daemon=True)
-    with contextlib.suppress(RuntimeError):  # The thread limit has been reached.
-        thread.start()
-    yield
-    if thread.ident:
-        thread.join(LOGGING_TIMEOUT_SECONDS)
-
-
-def _log_interruptions(running: Sequence[tuple[Delivery, float]], lost: set[Delivery]) -> None:
-    for delivery, seconds in running[:MAX_LOGGED_INTERRUPTIONS]:
+def log_interrupted(running: Sequence[tuple[Delivery, float, bool]]) -> None:
+    """Log interrupted messages, given their durations and whether their leases were lost."""
+    for delivery, seconds, is_lost in running[:MAX_LOGGED_INTERRUPTIONS]:
         log.warning(
             "Message interrupted after %.1f s: %s in queue %r; %s",
             seconds,
             delivery,
             delivery.queue,
             "its lease was already lost"
-            if delivery in lost
+            if is_lost
             else "releasing it without counting the delivery as an attempt",
             extra=get_log_fields("message_interrupted", delivery, duration_seconds=seconds),
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 
 from groupqueue.conf import QueueConfig
 from groupqueue.core.calls.worker import Preference
@@ -37,15 +37,22 @@ class WorkerOptions:
     """The address of the health probe server, as "port" or "host:port"."""
     unsafe_server: bool = False
     verbosity: int = 1
+    schedules: dict[str, str] = field(default_factory=dict, compare=False)
+    """The supervisor's version of each schedule."""
+    is_isolated: bool = False
+    """Whether the process only runs quarantined messages. See `supervisor.isolation`."""
 
     def to_json(self) -> str:
         """Serialise the options for a child process."""
-        return json.dumps(asdict(self))
+        # Earlier releases reject options that they don't know. The schedules are sent separately.
+        omitted = ("schedules", "" if self.is_isolated else "is_isolated")
+        return json.dumps({key: item for key, item in asdict(self).items() if key not in omitted})
 
     @classmethod
     def from_json(cls, text: str) -> WorkerOptions:
-        """Deserialise the output of `to_json`."""
-        values = json.loads(text)
+        """Deserialise the output of `to_json`, ignoring the options of a newer supervisor."""
+        known = cls.__dataclass_fields__
+        values = {name: value for name, value in json.loads(text).items() if name in known}
         return cls(**values | {"queues": tuple(values["queues"])})
 
     def visibility_for(self, config: QueueConfig) -> float:
@@ -91,3 +98,7 @@ class ClaimShares:
     def charge(self, preference: Preference, claimed: int) -> None:
         """Record a fetch's claims, so that later fetches give high-priority groups their share."""
         self._credit += claimed * self._share - min(preference.preferred, claimed)
+
+    def refund(self, *, was_preferred: bool) -> None:
+        """Undo the charge for a lease that was released before any of its messages ran."""
+        self._credit -= self._share - was_preferred

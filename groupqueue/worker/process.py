@@ -1,4 +1,4 @@
-"""Start, run and shut down a single worker process."""
+"""Start and run a single worker process."""
 
 from __future__ import annotations
 
@@ -6,14 +6,13 @@ import contextlib
 import gc
 import json
 import logging
-import math
 import os
 import secrets
 import signal
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from io import FileIO
 from queue import SimpleQueue
@@ -21,36 +20,34 @@ from typing import TYPE_CHECKING, NoReturn
 
 from django.apps import apps
 
-from groupqueue import conf, handlers, integrations, signals
+from groupqueue import conf, handlers, signals
 from groupqueue.common.service_threads import ServiceThread
 from groupqueue.core import calls
+from groupqueue.database.connection_reuse import (
+    ReconnectDetector,
+    set_conn_max_age,
+)
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.transport.connections import new_transport
-from groupqueue.worker import subprocesses, timeouts
+from groupqueue.worker import log_thread
+from groupqueue.worker.background_threads import PeriodicThread
 from groupqueue.worker.board import Board
-from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.dispatch.batching_windows import WindowSweeper
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.shard_client import ShardClient
 from groupqueue.worker.execution import context_variables
-from groupqueue.worker.execution.database_connection_reuse import (
-    ReconnectDetector,
-    set_conn_max_age,
-)
 from groupqueue.worker.execution.database_connections import (
     check_pooled_connections,
     watch_connections,
 )
 from groupqueue.worker.exit_codes import (
     EXIT_CONFIGURATION,
-    EXIT_INTERNAL_ERROR,
-    EXIT_TIMEOUT,
     RECYCLING,
 )
-from groupqueue.worker.lease_renewal import LeaseRenewer, expire_leases, release_all
+from groupqueue.worker.lease_renewal import LeaseRenewer, expire_leases
 from groupqueue.worker.lease_table import LeaseTable
-from groupqueue.worker.leases import RUNNING, Source
-from groupqueue.worker.logs import OutageLoggers, configure_logging, log_interrupted
+from groupqueue.worker.leases import PREPARING, Source
+from groupqueue.worker.logs import OutageLoggers, configure_logging
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import get_stop_signals, install_signal_handler
 from groupqueue.worker.process_limits import RecyclingLimits
@@ -60,6 +57,7 @@ from groupqueue.worker.services.heartbeats import HeartbeatSender
 from groupqueue.worker.services.maintenance import Maintenance
 from groupqueue.worker.services.periodic_scheduler import Scheduler
 from groupqueue.worker.services.signal_thread import SignalThread
+from groupqueue.worker.shutdown import Shutdown
 from groupqueue.worker.watchdog import Watchdog
 
 if TYPE_CHECKING:
@@ -68,11 +66,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("groupqueue.worker")
 
 SETTLED_CHECK_SECONDS = 0.05
-# How long shutdown waits for a pending fetch and for signal receivers.
-FINAL_FETCH_SECONDS = 1.0
-SIGNAL_FLUSH_SECONDS = 1.0
-# The second flush is short, because the handlers keep running after their leases are released.
-TELEMETRY_FLUSH_SECONDS, LAST_FLUSH_SECONDS = 2.0, 0.2
+# Half the shortest schedule interval, so that each tick is published before the next is due.
+TICK_SECONDS = 0.5
+# How long shutdown waits for a pending heartbeat or tick.
+LAST_STEP_SECONDS = 1.0
 # How long a recycled process waits for bulk jobs and inbox pruning.
 MAX_HANDOVER_SECONDS = 300.0
 
@@ -89,11 +86,8 @@ def run(options_json: str, commands: FileIO, *, report_to: int, board_fd: int = 
     except GroupQueueError as error:
         log.error("Worker failed to start: %s", error, extra={"action": "start_failed"})
         return EXIT_CONFIGURATION
-    return process.run(commands)
-
-
-def _has_timed_out(call: HandlerCall) -> bool:
-    return call.timeout is not None
+    with log_thread.divert_records(is_supervisor=False):
+        return process.run(commands)
 
 
 class WorkerProcess:
@@ -117,11 +111,11 @@ class WorkerProcess:
                 options.visibility_for(config),
                 queue_index=index,
                 max_batch=options.batch,
+                is_isolated=options.is_isolated,
             )
             for index, config in enumerate(configs)
         ]
         self._signal_thread = SignalThread()
-        # Shared by lease renewals and heartbeats, which run in the same thread.
         self._transports = {name: new_transport(name, fail_fast=True) for name in options.queues}
         self._outages = outages = OutageLoggers()
         clients = [
@@ -138,14 +132,18 @@ class WorkerProcess:
             self._table,
             clients,
             options,
-            on_stopping=self.drain,
+            on_stopping=lambda reason: self._shutdown.drain(reason),  # noqa: PLW0108 - set below
             on_claimed=lambda remaining: self._report({"claims_left": remaining}),
             on_loop_ended=self._on_loop_ended,
+            on_quarantined=lambda count: self._report({"quarantined": count}),
         )
         self._bulk_jobs = BulkJobService(self.worker_id)
+        # Nothing else that could crash the isolation process runs in it.
+        start_job = (lambda *_: None) if options.is_isolated else self._bulk_jobs.start
         self._schedulers = {
             name: Scheduler(name, transport, send_signal=self._signal_thread.send_signal)
             for name, transport in self._transports.items()
+            if not options.is_isolated
         }
         self._heartbeats = HeartbeatSender(
             self.worker_id,
@@ -156,34 +154,44 @@ class WorkerProcess:
             metrics={source.queue.name: source.metrics for source in sources},
             on_unknown_schema=self._on_unknown_schema,
             on_wrong_shards=self._on_wrong_shards,
-            maintenance=Maintenance(self._transports, self._bulk_jobs.start),
+            maintenance=Maintenance(self._transports, start_job),
             send_signal=self._signal_thread.send_signal,
             report=self._report,
+            schedules=self._options.schedules,
         )
         self._renewer = LeaseRenewer(
             self._table,
-            self._transports,
-            min(source.visibility_seconds for source in sources),
+            sources,
             outages=outages,
             send_signal=self._signal_thread.send_signal,
-            on_tick=self._run_periodic_work,
+            defer=self._signal_thread.defer,
+        )
+        self._maintenance = PeriodicThread(
+            "maintenance", self._heartbeats.send_heartbeat_if_due, TICK_SECONDS
+        )
+        # Publishing runs middleware, which must not delay renewals or heartbeats.
+        self._scheduler = PeriodicThread("scheduler", self._publish_periodic, TICK_SECONDS)
+        self._shutdown: Shutdown = Shutdown(
+            self.worker_id,
+            options,
+            self._dispatcher,
+            self._transports,
+            signal_thread=self._signal_thread,
+            sender=type(self),
+            deregister=self._deregister,
+            report=self._report,
         )
         self._watchdog = Watchdog(
             self._table,
             self._dispatcher.pool.loop,
-            restart=self._restart,
-            exit_now=self.force_exit,
+            restart=self._shutdown.restart,
+            exit_now=self._shutdown.force,
             expire_leases=lambda: expire_leases(self._table, self._signal_thread.send_signal),
         )
-        self._tag = subprocesses.tag_process()
         self._recycling: RecyclingLimits | None = None
         self._reconnects = ReconnectDetector(lambda *details: self._report({"reconnects": details}))
         self._relay: Relay | None = None
-        self._exit_code = 0
-        self._is_draining = self._has_exit_deadline = self._has_stopped = False
-        self._drain_lock = threading.Lock()
-        # Held by whichever thread exits the process.
-        self._exit_lock = threading.Lock()
+        self._report_lock = threading.Lock()
         self._commands: SimpleQueue[str] = SimpleQueue()
 
     def run(self, commands: FileIO) -> int:
@@ -200,21 +208,22 @@ class WorkerProcess:
         # Objects loaded at startup are permanent, so exclude them from garbage collection.
         gc.collect()
         gc.freeze()
-        # This line can be too long to write atomically, so send it before other threads report.
         self._report({"topics": list(handlers.registered())})
+        self._report({"unimported": handlers.get_unimported_modules()})
         # From here on, the supervisor needs the id to clean up after a crash.
-        self._report({"worker_id": self.worker_id, "tag": self._tag})
+        self._report({"worker_id": self.worker_id, "tag": self._shutdown.tag})
         self._table.board.enable_dumps()
         self._table.board.pulse()
         self._watchdog.start()
         self._heartbeats.register()
         self._renewer.start()
+        self._maintenance.start()
         queues = self._options.queues
         signals.send(signals.worker_started, type(self), worker_id=self.worker_id, queues=queues)
         self._start_relay()
         self._report({"started": True})
         # Do this after worker_started, so that every message sees what its receivers set up.
-        watch_connections()
+        watch_connections(self._table.board)
         check_pooled_connections()
         if self._options.conn_max_age != 0:  # Otherwise reconnecting is intended.
             self._reconnects.start()
@@ -222,8 +231,10 @@ class WorkerProcess:
         if self._options.max_messages_per_child or self._options.max_memory_per_child:
             self._recycling = RecyclingLimits(self._options, self._table, self._report)
         if self._options.burst or self._recycling:
-            self._publish_periodic(wait=True)  # The process may end before the renewer does this.
-        WindowSweeper(self._options).start()
+            self._publish_periodic(wait=True)  # The process may end before the thread does this.
+        self._scheduler.start()
+        if not self._options.is_isolated:
+            WindowSweeper(self._options).start()
         dispatcher_thread = ServiceThread(
             "groupqueue-dispatcher", self._run_dispatcher, activity=self._dispatcher
         )
@@ -237,20 +248,17 @@ class WorkerProcess:
         if self._dispatcher.stop_reason == RECYCLING:
             self._hand_over_background_work()
         self._bulk_jobs.stop()
-        with self._exit_lock:
-            self._renewer.stop()
-            self._heartbeats.deregister()
-            self._report_stopped()
-        if self._dispatcher.stop_reason == RECYCLING:
-            # Python waits for any non-daemon threads that handlers have started, possibly forever.
-            self._force_exit_after(self._options.shutdown_timeout)
-        return self._exit_code
+        self._stop_periodic_threads()
+        for thread in (self._maintenance, self._scheduler):  # They may be about to queue a signal.
+            thread.join(LAST_STEP_SECONDS)
+        self._shutdown.finish()
+        return self._shutdown.exit_code
 
-    def _run_periodic_work(self) -> None:
-        self._heartbeats.send_heartbeat_if_due()
-        self._publish_periodic(wait=False)
+    def _stop_periodic_threads(self) -> None:
+        for thread in (self._renewer, self._maintenance, self._scheduler):
+            thread.stop()
 
-    def _publish_periodic(self, *, wait: bool) -> None:
+    def _publish_periodic(self, *, wait: bool = False) -> None:
         for scheduler in list(self._schedulers.values()):
             scheduler.publish_due(wait=wait)
 
@@ -263,14 +271,14 @@ class WorkerProcess:
         if self._relay:
             self._relay.stop()
         deadline = min(time.monotonic() + MAX_HANDOVER_SECONDS, self._dispatcher.deadline)
-        while not self._has_exit_deadline and time.monotonic() < deadline:
+        while not self._shutdown.has_deadline and time.monotonic() < deadline:
             if self._bulk_jobs.is_idle and not (self._relay and self._relay.is_alive()):
                 return
             time.sleep(SETTLED_CHECK_SECONDS)
 
     def _start_relay(self) -> None:
         """Start the outbox relay if the outbox app is installed."""
-        if apps.is_installed("groupqueue.outbox"):
+        if apps.is_installed("groupqueue.outbox") and not self._options.is_isolated:
             from groupqueue.outbox.relay import Relay  # noqa: PLC0415 - optional app with models
 
             self._relay = Relay(self.worker_id)
@@ -290,176 +298,23 @@ class WorkerProcess:
             yield
         except BaseException:
             log.exception("Dispatcher crashed", extra={"action": "pump_failed"})
-            self._abort("pump failed")
-
-    def drain(self, reason: str, *, seconds: float | None = None) -> None:
-        """Stop claiming messages, and exit once the running handlers' leases are settled.
-
-        Unfinished messages are released after `seconds`, which defaults to --shutdown-timeout.
-        Recycling doesn't start that timer. It starts when the process is told to stop for any other
-        reason.
-        """
-        self._dispatcher.stop(reason)
-        with self._drain_lock:
-            timeout = self._options.shutdown_timeout if seconds is None else seconds
-            if reason != RECYCLING and (seconds is not None or not self._has_exit_deadline):
-                self._has_exit_deadline = True
-                self._force_exit_after(timeout)
-            if self._is_draining:
-                return
-            self._is_draining = True
-            if reason == RECYCLING and self._dispatcher.deadline < math.inf:
-                self._force_exit_after(self._dispatcher.deadline - time.monotonic() + timeout)
-            # The watchdog also calls this method, and must not wait for receivers.
-            self._signal_thread.send_signal(
-                signals.worker_stopping,
-                type(self),
-                worker_id=self.worker_id,
-                queues=self._options.queues,
-                reason=reason,
-            )
-
-    def _force_exit_after(self, seconds: float) -> None:
-        timer = threading.Timer(seconds, self.force_exit)
-        timer.daemon = True
-        timer.start()
-
-    def force_exit(self, has_crashed: Callable[[HandlerCall], bool] = _has_timed_out) -> NoReturn:
-        """Release all leases without counting their deliveries, and exit immediately.
-
-        The leases of the calls that have crashed are left for the supervisor, which ends them once
-        this process is gone.
-        """
-        self._exit_lock.acquire()
-        try:
-            self._dispatcher.close(FINAL_FETCH_SECONDS)
-            causes = self._find_causes()
-            self._signal_thread.flush(SIGNAL_FLUSH_SECONDS)
-            integrations.flush(TELEMETRY_FLUSH_SECONDS)
-            self._renewer.stop()
-            self._heartbeats.deregister()
-            running = self._table.get_running()
-            stuck = filter(has_crashed, list(self._table.running))
-            crashed = {delivery for call in stuck for delivery in call.deliveries}
-            with log_interrupted([item for item in running if item[0] not in crashed]):
-                # Do this last, because other workers can then claim the same messages.
-                released = self._release_all(has_crashed, causes)
-            log.warning(
-                "Forced shutdown; %s released",
-                "1 lease was" if released == 1 else f"{released} leases were",
-                extra={"action": "handed_back", "leases": released},
-            )
-            self._report_stopped()
-        except BaseException:
-            log.exception("Error during forced shutdown", extra={"action": "hand_back_failed"})
-        try:
-            integrations.flush(LAST_FLUSH_SECONDS)
-            logging.shutdown()
-        finally:
-            # This is the only way to stop handler threads that are still running.
-            os._exit(self._exit_code)
-
-    def _find_causes(self) -> list[HandlerCall]:
-        """Return the timed-out calls whose message is known to be the cause.
-
-        Their next deliveries send `message_failed`. For the other calls, it is sent now.
-        """
-        causes = []
-        for call in filter(_has_timed_out, list(self._table.running)):
-            is_single = len(call.deliveries) == 1 and call.deliveries[0].is_head
-            if is_single and not self._dispatcher.pool.loop.is_blocked_for(call):
-                causes.append(call)
-            elif not call.is_committed:
-                seconds = time.monotonic() - call.started_at
-                call.leases[0].source.metrics.failed[call.handler.label].append(seconds)
-                self._signal_thread.send_signal(
-                    signals.message_failed,
-                    call.handler,
-                    delivery=call.deliveries[0],
-                    error=call.timeout,
-                    duration_seconds=seconds,
-                    retry_seconds=0.0,
-                )
-        return causes
-
-    def _release_all(
-        self, has_crashed: Callable[[HandlerCall], bool], causes: list[HandlerCall]
-    ) -> int:
-        is_aborted = self._exit_code == EXIT_INTERNAL_ERROR
-        settlements, crashed = self._table.close(has_crashed, is_aborted=is_aborted)
-        if crashed:
-            self._exit_code = self._exit_code or EXIT_TIMEOUT
-        records = [
-            (
-                held.source,
-                timeouts.record(
-                    held.source.prefix,
-                    self._table.board.read(held.slot),
-                    call.timeout,
-                    is_cause=call in causes,
-                ),
-            )
-            for call in crashed
-            if call.timeout is not None
-            for held in call.leases
-        ]
-        if self._exit_code in (EXIT_TIMEOUT, EXIT_INTERNAL_ERROR):
-            # Subprocesses must end before their groups are released. Prefer to leave both to the
-            # supervisor, since a handler that outlives its subprocess may act on partial output.
-            running = [held for held in settlements if held.state is RUNNING and held.started]
-            has_progress = any(
-                settlements[held].done or settlements[held].result for held in running
-            )
-            if has_progress or self._watchdog.is_orphaned or self._table.board.fd < 0:
-                subprocesses.kill_tagged(self._tag)
-            else:
-                for held in running:
-                    del settlements[held]
-        rotations = self._dispatcher.rotations.values()
-        sources = [client.source for rotation in rotations for client in rotation.clients]
-        return release_all(self.worker_id, self._transports, sources, settlements, records)
-
-    def _restart(self, seconds: float) -> None:
-        """Restart the process after a handler timeout, because a thread can't be killed."""
-        self._exit_code = self._exit_code or EXIT_TIMEOUT
-        self.drain("handler overdue", seconds=seconds)
+            self._shutdown.abort("pump failed", lambda held: held.state is PREPARING)
 
     def _on_loop_ended(self) -> NoReturn:
-        """Exit after a handler has stopped the event loop.
-
-        It isn't known which handler stopped the loop, so all async calls count as crashed.
-        """
-        self._abort("event loop ended", lambda call: call.handler.is_async or _has_timed_out(call))
-
-    def _abort(
-        self, reason: str, has_crashed: Callable[[HandlerCall], bool] = _has_timed_out
-    ) -> NoReturn:
-        """Release all leases and exit after a fatal error, so that the process is restarted."""
-        self._exit_code = self._exit_code or EXIT_INTERNAL_ERROR
-        self.drain(reason)
-        self.force_exit(has_crashed)
-
-    def _report_stopped(self) -> None:
-        if self._has_stopped:
-            return
-        self._has_stopped = True
-        queues = self._options.queues
-        self._signal_thread.send_signal(
-            signals.worker_stopped, type(self), worker_id=self.worker_id, queues=queues
+        """Exit after a handler has stopped the event loop. Any async call may have done so."""
+        self._shutdown.abort(
+            "event loop ended", lambda held: bool(held.handler and held.handler.is_async)
         )
-        self._signal_thread.flush(SIGNAL_FLUSH_SECONDS)
-        self._report(
-            {
-                "processed": self._table.processed,
-                "failed": self._table.failed,
-                "reason": self._dispatcher.stop_reason,
-            }
-        )
+
+    def _deregister(self) -> None:
+        self._stop_periodic_threads()
+        self._heartbeats.deregister()
 
     def _read_commands(self, commands: FileIO) -> None:
         """Read the supervisor's commands and queue them. EOF is treated as a "drain" command."""
         for command in commands:
             self._commands.put(command.decode().strip())
+        self._shutdown.is_orphaned = True
         self._watchdog.take_over()
         self._commands.put("supervisor gone")
 
@@ -474,12 +329,13 @@ class WorkerProcess:
             command = self._commands.get()
             signals_seen += command == "SIGTERM" and not self._options.ignore_repeated_sigterm
             if command == "stop" or signals_seen > 1:
-                self.force_exit()
+                self._shutdown.force()
             if command == "defer" and self._recycling:
                 self._recycling.is_deferred = True
                 self._dispatcher.wake()
             else:
-                self.drain({"drain": "asked to", "recycle": RECYCLING}.get(command, command))
+                reasons = {"drain": "asked to", "recycle": RECYCLING}
+                self._shutdown.drain(reasons.get(command, command))
 
     def _on_unknown_schema(self, queue: str, schema: int | str) -> None:
         """Stop the worker because the queue's schema version is not supported."""
@@ -491,15 +347,15 @@ class WorkerProcess:
             calls.worker.SCHEMA_VERSION,
             extra={"action": "newer_schema"},
         )
-        self._exit_code = EXIT_CONFIGURATION
+        self._shutdown.exit_code = EXIT_CONFIGURATION
         self._dispatcher.stop("newer schema")
         self._schedulers.pop(queue, None)
 
     def _on_wrong_shards(self, queue: str, error: WrongShards) -> None:
         """Stop the worker because the queue's shard count differs from the settings."""
-        if self._exit_code != EXIT_CONFIGURATION:
+        if self._shutdown.exit_code != EXIT_CONFIGURATION:
             log.error("%s", error, extra={"action": "wrong_shards"})
-        self._exit_code = EXIT_CONFIGURATION
+        self._shutdown.exit_code = EXIT_CONFIGURATION
         self._dispatcher.stop("wrong number of shards")
         self._schedulers.pop(queue, None)
 
@@ -518,7 +374,8 @@ class WorkerProcess:
 
     def _report(self, fields: dict[str, object]) -> None:
         """Send a line of JSON to the supervisor."""
-        # Lines are short enough to be written atomically. The write fails if the supervisor has
-        # exited, in which case nobody needs the report.
-        with contextlib.suppress(OSError):
-            os.write(self._report_to, (json.dumps(fields) + "\n").encode())
+        line = (json.dumps(fields) + "\n").encode()
+        # The write fails if the supervisor has exited, in which case nobody needs the report.
+        with self._report_lock, contextlib.suppress(OSError):
+            while line:
+                line = line[os.write(self._report_to, line) :]

@@ -15,7 +15,7 @@ import secrets
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 KILL_TIMEOUT_SECONDS = 2.0
 POLL_SECONDS = 0.005
@@ -38,17 +38,37 @@ def tag_process() -> Sequence[int]:
     return os.getsid(0), tag
 
 
-def kill_tagged(tag: Sequence[int]) -> None:
+def kill_tagged(tag: Sequence[int], *, is_own: bool = False) -> None:
     """Kill the other tagged processes and wait until they have ended.
 
-    Processes that have started their own session are left running.
+    Processes that have started their own session are left running. So is Python's resource tracker,
+    which frees shared memory and exits once all its users have, including the tag's own process.
     """
     deadline = time.monotonic() + KILL_TIMEOUT_SECONDS
     while tag and (pids := _find(*tag)) and time.monotonic() < deadline:
-        for pid in pids:
+        victims = [pid for pid in pids if not _is_resource_tracker(pid)]
+        if is_own and not victims:
+            return
+        for pid in victims:
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
         time.sleep(POLL_SECONDS)
+
+
+def reap_orphans(children: Collection[int]) -> None:
+    """As PID 1, collect the adopted processes that have exited. `children` are left to `Popen`."""
+    with contextlib.suppress(ChildProcessError):
+        while os.getpid() == 1:
+            exited = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            if exited is None or exited.si_pid in children:
+                return
+            os.waitpid(exited.si_pid, 0)
+
+
+def _is_resource_tracker(pid: int) -> bool:
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as file:
+        return b".resource_tracker import main" in file.read()
+    return False
 
 
 def _find(session: int, limit: int) -> list[int]:

@@ -17,14 +17,13 @@ from groupqueue.core.messages import split_slot
 from groupqueue.core.settlements import format_details
 from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import HandlerTimeout
-from groupqueue.worker.board import Activity, Entry
+from groupqueue.worker.blame import TIMEOUT
+from groupqueue.worker.board import Entry
 
 log = logging.getLogger("groupqueue.worker")
 
 # Enough to reach the handler from deep inside an HTTP client or the ORM.
 MAX_FRAMES = 100
-TIMEOUT_STAGE = "timeout"
-"""The evidence that a message timed out. See `dispatch.crash_isolation`."""
 _ERROR_PREFIX = f"{HandlerTimeout.__name__}: "
 
 
@@ -71,7 +70,6 @@ def record(
     """Store a timeout as a group's error, for a lease that will end with its process.
 
     If the message is known to be the cause, its next delivery applies the handler's policy.
-    `is_cause` is false if another handler may have kept it from running.
     """
     stack = "".join(traceback.format_exception_only(error))
     return calls.worker.blame(
@@ -79,7 +77,7 @@ def record(
         entry.key,
         entry.token,
         entry.message_id,
-        TIMEOUT_STAGE if is_cause and entry.activity is Activity.RUNNING else "",
+        TIMEOUT if is_cause else "",
         error=format_error(error),
         details=format_details(entry.label, stack),
     )

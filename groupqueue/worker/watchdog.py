@@ -10,11 +10,13 @@ import faulthandler
 import logging
 import math
 import time
+import traceback
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
-from groupqueue.common.service_threads import ServiceThread, mark_busy
-from groupqueue.worker import timeouts
+from groupqueue.worker import log_thread, timeouts
+from groupqueue.worker.background_threads import PeriodicThread
 
 if TYPE_CHECKING:  # The supervisor imports this module, and doesn't need these.
     from groupqueue.worker.call import HandlerCall
@@ -29,9 +31,11 @@ TICK_SECONDS, PULSE_SECONDS = 0.1, 0.25
 GRACE_SECONDS = 10.0
 # A process that is silent for this long can't enforce its own timeouts.
 UNRESPONSIVE_SECONDS = 2.0
+# A check that is this late shows that the GIL was held or the process was suspended.
+MIN_STALL_SECONDS = 0.1
 
 
-class Watchdog(ServiceThread):
+class Watchdog(PeriodicThread):
     """Reports calls that pass their deadline, and cancels them or restarts the process.
 
     Their leases are renewed throughout, so that no other message of the group starts meanwhile.
@@ -51,62 +55,76 @@ class Watchdog(ServiceThread):
         `restart` drains the process within a number of seconds. `expire_leases` must not block, and
         returns the monotonic time at which the next lease expires.
         """
-        super().__init__("groupqueue-watchdog")
-        self.is_orphaned = False
-        """Whether the supervisor has exited."""
+        super().__init__("watchdog", lambda: self.check(time.monotonic()), TICK_SECONDS)
         self._table = table
         self._loop = loop
         self._restart = restart
         self._exit_now = exit_now
         self._expire_leases = expire_leases
-        self._is_restarting = False
+        self._is_restarting = self._is_orphaned = False
+        self._checked_at = math.inf
 
-    def run(self) -> None:
+    def start(self) -> None:
         """Check the running calls until the process exits."""
         # The pulse has its own thread, because reporting a timeout can be slow.
-        ServiceThread("groupqueue-pulse", self._pulse).start()
-        while True:
-            mark_busy()
-            try:
-                self.check(time.monotonic())
-            except Exception:
-                log.exception("Unexpected error in the watchdog", extra={"action": "pump_failed"})
-            time.sleep(TICK_SECONDS)
+        PeriodicThread("pulse", self._pulse, PULSE_SECONDS).start()
+        super().start()
 
     def check(self, now: float) -> None:
         """Take the next step for each call that has passed its deadline."""
-        overdue = [call for call in list(self._table.running) if now > call.deadline]
+        self._measure_stall()
+        overdue = [call for call in list(self._table.running) if now > _get_deadline(call)]
         for call in overdue:
             if call.timeout is None:
                 self._report(call)
-            if not call.handler.is_async or now > call.deadline + 2 * GRACE_SECONDS:
+            if not call.handler.is_async or now > _get_deadline(call) + 2 * GRACE_SECONDS:
                 if not self._is_restarting:
                     self._is_restarting = True
                     self._restart(GRACE_SECONDS)
-            elif now > call.deadline + GRACE_SECONDS + self._loop.measure_lag(call):
+            elif now > _get_deadline(call) + GRACE_SECONDS + self._loop.measure_lag(call):
                 self._loop.cancel(call)
+        self._loop.poll(now)
+        if not self._is_restarting and self._is_loop_stuck(now):
+            self._is_restarting = True
+            self._restart(GRACE_SECONDS)
+            log.error(
+                "The event loop is blocked, so async handlers can't start; restarting the"
+                " process\n%s",
+                "".join(traceback.format_list(self._loop.get_stack())).rstrip(),
+                extra={"action": "event_loop_blocked"},
+            )
         stuck = sum(len(call.leases) for call in overdue if call in self._table.running)
         if self._is_restarting and stuck and stuck == len(self._table):
             self._exit_now()
 
     def take_over(self) -> None:
         """Enforce timeouts without the supervisor, even if a handler keeps the GIL from now on."""
-        self.is_orphaned = True
+        self._is_orphaned = True
         deadlines = [call.deadline for call in list(self._table.running)]
         _arm_exit(min(deadlines, default=math.inf) - time.monotonic())
 
-    def _pulse(self) -> None:
-        while True:
-            mark_busy()
-            self._table.board.pulse()
-            if self.is_orphaned:
-                self.take_over()
-            seconds = PULSE_SECONDS
-            try:
-                seconds = min(seconds, self._expire_leases() - time.monotonic())
-            except Exception:
-                log.exception("Unexpected error in the watchdog", extra={"action": "pump_failed"})
-            time.sleep(max(seconds, 0))
+    def _measure_stall(self) -> None:
+        now = time.monotonic()
+        seconds, self._checked_at = now - self._checked_at - TICK_SECONDS, now
+        for call in list(self._table.running) if seconds > MIN_STALL_SECONDS else ():
+            if call.started_at:
+                call.stalled_seconds += min(seconds, now - call.started_at)
+                call.is_held_up |= call.stalled_seconds > GRACE_SECONDS
+
+    def _is_loop_stuck(self, now: float) -> bool:
+        """Return whether a call has waited for the loop as long as it could have run in it."""
+        waited = self._loop.blocked_seconds - 2 * GRACE_SECONDS
+        return waited > 0 and any(
+            min(waited, now - call.slot_at) > (call.handler.timeout_for(call.queue) or math.inf)
+            for call in list(self._table.running)
+            if call.handler.is_async and not call.started_at
+        )
+
+    def _pulse(self) -> float:
+        self._table.board.pulse()
+        if self._is_orphaned:
+            self.take_over()
+        return self._expire_leases() - time.monotonic()
 
     def _report(self, call: HandlerCall) -> None:
         if call.handler.is_async:
@@ -119,7 +137,13 @@ class Watchdog(ServiceThread):
         entries[0] = entries[0]._replace(message_id=call.deliveries[0].id)
         if call in self._table.running:  # Otherwise the slots may already show other leases.
             call.timeout = error = timeouts.describe(entries, frames)
-            timeouts.report(error, call.queue.name, entries[0], frames, next_step)
+            queue = call.queue.name
+            log_thread.call(partial(timeouts.report, error, queue, entries[0], frames, next_step))
+
+
+def _get_deadline(call: HandlerCall) -> float:
+    """Make up for stalls, but only to a limit, since the call may have caused them itself."""
+    return call.deadline + min(call.stalled_seconds, GRACE_SECONDS)
 
 
 def _arm_exit(seconds_left: float) -> None:

@@ -94,6 +94,10 @@ class Evidence:
             for fault in self._find_disruptions(call)
         )
 
+    def get_claim_times(self, message_id: str) -> list[float]:
+        """Return when each lease began under which a handler was called with the message."""
+        return [call.token / 1_000_000 for call in self._by_message[message_id]]
+
     def is_orphan(self, pid: int) -> bool:
         """Return whether a process's supervisor was killed."""
         return any(fault.effect == "orphan" and fault.pid == pid for fault in self._disruptions)

@@ -23,10 +23,12 @@ from proof.commits.middleware import SLOW_EXIT_REQUESTED, SLOW_EXIT_SECONDS, SLO
 from proof.commits.resharder import MAX_SHARDS, Resharder
 from proof.commits.state import (
     PUBLISHING_PAUSED,
+    SNAPSHOT_HELD,
     record,
     record_disruption,
     record_stall,
     seeded_random,
+    wait_for,
 )
 from proof.commits.workload import count_backlog
 from proof.soak.processes import Actor, Child, Processes, get_child_pids
@@ -113,6 +115,8 @@ class ProcessFaults:
         return False
 
     def restart_database(self) -> bool:
+        if SNAPSHOT_HELD.exists():
+            return False
         with record_stall():
             self._database.kill()
             time.sleep(self._rng.random())
@@ -253,14 +257,6 @@ class ClusterFaults:
                     stats = client.hgetall(f"{prefix}:stats")
                     counters.update({name: int(count) for name, count in stats.items()})
         return counters
-
-
-def wait_for(condition: Callable[[], bool], seconds: float) -> bool:
-    """Poll until the condition is true or the time is up, and return its last value."""
-    deadline = time.monotonic() + seconds
-    while not (is_met := condition()) and time.monotonic() < deadline:
-        time.sleep(0.05)
-    return is_met
 
 
 @contextlib.contextmanager

@@ -17,7 +17,7 @@ from proof.commits import defects
 from proof.commits.handler_faults import InjectedHalt, crash_if_requested, inject
 from proof.commits.message_kinds import FORWARDED, Payload
 from proof.commits.models import Effect
-from proof.commits.state import PUBLISHING_PAUSED, is_first_time, record
+from proof.commits.state import DRAINING, PUBLISHING_PAUSED, is_first_time, record
 
 BATCH_SIZE = 8
 WINDOW_SECONDS = 0.5
@@ -110,8 +110,8 @@ async def gather(delivery: Delivery) -> None:
 def handle_editable(delivery: Delivery) -> None:
     if "edited_until" not in delivery.payload:
         record("unchanged", message_id=delivery.id, at=delivery.fencing_token / 1_000_000)
-    elif (seconds := delivery.payload["edited_until"] - time.time()) > 0:
-        raise Snooze(max(seconds, 0.1))
+    elif time.time() < delivery.payload["edited_until"] and not DRAINING.exists():
+        raise Snooze(2)
     _write_once([delivery])
 
 

@@ -17,11 +17,10 @@ from proof.commits.faults import (
     SETUP_SECONDS,
     ClusterFaults,
     frozen,
-    wait_for,
 )
 from proof.commits.message_actions import MessageOperator
 from proof.commits.resharder import Resharder
-from proof.commits.state import record, record_stall
+from proof.commits.state import CONFIG, record, record_stall, wait_for
 from proof.commits.workload import set_rates
 from proof.soak.processes import Processes
 from support.clusters import Cluster, send_command
@@ -54,7 +53,7 @@ class LossFaults(ClusterFaults):
 
     def flush_primary(self) -> bool:
         primary, _ = self._choose_pair()
-        with _record_loss():
+        with record_loss():
             send_command(primary, "FLUSHALL")
         return True
 
@@ -62,37 +61,39 @@ class LossFaults(ClusterFaults):
         primaries = self._cluster.primaries()
         is_acting = self._message_operator.is_acting.wait(SETUP_SECONDS)
         time.sleep(self._rng.uniform(0, 0.02))
-        with _record_loss():
-            _flush(primaries)
+        with record_loss():
+            flush(primaries)
         return is_acting
 
     def flush_during_replay(self) -> bool:
         """Flush all primaries, and flush them again as soon as messages have come back."""
         primaries = self._cluster.primaries()
-        with _record_loss():
-            _flush(primaries)
+        with record_loss():
+            flush(primaries)
+        with record_stall():
             has_replayed = wait_for(self._has_replayed, MAX_UNREPLICATED_SECONDS)
-            _flush(primaries)
+        with record_loss():
+            flush(primaries)
         return has_replayed
 
     def flush_while_resharding(self) -> bool:
         primary, _ = self._choose_pair()
         if not self._reshard_until(self._rng.choice(("listing", "moving", "moving"))):
             return False
-        with _record_loss():
+        with record_loss():
             send_command(primary, "FLUSHALL")
         return True
 
     def restart_without_data(self) -> bool:
         primary, _ = self._choose_pair()
-        with _record_loss(), self._cluster.without(primary):
-            shutil.rmtree(_get_data_directory(primary))
+        with record_loss():
+            self._restart_empty(primary)
         return True
 
     def restore_snapshot(self) -> bool:
         primary, _ = self._choose_pair()
         data, snapshot = _get_data_directory(primary), primary.directory / "snapshot"
-        with _record_loss():
+        with record_loss():
             started = time.time()
             with self._cluster.without(primary, hangs=True):
                 shutil.copytree(data, snapshot)
@@ -106,13 +107,17 @@ class LossFaults(ClusterFaults):
     def split_brain(self) -> bool:
         """Promote a replica without telling its primary, so that clients write to both."""
         primary, replica = self._choose_pair()
-        with _record_loss(), self._failover(primary, replica):
+        with record_loss(), self._failover(primary, replica):
             # Until it is restarted, the primary ignores other nodes, and doesn't miss them.
             send_command(primary, "CONFIG", "SET", "cluster-node-timeout", 600_000)
             send_command(primary, "DEBUG", "DROP-CLUSTER-PACKET-FILTER", DROP_ALL_PACKETS)
             send_command(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
             self._redirect_some_clients(primary, replica)
             return self._wait_for_writes([primary, replica], Counter(published=3, acked=3))
+
+    def _restart_empty(self, primary: Server) -> None:
+        with self._cluster.without(primary):
+            shutil.rmtree(_get_data_directory(primary))
 
     def _redirect_some_clients(self, old: Server, new: Server) -> None:
         """Reject writes for a moment. Only the clients that notice look for another primary."""
@@ -144,8 +149,8 @@ class LossFaults(ClusterFaults):
 
 
 @contextlib.contextmanager
-def _record_loss() -> Iterator[None]:
-    """Set the rate limits again after a loss, because DURABLE doesn't cover them."""
+def record_loss() -> Iterator[None]:
+    """Record a loss during the block. Without DURABLE, set the rate limits again afterwards."""
 
     def try_set_rates() -> bool:
         with contextlib.suppress(GroupQueueError):
@@ -156,11 +161,12 @@ def _record_loss() -> Iterator[None]:
     started = time.time()
     with record_stall():
         yield
-    wait_until(try_set_rates, "the rate limits to be set")
-    record("rates_lost", start=started, end=time.time())
+    record("loss", start=started, end=time.time())
+    if not CONFIG.is_durable:
+        wait_until(try_set_rates, "the rate limits to be set")
 
 
-def _flush(primaries: list[Server]) -> None:
+def flush(primaries: list[Server]) -> None:
     for primary in primaries:
         send_command(primary, "FLUSHALL")
 

@@ -111,6 +111,7 @@ class Kind:
 _DELAYS = (0.05, 0.5, 2.0)
 _publish_concurrent = partial(_publish, width=WIDTH)
 
+LIMITED = Kind("limited", "limited", "once")
 KINDS = (
     Kind("once", "strict", "once"),
     Kind("async", "strict", "async", _apublish),
@@ -143,7 +144,7 @@ KINDS = (
     Kind("async_once_task", "strict", "async_once_task", enqueue),
     Kind("slow", "slow", "slow"),
     Kind("async_slow", "slow", "async_slow"),
-    Kind("limited", "limited", "once"),
+    LIMITED,
     Kind("limited_mixed", "limited", "mixed"),
     # This family has no delays, so the oracle knows which messages are consecutive.
     Kind("coalesce", "edits", "coalesce", coalesces=True),
@@ -174,3 +175,8 @@ ACTION_KINDS = {
 }
 """The kind of message that each operator action is applied to."""
 AFTER_ACTION = Kind("after_action", WITHDRAWN, "once")
+AROUND_CRASH = Kind("around_crash", "crashed", "once")
+CONTESTED = Kind("contested", "contested", "once", order="none")
+"""The kind of message that several processes publish to one group and cancel."""
+CONTROLLED = Kind("controlled", "stopped", "once")
+"""The kind of message that waits for a pause or a stop to end."""

@@ -18,10 +18,19 @@ from proof.commits.oracle import (
     DISTANT_SECONDS,
     EDITED,
     EXPECTED_REASONS,
+    PAUSED,
     WITHDRAWN,
     Defect,
 )
-from proof.commits.state import DRAINING, record, record_crash, record_disruption, seeded_random
+from proof.commits.state import (
+    DRAINING,
+    get_resume_flag,
+    lock_stops,
+    record,
+    record_crash,
+    record_disruption,
+    seeded_random,
+)
 from proof.soak.config import StopSignal
 
 ROUND_SECONDS = 0.2
@@ -52,8 +61,11 @@ class Operator:
                     print(step.__name__, repr(error), flush=True)
 
     def _resume(self) -> None:
-        self._perform("start", self._queue.start)
+        # A loss can undo a start or a resume, so they are repeated until the end of the run.
+        self._start_or_stop("start", self._queue.start)
         for view in self._queue.snapshot(limit=100).held:
+            if view.group.startswith(PAUSED) and not get_resume_flag(view.group).exists():
+                continue
             if view.state == "halted" and view.last_error and "InjectedHalt" not in view.last_error:
                 record("violation", check="halted", text=f"{view.group}: {view.last_error}")
             if view.state == "halted" and view.group.startswith(EDITED) and not DRAINING.exists():
@@ -111,7 +123,12 @@ class Operator:
             if self._chance(0.2):
                 self._perform("set_tier", partial(queue.set_tier, group, self._rng.randint(0, 4)))
         if self._chance(0.06):
-            self._perform("stop", queue.stop)
+            self._start_or_stop("stop", queue.stop)
+
+    def _start_or_stop(self, name: str, action: Callable[[], object]) -> None:
+        with lock_stops(wait=False) as is_locked:
+            if is_locked:
+                self._perform(name, action)
 
     def _skip(self, view: GroupView) -> bool:
         # Record the event first, because the skip may succeed even if its reply is lost.

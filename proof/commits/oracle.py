@@ -1,18 +1,24 @@
 """Verify the rows written by handlers against the messages that were published.
 
-The checks are listed in CHECKS. None of them depends on execution speed.
+The checks are listed in CHECKS. Only "starved" depends on execution speed.
 """
 
 from __future__ import annotations
 
+import bisect
+import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final, Literal, NamedTuple
 
 from proof.commits.evidence import Evidence
 
 # Redis and the outbox both round to milliseconds.
 ROUNDING_SECONDS = 0.003
+
+MAX_WAIT_SECONDS = 120.0
+"""How long a healthy message may take once it is due and first in its group."""
 
 RATE_PER_SECOND, RATE_BURST = 2, 2
 """The rate limit of each group whose name starts with "limited-"."""
@@ -26,6 +32,10 @@ WITHDRAWN: Final = "withdrawn"
 """Marks a message that an operator tries to purge, skip or cancel, so it may have no effect."""
 EDITED = "edited"
 """The family of the messages that halt their group until an operator edits them."""
+PAUSED = "paused"
+"""The family of the groups that stay paused across losses."""
+OPERATED_FAMILIES = (WITHDRAWN, EDITED, PAUSED, "rescheduled", "contested")
+"""The families whose messages wait for an operator."""
 DISTANT_SECONDS = 86_400
 """The delay of the messages that only run because an operator reschedules them."""
 
@@ -103,6 +113,36 @@ class Change(NamedTuple):
     """The time to which the message was postponed, if it was."""
 
 
+class Hold(NamedTuple):
+    """A period in which a pause or a stop had been copied to the database, and wasn't lifted."""
+
+    control: Literal["pause", "stop"]
+    message_ids: Sequence[str]
+    """The affected messages that had been kept at the start."""
+    requested_at: float
+    start: float
+    end: float
+
+
+class Cancel(NamedTuple):
+    """A call to `cancel()` for a message whose publish had returned."""
+
+    message_id: str
+    outcome: str
+    """Either "True", "False" or an exception."""
+    at: float
+    """When the call returned."""
+    due_at: float
+
+
+class RateSighting(NamedTuple):
+    """Redis had the rate limits of these groups at some time in a period."""
+
+    groups: Collection[str]
+    start: float
+    end: float
+
+
 class History:
     """The data collected from a completed run, used as input for the checks.
 
@@ -118,7 +158,13 @@ class History:
         unprotected: Periods whose writes were rolled back by a failover after the inbox retention
             time had passed. There are none unless the machine stalls during a failover.
         rolled_back: All periods whose writes were rolled back by a failover or a snapshot.
-        rates_lost: Periods in which a loss of data had removed the rate limits.
+        losses: The periods in which Redis lost data, other than by an ordinary failover.
+        rate_sightings: The observations of rate limits, in chronological order.
+        kept_at: When each rate-limited message was first known to be kept.
+        holds: The pauses and stops that must survive a loss.
+        cancels: The calls of the processes that cancel concurrently.
+        restores: The description and time of each restore.
+        calm_until: When the first fault began.
         withdrawals: The successful calls that withdrew a message.
         changes: The successful calls that edited or rescheduled a message.
         unchanged: The id and time of each sighting of a message's original payload or due time.
@@ -138,7 +184,13 @@ class History:
         overruns: Sequence[tuple[int, int]] = (),
         unprotected: Sequence[tuple[float, float]] = (),
         rolled_back: Sequence[tuple[float, float]] = (),
-        rates_lost: Sequence[tuple[float, float]] = (),
+        losses: Sequence[tuple[float, float]] = (),
+        rate_sightings: Sequence[RateSighting] = (),
+        kept_at: Mapping[str, float] | None = None,
+        holds: Sequence[Hold] = (),
+        cancels: Sequence[Cancel] = (),
+        restores: Sequence[tuple[str, float]] = (),
+        calm_until: float = 0.0,
         withdrawals: Sequence[Withdrawal] = (),
         changes: Sequence[Change] = (),
         unchanged: Sequence[tuple[str, float]] = (),
@@ -159,7 +211,13 @@ class History:
         self.overruns = overruns
         self.unprotected = unprotected
         self.rolled_back = rolled_back
-        self.rates_lost = rates_lost
+        self.losses = losses
+        self.rate_sightings = rate_sightings
+        self.kept_at = kept_at or {}
+        self.holds = holds
+        self.cancels = cancels
+        self.restores = restores
+        self.calm_until = calm_until
         self.withdrawals = withdrawals
         self.changes = changes
         self.unchanged = unchanged
@@ -176,6 +234,33 @@ def find_violations(history: History) -> dict[str, list[str]]:
     return {
         name: violations for name, check in CHECKS.items() if (violations := list(check(history)))
     }
+
+
+def measure_waits(history: History) -> Iterator[tuple[float, Publication]]:
+    """Yield how long each handled message took once it was due and its group had made progress."""
+    progress: dict[object, list[float]] = defaultdict(list)
+    events = [(effects[0].at, message) for message, effects in history.handled.items()]
+    events += [
+        (at, history.by_id[key]) for key, _, at, _ in history.verdicts if key in history.by_id
+    ]
+    for at, message in sorted(events):
+        progress[_get_line(message)].append(at)
+    for message, (effect, *_) in history.handled.items():
+        if not message.group.startswith(OPERATED_FAMILIES):
+            times = progress[_get_line(message)]
+            previous = times[: bisect.bisect_left(times, effect.at)][-1:]
+            yield effect.at - max([message.due_at, *previous]), message
+
+
+def _get_line(message: Publication) -> object:
+    """Return what identifies the messages that wait for each other."""
+    return message.number if message.order == "none" else message.group
+
+
+def _find_starved(history: History) -> Iterator[str]:
+    for seconds, message in measure_waits(history):
+        if seconds > MAX_WAIT_SECONDS:
+            yield f"{message} waited for {seconds:.0f} s"
 
 
 def _find_lost(history: History) -> Iterator[str]:
@@ -247,6 +332,9 @@ def _find_partial(history: History) -> Iterator[str]:
 
 def _find_early(history: History) -> Iterator[str]:
     for message, effects in history.handled.items():
+        is_held = message.kind in ("hold", "postponed_held")
+        if is_held and message.message_id in history.deliberately_dead:
+            continue  # A held message can be skipped, and is due at once when it is redriven.
         seconds = message.due_at - min(effect.at for effect in effects)
         if message.delay and seconds > ROUNDING_SECONDS:
             yield f"{message} was handled {seconds:.3f} s early"
@@ -377,27 +465,95 @@ def _find_misreported(history: History) -> Iterator[str]:
 
 
 def _find_unthrottled(history: History) -> Iterator[str]:
-    claims: dict[str, list[float]] = defaultdict(list)
+    claims: dict[str, list[tuple[float, float]]] = defaultdict(list)
     for message, effects in history.handled.items():
         if message.group.startswith("limited-"):
-            claims[message.group].append(effects[0].token / 1_000_000)
+            kept_at = history.kept_at.get(message.message_id, math.inf)
+            claims[message.group].append((effects[0].token / 1_000_000, kept_at))
+    for group, all_claims in claims.items():
+        gaps = list(_find_rate_gaps(history, group, all_claims))
+        times = (
+            at
+            for at, kept_at in all_claims
+            if not any(start <= at <= end and kept_at >= cutoff for start, end, cutoff in gaps)
+        )
+        if at := _find_excess(history, sorted(times)):
+            yield f"{group} exceeded its rate limit at {at:.3f}"
+
+
+def _find_excess(history: History, times: Sequence[float]) -> float | None:
+    """Return the first claim that overflows a leaky bucket."""
     allowance = RATE_BURST + RATE_TOLERANCE_SECONDS * RATE_PER_SECOND
-    resets = [*history.rolled_back, *history.rates_lost]
-    for group, times in claims.items():
-        level = previous = 0.0  # A leaky bucket.
-        for at in sorted(times):
-            level = max(0.0, level - (at - previous) * RATE_PER_SECOND) + 1
-            # A failover also rolls back the state of the rate limiter.
-            if any(previous <= end and start <= at for start, end in resets):
-                level = 1
-            if level > allowance:
-                yield f"{group} exceeded its rate limit at {at:.3f}"
-                break
-            previous = at
+    unused_losses = list(history.losses)
+    level = previous = last_empty_at = 0.0
+    for at in times:
+        level = max(0.0, level - (at - previous) * RATE_PER_SECOND) + 1
+        # A failover also rolls back the state of the rate limiter.
+        if _may_be_rolled_back(history, previous, at):
+            level = 1
+        if level == 1:
+            last_empty_at = at
+        if level > allowance:
+            # The usage of a rate limit isn't restored, so each loss allows one more burst.
+            losses = [loss for loss in unused_losses if loss[0] <= at and last_empty_at <= loss[1]]
+            if not losses:
+                return at
+            unused_losses.remove(losses[0])
+            level -= RATE_BURST
+        previous = at
+    return None
+
+
+def _find_rate_gaps(
+    history: History, group: str, claims: Sequence[tuple[float, float]]
+) -> Iterator[tuple[float, float, float]]:
+    """Yield the periods in which a group's rate limit may have been missing from Redis.
+
+    The third value is a cutoff: messages that were kept before it must still obey the limit.
+    """
+    sightings = [sighting for sighting in history.rate_sightings if group in sighting.groups]
+
+    def find_sighting(after: float) -> float:
+        return next((seen.end for seen in sightings if seen.start > after), math.inf)
+
+    gap_end = -math.inf
+    for start, end in sorted({*history.losses, *history.rolled_back}):
+        if (start, end) in history.rolled_back:
+            if start <= gap_end:  # The older state may have kept messages but no limit.
+                yield start, (gap_end := find_sighting(end)), -math.inf
+        elif not _may_be_rolled_back(history, start, end):
+            gap_end = find_sighting(end)
+            # The limit is restored before any kept message.
+            restored = (at for at, kept_at in claims if kept_at < start and at > end)
+            yield start, min([gap_end, *restored]), start
+
+
+def _find_unheld(control: str, history: History) -> Iterator[str]:
+    for hold in history.holds:
+        if hold.control != control or _may_be_rolled_back(history, hold.requested_at, hold.start):
+            continue
+        for message_id in hold.message_ids:
+            if any(
+                hold.start < at < hold.end for at in history.evidence.get_claim_times(message_id)
+            ):
+                yield f"{history.by_id[message_id]} was claimed despite a {control}"
+
+
+def _find_uncancelled(history: History) -> Iterator[str]:
+    for message_id, outcome, at, due_at in history.cancels:
+        if outcome != "True" and at < min(due_at - ROUNDING_SECONDS, history.calm_until):
+            yield f"cancelling {history.by_id[message_id]} without a fault gave {outcome}"
+
+
+def _find_restored(history: History) -> Iterator[str]:
+    for text, at in history.restores:
+        if at < history.calm_until:
+            yield f"{text} at {at:.3f}, before any fault"
 
 
 CHECKS = {
     "lost": _find_lost,
+    "starved": _find_starved,
     "duplicated": _find_duplicated,
     "revived": _find_revived,
     "reverted": _find_reverted,
@@ -413,4 +569,8 @@ CHECKS = {
     "overdue": _find_overdue,
     "misreported": _find_misreported,
     "unthrottled": _find_unthrottled,
+    "unpaused": partial(_find_unheld, "pause"),
+    "unstopped": partial(_find_unheld, "stop"),
+    "uncancelled": _find_uncancelled,
+    "restored": _find_restored,
 }

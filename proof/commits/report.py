@@ -12,18 +12,24 @@ Events named "section.name" are counted. The others are:
     overrun           number: the message ran on long after its timeout
     task_failed       id: a committed `once` task was reported as FAILED
     rolled_back       start, end: a failover or snapshot lost the writes made during this period
-    rates_lost        start, end: the rate limits may have been missing during this period
+    loss              start, end: Redis lost data during this period
+    rates_seen        the fields of `oracle.RateSighting`
+    kept              ids, at: these rate-limited messages had been kept
+    held              the fields of `oracle.Hold`
+    cancel            the fields of `oracle.Cancel`
+    restored          text, at: messages were restored
     withdrawn         the fields of `oracle.Withdrawal`
     changed           the fields of `oracle.Change`
     unchanged         message_id, at: the message still had its original payload or due time
-    fault_started     name: a fault began (used to debug failed runs)
+    fault_started     name, at: a fault began
 """
 
 from __future__ import annotations
 
 import json
+import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +37,7 @@ from django.apps import apps
 from django.db.models import Count, Exists, OuterRef
 
 from proof.commits import oracle
+from proof.commits.cancels import MODES as CANCEL_MODES
 from proof.commits.evidence import Call, Disruption, Evidence
 from proof.commits.handler_faults import HANDLER_FAULTS
 from proof.commits.message_kinds import ACTION_KINDS, FORWARDED, KINDS
@@ -44,7 +51,8 @@ from proof.event_log import LogEvent, read_records
 
 def count_exercised(faults: Iterable[str], *, is_quick: bool) -> dict[str, int]:
     """Return how many times each required feature and fault was exercised."""
-    counts = Counter(record.event for record in read_records(CONFIG.records))
+    records = read_records(CONFIG.records)
+    counts = Counter(record.event for record in records)
     for kind, count in Publication.objects.values_list("kind").annotate(Count("pk")):
         counts[f"messages.{kind}"] = count
     counts["coalescing.superseded"] = _count_superseded()
@@ -77,6 +85,11 @@ def count_exercised(faults: Iterable[str], *, is_quick: bool) -> dict[str, int]:
         # The quick run without losses already covers the other features.
         required = {"faults": faults} if is_quick else required
         required["actions"] = ACTION_KINDS
+    if CONFIG.is_durable:
+        required["database"] = ["long_snapshots", "crashes", "lost_moves"]
+        required["cancels"] = ["without_faults", *dict.fromkeys(CANCEL_MODES)]
+        required["controls"] = ["pause_across_loss", "stop_across_loss", "rate_across_loss"]
+        counts.update(_list_durable_coverage(records))
     keys = [f"{section}.{name}" for section, names in required.items() for name in names]
     return {key: counts[key] for key in keys}
 
@@ -107,7 +120,13 @@ def build_report(faults: Iterable[str], *, is_quick: bool) -> dict[str, Any]:
             (record.fields["number"], record.pid) for record in records if record.event == "overrun"
         ],
         rolled_back=[(event["start"], event["end"]) for event in events("rolled_back")],
-        rates_lost=[(event["start"], event["end"]) for event in events("rates_lost")],
+        losses=[(event["start"], event["end"]) for event in events("loss")],
+        rate_sightings=[oracle.RateSighting(**event) for event in events("rates_seen")],
+        kept_at={key: event["at"] for event in reversed(events("kept")) for key in event["ids"]},
+        holds=[oracle.Hold(**event) for event in events("held")],
+        cancels=[oracle.Cancel(**event) for event in events("cancel")],
+        restores=[(event["text"], event["at"]) for event in events("restored")],
+        calm_until=_get_first_fault_time(records),
         withdrawals=[oracle.Withdrawal(**event) for event in events("withdrawn")],
         changes=[oracle.Change(**event) for event in events("changed")],
         unchanged=[(event["message_id"], event["at"]) for event in events("unchanged")],
@@ -121,20 +140,35 @@ def build_report(faults: Iterable[str], *, is_quick: bool) -> dict[str, Any]:
     violations = oracle.find_violations(history)
     for event in events("violation"):
         violations.setdefault(event["check"], []).append(event["text"])
-    waits = (
-        (writes[0].at - message.due_at, message) for message, writes in history.handled.items()
-    )
-    longest_wait, slowest = max(waits, default=(0, ""))
+    longest_wait, slowest = max(oracle.measure_waits(history), default=(0, ""))
     return {
         "committed": len(publications),
         "effects": len(effects),
         "dead_lettered": len(history.dead_lettered),
         "dead_letter_reasons": _count_reasons(history),
         "failovers_beyond_retention": len(history.unprotected),
+        "long_snapshots": events("database.long_snapshots"),
         "longest_wait_seconds": round(longest_wait, 1),
         "longest_wait_message": str(slowest),
         **summarize(count_exercised(faults, is_quick=is_quick), violations),
     }
+
+
+def _get_first_fault_time(records: Iterable[LogEvent]) -> float:
+    starts = (record.fields["at"] for record in records if record.event == "fault_started")
+    return min(starts, default=math.inf)
+
+
+def _list_durable_coverage(records: Sequence[LogEvent]) -> Iterator[str]:
+    """Yield a key for each cancel before the faults, and each control that a loss has tested."""
+    calm_until = _get_first_fault_time(records)
+    losses = [record.fields["start"] for record in records if record.event == "loss"]
+    for record in records:
+        fields = record.fields
+        if record.event == "cancel" and fields["at"] < calm_until:
+            yield "cancels.without_faults"
+        if record.event == "held" and any(fields["start"] < at < fields["end"] for at in losses):
+            yield f"controls.{fields['control']}_across_loss"
 
 
 def _read_calls(records: Iterable[LogEvent]) -> list[Call]:

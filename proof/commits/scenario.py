@@ -15,16 +15,31 @@ from django.db import Error, connection
 from groupqueue import get_queue
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.models import OutgoingMessage
+from proof.commits import controls
+from proof.commits.cancels import DeepGroup, watch_calm_period
 from proof.commits.defect_faults import DefectFaults
+from proof.commits.durable_faults import DurableFaults, LongSnapshot
 from proof.commits.faults import ClusterFaults, FaultFunction, ProcessFaults, process_fault_lock
 from proof.commits.loss_faults import LossFaults
 from proof.commits.message_actions import MessageOperator
 from proof.commits.models import Effect
 from proof.commits.report import build_report, count_exercised
 from proof.commits.resharder import Resharder
-from proof.commits.state import CONFIG, DRAINING, record, record_crash, seeded_random
+from proof.commits.state import (
+    CONFIG,
+    DRAINING,
+    FAULTS_STARTED,
+    record,
+    record_crash,
+    seeded_random,
+)
 from proof.commits.task_results import ResultWatcher
-from proof.commits.workload import MAX_BACKLOG, count_backlog, set_rates, shuffle_forever
+from proof.commits.workload import (
+    MAX_BACKLOG,
+    count_backlog,
+    set_rates,
+    shuffle_forever,
+)
 from proof.soak.processes import Processes
 from support.clusters import Cluster
 from support.databases import PostgreSQL
@@ -40,6 +55,11 @@ MAX_DRAIN_SECONDS = 180.0
 MAX_RECOVERY_SECONDS, QUICK_RECOVERY_SECONDS = 10.0, 4.0
 # Without this pause, the workers of a long run would spend most of their time restarting.
 DEFECT_PAUSE_SECONDS = 8.0
+CANCELLERS, QUICK_CANCELLERS = 3, 2
+# Restoring the group must take more than one call.
+DEPTH, QUICK_DEPTH = 2000, 510
+# The lengths of the period before the faults and of the long snapshot, relative to the faults'.
+CALM_SHARE, SNAPSHOT_SHARE = 0.05, 0.4
 
 
 def run_scenario(
@@ -54,30 +74,36 @@ def run_scenario(
         yield
         durations[name] = round(time.monotonic() - started, 1)
 
-    processes, resharder = Processes(CONFIG, workers=WORKERS, package="proof.commits"), Resharder()
-    message_operator = MessageOperator()
+    cancellers = (QUICK_CANCELLERS if is_quick else CANCELLERS) if CONFIG.is_durable else 0
+    processes = Processes(CONFIG, workers=WORKERS, cancellers=cancellers, package="proof.commits")
+    resharder, message_operator = Resharder(), MessageOperator()
     process_faults = ProcessFaults(processes, database).all
     cluster_faults = ClusterFaults(processes, cluster, resharder).all
     defect_faults = DefectFaults().quick if is_quick else DefectFaults().all
     if CONFIG.has_losses:
-        losses = LossFaults(processes, cluster, resharder, message_operator)
+        parts = (processes, cluster, resharder, message_operator)
+        losses = DurableFaults(*parts, database) if CONFIG.is_durable else LossFaults(*parts)
         cluster_faults = losses.quick if is_quick else losses.all
         if is_quick:
             process_faults = defect_faults = ()
     names = [fault.__name__ for fault in (*process_faults, *cluster_faults, *defect_faults)]
     set_rates()
+    deep_group = DeepGroup(QUICK_DEPTH if is_quick else DEPTH) if CONFIG.is_durable else None
     with contextlib.ExitStack() as stack:
         stack.callback(processes.close)
         stack.callback(resharder.close)
         processes.start()
         wait_until(Effect.objects.exists, "the first effect", seconds=MAX_DRAIN_SECONDS)
-        results = ResultWatcher()
-        results.start()
-        stack.callback(results.stop)
-        if CONFIG.has_losses:
-            message_operator.start()
-            stack.callback(message_operator.stop)
+        background = _make_background_threads(message_operator, seconds)
+        for thread in (ResultWatcher(), *background):
+            thread.start()
+            stack.callback(thread.stop)
+        if CONFIG.is_durable:
+            with phase("calm"):
+                controls.wait_for_copied_rates(MAX_DRAIN_SECONDS)
+                watch_calm_period(cluster, seconds * CALM_SHARE)
         with phase("faults"):
+            FAULTS_STARTED.touch()
             deadline = time.monotonic() + seconds
             recovery_seconds = QUICK_RECOVERY_SECONDS if is_quick else MAX_RECOVERY_SECONDS
             make = partial(Injector, deadline=deadline, recovery_seconds=recovery_seconds)
@@ -93,9 +119,10 @@ def run_scenario(
                 injector.join()
             connection.close()
             _wait_for_coverage(resharder, deadline + MAX_OVERTIME_SECONDS, is_quick=is_quick)
-            message_operator.stop()
+            for thread in background:
+                thread.stop()
         with phase("drain"), record_crash():
-            _drain(processes, resharder)
+            _drain(processes, resharder, deep_group)
     with phase("check"):
         report = build_report(names, is_quick=is_quick)
     return {"seed": CONFIG.seed, "seconds": durations, **report}
@@ -139,7 +166,7 @@ class Injector(threading.Thread):
             if self._stopping.wait(rng.uniform(0.1, 1.0) + (0 if missing else self._pause_seconds)):
                 return
             with self._fault_lock:
-                record("fault_started", name=fault.__name__)
+                record("fault_started", name=fault.__name__, at=time.time())
                 if fault():
                     record(f"faults.{fault.__name__}")
                     missing.discard(fault)
@@ -160,6 +187,15 @@ class Injector(threading.Thread):
                 time.sleep(0.2)
 
 
+def _make_background_threads(
+    message_operator: MessageOperator, seconds: float
+) -> list[MessageOperator | controls.Periodic | LongSnapshot]:
+    threads = [message_operator, controls.RateWatcher()] if CONFIG.has_losses else []
+    if CONFIG.is_durable:
+        return [*threads, controls.Pauser(), LongSnapshot(seconds * (CALM_SHARE + SNAPSHOT_SHARE))]
+    return threads
+
+
 def _wait_for_coverage(resharder: Resharder, deadline: float, *, is_quick: bool) -> None:
     while time.monotonic() < deadline:
         resharder.wait()
@@ -172,15 +208,17 @@ def _wait_for_coverage(resharder: Resharder, deadline: float, *, is_quick: bool)
         time.sleep(0.5)
 
 
-def _drain(processes: Processes, resharder: Resharder) -> None:
+def _drain(processes: Processes, resharder: Resharder, deep_group: DeepGroup | None) -> None:
     DRAINING.touch()
-    hung = processes.stop("publisher")
+    hung = processes.stop("publisher", "canceller")
     resharder.wait()
     deadline = time.monotonic() + MAX_DRAIN_SECONDS
     while remaining := _describe_remaining():
         if time.monotonic() > deadline:
             record("violation", check="not_drained", text=remaining)
             break
+        if deep_group:
+            deep_group.cancel_remaining()
         time.sleep(0.2)
     for name in (*hung, *processes.stop("worker", "operator")):
         record("violation", check="hung", text=f"{name} did not exit on SIGTERM")
@@ -200,11 +238,13 @@ def _describe_remaining() -> str:
     try:
         counts = {"outbox": OutgoingMessage.objects.count(), "scheduled": queue.scheduled().total}
         snapshot = queue.snapshot()
+        counts["missing rate limits"] = len(controls.find_missing_rates())
     except GroupQueueError as error:
         return repr(error)
     counts["queued"] = sum(tier.messages for tier in snapshot.tiers)
     counts["dead letters"] = snapshot.dead_letters
     if CONFIG.is_durable:
         counts["kept rows"] = apps.get_model("groupqueue_outbox.KeptMessage").objects.count()
+        counts["copied pauses and stops"] = len(controls.list_copies(controls.PAUSE, controls.STOP))
     counts["new effects"] = Effect.objects.count() - effects
     return ", ".join(f"{stage}: {count}" for stage, count in counts.items() if count)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import itertools
+import logging
 import os
 import random
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +26,8 @@ CONFIG = _config
 # Each flag is a file. The flag is set if the file exists.
 PUBLISHING_PAUSED = Path(CONFIG.folder) / "publishing-paused"
 DRAINING = Path(CONFIG.folder) / "draining"
+FAULTS_STARTED = Path(CONFIG.folder) / "faults-started"
+SNAPSHOT_HELD = Path(CONFIG.folder) / "snapshot-held"
 
 _recorder = Recorder(CONFIG.records / f"{os.getpid()}.jsonl")
 
@@ -51,6 +55,31 @@ def record_stall(pid: int | None = None) -> Iterator[None]:
         record("disruption", effect="stall", start=start, end=time.time(), target=pid)
 
 
+def record_restores(entry: logging.LogRecord) -> bool:
+    """A logging filter that records the restores that groupqueue reports."""
+    if getattr(entry, "action", "") == "messages_replayed":
+        record("restored", text=entry.getMessage(), at=time.time())
+    return True
+
+
+def get_resume_flag(group: str) -> Path:
+    """Return the flag that allows the operator to resume a group that is paused for a check."""
+    return CONFIG.attempts / f"resume-{group}"
+
+
+@contextlib.contextmanager
+def lock_stops(*, wait: bool) -> Iterator[bool]:
+    """Take the exclusive right to stop and start the queue, and yield whether that succeeded."""
+    with (Path(CONFIG.folder) / "stops.lock").open("w") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+        except BlockingIOError:
+            is_locked = False
+        else:
+            is_locked = True
+        yield is_locked
+
+
 def is_first_time(key: int | str) -> bool:
     """Return whether this is the first call with the given key across all processes."""
     try:
@@ -73,3 +102,11 @@ def record_crash() -> Iterator[None]:
         yield
     except Exception:
         record("violation", check="crashed", text=traceback.format_exc())
+
+
+def wait_for(condition: Callable[[], bool], seconds: float) -> bool:
+    """Poll until the condition is true or the time is up, and return its last value."""
+    deadline = time.monotonic() + seconds
+    while not (is_met := condition()) and time.monotonic() < deadline:
+        time.sleep(0.05)
+    return is_met

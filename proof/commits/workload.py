@@ -28,6 +28,7 @@ REJECT_SHARE = 0.25
 MAX_BACKLOG = 300
 # Only recent messages are counted, so that the query doesn't slow down during a long run.
 BACKLOG_WINDOW = 3000
+LIMITED_GROUPS = [f"limited-{number}" for number in range(GROUP_COUNTS["limited"])]
 
 
 def shuffle_forever(items: Iterable[T], rng: random.Random) -> Iterator[T]:
@@ -48,8 +49,8 @@ def count_backlog() -> int:
 
 def set_rates() -> None:
     """Set the rate limits of the groups that have one."""
-    for number in range(GROUP_COUNTS["limited"]):
-        get_queue().set_rate(f"{RATE_PER_SECOND}/s:{RATE_BURST}", group=f"limited-{number}")
+    for group in LIMITED_GROUPS:
+        get_queue().set_rate(f"{RATE_PER_SECOND}/s:{RATE_BURST}", group=group)
 
 
 class Publisher:
@@ -78,7 +79,7 @@ class Publisher:
         kinds = [next(self._kinds) for _ in range(rng.randint(1, 3))]
         groups = [self._choose_group(kind.family) for kind in kinds]
         with transaction.atomic():
-            _lock_groups(groups)
+            lock_groups(groups)
             for kind, group in zip(kinds, groups, strict=True):
                 delay = rng.choice(kind.delays)
                 with transaction.atomic():
@@ -107,7 +108,7 @@ class Publisher:
             record(f"rollbacks.{scope}")
 
 
-def _lock_groups(groups: Iterable[str]) -> None:
+def lock_groups(groups: Iterable[str]) -> None:
     """Lock the groups until the current transaction ends.
 
     The outbox doesn't guarantee the order of messages from concurrent transactions.

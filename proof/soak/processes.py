@@ -16,7 +16,7 @@ from typing import Literal
 from proof.soak.config import CONFIG_ENV_VAR, RunConfig
 from support.servers import guardian
 
-Role = Literal["worker", "publisher", "operator"]
+Role = Literal["worker", "publisher", "operator", "canceller"]
 
 REPOSITORY = Path(__file__).parents[2]
 POLL_SECONDS = 0.2
@@ -156,13 +156,15 @@ class Processes:
         *,
         workers: Sequence[Sequence[str]] = WORKERS,
         operators: int = 1,
+        cancellers: int = 0,
         package: str = "proof.soak",
     ) -> None:
-        """Set up the actors, using the `publisher` and `operator` modules in `package`."""
+        """Set up the actors, using the modules in `package` that are named after their roles."""
         self._actors = [
             *(_make_worker(config, number, options) for number, options in enumerate(workers)),
             *(_make_actor(package, "publisher", number, config) for number in range(PUBLISHERS)),
             *(_make_actor(package, "operator", number, config) for number in range(operators)),
+            *(_make_actor(package, "canceller", number, config) for number in range(cancellers)),
         ]
         self._closed = threading.Event()
         self._watcher = threading.Thread(target=self._watch, name="watcher", daemon=True)

@@ -173,7 +173,7 @@ def test_group_page_buttons_perform_and_log_their_actions(
     manager: Client, shard: RedisTransport
 ) -> None:
     head = halt(shard, UNUSUAL_NAME, messages=3)
-    queue, escaped, followed = get_queue(), printable(UNUSUAL_NAME), list[bool]()
+    queue, escaped, titles = get_queue(), printable(UNUSUAL_NAME), list[str]()
 
     def press(action: str, **data: str) -> str:
         form = get_page(manager, admin_url("group"), group=UNUSUAL_NAME).action(
@@ -183,13 +183,10 @@ def test_group_page_buttons_perform_and_log_their_actions(
         response = manager.post(form.action, form.fields | data, follow=True)
         (level, text), *_ = get_messages(response)
         assert level == "error" or escaped in text
-        assert response.context["title"] == f"Group {escaped}"
-        followed.append("follow=" in response.redirect_chain[0][0])
+        titles.append(response.context["title"])
         return level
 
     assert press("retry") == "success"
-    page = get_page(manager, admin_url("group"), group=UNUSUAL_NAME, follow=head)
-    assert "The message is waiting" in page.html
     lease = shard.claim("worker-1", visibility=300)
     assert lease is not None
     assert press("release") == "success"
@@ -202,8 +199,7 @@ def test_group_page_buttons_perform_and_log_their_actions(
     assert press("purge") == "success"
     assert queue.peek(UNUSUAL_NAME).depth == 0
 
-    # Only actions that make the message deliverable redirect to the message status page.
-    assert followed == [True, True, False, False, False, False, False]
+    assert titles == [f"Message {head}", *[f"Group {escaped}"] * 6]
     entries = [
         (entry.action, entry.user, entry.reason) for entry in queue.audit_log(group=UNUSUAL_NAME)
     ]

@@ -26,14 +26,13 @@ pytestmark = [pytest.mark.django_db, pytest.mark.urls(__name__)]
 
 @pytest.mark.long
 def test_links_and_forms_stay_on_the_site(admin_client: Client, shard: RedisTransport) -> None:
-    shard.publish("order-17", b"")
+    params = {"group": "order-17", "text": "order", "entry": "1-1", "topic": "note"}
+    params["id"] = shard.publish("order-17", b"")
     urls = ["/operations/", ROOT, *(f"{ROOT}{page}/" for page in PAGES)]
 
     for url in urls:
         for query in ({}, {"part": "live"}):
-            response = admin_client.get(
-                url, {"group": "order-17", "text": "order", "entry": "1-1", **query}
-            )
+            response = admin_client.get(url, params | query, follow=True)
 
             assert response.status_code == 200, url
             assert not re.findall(r'="/admin/[^"]*', response.content.decode()), url

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections.abc import Iterator
 from typing import Any
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, urlencode
 
 import pytest
 import redis
@@ -13,10 +14,11 @@ from asgiref.sync import async_to_sync
 from django.contrib.auth.models import User
 from django.test import AsyncClient, Client
 
+from groupqueue import publish
 from groupqueue.admin import downloads
 from groupqueue.admin.pages import dead_letters
 from groupqueue.exceptions import GroupQueueError
-from tests.admin.conftest import SignIn, admin_url, get_page
+from tests.admin.conftest import SignIn, admin_url, control_url, get_page
 from tests.admin.html_parser import Page
 from tests.admin.test_durable_actions import run_jobs
 from tests.management.conftest import run_cli
@@ -51,22 +53,22 @@ def get_checkboxes(page: Page) -> list[str]:
 def test_only_selected_dead_letters_are_changed(
     sharded: ShardedQueue, manager: Client, calls_made: list[str], action: str
 ) -> None:
-    selected = get_checkboxes(get_page(manager, admin_url("dead"), start="100"))[::3][:15]
+    selected = get_checkboxes(get_page(manager, admin_url("dead"), cursor="231-0@0"))[::3]
     selected += get_checkboxes(get_page(manager, admin_url("dead")))[1:2]
     calls_made.clear()
 
     page = Page(manager.get(admin_url("dead"), {"action": action, "selected": selected}))
 
     assert len(calls_made) <= 10
-    assert len(page.tables["dead"]) == 16
+    assert len(page.tables["dead"]) == 10
     assert not sharded.queue.jobs()
     [form] = page.controls()
     manager.post(form.action, form.fields | {"why": "Duplicates"})
     run_jobs()
     total, letters = sharded.queue.dead_letters(limit=COUNT)
-    assert total == COUNT - 16
+    assert total == COUNT - 10
     assert {letter.entry for letter in letters}.isdisjoint(selected)
-    assert sum(sharded.queue.peek(group).depth for group in GROUPS) == 16 * (action == "redrive")
+    assert sum(sharded.queue.peek(group).depth for group in GROUPS) == 10 * (action == "redrive")
     assert (action, "Duplicates") in {
         (item.action, item.reason) for item in sharded.queue.audit_log()
     }
@@ -174,11 +176,7 @@ def test_export_that_cannot_start_returns_to_the_page(
     assert "The download failed" in response.content.decode()
 
 
-def test_selection_includes_the_edge_of_the_scan(
-    sharded: ShardedQueue, manager: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(dead_letters, "MAX_SCANNED", 100)
-    # The list reads a whole page from each shard, so a filter can show entries beyond the limit.
+def test_selection_can_include_distant_entries(sharded: ShardedQueue, manager: Client) -> None:
     selected = ["330-0@0", "329-0@2", "328-0@1", "31-0@1", "3-0@0"]
 
     page = Page(manager.get(admin_url("dead"), {"action": "drop", "selected": selected}))
@@ -196,3 +194,64 @@ def test_corrupt_message_is_not_shown_as_null(sharded: ShardedQueue, admin_clien
     assert (
         "corrupt" in get_page(admin_client, admin_url("letter"), entry="400-0@0").texts["payload"]
     )
+
+
+def read_all_pages(client: Client, **params: str) -> list[list[str]]:
+    """Follow the list's links to its end, and return the entries on each page."""
+    page, pages = get_page(client, admin_url("dead"), **params), []
+    while True:
+        pages.append(get_checkboxes(page))
+        links = (tag.get("href") or "" for _, tag in page.tags)
+        cursor = f"cursor={params.get('cursor')}"
+        links = [
+            link for link in links if "cursor=" in link and cursor not in link.replace("%40", "@")
+        ]
+        if not links:
+            return pages
+        params = dict(parse_qsl(links[0].partition("?")[2]))
+        page = get_page(client, admin_url("dead"), **params)
+
+
+@pytest.mark.parametrize("until", ["", "9999-12-31", "2100-01-01"])
+def test_filter_continues_to_the_oldest_dead_letter(
+    default_client: redis.Redis,
+    settings: Any,
+    manager: Client,
+    monkeypatch: pytest.MonkeyPatch,
+    until: str,
+) -> None:
+    sharded, expected = ShardedQueue(default_client, settings), []
+    for number in range(1, 121):
+        for shard in range(SHARDS):  # The shards have the same entry ids.
+            sharded.dead_letter(shard, f"7-{number}", reason="rare" if number <= 10 else "common")
+            expected += [f"7-{number}@{shard}"] * (number <= 10)
+    monkeypatch.setattr(dead_letters, "MAX_SCANNED", 200)
+
+    pages = read_all_pages(manager, reason="rare", until=until)
+
+    assert pages == [[], expected[:4:-1], expected[4::-1]]
+
+
+def test_dates_at_the_ends_of_the_calendar_are_accepted(
+    sharded: ShardedQueue, admin_client: Client, settings: Any
+) -> None:
+    message_id = publish("note", 1, group="later", delay=60, on_commit=False)
+    for zone, day in itertools.product(
+        ("Pacific/Kiritimati", "Pacific/Pago_Pago"), ("0001-01-01", "9999-12-30", "9999-12-31")
+    ):
+        settings.TIME_ZONE = zone
+        for name in ("since", "until"):
+            wanted = {name: day, "group": "none"}
+            get_page(admin_client, admin_url("dead"), **wanted, cursor="2-0@2")
+            for cutoff in (f"{day}T23:59", f"{day}T23:59-12:00", f"{day}T00:00+14:00"):
+                form = {"queue": "default", "wanted": urlencode(wanted | {"before": cutoff})}
+                assert admin_client.post(control_url("drop"), form).status_code == 302
+        for time in ("00:00", "23:59"):
+            form = {"queue": "default", "id": message_id, "eta": f"{day}T{time}"}
+            assert admin_client.post(control_url("reschedule"), form).status_code == 302
+            assert run_cli("reschedule", message_id, "--eta", form["eta"]).code in (0, 2)
+            assert run_cli("dead", "--since", form["eta"], "--until", form["eta"]).code == 0
+            assert run_cli("resume", "--since", form["eta"], "--yes").code == 1
+        get_page(admin_client, admin_url("message"), id=message_id, group="later")
+    for name in ("scheduled", "jobs"):
+        get_page(admin_client, admin_url(name))

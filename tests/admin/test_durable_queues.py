@@ -45,12 +45,12 @@ def test_kept_rows_are_not_a_backlog(viewer: Client) -> None:
     assert run_cli("relay").code == run_cli("doctor", "--fail-level=warning").code == 0
 
 
-def test_kept_rows_are_only_queried_for_durable_queues() -> None:
+def test_kept_rows_are_only_counted_for_queues_that_have_any() -> None:
     with CaptureQueriesContext(connection) as queries:
         assert get_backlog("plain") == Backlog()
 
-    assert queries
-    assert not any(KeptMessage._meta.db_table in query["sql"] for query in queries)
+    [lookup] = [query["sql"] for query in queries if KeptMessage._meta.db_table in query["sql"]]
+    assert lookup.endswith("LIMIT 1")
 
 
 def test_restored_messages_are_reported(viewer: Client, default_client: redis.Redis) -> None:

@@ -42,19 +42,20 @@ def get_group_page(client, **params) -> str:
 @pytest.mark.long
 def test_no_page_shows_error_text_when_errors_are_hidden(show_errors, admin_client):
     head_id = get_queue().explain("order").group.head_id
-    values = {"entry": get_queue().dead_letters().letters[0].entry}
+    values = {"entry": get_queue().dead_letters().letters[0].entry, "id": head_id, "topic": "pay"}
 
     def find_revealing_pages() -> set[str]:
         texts = {"json": get_group_page(admin_client, format="json")}
         for name, page in PAGES.items():
             key = page.required_param or "unused"
-            params = {key: values.get(key, "order"), "follow": head_id}
+            params = {key: values.get(key, "order")}
             response = admin_client.get(admin_url(name), params)
             assert response.status_code == 200 or name == "edit"
             texts[name] = response.content.decode()
         return {name for name, text in texts.items() if SECRET in text}
 
-    assert find_revealing_pages() >= {"errors", "dead", "letter", "group", "json", "jobs", "log"}
+    expected = {"errors", "dead", "letter", "message", "topic", "group", "json", "jobs", "log"}
+    assert find_revealing_pages() >= expected
     show_errors(False, SHOW_PAYLOADS=False)
     assert find_revealing_pages() == set()
 

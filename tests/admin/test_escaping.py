@@ -124,6 +124,21 @@ def test_page_and_fragment_are_escaped(
             assert formatting.printable(MARKUP + INVISIBLE) in rows[0]["Group"].title
 
 
+def test_message_and_topic_pages_are_escaped(
+    admin_client: Client, shard: RedisTransport, default_client: redis.Redis
+) -> None:
+    def get_message(state: str, text: str) -> HttpResponse:
+        group = f"{state} {text}"
+        params = {"id": get_queue().peek(group).messages[0].id, "group": group}
+        return admin_client.get(admin_url("message"), params)
+
+    def get_topic(text: str) -> HttpResponse:
+        return admin_client.get(admin_url("topic"), {"topic": text[:200]})
+
+    for get in (partial(get_message, "halted"), partial(get_message, "leased"), get_topic):
+        assert_same_structure(shard, default_client, MARKUP + INVISIBLE, get)
+
+
 @pytest.mark.long
 def test_action_messages_and_log_entries_are_escaped(
     manager: Client, shard: RedisTransport, default_client: redis.Redis

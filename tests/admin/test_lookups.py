@@ -94,7 +94,8 @@ def test_message_is_shown_as_handled_only_if_it_was_acknowledged(
         run_until_empty()
 
     for group, message_id in ids.items():
-        html = get_page(viewer, admin_url("group"), group=group, follow=message_id).html
+        query = {"group": group, "follow": message_id}
+        html = viewer.get(admin_url("group"), query, follow=True).content.decode()
         assert ("was handled" in html) == (group == "handled")
 
 

@@ -47,11 +47,31 @@ def test_rows_show_their_redacted_payloads(
         run_cli("outbox", "--payloads").stdout,
         run_cli("outbox-delete", row["id"]).stderr,
         get_page(trusted, admin_url("outbox")).texts["rejected"],
-        get_page(trusted, admin_url("outbox"), id=row["id"]).texts["payload"],
+        get_page(trusted, admin_url("message"), id=row["id"]).texts["payload"],
     ):
         assert ("Zoë" in text, "4242-" in text) == (True, False)
-    assert "Zoë" not in get_page(untrusted, admin_url("outbox"), id=row["id"]).html
-    assert "no longer" in get_page(trusted, admin_url("outbox"), id="missing").html
+    assert "Zoë" not in get_page(untrusted, admin_url("message"), id=row["id"]).html
+    assert row["id"] in trusted.get(admin_url("outbox"), {"id": row["id"]})["Location"]
+
+
+def test_dedup_key_is_hidden_with_the_errors(
+    outbox: Configure, viewer: Client, admin_client: Client
+) -> None:
+    outbox(SHOW_ERRORS=lambda text: text)
+    key = "ada@example.com was already used by message \n"
+    *_, message_id = (publish("t", number, group="a", dedup_key=key) for number in range(2))
+
+    for page, query in [
+        ("outbox", {}),
+        ("group", {"group": "a"}),
+        ("group", {"group": "a", "format": "json"}),
+        ("find", {"text": message_id}),
+        ("message", {"id": message_id}),
+    ]:
+        hidden = viewer.get(admin_url(page), query).content
+        assert b"dedup key (hidden) was already used" in hidden
+        assert b"ada@" not in hidden
+        assert b"ada@" in admin_client.get(admin_url(page), query).content
 
 
 def test_waiting_rows_say_why_they_wait(outbox: Configure, admin_client: Client) -> None:

@@ -36,7 +36,6 @@ def get_links(page: Page, param: str) -> list[str]:
     [
         ("group", "messages", "start"),
         ("scheduled", "scheduled", "start"),
-        ("dead", "dead", "start"),
         ("errors", "errors", "start"),
         ("outbox", "waiting", "waiting"),
     ],

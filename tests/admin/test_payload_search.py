@@ -34,7 +34,7 @@ def test_search_leads_to_a_dead_letter(
     assert [row["Payload"].text for row in rows] == ['"<b>Zoë</b> 2"', '"<b>Zoë</b> 1"']
     assert "<b>" not in first.html
     assert 'data-seconds="0"' in first.html
-    assert "Zoë</b> 1" in Page(admin_client.get(get_links(second, "/letter/")[0])).texts["payload"]
+    assert "Zoë</b> 1" in Page(admin_client.get(get_links(second, "/message/")[0])).texts["payload"]
 
 
 def test_search_requires_permission_to_see_payloads(manager: Client, calls_made: list[str]) -> None:

@@ -33,7 +33,8 @@ def test_round_trips_and_connections_are_bounded(
         sharded.dead_letter(shard, "5-0")
         sharded.halt(group_in(shard, "halted"))
         publish("note", 1, group=group, delay=600, on_commit=False)
-    params = {"text": "group", "group": GROUPS[1], "entry": "5-0@2"}
+    params = {"text": "group", "group": GROUPS[1], "entry": "5-0@2", "topic": "note"}
+    params["id"] = sharded.queue.peek(GROUPS[1]).messages[0].id
     opened, new_transport = list[str](), connections.new_transport
 
     def record_connection(queue: str, **options: Any) -> Any:
@@ -48,9 +49,10 @@ def test_round_trips_and_connections_are_bounded(
             admin_url(name),
             part="live",
             **({page.required_param: params[page.required_param]} if page.required_param else {}),
+            **({"group": GROUPS[1]} if name == "message" else {}),  # Otherwise it is a search.
         )
-        assert len(calls_made) <= 5 * SHARDS, name
-        assert len(opened) <= 5, name
+        assert len(calls_made) <= 6 * SHARDS, name
+        assert len(opened) <= 6, name
 
 
 def test_pages_show_shard_sizes_and_which_shard_holds_a_group(

@@ -13,6 +13,8 @@ import pytest
 
 from benchmarks import fairness, performance
 from benchmarks.peers.catalogue import OURS
+from benchmarks.workloads import comparison
+from benchmarks.workloads.contenders import DURABLE, NO_MESSAGE
 from benchmarks.workloads.handler_log import Entry, count_overlaps
 from support.databases import find_program
 
@@ -34,6 +36,11 @@ def run_benchmark(program: str, output: Path, *options: str) -> dict[str, Any]:
     return report
 
 
+def assert_page_has_markers(report: dict[str, Any], folder: Path) -> None:
+    page = Path(shutil.copy(performance.PAGE, folder))
+    assert performance.replace_tables(page, report["tables"]) == []
+
+
 def test_fairness_benchmark_reports_every_scenario(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -46,6 +53,7 @@ def test_fairness_benchmark_reports_every_scenario(
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
+@pytest.mark.extended
 def test_main_benchmark_reports_cost_per_message_and_comparisons(tmp_path: Path) -> None:
     report = run_benchmark(
         "run", tmp_path / "report.json", "--scale=0.01", "--groups=5,20", "--rounds=1"
@@ -62,17 +70,20 @@ def test_main_benchmark_reports_cost_per_message_and_comparisons(tmp_path: Path)
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
+@pytest.mark.extended
 def test_scale_benchmark_reports_whether_its_targets_are_met(tmp_path: Path) -> None:
     report = run_benchmark("scale", tmp_path / "scale.json", "--scale=0.0005")
 
     assert len(report["goals"]) > 10
     assert report["goals"]["keys_left_by_messages"] == {"limit": 0, "found": 0, "met": True}
+    assert_page_has_markers(report, tmp_path)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
+@pytest.mark.extended
 def test_workload_benchmark_reports_ratios_and_targets(tmp_path: Path) -> None:
-    names = ("async", "async_waiting", "latency", "sentry", "opentelemetry", "skewed")
+    names = ("async", "async_waiting", "latency", "sentry", "opentelemetry", "skewed_batch")
     options = ("--scale=0.02", "--rounds=1", "--only", *names)
     report = run_benchmark("workloads", tmp_path / "workloads.json", *options)
 
@@ -81,7 +92,6 @@ def test_workload_benchmark_reports_ratios_and_targets(tmp_path: Path) -> None:
         "async_waiting_ratio",
         "async_waiting_threads",
         "sentry_ratio",
-        "skewed_ratio",
     }
     for name in names:
         assert report["comparisons"][f"{name}_ratio"]["rounds"]
@@ -90,6 +100,7 @@ def test_workload_benchmark_reports_ratios_and_targets(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
+@pytest.mark.extended
 def test_library_comparison_benchmark_reports_groupqueue_throughput(tmp_path: Path) -> None:
     # The other queues are skipped because installing them requires network access.
     output = tmp_path / "peers.json"
@@ -124,6 +135,25 @@ def test_performance_page_is_updated_although_a_part_fails(
     assert "workloads: failed" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(
+    ("failures", "outcome"), [([], "ok"), (["RQ crashed"], "its table is incomplete: RQ crashed")]
+)
+def test_part_fails_if_a_case_failed_but_not_if_a_goal_was_missed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failures: list[str], outcome: str
+) -> None:
+    def start_part(*_: object, **__: object) -> subprocess.Popen[bytes]:
+        result = {"tables": {"peers": "new table"}, "failures": failures}
+        (tmp_path / "peers.json").write_text(json.dumps(result))
+        return popen(["false"])
+
+    popen, page = subprocess.Popen, Path(shutil.copy(performance.PAGE, tmp_path))
+    monkeypatch.setattr(performance.report, "FOLDER", tmp_path)
+    monkeypatch.setattr(subprocess, "Popen", start_part)
+
+    assert performance.run_part("peers", [], page) == outcome
+    assert "new table" in page.read_text()
+
+
 def test_overlapping_calls_are_counted_per_account() -> None:
     calls = [(1, 4, 5), (1, 2, 3), (2, 1, 9), (1, 1, 6), (1, 6, 7)]
 
@@ -134,12 +164,57 @@ def test_overlapping_calls_are_counted_per_account() -> None:
 @pytest.mark.skipif(
     sys.platform != "linux" or not find_program("initdb"), reason="needs Linux and initdb"
 )
+@pytest.mark.extended
 def test_database_benchmark_preserves_order(tmp_path: Path) -> None:
     report = run_benchmark(
         "workloads.comparison", tmp_path / "report.json", "--only=no queue", "--rounds=1"
     )
 
-    assert report["figures"].keys() == {"no queue", OURS}
-    for figures in report["figures"].values():
-        assert figures["handled"] > 0
+    assert report["rounds"].keys() == {"No queue", OURS}
+    for [figures] in report["rounds"].values():
+        assert figures["handled"] == 2 * comparison.ACCOUNTS * comparison.DEPTH
         assert figures["overlapping"] == figures["out_of_order"] == 0
+
+
+@pytest.mark.long
+@pytest.mark.skipif(
+    sys.platform != "linux" or not find_program("initdb"), reason="needs Linux and initdb"
+)
+@pytest.mark.extended
+def test_end_to_end_benchmark_times_requests_and_handlers(tmp_path: Path) -> None:
+    options = (f"--only={DURABLE}", "--scale=0.01", "--rounds=1")
+    report = run_benchmark("workloads.end_to_end", tmp_path / "report.json", *options)
+
+    assert report["rounds"].keys() == {NO_MESSAGE, DURABLE}
+    [figures] = report["rounds"][DURABLE]
+    assert 0 < figures["start_ms"] <= figures["start_p95_ms"]
+    assert figures["cpu_ms"] >= figures["worker_cpu_ms"]
+    assert_page_has_markers(report, tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not find_program("initdb"), reason="needs initdb")
+@pytest.mark.extended
+def test_request_benchmark_counts_round_trips_flushes_and_wal(tmp_path: Path) -> None:
+    options = ("--only=durable", "--scale=0.1", "--rounds=1")
+    report = run_benchmark("workloads.requests", tmp_path / "report.json", *options)
+
+    [figures] = report["rounds"][DURABLE]
+    assert figures["database_round_trips"] >= 1
+    assert figures["redis_round_trips"] > 0
+    assert figures["flushes"] >= 1
+    assert figures["wal_bytes"] > 1000
+    assert_page_has_markers(report, tmp_path)
+
+
+@pytest.mark.long
+def test_capacity_benchmark_runs_without_valgrind(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    report = run_benchmark("capacity", tmp_path / "report.json", "--scale=0.01", "--rounds=1")
+
+    assert all(min(case["microseconds"]) > 0 for case in report["figures"])
+    assert "Instructions" not in report["tables"]["capacity"]
+    assert_page_has_markers(report, tmp_path)

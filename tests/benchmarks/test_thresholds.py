@@ -13,36 +13,42 @@ from benchmarks.memory import find_leaked_keys
 from benchmarks.peers import results
 from benchmarks.peers.catalogue import OURS, Peer
 from benchmarks.peers.measurement import Reading, Results
-from benchmarks.report import Comparison, Round, build
-from benchmarks.workloads import comparison
+from benchmarks.report import Comparison, Round, build, format_spread
+from benchmarks.workloads import comparison, end_to_end
 from benchmarks.workloads.__main__ import select_workloads
+from benchmarks.workloads.contenders import DURABLE, NO_MESSAGE
 from benchmarks.workloads.costs import COUNTED_WORKLOADS
+from support.databases import find_program
+
+COUNTED = [*guard.OPERATIONS, *COUNTED_WORKLOADS]
+DASH = "\N{EN DASH}"
 
 
-def compare_with_baseline() -> tuple[list[str], list[str]]:
+def compare_with_baseline(names: list[str]) -> tuple[list[str], list[str]]:
     """Return the regressions and improvements relative to the baseline."""
     baseline = json.loads(guard.BASELINE.read_text())
-    current = guard.count_all()
-    return guard.compare({name: baseline[name] for name in current}, current)
+    return guard.compare({name: baseline[name] for name in names}, guard.count(names))
 
 
-def test_publish_and_fetch_costs_match_baseline(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    subset = {name: guard.OPERATIONS[name] for name in ("publish_by_100", "turn_of_16")}
-    monkeypatch.setattr(guard, "OPERATIONS", subset)
-    monkeypatch.setattr(guard, "COUNTED_WORKLOADS", {})
+def test_publish_and_fetch_costs_match_baseline() -> None:
+    assert compare_with_baseline(["publish_by_100", "turn_of_16"]) == ([], [])
 
-    assert compare_with_baseline() == ([], [])
+
+def test_baseline_lists_every_operation_and_workload() -> None:
+    assert set(COUNTED) == json.loads(guard.BASELINE.read_text()).keys()
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_all_costs_match_baseline() -> None:
-    names = {*guard.OPERATIONS, *COUNTED_WORKLOADS}
+def test_redis_costs_match_baseline() -> None:
+    assert compare_with_baseline([n for n in COUNTED if not guard.needs_database(n)]) == ([], [])
 
-    assert names == json.loads(guard.BASELINE.read_text()).keys()
-    assert compare_with_baseline() == ([], [])
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+@pytest.mark.skipif(not find_program("initdb"), reason="needs initdb")
+def test_database_costs_match_baseline() -> None:
+    assert compare_with_baseline([n for n in COUNTED if guard.needs_database(n)]) == ([], [])
 
 
 def test_cost_change_above_one_percent_is_reported() -> None:
@@ -123,10 +129,38 @@ def test_ratios_agree_with_the_reported_medians() -> None:
 
     theirs = report["figures"]["flights"]["handled_1"]["theirs"]
     assert theirs["median"] == 200
-    # The median of the per-round ratios, 3, 4 and 5, would contradict the rates of 900 and 200.
-    assert theirs["groupqueue_to_it"] == 4.5
-    figures = {name: [{"per_second": rate} for rate in rates] for name, rates in rounds.items()}
-    assert comparison.summarize(figures)["theirs"]["ours"] == 4.5
+    # The median of the per-round ratios, 0.25, would contradict the rates of 200 and 900.
+    assert theirs["ratio_to_groupqueue"] == 0.222
+    assert f"| theirs | after handling | 200 (100{DASH}300) |" in results.format_table(
+        report, "flights"
+    )
     own = [Round(metrics.Reading(r.peer, r.per_second, "messages/s"), r.bare) for r in readings]
     result = build(own, [Comparison("ratio", OURS, "theirs")], server={}, scale=1.0)
     assert result["comparisons"]["ratio"] == {"value": 4.5, "rounds": [3, 4, 5]}
+
+
+def test_figures_show_their_median_and_range() -> None:
+    assert format_spread([12_449, 987.4, 13_051]) == f"12,400 (987{DASH}13,100)"
+    assert format_spread([3.0, 3.01, 3.0], 1) == "3.0"
+
+
+def test_database_queues_are_compared_with_the_durable_queue() -> None:
+    counts = {"handled": 100, "overlapping": 0, "out_of_order": 2}
+    other = dict.fromkeys(comparison.CPU_COLUMNS, 1.0) | counts
+    rates = {OURS: 800, DURABLE: 400, "DBOS": 200, "Celery": 200}
+    rounds = {name: [other | {"per_second": rate}] * 3 for name, rate in rates.items()}
+
+    table = comparison.format_table(rounds, without=comparison.NOT_IN_MANUAL)
+
+    assert f"| DBOS | 200 | {DURABLE} | 0.50 | 1 | 6 of 300 |" in table
+    assert f"| Celery | 200 | {OURS} | 0.25 |" in table
+
+
+def test_added_time_is_relative_to_a_request_without_a_message() -> None:
+    bare = {"per_second": 25.0, "request_ms": 5.0, "cpu_ms": 2.0}
+    ours = {"per_second": 20.0, "request_ms": 7.0, "cpu_ms": 4.0, "start_ms": 9, "start_p95_ms": 12}
+
+    table = end_to_end.format_table({NO_MESSAGE: [bare], OURS: [ours]})
+
+    assert f"| {NO_MESSAGE} |  |  |  | 2.0 |\n| {OURS} | 2.0 | 9.0 | 12.0 | 4.0 |" in table
+    assert "20 requests per second" in table

@@ -8,6 +8,7 @@ import pytest
 
 from benchmarks.peers.base_program import Window
 from benchmarks.workloads.catalogue import WORKLOADS
+from benchmarks.workloads.deposit_job import BUSY_ACCOUNTS, Job
 from benchmarks.workloads.measurement import get_job
 
 BY_NAME = {workload.name: workload for workload in WORKLOADS}
@@ -26,6 +27,14 @@ def test_skewed_backlog_is_repeatable_and_follows_a_zipf_distribution() -> None:
     assert set(Counter(uniform).values()) == {BY_NAME["uniform"].depth}
     shares = [count / len(skewed) for _, count in Counter(skewed).most_common(3)]
     assert shares == pytest.approx([0.179, 0.084, 0.054], abs=0.01)
+
+
+def test_busy_accounts_receive_half_of_the_deposits() -> None:
+    job = Job("", accounts=200, depth=5)
+    counts = Counter(account for account, _ in job.messages())
+
+    assert counts.total() == job.backlog
+    assert sum(count for _, count in counts.most_common(BUSY_ACCOUNTS)) >= job.backlog / 2
 
 
 @pytest.mark.parametrize("name", ["uniform", "skewed"])

@@ -22,7 +22,11 @@ TEMPLATES = suite.TEMPLATES
 MIDDLEWARE = ["tests.browser.settings.strict_policy", *suite.MIDDLEWARE]
 DIRECTORY = os.environ["SHOP_DIRECTORY"]
 DATABASES = {
-    "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{DIRECTORY}/shop.sqlite3"}
+    "default": {
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": f"{DIRECTORY}/shop.sqlite3",
+        "OPTIONS": {"transaction_mode": "IMMEDIATE"},
+    }
 }
 GROUPQUEUE = {
     "default": {

@@ -35,5 +35,9 @@ def test_no_serious_axe_violations(sign_in: SignIn) -> None:
             violations += get_violations(page)
         page.goto(f"{base}group/?queue=default&group=order-17")
         violations += get_violations(page)
+        for name in ("message", "topic"):
+            page.locator(f"a[href*='/{name}/']").first.click()
+            page.wait_for_url(f"**/{name}/*")
+            violations += get_violations(page)
 
     assert violations == []

@@ -18,6 +18,7 @@ QUERIES = {
     "payloads": "text=invoice",
     "group": "group=order-17",
     "edit": "group=order-17",
+    "topic": "topic=orders.paid",
 }
 # Elements that prove that a page has content. The default is a table named after the page.
 CONTENT = {
@@ -29,7 +30,8 @@ CONTENT = {
     "find": ("#groups-default td", "#history-default td"),
     "group": ("#messages td", "#traceback"),
     "edit": ("textarea",),
-    "letter": ("#traceback",),
+    "topic": ("#periods td", ".graph", "#errors td"),
+    "message": ("#payload", "#traceback"),
     "long name": ("#details",),
 }
 FIND_CLIPPED = """() => [document.documentElement, ...document.querySelectorAll(
@@ -50,7 +52,8 @@ def test_no_page_has_clipped_content(sign_in: SignIn) -> None:
     base = page.url.partition("?")[0]
     urls = {name: f"{base}{name}/?{QUERIES.get(name, '')}" for name in PAGES}
     page.goto(urls["dead"])
-    urls["letter"] = page.locator("a[href*='/letter/']").first.evaluate("link => link.href")
+    urls["message"] = page.locator("a[href*='/message/']").first.evaluate("link => link.href")
+    del urls["letter"]  # The same page.
     urls["long name"] = f"{base}group/?group={'W' * 100}"
 
     for name, url in urls.items():

@@ -42,13 +42,14 @@ def test_find_and_retry_halted_group(root: Page, site: Site) -> None:
     expect(root.locator("#payload")).to_contain_text('"vat": "1"')
     expect(root.locator("#traceback")).to_contain_text("in invoice")
     root.get_by_role("button", name="Retry group order-of-Smith now").click()
-    expect(root.get_by_text("failed again and its group is halted")).to_be_visible()
+    expect(root.get_by_text("The message failed and is halted.")).to_be_visible()
 
     site.fix("Smith")
     root.get_by_role("button", name="Retry group order-of-Smith now").click()
     expect(root.get_by_text("The message was handled.")).to_be_visible()
-    expect(root.locator("#log")).to_contain_text("retry")
     assert "group=order-of-Smith" in root.url  # The URL can be shared.
+    root.locator("#details").get_by_role("link", name="order-of-Smith").click()
+    expect(root.locator("#log")).to_contain_text("retry")
 
 
 def test_investigate_backlog(root: Page) -> None:
@@ -57,7 +58,7 @@ def test_investigate_backlog(root: Page) -> None:
     expect(root.locator("#summary")).to_contain_text("Time to drain")
     expect(root.locator("#tiers")).to_contain_text("Longest wait", ignore_case=True)
     stock = root.locator("#topics").get_by_role("row", name=re.compile("^stock.sync"))
-    stock.get_by_role("link").click()  # The longest running delivery.
+    stock.get_by_role("link").last.click()  # The longest running delivery.
     expect(root.get_by_role("heading", name="Group partner-7")).to_be_visible()
 
 
@@ -96,8 +97,11 @@ def test_dead_letters_can_be_inspected_redriven_and_deleted(root: Page, site: Si
     expect(job).to_contain_text("done", timeout=JOB_TIMEOUT_MS)
 
     root.get_by_role("link", name="Dead letters").click()
+    root.get_by_label("Select all").check()
+    expect(root.locator("#dead tbody :checked")).to_have_count(25)
+    root.get_by_label("Select all").uncheck()
     for index in range(2):
-        root.locator("#dead").get_by_role("checkbox").nth(index).check()
+        root.locator("#dead tbody").get_by_role("checkbox").nth(index).check()
     root.get_by_role("button", name="Delete selected").click()
     expect(root.locator("#dead tbody tr")).to_have_count(2)
     root.get_by_role("link", name="Back to the list").click()
@@ -138,6 +142,39 @@ def test_status_line_shows_whether_auto_refresh_is_working(root: Page) -> None:
     expect_status_after_refresh("Refreshing every 5 s.")
     root.locator("summary", has_text="Data table").first.click()
     expect_status_after_refresh("Not refreshing while")
+
+
+def test_refresh_keeps_the_focus_and_typed_filters(root: Page) -> None:
+    root.clock.install()
+    root.goto(root.url.partition("?")[0] + "errors/")
+    root.get_by_label("Error contains").fill("half a wo")
+    row = root.locator("#errors tbody tr").last
+
+    for element in (
+        row.locator("a").last,
+        root.locator(".pages a").nth(2),
+        row.locator("[popovertarget]").first,
+    ):
+        element.focus()
+        root.locator("#errors").evaluate("section => section.classList.add('old')")
+        root.clock.run_for(5000)
+        expect(root.locator("#errors.old")).to_have_count(0)
+
+        expect(element).to_be_focused()
+        expect(root.get_by_label("Error contains")).to_have_value("half a wo")
+
+
+def test_operator_can_pause_and_resume_a_topic(root: Page) -> None:
+    root.get_by_role("link", name="default", exact=True).first.click()
+    root.locator("#topics").get_by_role("link", name="stock.sync").click()
+
+    open_dialog(root, "Pause topic")
+    root.get_by_role("dialog").get_by_label("Reason").fill("partner is down")
+    root.get_by_role("button", name="Pause topic stock.sync").click()
+    expect(root.get_by_text(re.compile("paused by root .*partner is down"))).to_be_visible()
+    root.get_by_role("button", name="Resume topic stock.sync").click()
+
+    expect(root.get_by_text("Resumed topic stock.sync.")).to_be_visible()
 
 
 def test_support_user_is_read_only(sign_in: SignIn) -> None:

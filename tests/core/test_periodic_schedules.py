@@ -16,8 +16,7 @@ MINUTE = datetime.timedelta(minutes=1)
 
 
 def make_schedule(**options: Any) -> Schedule:
-    fields = ("cron", "every", "timezone", "group", "missed", "overlap")
-    schedule = build_schedule("reports.daily", **dict.fromkeys(fields) | options)
+    schedule = build_schedule("reports.daily", "default", options, "{}=…)".format, lambda: "UTC")
     assert schedule is not None
     return schedule
 
@@ -97,7 +96,7 @@ def test_invalid_option_is_rejected(options: dict[str, Any], expected: str) -> N
         make_schedule(**options)
 
     pattern = expected.replace("…)", r"…\)")
-    assert re.match(rf"@handler\('reports.daily', {pattern}", str(exc_info.value))
+    assert re.match(pattern, str(exc_info.value))
 
 
 @pytest.mark.parametrize(

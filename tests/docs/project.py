@@ -22,6 +22,7 @@ SECRET_KEY = "test"
 USE_TZ = True
 INSTALLED_APPS = ["groupqueue", "shop"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
+DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE"}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 """
 if django.VERSION >= (6, 1):

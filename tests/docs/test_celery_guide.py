@@ -6,7 +6,7 @@ import pytest
 import redis
 
 from support.servers import Server
-from tests.docs.project import TASKS_PACKAGE, Project
+from tests.docs.project import Project
 from tests.markdown import DOCS, Block, blocks
 
 pytestmark = pytest.mark.timeout(600)
@@ -15,8 +15,9 @@ GUIDE = DOCS / "how-to/migrate-from-celery.md"
 GUIDE_URL = "redis://localhost:6379/0"
 FILES = Path(__file__).parent / "celery_guide"
 
-SETTINGS = f"""# mysite/settings.py, at the end
-INSTALLED_APPS = ["shop", {TASKS_PACKAGE!r}]
+SETTINGS = """# mysite/settings.py, at the end
+INSTALLED_APPS = ["shop"]
+del GROUPQUEUE
 """
 
 # Celery isn't a test dependency.
@@ -52,15 +53,16 @@ def shop(project: Project, default_client: redis.Redis, default_server: Server) 
 def test_eager_mode_and_mocks(shop: Project):
     shop.write(Block("python", EAGER_TESTS))
 
-    assert shop.run_tests() == 3
+    assert shop.run_tests() == 5
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("outbox", [False, True])
 def test_recipes_with_real_workers(shop: Project, *, outbox: bool):
     settings = f"""# mysite/settings.py, at the end
-QUEUE_DEFAULTS["OUTBOX"] = {outbox}
-DATABASES["default"]["OPTIONS"] = {{"timeout": 60}}
+for queue in GROUPQUEUE.values():
+    queue["OUTBOX"] = {outbox}
+DATABASES["default"]["OPTIONS"] = {{"timeout": 60, "transaction_mode": "IMMEDIATE"}}
 """
     probes = f"# shop/handlers.py, at the end\n{(FILES / 'probes.py').read_text()}"
     shop.write(Block("python", settings), Block("python", probes))

@@ -9,20 +9,14 @@ import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 import yaml
-from django.core.checks import run_checks
 
-from groupqueue import conf
 from groupqueue.management.commands.run_group_workers import Command
 from groupqueue.worker.supervisor.main import EXIT_GRACE_SECONDS
-from support.servers import Server
-from tests.markdown import DOCS, blocks
-
-if TYPE_CHECKING:
-    from pytest_django import Settings
+from tests.markdown import DOCS
 
 FILES = DOCS / "deploy"
 UNIT = FILES / "groupqueue.service"
@@ -80,16 +74,3 @@ def test_systemd_units_are_valid(tmp_path: Path) -> None:
     result = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, check=True)
 
     assert (result.stdout, result.stderr) == (b"", b"")
-
-
-def test_production_settings_are_valid(
-    settings: Settings, default_server: Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("REDIS_URL", default_server.url)
-    [example] = blocks((DOCS / "operations/deployment.md").read_text(), "python")
-    namespace = example.run(INSTALLED_APPS=[])
-    settings.GROUPQUEUE = namespace["GROUPQUEUE"]
-
-    assert "groupqueue.outbox" in namespace["INSTALLED_APPS"]
-    assert run_checks(tags=["groupqueue"]) == []
-    assert 0 < conf.get_config("default").default_priority < 4

@@ -16,7 +16,7 @@ from groupqueue import RedisTransport, get_queue, handlers, signals
 from groupqueue.core.calls import Settlement
 from support.servers import Server, start_server
 from tests.docs.project import Project
-from tests.markdown import DOCS, README, ROOT, Block, blocks, run_examples, section
+from tests.markdown import DOCS, README, ROOT, blocks, run_examples, section
 
 # The timeout allows for a heavily loaded machine.
 pytestmark = pytest.mark.timeout(600)
@@ -27,15 +27,13 @@ TRANSPORTS = DOCS / "how-to/without-django.md"
 # Tutorial commands that the test skips or replaces with Django's test client.
 SKIPPED_COMMANDS = ("mkdir", "python3 -m venv", "pip install", "python manage.py runserver", "curl")
 
-ADD_SHOP = '# mysite/settings.py, at the end\nINSTALLED_APPS += ["shop"]\n'
-
 POST = """
 from django.test import Client
 client = Client(enforce_csrf_checks=True, SERVER_NAME="127.0.0.1")
 for path in {paths}:
     response = client.post(path)
     assert response.status_code == 200, response.content
-    assert len(response.json()["message"]) == 32
+    assert len(response.json()["task"]) >= 32
 """
 
 OPEN_ADMIN = """
@@ -90,8 +88,7 @@ def test_tutorial_steps_produce_the_documented_output(project: Project):
     output = project.run(worker, "--burst")
 
     printed = [line for line in output.splitlines() if line.startswith("order 17")]
-    assert printed == ["order 17 is paid (attempt 1)", "order 17 is shipped (attempt 1)"]
-    assert all(line in TUTORIAL.read_text() for line in printed)
+    assert printed == blocks(TUTORIAL.read_text(), "text")[0].text.splitlines()
     assert project.shell(OPEN_ADMIN).strip() == "True"
 
 
@@ -198,15 +195,19 @@ def test_signal_example_connects_its_receiver():
 
 @pytest.mark.long
 def test_readme_steps_handle_messages_in_order(project: Project):
-    settings, handler, publishing = blocks(README.read_text(), "python")
-    _, worker = blocks(README.read_text(), "sh")
+    settings, tasks, publishing = blocks(README.read_text(), "python")
+    installation, worker = blocks(README.read_text(), "sh")
     project.run("django-admin startproject mysite .")
-    project.write(settings, Block("python", ADD_SHOP), handler)
+    project.run(installation.text.splitlines()[1])
+    project.write(settings, tasks)
 
     project.shell(publishing.text)
     output = project.run(worker.text, "--burst")
 
-    assert re.findall(r"^order-17 (\w+)$", output, re.MULTILINE) == ["paid", "shipped"]
+    assert re.findall(r"^(?:charging|order-17) .*", output, re.MULTILINE) == [
+        "charging order 17",
+        "order-17 paid",
+    ]
 
 
 @pytest.mark.long

@@ -7,10 +7,12 @@ import inspect
 import itertools
 import re
 
+import pytest
 from django.dispatch import Signal
 
 from groupqueue import checks, conf, handler, signals
 from tests.markdown import DOCS, PAGES, ROOT, anchors, blocks, coded, links, rows
+from tests.worker.fork_server import run_python
 
 SETTINGS = DOCS / "reference/settings.md"
 PACKAGE = ROOT / "groupqueue"
@@ -25,6 +27,13 @@ def test_links_resolve():
             target = (page.parent / name).resolve() if name else page
             assert target.exists(), f"{page.name}: {link} does not exist"
             assert not anchor or anchor in anchors(target), f"{page.name}: {link} has a bad anchor"
+
+
+@pytest.mark.long
+def test_generated_pages_are_current():
+    result = run_python("scripts/reference.py", "--check", cwd=ROOT)
+
+    assert result.returncode == 0, result.stderr
 
 
 def test_python_examples_compile():

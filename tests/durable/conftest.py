@@ -11,7 +11,7 @@ import pytest
 import redis
 from django.db import connections
 
-from groupqueue import handlers
+from groupqueue import Outgoing, handlers, publish_many
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable import keeper
 from groupqueue.outbox.models import KeptCheckpoint, KeptMessage, OutgoingMessage
@@ -21,11 +21,13 @@ from groupqueue.transport.connections import get_transport
 from support.servers import Server
 from tests.worker.databases import (
     MariaDB,
+    MySQL,
     PostgreSQL,
     SQLite,
     as_default,
     migrate_outbox,
     requires_mariadb,
+    requires_mysql,
     requires_postgresql,
 )
 
@@ -37,9 +39,14 @@ ALL_DATABASES = pytest.mark.parametrize(
         pytest.param(None, id="sqlite"),
         pytest.param(PostgreSQL, marks=requires_postgresql, id="postgresql"),
         pytest.param(MariaDB, marks=[requires_mariadb, pytest.mark.long], id="mariadb"),
+        pytest.param(MySQL, marks=[requires_mysql, pytest.mark.long], id="mysql"),
     ],
     indirect=True,
 )
+
+ALL_SERVERS = pytest.mark.parametrize("database", ALL_DATABASES.args[1][1:], indirect=True)
+ON_POSTGRESQL = pytest.mark.parametrize("database", ALL_DATABASES.args[1][1:2], indirect=True)
+ON_MYSQL = pytest.mark.parametrize("database", ALL_DATABASES.args[1][2:], indirect=True)
 
 
 @pytest.fixture(autouse=True)
@@ -120,12 +127,31 @@ def unavailable(using: str = "default") -> Iterator[None]:
 
 def relay(table: TableRelay | None = None) -> int:
     """Poll until there is nothing left to send, and return the number of rows sent or restored."""
-    table = table or TableRelay("default", "default", "relay", get_transport())
+    table = table or new_relay()
     total = 0
     while count := table.poll(leader_only=False):
         total += count
     assert not table.is_failing
     return total
+
+
+def publish_range(count: int, group: str = "group", **options: Any) -> list[str]:
+    return publish_many(Outgoing("t", number, group=group, **options) for number in range(count))
+
+
+def record(topic: str = "t", **options: Any) -> list[Any]:
+    """Declare a handler, and return the list of the payloads that it receives."""
+    handled: list[Any] = []
+    handlers.handler(topic, **options)(lambda delivery: handled.append(delivery.payload))
+    return handled
+
+
+def new_relay(name: str = "relay") -> TableRelay:
+    return TableRelay("default", "default", name, get_transport())
+
+
+def logged_actions(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [vars(entry).get("action", "") for entry in caplog.records]
 
 
 def payloads(group: str = "group") -> list[Any]:

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import datetime
+import io
 import time
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.core.management import call_command
 from django.db import OperationalError, connection, transaction
 
-from groupqueue import BulkJob, Delivery, Outgoing, handler, publish, publish_many
+from groupqueue import BulkJob, Delivery, handler, publish
 from groupqueue.core import calls
 from groupqueue.core.inspection.dead_letters import ALL_DEAD_LETTERS
 from groupqueue.exceptions import ServerUnavailable
+from groupqueue.outbox.durable import keeper
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.durable.sweeping import sweep_shard
 from groupqueue.queues import get_queue
@@ -27,14 +30,11 @@ from tests.durable.conftest import (
     count_rows,
     dead_payloads,
     payloads,
+    publish_range,
     relay,
     unavailable,
 )
 from tests.worker.traces import wait_until
-
-
-def publish_range(count: int, group: str = "group") -> list[str]:
-    return publish_many(Outgoing("t", number, group=group) for number in range(count))
 
 
 def needs_sweep() -> bool:
@@ -66,6 +66,21 @@ def test_purged_messages_stay_purged(lose) -> None:
     lose()
 
     assert (payloads(), payloads("partly"), count_rows()) == ([], [2], (0, 2))
+
+
+def test_relay_command_sweeps_before_it_exits(default_client, monkeypatch) -> None:
+    monkeypatch.setattr(keeper, "SWEEP_DELAY_SECONDS", 3600)
+    publish_range(2)
+    relay()
+    prefix = get_queue().prefix
+    default_client.lpop(f"{prefix}:q:group")  # An older worker doesn't journal what it finishes.
+    default_client.hincrby(f"{prefix}:stats", "acked", 1)
+    assert needs_sweep()
+
+    for _ in range(2):  # The second run applies what the sweep has journalled.
+        call_command("group_queues", "relay", stdout=io.StringIO())
+
+    assert count_rows() == (0, 1)
 
 
 def test_sweep_keeps_the_rows_that_another_primary_lacks(snapshots) -> None:
@@ -350,9 +365,8 @@ def test_action_is_recorded_with_autocommit_off(lose) -> None:
 
 
 def test_action_is_recorded_after_a_transaction_that_outlasts_its_marker(
-    lose, default_client, monkeypatch
+    lose, default_client
 ) -> None:
-    monkeypatch.setattr("groupqueue.outbox.durable.actions.MAX_MARKER_SECONDS", -1)
     publish_range(1)
 
     with transaction.atomic():

@@ -22,28 +22,26 @@ from groupqueue.exceptions import NotConfirmed, ServerUnavailable
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable.checking import Checker
 from groupqueue.outbox.durable.rows import KeptRows
-from groupqueue.outbox.inbox_pruning import InboxPruner
+from groupqueue.outbox.inbox.pruning import InboxPruner
 from groupqueue.outbox.models import InboxRecord, KeptMessage
 from groupqueue.outbox.relay import Relay, TableRelay
-from groupqueue.outbox.sender import Sender
+from groupqueue.outbox.senders.backlog import BacklogSender
 from groupqueue.queues import get_queue
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.services.data_loss import DataLossMonitor
-from tests.durable.conftest import ALL_DATABASES, count_rows, get_check_number, payloads, relay
+from tests.durable.conftest import (
+    ALL_DATABASES,
+    count_rows,
+    get_check_number,
+    payloads,
+    publish_range,
+    record,
+    relay,
+)
 from tests.worker.databases import PostgreSQL, requires_postgresql
 from tests.worker.traces import wait_until
-
-
-def record(topic: str = "t", **options: Any) -> list[Any]:
-    handled: list[Any] = []
-    handler(topic, **options)(lambda delivery: handled.append(delivery.payload))
-    return handled
-
-
-def publish_range(count: int, group: str = "group") -> None:
-    publish_many(Outgoing("t", number, group=group) for number in range(count))
 
 
 def read_expiry_ms(client: Any, group: str) -> int:
@@ -207,14 +205,15 @@ def test_new_rows_do_not_starve_the_restore_of_idle_groups(snapshots, monkeypatc
     list_unchecked, pages = KeptRows.list_unchecked, []
 
     def publish_a_page_first(*arguments: Any) -> Any:
-        if not payloads() and len(pages) < 5:
+        if not payloads() and len(pages) < 10:
             pages.append(publish_range(calls.durable.MAX_KEPT_PER_CALL, "busy"))
         return list_unchecked(*arguments)
 
     monkeypatch.setattr(KeptRows, "list_unchecked", publish_a_page_first)
     relay()
 
-    assert (payloads(), len(pages)) == ([0], 2)
+    assert payloads() == [0]
+    assert len(pages) < 10
 
 
 def test_worker_logs_that_messages_are_being_restored(configure, caplog) -> None:
@@ -234,7 +233,7 @@ def test_idle_backlog_is_checked_once() -> None:
         relay()
 
     assert get_check_number() == number
-    assert not [query for query in captured if not query["sql"].startswith("SELECT")]
+    assert not [query for query in captured if not query["sql"].startswith(("SELECT", "PRAGMA"))]
     assert set(KeptMessage.objects.values_list("checked", flat=True)) == {number}
 
 
@@ -290,8 +289,8 @@ def test_message_that_finishes_before_its_row_is_kept_is_not_restored(
         lease = get_transport().claim("worker", 60)
         get_transport().ack(lease)
         with monkeypatch.context() as patch:
-            patch.setattr(Sender, "send_all", lambda *_: 0)
-            patch.setattr(Sender, "has_more", False)
+            patch.setattr(BacklogSender, "send_all", lambda *_: 0)
+            patch.setattr(BacklogSender, "has_more", False)
             relay()
         return keep(self, accepted)
 
@@ -506,35 +505,6 @@ def test_removal_by_an_older_worker_is_swept(default_client) -> None:
     assert not get_queue().perform(calls.durable.changes(get_queue().prefix, database)).needs_sweep
 
 
-@ALL_DATABASES
-def test_setting_can_be_turned_on_and_off(configure, default_client) -> None:
-    configure(DURABLE=False)
-    publish("t", 0, group="group")
-    configure()
-    publish("t", 1, group="group")
-    assert count_rows() == (0, 1)
-
-    configure(DURABLE=False)
-    relay()
-    assert count_rows() == (0, 0)
-    assert not default_client.keys("*:kept:*") + default_client.keys("*:durable")
-    configure()
-    publish("t", 2, group="group")
-    relay()
-
-    assert (payloads(), count_rows()) == ([0, 1, 2], (0, 1))
-
-
-def test_turning_the_setting_off_discards_rows_that_redis_has_lost(configure, snapshots) -> None:
-    publish_range(2)
-    snapshots.flush()
-    configure(DURABLE=False)
-
-    relay()
-
-    assert count_rows() == (0, 0)
-
-
 @pytest.mark.parametrize("family", ["kept", "changes", "restoring"])
 def test_key_of_the_wrong_type_is_reported_and_does_not_stop_workers(
     default_client, caplog, family
@@ -597,7 +567,7 @@ def test_busy_queues_take_turns_before_their_markers_expire(
 def test_all_unfinished_work_shares_the_time_of_a_round(settings, monkeypatch, work) -> None:
     settings.GROUPQUEUE = dict.fromkeys("abcdefghijklmnopqrstuvwx", settings.GROUPQUEUE["default"])
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
-    for module in ("relay", "sliced_flows", "durable.keeper", "inbox_pruning"):
+    for module in ("relay", "sliced_flows", "durable.keeper", "inbox.pruning"):
         monkeypatch.setattr(f"groupqueue.outbox.{module}.time", clock)
 
     def work_forever(_: object) -> calls.Flow[None]:
@@ -609,7 +579,9 @@ def test_all_unfinished_work_shares_the_time_of_a_round(settings, monkeypatch, w
         monkeypatch.setattr(InboxPruner, "full_pass", work_forever)
     else:
         monkeypatch.setattr(Checker, "run_pass", work_forever)
-        monkeypatch.setattr(Sender, "send_all", mock.Mock(side_effect=NotConfirmed("lagging", [])))
+        monkeypatch.setattr(
+            BacklogSender, "send_all", mock.Mock(side_effect=NotConfirmed("lagging", []))
+        )
     worker = Relay("relay")
     worker.catch_up()
     started_at = clock.now

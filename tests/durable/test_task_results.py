@@ -50,3 +50,24 @@ def test_failure_is_reported_before_the_row_is_marked() -> None:
 
     result.refresh()
     assert result.status == "FAILED"
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_task_whose_record_was_lost_is_ready(snapshots: Snapshots, *, is_restored: bool) -> None:
+    result = shop.charge.enqueue(17)
+    snapshots.flush()
+    if is_restored:
+        relay()
+
+    found = shop.charge.get_result(result.id)
+
+    assert (found.status, found.args) == ("READY", [17])
+
+
+def test_dead_task_whose_record_was_lost_has_failed(snapshots: Snapshots) -> None:
+    result = shop.charge.enqueue(17)
+    get_queue().skip("order:17", result.id)
+    snapshots.flush()
+    relay()
+
+    assert shop.charge.get_result(result.id).status == "FAILED"

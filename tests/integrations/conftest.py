@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import sentry_sdk
 from sentry_sdk.envelope import Envelope
+from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 
@@ -49,14 +51,17 @@ def sentry_options() -> dict[str, Any]:
 
 @pytest.fixture
 def sentry(sentry_options: dict[str, Any]) -> Iterator[MemoryTransport]:
-    """Initialise Sentry for one test, without the integrations that patch other packages."""
+    """Initialise Sentry for one test, with the default integrations that add or drop events.
+
+    The others would patch the test process for good. Tests of real workers enable all of them.
+    """
     transport = MemoryTransport()
     sentry_sdk.init(
         dsn="",
         transport=transport,
         release="1.0",
         default_integrations=False,
-        integrations=[LoggingIntegration()],
+        integrations=[DedupeIntegration(), LoggingIntegration(event_level=logging.ERROR)],
         **sentry_options,
     )
     with sentry_sdk.isolation_scope():

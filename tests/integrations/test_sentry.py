@@ -307,10 +307,10 @@ def test_periodic_message_is_sampled_although_the_scheduler_is_untraced(
     sentry: MemoryTransport,
 ) -> None:
     now = datetime.datetime.now(datetime.UTC)
-    handler = mock.Mock(topic="report", queue="default")
-    schedule = mock.Mock(group="g", times=mock.Mock(zone=datetime.UTC))
+    times = mock.Mock(zone=datetime.UTC)
+    schedule = mock.Mock(topic="report", queue="default", group="g", times=times, message=None)
     with suppress_tracing():
-        envelope = build_tick_envelope(handler, schedule, now)
+        envelope = build_tick_envelope(schedule, now)
 
     with handling(dict(get_config("default").codec.decode(envelope.body).headers)):
         pass

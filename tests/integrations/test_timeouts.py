@@ -66,6 +66,15 @@ def test_source_is_omitted_if_the_sdk_omits_it(sentry: MemoryTransport) -> None:
     assert not any("context_line" in frame for frame in frames)
 
 
+def test_event_is_not_a_duplicate_of_its_log_record(sentry: MemoryTransport) -> None:
+    error, log = HandlerTimeout(), logging.getLogger("groupqueue.worker")
+
+    log.error("Timed out", exc_info=error, extra={"action": "handler_overdue"})
+    integrations.report_timeout(error, hang(), FIELDS)
+
+    assert [event["contexts"]["groupqueue"] for event in sentry.events] == [FIELDS]
+
+
 def test_reporting_never_raises(
     sentry: MemoryTransport, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -86,12 +95,18 @@ integrations.flush(1)
 assert not {"sentry_sdk", "opentelemetry"} & sys.modules.keys()
 
 import sentry_sdk
+from sentry_sdk.integrations.logging import LoggingIntegration
 from tests.integrations.conftest import MemoryTransport
 
-sentry_sdk.init(dsn="", transport=(sentry := MemoryTransport()), auto_enabling_integrations=False)
-logging.getLogger("groupqueue.worker").error("Timed out", extra={"action": "handler_overdue"})
-integrations.report_timeout(HandlerTimeout(), [], {})
-assert ["exception" in event for event in sentry.events] == [True], sentry.events
+sentry_sdk.init(
+    dsn="",
+    transport=(sentry := MemoryTransport()),
+    integrations=[LoggingIntegration(event_level=logging.ERROR)],
+)
+error, log = HandlerTimeout(), logging.getLogger("groupqueue.worker")
+log.error("Timed out", exc_info=error, extra={"action": "handler_overdue"})
+integrations.report_timeout(error, [], {})
+assert ["logentry" not in event for event in sentry.events] == [True], sentry.events
 """
 
 

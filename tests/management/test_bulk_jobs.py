@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,7 +20,6 @@ from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
 from groupqueue.core.operations.bulk_runner import run_job
 from groupqueue.core.operations.halted_group_search import ALL_HALTED, HaltFilter
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
-from groupqueue.queues import Queue
 from tests.management.conftest import QueueHelper, run_cli
 from tests.table_rows import row
 
@@ -296,13 +296,16 @@ def test_cli_runs_throttled_redrive_in_foreground(helper: QueueHelper) -> None:
 def test_interrupted_redrive_is_recorded(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def interrupt(*_: object, **options: object) -> None:
-        assert options["per_second"] == 1
+    def interrupt(_seconds: float) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(Queue, "redrive", interrupt)
+    for group in ("first", "second"):
+        helper.dead_letter(group)
+    monkeypatch.setattr("groupqueue.actions.bulk.time", SimpleNamespace(sleep=interrupt))
 
     result = run_cli("redrive", "--all", "--per-second", 1, "--json")
 
     assert (result.code, result.document["outcome"]) == (1, "interrupted")
-    assert [entry.action for entry in helper.queue.audit_log()] == ["redrive"]
+    [entry] = helper.queue.audit_log(group="first")
+    assert (entry.action, entry.count) == ("redrive", 1)
+    assert not helper.queue.audit_log(group="second")

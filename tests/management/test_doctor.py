@@ -7,8 +7,12 @@ from typing import Any
 
 import pytest
 
+from groupqueue import get_queue
+from groupqueue.actions.problems import find_problems
+from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.operations.integrity import FAULT_KINDS
+from groupqueue.core.topic_statistics import TopicStats
 from support.keys import ShardKeys
 from support.servers import free_port
 from tests.management.conftest import QueueHelper, dump_keys, run_cli, type_input
@@ -133,6 +137,29 @@ def test_halted_groups_stopped_queue_and_missing_workers_cause_warnings(
     assert "halted groups: 2" in result.stdout
     assert "no problems" not in result.stdout
     assert run_cli("doctor", "--fail-level", "warning").code == 4
+
+
+def test_topic_that_only_fails_is_a_notice(helper: QueueHelper) -> None:
+    queue = get_queue()
+    counts = {
+        "crm": (20, 0),
+        "rare": (19, 0),
+        "flaky": (400, 1),
+        "paused": (20, 0),
+        "django.tasks\x1fshop.sync": (30, 0),
+        "django.tasks\x1fshop.mail": (0, 5),
+    }
+    stats = [(name, TopicStats(failed=bad, handled=good)) for name, (bad, good) in counts.items()]
+    queue.perform(calls.worker.report(queue.prefix, stats))
+    queue.pause_topic("paused")
+
+    problems = find_problems(queue, queue.snapshot(), None)
+    assert [(p.level, p.params["topic"]) for p in problems if p.id == "topic-failing"] == [
+        ("notice", "shop.sync"),
+        ("notice", "crm"),
+    ]
+    result = run_cli("doctor")
+    assert (result.code, "'crm'" in result.stdout) == (0, True)
 
 
 def test_clock_rollback_is_reported(helper: QueueHelper) -> None:

@@ -26,6 +26,7 @@ TIER_FIELDS = {
 }
 GROUP_FIELDS = {
     "group",
+    "paused_topic",
     "tier",
     "state",
     "due_at",

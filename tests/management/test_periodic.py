@@ -239,7 +239,7 @@ def test_failing_schedule_does_not_stop_others(
     make_tick_due(helper)
     build_tick_envelope = periodic_scheduler.build_tick_envelope
 
-    def fail_for_one(declared: Handler[None], *args: Any) -> Any:
+    def fail_for_one(declared: Any, *args: Any) -> Any:
         if declared.topic == "broken":
             raise LookupError("no tenant")
         return build_tick_envelope(declared, *args)

@@ -11,10 +11,13 @@ from dataclasses import dataclass
 
 import pytest
 
-from groupqueue import Delivery, handler, handlers
+import groupqueue
+from groupqueue import DeadLetterFilter, Delivery, get_queue, handler, handlers
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.management.subcommands.publish import command, deduplication
 from groupqueue.management.subcommands.publish.incremental_readers import ArrayReader
+from groupqueue.payloads.export import export_dead_letters
+from tests.management.conftest import run_cli
 from tests.management.test_publish import publish
 from tests.table_rows import row
 
@@ -23,6 +26,29 @@ from tests.table_rows import row
 class Order:
     number: str
     customer: str
+
+
+def test_json_may_be_in_a_code_fence(helper, tmp_path):
+    path = tmp_path / "orders.json"
+    for text, count in [
+        ('{"number": 1}\n{"number": 2}', 2),
+        ('[\n{"number": 3},\n{"number": "```"}\n]', 2),
+        ('[{"number": 4}]', 1),
+        ('{\n"number": 5\n}', 1),
+    ]:
+        with row(text):
+            path.write_bytes(f"```json\r\n{text}\r\n```\r\n".encode())
+            assert publish(path).stdout.startswith(f"published {count} message")
+
+
+def test_export_of_dead_letters_causes_a_warning(helper, tmp_path):
+    path, queue = tmp_path / "dead.jsonl", get_queue()
+    queue.skip("order-1", groupqueue.publish("orders.paid", {"number": 1}, group="order-1"))
+    path.write_text("".join(export_dead_letters(queue, DeadLetterFilter(), with_payloads=True)))
+
+    for options in ([], ["--dry-run"]):
+        result = run_cli("publish", "orders.paid", "--file", path, "--group", "all", *options)
+        assert "`redrive`" in result.stderr
 
 
 def test_suspicious_csv_rows_are_reported_with_line_numbers(helper, tmp_path):

@@ -204,8 +204,9 @@ def test_find_locates_a_message_in_any_state(helper: QueueHelper) -> None:
 def test_find_takes_at_most_eight_round_trips(helper: QueueHelper) -> None:
     ids = helper.publish("group", 1)
     helper.client.hset(f"{helper.queue.prefix}:prio", mapping={f"{n}": "0" for n in range(200_000)})
+    unknown_id = f"{int(ids[0], 16) ^ 1:032x}"
 
-    for text in ("nothing", ids[0][:-4] + "0000"):
+    for text in ("nothing", unknown_id):
         with row(text):
             helper.queue.find(text)  # Load the scripts first.
             helper.client.config_resetstat()

@@ -157,9 +157,6 @@ class DeliveryModel(State):
                 seen.add(key)
                 self._apply_settlement(group, settlement)
                 results.append(("ok", len(group.messages)))
-        for settlement, (status, _) in zip(settlements, results, strict=True):
-            if status != "ok" and settlement.lease.is_alone:
-                self._clear_evidence(get_lease_key(settlement.lease), settlement.lease.token)
         return results
 
     def _store_result(self, settlement: Settlement) -> None:

@@ -41,16 +41,21 @@ DURABLE_SCRIPTS = {
     "check_kept",
     "drop_kept",
     "finish_kept",
+    "forget_lost",
     "mark",
+    "read_controls",
     "restore",
     "scan_kept",
     "scan_stored",
+    "write_controls",
 }
 SHARDING_SCRIPTS = {
     *("layout", "lagging", "leavers", "pack", "unpack"),
     *("seal", "replicated", "move_status", "clear_retired", "move_history"),
 }
 """Scripts that tests/shards covers instead, because the model has only one shard."""
+TOPIC_SCRIPTS = {"pause_topic", "resume_topic"}
+"""These only take effect through a worker, and are covered by tests/management."""
 
 SETTINGS = settings(
     stateful_step_count=STEPS_PER_EXAMPLE,
@@ -154,7 +159,7 @@ def test_model_steps_call_every_script_of_a_plain_queue(
     machine.teardown()
 
     missing = set(scripts.names()) - set(machine.transport.call_counts) - SHARDING_SCRIPTS
-    missing -= DURABLE_SCRIPTS
+    missing -= DURABLE_SCRIPTS | TOPIC_SCRIPTS
     assert not missing, f"add steps that call these scripts: {sorted(missing)}"
 
 

@@ -385,6 +385,9 @@ class WorkerRules(BaseRules):
         assert (heartbeat.schema, heartbeat.workers) == (self.model.version, worker_count)
         record = calls.tasks.record_published(self.prefix, new_id(), worker, b"", kept_ms=DAY_MS)
         self.transport.perform(record)
+        ended = Lease(worker, 1, new_id(), b"", 0, 1, 0, 0, 0)
+        progress = calls.tasks.progress(self.prefix, ended, [TaskSuccess(ended, b"", DAY_MS)])
+        assert not self.transport.perform(progress)
         assert (
             self.transport.perform(calls.tasks.result(self.prefix, record.arguments[0])) is not None
         )

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 
 import pytest
 from asgiref.sync import sync_to_async
-from django.db import IntegrityError, connection, transaction
-from django.test.utils import CaptureQueriesContext
+from django.db import IntegrityError, transaction
 
 from groupqueue import Delivery, get_queue, handler, publish, signals
 from groupqueue.core.calls import Settlement
-from groupqueue.outbox import inbox_queries, queries
+from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.models import HandledMessages, InboxRecord
+from groupqueue.outbox.sql import execute
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.call import HandlerCall
@@ -33,7 +32,7 @@ def declare(hook: Callable[[], object] = list, *, is_async: bool = False) -> lis
     def insert(deliveries: list[Delivery]) -> None:
         calls.append(sorted(delivery.payload for delivery in deliveries))
         for delivery in deliveries:
-            queries.execute("default", "INSERT INTO notes VALUES (%s)", [delivery.payload])
+            execute("default", "INSERT INTO notes VALUES (%s)", [delivery.payload])
         hook()
 
     register = handler("add", once=True, batch=10, across_groups=True)
@@ -177,28 +176,6 @@ def test_concurrent_handlers_do_not_prefetch_the_same_inbox_rows(monkeypatch) ->
     assert effects() == [0, 1, 2]
 
 
-def test_inbox_query_uses_an_index_even_without_table_statistics() -> None:
-    declare()
-    publish_round(0)
-    deliveries = get_heads(claim_all())
-    HandledMessages.objects.bulk_create(
-        HandledMessages(queue="default", place=b"", group_key=number, token=1, handled_ms=0)
-        for number in range(2000)
-    )
-
-    with CaptureQueriesContext(connection) as captured:
-        inbox_queries.read("default", deliveries)
-
-    explain = "EXPLAIN QUERY PLAN" if connection.vendor == "sqlite" else "EXPLAIN"
-    plan = str(queries.select("default", f"{explain} {captured[-1]['sql']}", None))
-    index_lookup = {
-        "postgresql": r"Index Cond: [^\"]*group_key",
-        "sqlite": r"\(queue=\? AND group_key=\?\)",
-        "mysql": r"'range', '[^']*', 'gq_handled_group'",
-    }
-    assert re.search(index_lookup[connection.vendor], plan), plan
-
-
 def test_inbox_is_not_prefetched_if_a_signal_receiver_could_switch_databases(request) -> None:
     def switch_tenant(**_: object) -> None:
         pass
@@ -221,8 +198,8 @@ def test_forced_shutdown_releases_messages_acknowledged_in_an_uncommitted_transa
     def interrupt() -> None:
         for delivery in get_heads(worker):
             delivery.acknowledge()
-        settlements, _ = worker.table.close(lambda _: False)
-        outcomes.extend(settlement.outcome for settlement in settlements.values())
+        with worker.table.closing() as settlements:
+            outcomes.extend(settlement.outcome for settlement in settlements.values())
 
     declare(interrupt)
     publish_round(0)

@@ -13,7 +13,7 @@ from django.db import transaction
 
 from groupqueue import publish
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
-from groupqueue.outbox import sender
+from groupqueue.outbox import commit_times
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.driver import client_cloning, write_confirmation
@@ -93,7 +93,7 @@ def endless_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make a test hang unless the commit's own time limit ends its waits."""
     monkeypatch.setattr(client_cloning, "SOCKET_TIMEOUT_SECONDS", ONE_HOUR)
     monkeypatch.setattr(client_cloning, "CONNECT_TIMEOUT_SECONDS", ONE_HOUR)
-    monkeypatch.setattr(sender, "MAX_SECONDS_AFTER_COMMIT", 0.2)
+    monkeypatch.setattr(commit_times, "MAX_SECONDS_AFTER_COMMIT", 0.2)
 
 
 @pytest.mark.usefixtures("endless_timeouts")
@@ -154,7 +154,7 @@ def test_time_limit_does_not_shorten_the_timeout_of_later_calls(
     configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_cloning, "SOCKET_TIMEOUT_SECONDS", ONE_HOUR)
-    monkeypatch.setattr(sender, "MAX_SECONDS_AFTER_COMMIT", ONE_HOUR / 2)
+    monkeypatch.setattr(commit_times, "MAX_SECONDS_AFTER_COMMIT", ONE_HOUR / 2)
     configure()
     publish("t", 1, group="a")
     [connection] = get_transport()._default_node.direct._free

@@ -1,4 +1,4 @@
-"""Tests for ordering and transactions with concurrent publishers on PostgreSQL and MariaDB."""
+"""Tests for ordering and transactions with concurrent publishers on database servers."""
 
 from __future__ import annotations
 
@@ -28,25 +28,28 @@ from tests.outbox.conftest import Configure
 from tests.worker.databases import (
     Database,
     MariaDB,
+    MySQL,
     PgBouncer,
     PostgreSQL,
     as_default,
     migrate_outbox,
     requires_mariadb,
+    requires_mysql,
     requires_postgresql,
 )
 from tests.worker.local_worker import LocalWorker
 
 pytestmark = pytest.mark.usefixtures("configure")
 
+requires_pgbouncer = pytest.mark.skipif(not find_program("pgbouncer"), reason="No PgBouncer")
 SERVERS = [
     pytest.param(PostgreSQL, marks=requires_postgresql, id="postgresql"),
     pytest.param(MariaDB, marks=[requires_mariadb, pytest.mark.long], id="mariadb"),
+    pytest.param(MySQL, marks=[requires_mysql, pytest.mark.long], id="mysql"),
+    pytest.param(
+        PgBouncer, marks=[requires_postgresql, requires_pgbouncer, pytest.mark.long], id="pgbouncer"
+    ),
 ]
-if find_program("pgbouncer"):
-    SERVERS.append(
-        pytest.param(PgBouncer, marks=[requires_postgresql, pytest.mark.long], id="pgbouncer")
-    )
 # A statement that blocks on another transaction times out, which shows up in the log.
 SET_LOCK_TIMEOUT = {
     "postgresql": "SET lock_timeout = 500",
@@ -58,7 +61,7 @@ SET_LOCK_TIMEOUT = {
 def database(
     request: pytest.FixtureRequest, django_db_setup: None, django_db_blocker: Any
 ) -> Iterator[Database]:
-    """A PostgreSQL or MariaDB database with the outbox tables."""
+    """A database on a server, with the outbox tables."""
     database: Database = request.param()
     queries._database_names.clear()
     try:

@@ -17,9 +17,10 @@ from django.test.utils import CaptureQueriesContext
 
 from groupqueue import Delivery, Outgoing, get_queue, handler, handlers, publish, publish_many
 from groupqueue.core.identifiers import get_timestamp_ms, new_id
-from groupqueue.outbox import commit_times, queries, sender
+from groupqueue.outbox import commit_times, queries
 from groupqueue.outbox.commit_times import ClockReading
 from groupqueue.outbox.models import OutgoingMessage
+from groupqueue.outbox.senders import backlog, commit
 from groupqueue.publishing import encoding
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
@@ -36,7 +37,7 @@ HOUR_MS = HOUR * 1000
 def unsent() -> Iterator[None]:
     """Leave committed outbox rows unsent, as if Redis were unavailable."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sender, "MAX_PAGES_AFTER_COMMIT", 0)
+        patch.setattr(commit, "MAX_PAGES", 0)
         yield
 
 
@@ -72,7 +73,7 @@ def scheduled(client: redis.Redis) -> list[str]:
 @pytest.fixture(params=[500, 2], ids=["one call", "several calls"])
 def _page_sizes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queries, "MAX_BATCH_ROWS", request.param)
-    monkeypatch.setattr(sender, "MAX_LISTED_ROWS", request.param * 2)
+    monkeypatch.setattr(backlog, "MAX_LISTED_ROWS", request.param * 2)
 
 
 @pytest.fixture

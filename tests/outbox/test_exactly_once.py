@@ -15,7 +15,8 @@ from django.db import connection
 from groupqueue import Delivery, handler, handlers, publish
 from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import HandlerError, StaleLease
-from groupqueue.outbox import exactly_once, inbox_queries
+from groupqueue.outbox.inbox import exactly_once
+from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.models import HandledMessages, OutgoingMessage
 from groupqueue.queues import get_queue
 from groupqueue.testing import run_until_empty

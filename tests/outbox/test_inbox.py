@@ -18,8 +18,10 @@ from django.db.transaction import TransactionManagementError
 
 from groupqueue import Delivery, get_queue, handler, handlers, publish
 from groupqueue.exceptions import StaleLease
-from groupqueue.outbox import inbox_queries, queries
+from groupqueue.outbox import queries
+from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.models import HandledMessages, InboxRecord, OutgoingMessage
+from groupqueue.outbox.sql import execute, select
 from groupqueue.testing import run_until_empty
 from groupqueue.worker.execution.inbox import is_committed
 from tests.outbox.test_exactly_once import claim, release, work
@@ -27,17 +29,20 @@ from tests.outbox.test_inbox_pruning import expire, prune
 from tests.worker.databases import (
     Database,
     MariaDB,
+    MySQL,
     PostgreSQL,
     SQLite,
     as_default,
     migrate_outbox,
     requires_mariadb,
+    requires_mysql,
     requires_postgresql,
 )
 
 SERVERS = [
     pytest.param(PostgreSQL, marks=requires_postgresql),
     pytest.param(MariaDB, marks=[requires_mariadb, pytest.mark.long]),
+    pytest.param(MySQL, marks=[requires_mysql, pytest.mark.long]),
 ]
 pytestmark = pytest.mark.usefixtures("default_client", "database", "django_db_setup")
 
@@ -70,7 +75,7 @@ def declare(*hooks: Callable[[], object], is_async: bool = False, batch: int | N
     def insert(argument: Any) -> None:
         deliveries: list[Delivery] = argument if batch else [argument]
         while deliveries:
-            queries.execute("default", "INSERT INTO notes VALUES (%s)", [deliveries.pop(0).payload])
+            execute("default", "INSERT INTO notes VALUES (%s)", [deliveries.pop(0).payload])
         if pending:
             pending.pop(0)()
 
@@ -78,7 +83,7 @@ def declare(*hooks: Callable[[], object], is_async: bool = False, batch: int | N
 
 
 def effects() -> list[int]:
-    return sorted(number for (number,) in queries.select("default", "SELECT n FROM notes", []))
+    return sorted(number for (number,) in select("default", "SELECT n FROM notes", []))
 
 
 def commit_without_ack(*, legacy: bool = False) -> None:

@@ -17,8 +17,10 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.outbox import inbox_pruning, inbox_queries, queries
-from groupqueue.outbox.inbox_pruning import InboxPruner
+from groupqueue.outbox import queries
+from groupqueue.outbox.inbox import pruning as inbox_pruning
+from groupqueue.outbox.inbox import queries as inbox_queries
+from groupqueue.outbox.inbox.pruning import InboxPruner
 from groupqueue.outbox.models import HandledMessages, InboxRecord
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport

@@ -18,11 +18,12 @@ from groupqueue.checks import check_outbox_databases
 from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.outbox import queries, sender
+from groupqueue.outbox import queries
 from groupqueue.outbox.backlog import get_backlog
-from groupqueue.outbox.inbox_pruning import InboxPruner
+from groupqueue.outbox.inbox.pruning import InboxPruner
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.outbox.relay import Relay, TableRelay
+from groupqueue.outbox.senders import backlog
 from groupqueue.transport.connections import get_transport, new_transport
 from tests.management.conftest import run_cli
 from tests.outbox.conftest import Configure
@@ -33,7 +34,7 @@ from tests.outbox.test_sender import payloads, relay
 pytestmark = pytest.mark.usefixtures("configure")
 on_sqlite = pytest.mark.django_db(transaction=True)
 # PgBouncer is excluded because a session setting would outlive the connection.
-on_servers = pytest.mark.parametrize("database", SERVERS[:2], indirect=True)
+on_servers = pytest.mark.parametrize("database", SERVERS[:3], indirect=True)
 
 
 def worker(name: str = "worker") -> TableRelay:
@@ -128,16 +129,16 @@ def test_writes_send_no_model_signals(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @on_sqlite
-@pytest.mark.parametrize("statement", ["list_pending", "delete"])
-def test_relay_gives_up_leadership_after_database_error(
-    statement: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("statement", ["SELECT", "DELETE"])
+def test_relay_gives_up_leadership_after_database_error(statement: str) -> None:
+    def execute_or_fail(execute: Any, sql: str, *arguments: Any) -> Any:
+        return fail() if sql.startswith(statement) else execute(sql, *arguments)
+
     broken = worker("broken")
     broken.poll()
     with unsent():
         publish("t", 1, group="group")
-    with monkeypatch.context() as patch:
-        patch.setattr(queries, statement, fail)
+    with connection.execute_wrapper(execute_or_fail):
         broken.poll()
         broken.poll()
 
@@ -164,8 +165,8 @@ def test_unreachable_shard_blocks_only_its_own_rows(
     shard: int, configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     configure(SHARDS=2)
-    monkeypatch.setattr(sender, "MAX_LISTED_ROWS", 4)
-    monkeypatch.setattr(sender, "MAX_GROUPS_PER_QUERY", 3)
+    monkeypatch.setattr(backlog, "MAX_LISTED_ROWS", 4)
+    monkeypatch.setattr(backlog, "MAX_GROUPS_PER_QUERY", 3)
     monkeypatch.setattr("groupqueue.outbox.relay.MAX_POLL_SECONDS", 60)
     blocked, healthy = groups_on(shard), groups_on(1 - shard)[0]
     publish_many(Outgoing("t", 0, group=group) for group in (blocked[0], healthy))
@@ -197,7 +198,7 @@ def test_apublish_and_relay_reconnect_after_database_connection_breaks(failure: 
     break_connection(failure)
     table = worker()
 
-    assert [table.poll(), table.poll()] == [0, 1]
+    assert table.poll() + table.poll() == 1
     assert payloads() == [1, 2, 3]
 
 

@@ -12,9 +12,10 @@ from django.db.backends.signals import connection_created
 
 from groupqueue import conf, get_queue, publish
 from groupqueue.exceptions import ConfigurationError
-from groupqueue.outbox import queries, relay, sender
+from groupqueue.outbox import queries, relay
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.outbox.relay import Relay, TableRelay
+from groupqueue.outbox.senders import commit
 from groupqueue.transport.connections import get_transport
 from tests.outbox.conftest import Configure
 
@@ -27,7 +28,7 @@ def test_relay_sends_leftover_rows_and_later_marks_their_ids_for_expiry(
 ) -> None:
     worker = TableRelay("default", "default", "worker", get_transport())
     with monkeypatch.context() as patch:
-        patch.setattr(sender, "MAX_PAGES_AFTER_COMMIT", 0)
+        patch.setattr(commit, "MAX_PAGES", 0)
         message_id = publish("t", 1, group="group")
 
     worker.poll()

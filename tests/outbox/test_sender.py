@@ -12,9 +12,10 @@ from django.db import transaction
 from groupqueue import publish, publish_many
 from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import InvalidMessage
-from groupqueue.outbox import queries, sender
+from groupqueue.outbox import queries
 from groupqueue.outbox.models import OutgoingMessage
-from groupqueue.outbox.sender import Sender
+from groupqueue.outbox.senders import commit
+from groupqueue.outbox.senders.backlog import BacklogSender
 from groupqueue.queues import get_queue
 from groupqueue.testing import capture_published
 from groupqueue.transport.connections import get_transport
@@ -30,7 +31,7 @@ def payloads(group: str = "group") -> list[Any]:
 
 def relay() -> int:
     """Send pending rows, as the relay does."""
-    return Sender("default", "default", get_transport()).send_all(60)
+    return BacklogSender("default", "default", get_transport()).send_all(60)
 
 
 @pytest.mark.usefixtures("configure")
@@ -111,7 +112,7 @@ def test_dedup_conflict_or_full_group_does_not_block_other_rows(configure: Confi
 @pytest.mark.usefixtures("configure")
 def test_backlog_is_sent_in_order_across_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queries, "MAX_BATCH_ROWS", 7)
-    monkeypatch.setattr(sender, "MAX_PAGES_AFTER_COMMIT", 0)  # Leave all rows to the relay.
+    monkeypatch.setattr(commit, "MAX_PAGES", 0)  # Leave all rows to the relay.
     publish_many([Outgoing("t", number, group=f"g-{number % 3}") for number in range(50)])
 
     assert relay() == 50

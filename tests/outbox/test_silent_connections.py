@@ -13,8 +13,10 @@ from django.db import OperationalError, connection, connections, transaction
 
 from groupqueue import Delivery, Outgoing, get_queue, handler, publish, publish_many
 from groupqueue.core.calls import Settlement
-from groupqueue.outbox import inbox_queries, queries, query_timeouts
+from groupqueue.database import query_timeouts
+from groupqueue.outbox import sql as statements
 from groupqueue.outbox.backlog import get_backlog
+from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.listing import OutboxUnavailable, list_rows
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.testing import run_until_empty
@@ -73,7 +75,7 @@ def silence(proxy: Proxy) -> Iterator[None]:
 
 
 def select_value(sql: str) -> Any:
-    return queries.select("default", sql, [])[0][0]
+    return statements.select("default", sql, [])[0][0]
 
 
 def in_thread(function: Callable[[], Any]) -> Any:
@@ -199,11 +201,27 @@ def test_queries_of_the_project_have_no_timeout(monkeypatch: pytest.MonkeyPatch)
     assert run_until_empty().processed == 1
 
 
+@pytest.mark.parametrize("database", SERVERS[1:2], indirect=True)
+def test_third_party_pool_gets_no_read_timeout_but_connecting_is_limited(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backend = type(connections["default"])
+    connect, pooled_params = backend.get_new_connection, []
+
+    def get_new_connection(self: Any, params: dict[str, Any]) -> Any:
+        pooled_params.append(params)  # Like django-db-connection-pool, keep the first parameters.
+        return connect(self, pooled_params[0])
+
+    monkeypatch.setattr(backend, "get_new_connection", get_new_connection)
+
+    assert in_thread(lambda: select_value("SELECT 1")) == 1
+    assert "read_timeout" not in pooled_params[0]
+    with silence(proxy), pytest.raises(OperationalError, match=NO_RESPONSE):
+        in_thread(lambda: select_value("SELECT 1"))
+
+
 @on_postgresql
 def test_overdue_query_stops_waiting_for_a_lock_on_the_server() -> None:
-    if not getattr(getattr(connection.Database, "capabilities", None), "has_cancel_safe", bool)():
-        pytest.skip("The driver can't cancel with a timeout")
-
     def count_rows() -> None:
         connection.ensure_connection()
         with short_timeout(), pytest.MonkeyPatch.context() as patch:
@@ -211,7 +229,7 @@ def test_overdue_query_stops_waiting_for_a_lock_on_the_server() -> None:
             assert NO_RESPONSE in get_backlog("default").trouble
 
     with transaction.atomic():
-        queries.execute("default", f"LOCK {OutgoingMessage._meta.db_table}", [])
+        statements.execute("default", f"LOCK {OutgoingMessage._meta.db_table}", [])
         in_thread(count_rows)
 
         waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted"
@@ -257,7 +275,7 @@ def test_idle_timeout_starts_at_the_inbox_write_and_keeps_a_stricter_setting(
     seen = []
     declare(lambda: seen.append(select_value(SHOW_IDLE_TIMEOUT)))
     publish("add", 1, group="group")
-    queries.execute("default", f"SET idle_in_transaction_session_timeout = '{setting}'", [])
+    statements.execute("default", f"SET idle_in_transaction_session_timeout = '{setting}'", [])
 
     with transaction.atomic():  # As in a middleware.
         run_until_empty()  # Its leases last an hour.
@@ -282,7 +300,7 @@ def test_redelivery_is_snoozed_while_an_earlier_transaction_is_open(
     dead = claim()
     publish("add", 2, group="other")
     with transaction.atomic():
-        queries.execute("default", "INSERT INTO notes VALUES (1)", [])
+        statements.execute("default", "INSERT INTO notes VALUES (1)", [])
         inbox_queries.record("default", dead.prepare(dead.held).deliveries, {})
         get_transport().fetch("worker", [Settlement.crash(dead.lease, 0, "")], 0, visibility=1)
         assert in_thread(run_others) == (1, ["release"])

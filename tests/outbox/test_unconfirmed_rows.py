@@ -12,10 +12,11 @@ import redis
 from groupqueue import Outgoing, publish, publish_many
 from groupqueue.core import calls
 from groupqueue.exceptions import NotConfirmed
-from groupqueue.outbox import queries, relay, sender
+from groupqueue.outbox import queries, relay
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.outbox.relay import TableRelay
-from groupqueue.outbox.sender import Sender
+from groupqueue.outbox.senders import backlog, commit
+from groupqueue.outbox.senders.backlog import BacklogSender
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.driver import write_confirmation
 from support.clusters import HOST, is_in_sync, send_command
@@ -31,7 +32,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def _small_pages_without_replicas(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(write_confirmation, "WAIT_MS", 1)
     monkeypatch.setattr(queries, "MAX_BATCH_ROWS", 3)
-    monkeypatch.setattr(sender, "MAX_LISTED_ROWS", 5)
+    monkeypatch.setattr(backlog, "MAX_LISTED_ROWS", 5)
     monkeypatch.setattr(relay, "MAX_POLL_SECONDS", DEADLINE_SECONDS)
     configure(CONFIRM=1)
 
@@ -52,7 +53,7 @@ def sent_ids(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def write_rows(numbers: Iterable[int], group: str = "group") -> None:
     """Commit messages, and leave them to the relay."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sender, "MAX_PAGES_AFTER_COMMIT", 0)
+        patch.setattr(commit, "MAX_PAGES", 0)
         publish_many([Outgoing("t", number, group=group) for number in numbers])
 
 
@@ -116,14 +117,14 @@ def test_relay_remembers_kept_rows_while_another_worker_has_the_role(
     default_client.set(role, "other")
     OutgoingMessage.objects.all().delete()
     worker.poll()
-    assert not worker._unconfirmed.ids
+    assert not worker._progress.unconfirmed.ids
 
 
 def test_command_reports_unconfirmed_rows_after_sending_all_of_them() -> None:
     write_rows(range(8))
 
     with pytest.raises(NotConfirmed):
-        Sender("default", "default", get_transport()).send_all(DEADLINE_SECONDS)
+        BacklogSender("default", "default", get_transport()).send_all(DEADLINE_SECONDS)
 
     assert payloads() == list(range(8))
 

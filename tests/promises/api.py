@@ -1,6 +1,6 @@
 """Describe the installed package's public API, and compare it with that of a release.
 
-To record a release, run `make docs` and then this file in a checkout of it. Only documented names
+To record a release, run this file in a checkout of it. Only documented names
 are recorded. Pass the earlier releases' files to record only what is new:
 
     PYTHONPATH=. python ../groupqueue/tests/promises/api.py tests/promises/api-*.json > api-new.json
@@ -16,7 +16,6 @@ import os
 import pkgutil
 import re
 import sys
-import zlib
 from collections.abc import Iterator
 from inspect import Parameter
 from pathlib import Path
@@ -125,8 +124,11 @@ def select_documented(api: dict[str, str], inventory: set[str]) -> dict[str, str
 
 
 def _read_inventory(file: Path) -> set[str]:
-    *_header, body = file.read_bytes().split(b"\n", 4)
-    return {line.split()[0] for line in zlib.decompress(body).decode().splitlines()}
+    text = file.read_text()
+    names = set(re.findall(r"^(?:####|-) `(\w+\.\w+)`", text, re.MULTILINE))
+    for owner, fields in re.findall(r"^class (\w+):\n(.*?)```", text, re.MULTILINE | re.DOTALL):
+        names.update(f"{owner}.{field}" for field in re.findall(r"^ +(\w+):", fields, re.MULTILINE))
+    return names
 
 
 def _is_compatible(old: str, new: str) -> bool:
@@ -219,10 +221,8 @@ def _is_ours(value: object) -> bool:
 if __name__ == "__main__":
     command = argparse.ArgumentParser()
     command.add_argument("earlier", nargs="*", type=Path)
-    command.add_argument("--inventory", type=Path, default=Path("build/docs/objects.inv"))
+    command.add_argument("--inventory", type=Path, default=Path("docs/reference/api.md"))
     options = command.parse_args()
-    if not options.inventory.exists():
-        command.error(f"{options.inventory} does not exist: run `make docs` first")
     os.environ["DJANGO_SETTINGS_MODULE"] = "tests.settings"
     django.setup()
     api = select_documented(describe(hidden_options=False), _read_inventory(options.inventory))

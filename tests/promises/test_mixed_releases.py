@@ -1,4 +1,6 @@
-"""Tests that processes of commit 1a460bf0 keep working next to ones that have DURABLE.
+"""Tests that processes of earlier releases keep working next to durable ones of the current code.
+
+Commit 1a460bf0 is the last release without DURABLE, and 10a58a04 is the first with it.
 
 `MIXED_SECONDS=180` keeps them running together for longer. A relay only asks about ids that are
 over a minute old, so only such a run covers that.
@@ -7,6 +9,7 @@ over a minute old, so only such a run covers that.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import shutil
@@ -20,17 +23,15 @@ from typing import Any
 import pytest
 import redis
 from django.core.management import call_command
-from django.db import connection
+from django.db import connection, transaction
 
-from groupqueue import get_queue
+from groupqueue import get_queue, publish
 from groupqueue.outbox import queries
 from groupqueue.outbox.models import KeptMessage, OutgoingMessage
 from support.servers import DEADLINE_SECONDS, Server, guardian, wait_until
-from tests.promises.mixed.publisher import GROUPS
 from tests.worker.databases import PostgreSQL, as_default, requires_postgresql
 
 ROOT = Path(__file__).parents[2]
-OLD_COMMIT = "1a460bf0"
 SECONDS = float(os.environ.get("MIXED_SECONDS", "0"))
 WORKER = ("django", "run_group_workers", "--processes=1", "--concurrency=2")
 PUBLISHER = ("tests.promises.mixed.publisher",)
@@ -39,12 +40,12 @@ Start = Callable[..., "subprocess.Popen[bytes]"]
 
 
 @pytest.fixture
-def old_code(tmp_path: Path) -> Path:
+def old_code(old_commit: str, tmp_path: Path) -> Path:
     """A directory with the package as it was in the old commit."""
     archive = tmp_path / "old.zip"
-    command = ["git", "archive", f"--output={archive}", OLD_COMMIT, "groupqueue"]
+    command = ["git", "archive", f"--output={archive}", old_commit, "groupqueue"]
     if not shutil.which("git") or subprocess.run(command, cwd=ROOT, check=False).returncode:
-        pytest.skip(f"requires a Git checkout with commit {OLD_COMMIT}")
+        pytest.skip(f"requires a Git checkout with commit {old_commit}")
     shutil.unpack_archive(archive, tmp_path / "old")
     return tmp_path / "old"
 
@@ -58,9 +59,8 @@ def database(django_db_blocker: Any, monkeypatch: pytest.MonkeyPatch) -> Iterato
         with connection.cursor() as cursor:
             cursor.execute(
                 "CREATE TABLE effects (id serial, name text, number int, publisher text,"
-                " worker text); CREATE TABLE counters (name text, n int)"
+                " worker text); CREATE TABLE counters (name text, topic text, n int)"
             )
-            cursor.executemany("INSERT INTO counters VALUES (%s, 0)", [[name] for name in GROUPS])
         yield created
     created.drop()
 
@@ -97,52 +97,136 @@ def start(
         yield start
 
 
+def add_groups(topic: str, *groups: str) -> None:
+    """Add groups for the publishers that start later."""
+    with connection.cursor() as cursor:
+        cursor.executemany("INSERT INTO counters VALUES (%s, %s, 0)", [[g, topic] for g in groups])
+
+
 def select(sql: str) -> list[tuple[Any, ...]]:
     with connection.cursor() as cursor:
         cursor.execute(sql)
         return list(cursor.fetchall())
 
 
-def has_handled_both(worker: str) -> bool:
-    """Return whether a worker has handled relayed messages from both publishers."""
-    rows = select("SELECT DISTINCT publisher, worker FROM effects WHERE name = 'relayed'")
-    return {("old", worker), ("new", worker)} <= set(rows)
+def wait_until_handling(*workers: str) -> None:
+    """Wait until each worker has handled new relayed messages from both publishers."""
+    [(latest,)] = select("SELECT n FROM counters WHERE name = 'relayed'")
+    expected = set(itertools.product(("old", "new"), workers))
+
+    def has_handled_all() -> bool:
+        rows = select("SELECT number, publisher, worker FROM effects WHERE name = 'relayed'")
+        return expected <= {row[1:] for row in rows if row[0] > latest}
+
+    wait_until(has_handled_all, f"the workers {workers} to handle relayed messages")
+
+
+def stop_publishers(publishers: list[subprocess.Popen[bytes]]) -> None:
+    for publisher in publishers:
+        publisher.communicate(timeout=DEADLINE_SECONDS)
+        assert publisher.returncode == 0
+
+
+def stop_worker(worker: subprocess.Popen[bytes]) -> None:
+    worker.terminate()
+    assert worker.wait(DEADLINE_SECONDS) == 0
 
 
 def is_drained() -> bool:
     return not OutgoingMessage.objects.exists() and not any(
-        get_queue().peek(group).depth for group in GROUPS
+        get_queue().peek(group).depth for (group,) in select("SELECT name FROM counters")
     )
+
+
+def assert_all_finished_once_and_in_order(client: redis.Redis) -> None:
+    wait_until(lambda: not KeptMessage.objects.exists(), "the relay to delete the kept rows")
+    wait_until(lambda: not client.keys("*:kept:*"), "the shard to forget their ids")
+    assert is_drained()
+    effects = select("SELECT name, number FROM effects ORDER BY id")
+    for group, count in select("SELECT name, n FROM counters"):
+        numbers = [number for name, number in effects if name == group]
+        assert numbers == list(range(1, count + 1)), group
+    assert get_queue().audit().faults == ()
 
 
 @pytest.mark.long
 @pytest.mark.timeout(300 + 2 * SECONDS)
+@pytest.mark.parametrize("old_commit", ["1a460bf0"])
 @requires_postgresql
 def test_old_and_new_processes_deliver_each_message_once_and_in_order(
     start: Start, default_client: redis.Redis
 ) -> None:
+    add_groups("mixed.record", "first", "second", "paused", "relayed")
     get_queue().pause("paused")
     # The first worker becomes the relay, and keeps that role.
     old_worker = start("old", *WORKER)
     publishers = [start(release, *PUBLISHER) for release in ("old", "new")]
-    wait_until(lambda: has_handled_both("old"), "the old worker to relay and handle messages")
+    wait_until_handling("old")
     start("new", *WORKER)
-    wait_until(lambda: has_handled_both("new"), "the new worker to handle messages")
+    wait_until_handling("new")
     time.sleep(SECONDS)
-    for publisher in publishers:
-        publisher.communicate(timeout=DEADLINE_SECONDS)
-        assert publisher.returncode == 0
+    stop_publishers(publishers)
     assert KeptMessage.objects.exists()
     get_queue().resume("paused")
     wait_until(is_drained, "the queue to drain", seconds=DEADLINE_SECONDS + SECONDS)
 
-    old_worker.terminate()
+    stop_worker(old_worker)
 
-    assert old_worker.wait(DEADLINE_SECONDS) == 0
-    wait_until(lambda: not KeptMessage.objects.exists(), "the new relay to sweep the kept rows")
-    wait_until(lambda: not default_client.keys("*:kept:*"), "the shard to forget their ids")
-    assert is_drained()
-    effects = select("SELECT name, number FROM effects ORDER BY id")
-    for group, count in select("SELECT name, n FROM counters"):
-        assert [number for name, number in effects if name == group] == list(range(1, count + 1))
-    assert get_queue().audit().faults == ()
+    assert_all_finished_once_and_in_order(default_client)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300 + 2 * SECONDS)
+@pytest.mark.parametrize("old_commit", ["10a58a04"])
+@requires_postgresql
+def test_old_and_new_durable_processes_restore_each_message_once_and_in_order(
+    start: Start, default_client: redis.Redis, settings: Any
+) -> None:
+    settings.GROUPQUEUE = {
+        "default": settings.GROUPQUEUE["default"] | {"OUTBOX": True, "DURABLE": True}
+    }
+    queue = get_queue()
+    # A flush can repeat messages that have just run, so the running groups need `once`. The others
+    # wait behind a held message until the end, and would show any message that was restored twice.
+    add_groups("mixed.record_once", "first", "second", "relayed")
+    add_groups("mixed.record", "held", "idle")
+    with transaction.atomic():
+        holds = [
+            publish("mixed.record", [0, "new"], group=group, delay="1d", hold=True)
+            for group in ("held", "idle")
+        ]
+
+    def flush_and_recover(*workers: str) -> None:
+        wait_until_handling(*workers)
+        wait_until(lambda: queue.peek("idle").depth >= 3, "both publishers' idle messages")
+        default_client.flushdb()
+        # Publishers restore the groups that they use, which leaves this one to the relay.
+        wait_until(lambda: queue.peek("idle").depth >= 3, "the relay to restore the idle group")
+        wait_until_handling(*workers)
+
+    def hand_over(worker: subprocess.Popen[bytes]) -> None:
+        stop_worker(worker)
+        for key in default_client.keys("*:relay:*"):  # Don't wait for the role to expire.
+            default_client.delete(key)
+
+    # A worker that runs alone is the relay. With both running, either can be after a flush.
+    old_worker = start("old", *WORKER)
+    publishers = [start(release, *PUBLISHER) for release in ("old", "new")]
+    flush_and_recover("old")
+    new_worker = start("new", *WORKER)
+    deadline = time.monotonic() + SECONDS
+    flush_and_recover("old", "new")
+    while time.monotonic() < deadline:
+        flush_and_recover("old", "new")
+    hand_over(old_worker)
+    flush_and_recover("new")
+    # A rollback: the old relay continues from the rows and keys that the new one has left.
+    start("old", *WORKER)
+    hand_over(new_worker)
+    flush_and_recover("old")
+
+    stop_publishers(publishers)
+    assert all(queue.cancel(message_id) for message_id in holds)
+    wait_until(is_drained, "the queue to drain", seconds=DEADLINE_SECONDS + SECONDS)
+
+    assert_all_finished_once_and_in_order(default_client)

@@ -1,7 +1,7 @@
 """Tests for compatibility with outbox rows, inbox rows, task results and jobs of earlier releases.
 
-`store_rows.py` (commit ce9bbe3), `store_records.py` (commit 1a460bf0) and `store_kept.py` generated
-the data and describe each group.
+`store_rows.py` (commit ce9bbe3), `store_records.py` (commit 1a460bf0), `store_kept.py` and
+`store_recovery.py` (commit 10a58a04) generated the data and describe each group.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from django.db import connection
 from django.db.migrations.executor import MigrationExecutor
 
 from groupqueue import Delivery, JSONCodec, get_queue, handler, handlers, publish
+from groupqueue.core import calls
 from groupqueue.core.operations.bulk_runner import run_job
 from groupqueue.outbox import queries
 from groupqueue.outbox.models import KeptMessage, OutgoingMessage
@@ -27,14 +28,17 @@ from groupqueue.outbox.relay import TableRelay
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from support.servers import Server
+from tests.promises.store_recovery import HISTORY, TIMEOUT_ERROR
 from tests.promises.stored import restore
 from tests.tasks import shop
 from tests.worker.databases import (
     MariaDB,
+    MySQL,
     PostgreSQL,
     SQLite,
     as_default,
     requires_mariadb,
+    requires_mysql,
     requires_postgresql,
 )
 
@@ -46,6 +50,10 @@ FILES = {
 }
 STORED = {migration: json.loads(file.read_text()) for migration, file in FILES.items()}
 APP = "groupqueue_outbox"
+from_10a58a04 = pytest.mark.parametrize(
+    ("migration", "file"),
+    [pytest.param(KEPT_MESSAGES, Path(__file__).with_name("release-10a58a04.json"), id="10a58a04")],
+)
 
 Handled = dict[str, list[Any]]
 
@@ -57,15 +65,26 @@ def migration() -> str:
 
 
 @pytest.fixture
+def file(migration: str) -> Path:
+    """The data to restore."""
+    return FILES[migration]
+
+
+@pytest.fixture
 def shift_ms(
-    settings: Any, default_server: Server, default_client: redis.Redis, migration: str
+    settings: Any, default_server: Server, default_client: redis.Redis, migration: str, file: Path
 ) -> int:
     """Restore the Redis keys as if they were old enough for all leases to have expired."""
     queue = {"CONNECTION": default_server.url}
     outbox = {"OUTBOX": True, "DURABLE": migration == KEPT_MESSAGES}
-    settings.GROUPQUEUE = {"default": queue | outbox, "tasks": queue, "jobs": queue}
+    settings.GROUPQUEUE = {
+        "default": queue | outbox,
+        "tasks": queue,
+        "jobs": queue,
+        "workers": queue | {"HISTORY": HISTORY},
+    }
     hours = 2 if migration == INITIAL else 0.25  # A lost worker is only listed for an hour.
-    return restore(default_client, FILES[migration], hours_ago=hours)
+    return restore(default_client, file, hours_ago=hours)
 
 
 @pytest.fixture(
@@ -73,12 +92,14 @@ def shift_ms(
         SQLite,
         pytest.param(PostgreSQL, marks=[requires_postgresql, pytest.mark.long]),
         pytest.param(MariaDB, marks=[requires_mariadb, pytest.mark.long]),
+        pytest.param(MySQL, marks=[requires_mysql, pytest.mark.long]),
     ]
 )
 def migrated(
     *,
     request: pytest.FixtureRequest,
     migration: str,
+    file: Path,
     shift_ms: int,
     tmp_path: Path,
     django_db_blocker: Any,
@@ -90,7 +111,7 @@ def migrated(
     try:
         with django_db_blocker.unblock(), as_default(database):
             state = MigrationExecutor(connection).migrate([(APP, migration)])
-            for model, stored in STORED[migration]["rows"].items():
+            for model, stored in json.loads(file.read_text())["rows"].items():
                 for row in stored:
                     state.apps.get_model(APP, model).objects.create(**load_row(row, shift_ms))
             call_command("migrate", APP, verbosity=0)
@@ -249,3 +270,91 @@ def test_kept_rows_are_restored_only_if_lost_and_are_deleted_when_finished(
         "journalled": [1],
     }
     assert not KeptMessage.objects.exists()
+
+
+@from_10a58a04
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_interrupted_restore_is_completed(
+    handled: Handled, default_client: redis.Redis, *, is_flushed: bool
+) -> None:
+    queue, relay = get_queue(), TableRelay("default", "default", "relay", get_transport())
+    snapshot = queue.snapshot()
+    assert (snapshot.data_lost_at is not None, snapshot.replayed) == (True, 3)
+    if is_flushed:
+        default_client.flushdb()
+
+    publish("promises.once", 6, group="partial")
+    relay.poll(leader_only=False)
+
+    assert [message.payload for message in queue.peek("partial").messages] == [1, 2, 3, 4, 5, 6]
+    wide = queue.explain("wide").group
+    assert (wide.width, wide.tier) == (2, 4)
+    [letter] = queue.dead_letters().letters
+    assert (letter.group, letter.reason, letter.redriven) == ("redriven", "max_attempts", 1)
+    publish("promises.once", 1, group="keyed", dedup_key="payment-1")
+    assert queue.peek("keyed").depth == 1
+
+    queue.redrive()
+    run_until_empty(advance_parked=True)
+    relay.poll(leader_only=False)
+
+    assert sorted(handled.pop("wide")) == [1, 2]
+    assert handled == {"partial": [1, 2, 3, 4, 5, 6], "keyed": [1], "redriven": [1]}
+    assert not KeptMessage.objects.exists()
+    assert queue.audit().faults == ()
+
+
+@from_10a58a04
+@pytest.mark.usefixtures("shift_ms")
+def test_running_calls_are_listed() -> None:
+    output = io.StringIO()
+
+    call_command("group_queues", "workers", "--queue=workers", "--json", stdout=output)
+
+    workers = json.loads(output.getvalue())["workers"]
+    assert [(worker["id"], worker["call_count"], worker["is_final"]) for worker in workers] == [
+        ("busy-worker", 2, False),
+        ("lost-worker", 1, True),
+    ]
+    expected = {
+        "topic": "promises.once",
+        "groups": ["crashed", "timed-out"],
+        "group_count": 3,
+        "messages": 4,
+        "seconds": 75.5,
+        "stack": [{"file": "shop/handlers.py", "line": 17, "function": "charge"}],
+    }
+    for worker in workers:
+        [call] = worker["calls"]
+        assert {name: call[name] for name in expected} == expected
+
+
+@from_10a58a04
+@pytest.mark.usefixtures("shift_ms")
+def test_crash_evidence_and_parked_groups_are_readable() -> None:
+    queue, transport = get_queue("workers"), get_transport("workers")
+    assert queue.audit().faults == ()
+    assert queue.explain("outage").group.last_error == "OSError: busy"
+    states = [queue.explain(group).state for group in ("outage", "snoozed", "unhandled")]
+    assert states == ["parked", "parked", "unhandled"]
+
+    evidence = {}
+    for lease in transport.fetch("new-worker", [], 5, visibility=3600).leases:
+        blame = queue.perform(calls.worker.blame(queue.prefix, lease.key, lease.token, lease.id))
+        evidence[lease.group] = (lease.crashes, blame.stage, blame.error)
+
+    assert evidence == {"crashed": (1, "call", ""), "timed-out": (1, "timeout", TIMEOUT_ERROR)}
+
+
+@from_10a58a04
+@pytest.mark.usefixtures("shift_ms")
+def test_history_and_audit_log_are_readable() -> None:
+    queue = get_queue("workers")
+
+    entries, [action] = queue.history("finished").entries, queue.audit_log()
+
+    assert [(entry.topic, entry.outcome, entry.attempts) for entry in entries] == [
+        ("promises.once", "handled", 1)
+    ] * 2
+    assert (action.action, action.target, action.count) == ("purge", "finished", 2)
+    assert (action.user, action.reason) == ("ada", "obsolete")

@@ -27,6 +27,7 @@ def test_checker_allows_failover_to_lose_messages_only_if_writes_are_unconfirmed
 
 @pytest.mark.long
 @pytest.mark.timeout(0)
+@pytest.mark.extended
 def test_cluster_run_passes():
     options = [f"--server={available_kinds()[0]}", "--on=cluster", "--confirm=1", "--calm=0"]
     command = [sys.executable, "-m", "proof.cluster", *options]

@@ -8,14 +8,18 @@ import sys
 
 import pytest
 
+from benchmarks.workloads.servers import connect, running_database
 from groupqueue.core.retries import RetryPolicy
 from proof.commits.evidence import CRASH_LIMIT, Call, Disruption, Evidence
 from proof.commits.oracle import (
     CHECKS,
+    Cancel,
     Change,
     Effect,
     History,
+    Hold,
     Publication,
+    RateSighting,
     Verdict,
     Withdrawal,
     find_violations,
@@ -86,6 +90,28 @@ def changed(claimed_at=100, *, due_at=0, seen_at=(), **options):
     return History([message(1)], rows, changes=changes, unchanged=unchanged, **options)
 
 
+def held(control, claimed_at, **options):
+    call = Call(("id-1",), pid=7, start=claimed_at, end=100, token=int(claimed_at * 1e6))
+    holds = [Hold(control, ["id-1"], requested_at=48, start=50, end=60)]
+    return History(ONE, effects(1), holds=holds, evidence=Evidence([call]), **options)
+
+
+def cancelled(outcome, *, at=50, due_at=56):
+    cancels = [Cancel("id-1", outcome, at, due_at)]
+    return History([message(1, defect="withdrawn")], [], cancels=cancels, calm_until=60)
+
+
+def burst_after_loss(*seen_at, kept=(), seen_group="limited-0", **options):
+    """Return a history with a loss at 90, one claim at 95 and eight claims at 100."""
+    return limited(
+        95,
+        *[100] * 8,
+        **{"losses": [(90, 91)], **options},
+        rate_sightings=[RateSighting([seen_group], at, at + 0.1) for at in seen_at],
+        kept_at={f"id-{number}": at for number, at in dict(kept).items()},
+    )
+
+
 def interleaved(**options):
     return History(TWO, [Effect(1, 51, 50_500_000), Effect(2, 52, 50_000_000)], **options)
 
@@ -109,6 +135,13 @@ DELAY = {"order": "delay", "delay": 5, "due_at": 6, "transaction": 1}
 
 VIOLATIONS = {
     "lost": History(TWO, effects(2)),
+    "starved": History(ONE, [Effect(1, 122)]),
+    "starved while other groups progress": History(
+        [message(1), message(2, group="other")], [Effect(2, 100), Effect(1, 200)]
+    ),
+    "starved in a concurrent group": History(
+        [message(1, order="none"), message(2, order="none")], [Effect(2, 100), Effect(1, 200)]
+    ),
     "lost without once": History([message(1, **PLAIN)], []),
     "lost dead letter": History(ONE, [], dead_lettered={"id-1"}),
     "lost last edit": History(EDITS, effects(2)),
@@ -121,17 +154,18 @@ VIOLATIONS = {
     "duplicated in a concurrent group": History([message(1, order="none")], effects(1, 1)),
     "duplicated within the retention": History(ONE, effects(1, 1), unprotected=[(80, 99)]),
     "revived": withdrawn(52),
-    "revived by a flush": withdrawn(52, rates_lost=[(49, 53)]),
+    "revived by a flush": withdrawn(52, losses=[(49, 53)]),
     "revived despite unrelated rollbacks": withdrawn(60, rolled_back=[(40, 49), (52, 55)]),
     "reverted": changed(seen_at=[52, 49]),
     "reverted due time": changed(52, due_at=56),
-    "reverted by a flush": changed(seen_at=[52], rates_lost=[(49, 53)], rolled_back=[(52, 55)]),
+    "reverted by a flush": changed(seen_at=[52], losses=[(49, 53)], rolled_back=[(52, 55)]),
     "reordered edit in a durable queue": History(
         EDITS, effects(3, 2), rolled_back=[(99, 101)], is_durable=True
     ),
     "uncommitted": History(ONE, effects(1, 2)),
     "partial": History(ONE, [Effect(1, 100, is_complete=False)]),
     "early": History([message(1, **DELAY)], [Effect(1, 5.99)]),
+    "early despite a hold": History([message(1, kind="hold", delay=5, due_at=6)], [Effect(1, 5)]),
     "reordered": swapped({}, {}),
     "reordered without once": swapped(PLAIN, PLAIN),
     "reordered by a dead letter": swapped({}, {}, dead_lettered={"id-2"}),
@@ -191,11 +225,37 @@ VIOLATIONS = {
     "misreported": History(ONE, effects(1), failed_tasks={"id-1"}),
     "unthrottled": limited(*[100] * 8),
     "unthrottled slightly": limited(*(100 + number / 3 for number in range(60))),
+    "unthrottled after the limit was restored": burst_after_loss(99),
+    "unthrottled although kept": burst_after_loss(101, kept=dict.fromkeys(range(2, 10), 89)),
+    "unthrottled after a kept message was restored": burst_after_loss(101, kept={1: 89}),
+    "unthrottled during a slow restart": burst_after_loss(
+        kept=dict.fromkeys(range(1, 10), 89), losses=[(90, 101)]
+    ),
+    "unthrottled before a loss": burst_after_loss(losses=[(101, 102)]),
+    "unthrottled after a snapshot with the limit": burst_after_loss(
+        92, 101, losses=[(90, 91), (96, 98)], rolled_back=[(96.1, 97)]
+    ),
+    "unpaused": held("pause", 55),
+    "unpaused by a flush": held("pause", 55, losses=[(49, 53)]),
+    "unpaused by a later snapshot": held("pause", 55, rolled_back=[(51, 53)]),
+    "unstopped": held("stop", 55, losses=[(51, 53)]),
+    "uncancelled": cancelled("False"),
+    "uncancelled with an error": cancelled("ServerUnavailable()"),
+    "restored": History([], [], restores=[("Restored 1", 59)], calm_until=60),
 }
 VALID = {
     "in order": History(reversed(TWO), effects(1, 2)),
+    "waiting behind its group": History(TWO, [Effect(1, 100), Effect(2, 200)]),
+    "waiting behind a dead letter": History(
+        [message(1, defect="reject"), message(2)], [Effect(2, 170)], verdicts=[dead("defective")]
+    ),
+    "waiting until it is due": History([message(1, delay=500, due_at=500)], [Effect(1, 600)]),
+    "waiting for an operator": History([message(1, group="paused-1")], [Effect(1, 600)]),
     "repeated without once": History([message(1, **PLAIN), message(2)], effects(1, 2, 1)),
     "repeated beyond the retention": History(ONE, effects(1, 1), unprotected=[(99, 101)]),
+    "held message skipped and redriven": History(
+        [message(1, kind="hold", delay=5, due_at=6)], [Effect(1, 5)], dead_lettered={"id-1"}
+    ),
     "superseded": History(EDITS, effects(3)),
     "superseded after a redrive": History(SEPARATED_EDITS, effects(2, 3), dead_lettered={"id-1"}),
     "edit restored by a failover": History(EDITS, effects(3, 2), rolled_back=[(99, 101)]),
@@ -227,7 +287,20 @@ VALID = {
     "skipped task": History(ONE, effects(1), failed_tasks={"id-1"}, dead_lettered={"id-1"}),
     "within the rate": limited(100, *(100 + number / 2 for number in range(60))),
     "rate limiter rolled back": limited(*[100] * 8, rolled_back=[(99, 101)]),
-    "rate limit lost": limited(*[100] * 8, rates_lost=[(99, 101)]),
+    "new messages before the limit was restored": burst_after_loss(89, 90.5, 101),
+    "kept only after the loss": burst_after_loss(101, kept=dict.fromkeys(range(1, 10), 92)),
+    "only another group's limit was restored": burst_after_loss(99, seen_group="limited-1"),
+    "snapshot without the limit": burst_after_loss(94, 101, rolled_back=[(92, 97)]),
+    "one more burst for each loss": burst_after_loss(
+        kept=dict.fromkeys(range(1, 10), 89), losses=[(99, 101), (99.5, 101)]
+    ),
+    "claimed before a stop": held("stop", 49),
+    "claimed after a resume": held("pause", 61),
+    "pause rolled back": held("pause", 55, rolled_back=[(47, 49)]),
+    "cancelled": cancelled("True"),
+    "not cancelled after a fault": cancelled("False", at=61, due_at=66),
+    "not cancelled when due": cancelled("False", at=57),
+    "restored after a fault": History([], [], restores=[("Restored 1", 61)], calm_until=60),
     "withdrawn": withdrawn(None),
     "claimed before its withdrawal": withdrawn(50.5),
     "withdrawal rolled back": withdrawn(60, rolled_back=[(49, 53)]),
@@ -261,6 +334,28 @@ def test_oracle_uses_the_default_crash_limit():
     assert RetryPolicy().max_crashes == CRASH_LIMIT
 
 
+@pytest.mark.long
+@pytest.mark.skipif(
+    sys.platform != "linux" or not find_program("initdb"), reason="requires Linux and PostgreSQL"
+)
+def test_database_crash_loses_only_unflushed_commits():
+    with running_database(wal_writer_delay="10s", autovacuum="off") as database:
+        with connect(database.settings()) as connection:
+            connection.execute("CREATE TABLE numbers AS SELECT 0 AS number")
+        # PostgreSQL occasionally writes its buffers early, so several crashes may be needed.
+        for number in range(1, 11):
+            with connect(database.settings()) as connection:
+                connection.execute("UPDATE numbers SET number = %s", [number])
+                connection.execute("SET synchronous_commit = off; UPDATE numbers SET number = -1")
+                database.crash()
+            database.start()
+            with connect(database.settings()) as connection:
+                [(found,)] = connection.execute("SELECT number FROM numbers")
+            if found != -1:
+                break
+    assert found == number
+
+
 def test_violation_fails_the_run():
     assert summarize({"faults.kill": 1}, {})["ok"]
     assert not summarize({"faults.kill": 1}, {"lost": ["1 had no effect"]})["ok"]
@@ -277,7 +372,8 @@ def test_run_fails_if_a_feature_was_never_exercised():
 @pytest.mark.parametrize(
     "options",
     [
-        pytest.param(["--seconds=10"], id="confirmed"),
+        pytest.param(["--seconds=10", "--only=mix"], id="confirmed"),
+        pytest.param(["--seconds=10"], id="with interruptions", marks=pytest.mark.extended),
         pytest.param(
             ["--seconds=1", "--durable"],
             id="durable",

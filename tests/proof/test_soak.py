@@ -168,6 +168,7 @@ def test_proxy_blocks_delays_and_resets_connections(system: System):
 
 @pytest.mark.long
 @pytest.mark.timeout(0)
+@pytest.mark.extended
 def test_short_soak_passes_and_cleans_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     command = [sys.executable, "-m", "proof.soak", "--seconds=20", "--seed=3"]

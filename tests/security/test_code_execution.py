@@ -39,7 +39,7 @@ ALLOWED_DYNAMIC_IMPORTS = {
     "common/lazy_exports.py": "import_module",
     "core/payload_types.py": "import_module",
     "core/periodic_schedules.py": "import_module",
-    "handlers/discovery.py": "import_module",
+    "handlers/registry.py": "import_module",
     "transport/django_test_hooks.py": "import_module",
     "conf/schema.py": "import_string",
     "tasks/loading.py": "import_string",
@@ -92,8 +92,9 @@ def test_no_unsafe_imports() -> None:
         if (names := UNSAFE_MODULES & {*imported_packages(nodes)})
     }
 
-    # Child processes use runpy to run the supervisor's entry point.
-    assert violations == {"worker/child.py": {"runpy"}}
+    # Child processes and --reload use runpy to run the supervisor's entry point.
+    runners = ("worker/child.py", "worker/supervisor/reload_runner.py")
+    assert violations == {path: {"runpy"} for path in runners}
 
 
 def test_no_eval_or_exec() -> None:

@@ -5,17 +5,29 @@ from __future__ import annotations
 import sys
 import textwrap
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NoReturn
 
 import pytest
 from django.db import connection
 
 from tests import settings
 
-collect_ignore_glob = [] if hasattr(settings, "TASKS") else ["test_*"]
-
 Define = Callable[..., Any]
+
+
+class SkippedModule(pytest.Module):
+    """A test module that can't be imported."""
+
+    def collect(self) -> NoReturn:
+        pytest.skip("The Tasks framework is not installed")
+
+
+def pytest_pycollect_makemodule(module_path: Path, parent: pytest.Collector) -> Any:
+    if hasattr(settings, "TASKS"):
+        return None
+    return SkippedModule.from_parent(parent, path=module_path)
 
 
 @pytest.fixture
@@ -37,17 +49,18 @@ def finished() -> Iterator[list[Any]]:
 @pytest.fixture
 def define(monkeypatch: pytest.MonkeyPatch) -> Define:
     """Return a function that builds a module from source, with `task` and `calls` predefined."""
-    from groupqueue.tasks import compat, options, task
+    from groupqueue.tasks import compat, options, schedules, task
 
     monkeypatch.setattr(options, "_once_databases", set())
     monkeypatch.setattr(options, "_time_limited_tasks", {})
+    monkeypatch.setattr(schedules, "_declared", {})
 
     def define(source: str, name: str = "tests.jobs", **names: object) -> ModuleType:
         module = ModuleType(name)
         monkeypatch.setitem(sys.modules, name, module)
         vars(module).update({"task": task, "calls": [], **names})
         source = source.replace("django.tasks", compat.Task.__module__.removesuffix(".base"))
-        exec(textwrap.dedent(source), vars(module))
+        exec(compile(textwrap.dedent(source), "<string>", "exec", dont_inherit=True), vars(module))
         return module
 
     return define

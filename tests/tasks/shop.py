@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from groupqueue import Retry
@@ -69,3 +71,19 @@ def kill_worker(context: TaskContext[Any, Any], times: int) -> str:
 @task(timeout=0.1, on_exhausted="dead_letter")
 def hang() -> None:
     threading.Event().wait()
+
+
+@task(group="busy", max_attempts=1, on_exhausted="dead_letter")
+def step(value: Any, gate: str = "", previous: str = "") -> Any:
+    """Return the inverse of a number, after waiting for a file or reading an earlier result."""
+    while gate and not Path(gate).exists():
+        Path(gate).with_suffix(".reached").touch()
+        time.sleep(0.005)
+    if previous:
+        return step.get_result(previous).return_value
+    return value if isinstance(value, str) else 1 / value
+
+
+@task(group="busy")
+async def async_step(value: int) -> float:
+    return 1 / value

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from groupqueue.outbox.inbox_queries import queue_key
+from groupqueue.outbox.inbox.queries import queue_key
 from groupqueue.outbox.models import InboxRecord
 from groupqueue.testing import run_until_empty
 from tests.management.conftest import run_cli

@@ -551,8 +551,8 @@ def test_signals_and_exceptions_of_django_tasks_backport_are_supported(define: D
 
 
 def test_options_of_other_task_queues_name_their_equivalents():
-    with pytest.raises(TypeError, match=r"(?s)mean 'takes_context'.*mean 'queue_name'.*@handler"):
-        task(bind=True, queue="mail", cron="0 3 * * *")(shop.charge.func)
+    with pytest.raises(TypeError, match=r"(?s)mean 'takes_context'.*mean 'queue_name'.*every"):
+        task(bind=True, queue="mail", schedule=5)(shop.charge.func)
     with pytest.raises(TypeError, match="'run_after'"):
         shop.charge.using(countdown=60)
 

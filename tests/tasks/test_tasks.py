@@ -301,10 +301,38 @@ def test_tasks_in_a_transaction_are_batched(client: redis.Redis) -> None:
     with transaction.atomic():
         for number in range(20):
             shop.note.enqueue(number)
+            shop.charge.enqueue(number)
         before = calls()
 
     assert calls() - before == 1
-    assert run_until_empty().processed == 20
+    assert run_until_empty().processed == 40
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("options", [{}, {"OUTBOX": True}, {"OUTBOX": True, "DURABLE": True}])
+def test_task_and_its_record_are_stored_in_one_round_trip(
+    client: redis.Redis, settings: Settings, options: dict[str, bool]
+) -> None:
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
+    task = shop.charge.using(dedup_key="first")
+    original = task.enqueue(17)  # Loads the script.
+    before = client.info("commandstats")["cmdstat_evalsha"]["calls"]
+
+    result = shop.charge.enqueue(17)
+
+    assert client.info("commandstats")["cmdstat_evalsha"]["calls"] - before == 1
+    assert shop.charge.get_result(result.id).status == "READY"
+    assert client.ttl(KEYS.named(f"result:{result.id}")) > 29 * 86_400
+    assert task.enqueue(17).id == original.id
+    assert len(client.keys("*:result:*")) == 2
+
+
+def test_enqueue_does_not_validate_or_inspect_a_task_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    shop.charge.enqueue(17)
+    monkeypatch.setattr(compat.BaseTaskBackend, "validate_task", pytest.fail)
+    monkeypatch.setattr("inspect.signature", pytest.fail)
+
+    assert shop.charge.enqueue(18).task.group == "order:18"
 
 
 async def test_tasks_can_be_enqueued_and_their_results_read_asynchronously() -> None:
@@ -381,6 +409,7 @@ def test_package_can_be_imported_without_django_tasks_framework(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
+    monkeypatch.delattr("groupqueue.tasks")  # Importing the package again replaces it.
     for name in [name for name in sys.modules if name.startswith("groupqueue.tasks")]:
         monkeypatch.delitem(sys.modules, name)
 

@@ -169,6 +169,12 @@ async def _drop(shard: Shard) -> Operation:
     return lambda shard: shard.transport.perform(call)
 
 
+async def _progress(shard: Shard) -> Operation:
+    lease = await _leased(shard)
+    call = calls.tasks.progress(shard.prefix, lease, [TaskSuccess(lease, b"value", 9000)])
+    return lambda shard: shard.transport.perform(call)
+
+
 async def _record(shard: Shard) -> Operation:
     call = calls.tasks.record(shard.prefix, await _leased(shard), "RUNNING", kept_ms=9000)
     return lambda shard: shard.transport.perform(call)
@@ -296,6 +302,7 @@ OPERATIONS: dict[str, Prepare] = {
     "note": _script_call(lambda prefix: calls.operations.note(prefix, {"verb": "pause"})),
     "actions": _script_call(lambda prefix: calls.operations.actions(prefix, "", "+", 20, len)),
     "record": _record,
+    "progress": _progress,
     "result": _script_call(lambda prefix: calls.tasks.result(prefix, "0" * 32)),
     "heartbeat": _script_call(
         lambda prefix: calls.worker.heartbeat(prefix, "worker", {"pid": 1}, kept_ms=9000)

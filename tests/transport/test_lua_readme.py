@@ -54,6 +54,26 @@ def test_key_table_lists_all_counters():
     assert set(re.findall(r"\w+", row[2].partition(":")[2])) == lua_files.counters()
 
 
+async def create_durable_keys(shard: Shard) -> None:
+    for group, rest in (("restored", ""), ("restoring", "wait")):
+        kept = calls.durable.KeptEnvelope(Envelope(new_id(), group, 0, b"1"), 1, 0, 0, b"")
+        await shard.transport.perform(
+            calls.durable.restore(
+                shard.prefix,
+                calls.durable.Marker(),
+                "db",
+                [kept],
+                arrival="fair",
+                rest=rest,
+                controls=calls.durable.Controls("db", "a" * 24, 0, {b"Pother": "paused 1 "}),
+            )
+        )
+    [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases
+    await shard.transport.settle(Settlement.ack(lease))
+    shard.redis.hset(shard.named("meta"), "mirrored", "1")
+    await shard.transport.perform(calls.operations.resume(shard.prefix, "other"))
+
+
 async def test_key_types_match_server(sync_shard: Shard):
     shard = sync_shard
     key_types: dict[str, str] = {}
@@ -85,6 +105,8 @@ async def test_key_types_match_server(sync_shard: Shard):
         calls.worker.heartbeat(shard.prefix, "w", {"pid": 1}, kept_ms=60_000)
     )
     [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases
+    await shard.transport.settle(Settlement.release(lease)._replace(note="quarantine"))
+    [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases
     await shard.transport.settle(Settlement.unhandled(lease, 0, "gone"))
     record_key_types()
     [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases
@@ -99,20 +121,7 @@ async def test_key_types_match_server(sync_shard: Shard):
     await shard.turn(visibility=30)
     record_key_types()
     shard.redis.flushdb()
-    for group, has_more in (("restored", False), ("restoring", True)):
-        kept = calls.durable.KeptEnvelope(Envelope(new_id(), group, 0, b"1"), 1, 0, 0, b"")
-        await shard.transport.perform(
-            calls.durable.restore(
-                shard.prefix,
-                calls.durable.Marker(),
-                "db",
-                [kept],
-                arrival="fair",
-                has_more=has_more,
-            )
-        )
-    [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases
-    await shard.transport.settle(Settlement.ack(lease))
+    await create_durable_keys(shard)
     record_key_types()
     shard.redis.flushdb()
     await send(shard, scheduled(group_in_shard(1, 2)))

@@ -53,6 +53,7 @@ def test_constants_match_their_python_counterparts():
     published_end = ID_LENGTH + TIMESTAMP_LENGTH
 
     assert {name: json.loads(value.text) for name, value in scripts._index().constants.items()} == {
+        "FORGOTTEN_TTL_MS": 60_000,
         "ID_LENGTH": ID_LENGTH,
         "PUBLISHED_START": ID_LENGTH + 1,
         "PUBLISHED_END": published_end,

@@ -36,6 +36,7 @@ def new_marker() -> calls.durable.Marker:
 
 FIRST_STEP = {"marker": "marker-1", "step": 1}
 KEPT = calls.durable.KeptEnvelope(Envelope("a" * 32, "g", 2, b"body"), 7000, 5, 9, b"fields")
+CONTROLS = calls.durable.Controls("db", "old", 8, {b"Pg": "paused"})
 LEASES = [Lease(f"group-{n}", 7000 + n, f"{n:032x}", b"", 0, 1, 0, 0, 0) for n in range(2)]
 BATCH_REST = (Leased(b"a" * 32 + b"0" * 26), Leased(b"b" * 32 + b"0" * 26))
 LEASE_OF_THREE = LEASES[1]._replace(rest=BATCH_REST)
@@ -88,13 +89,14 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         calls.scheduling.tick(
             "prefix",
             "every 1h",
-            ENVELOPES[1]._replace(topic="reports"),
+            ENVELOPES[1]._replace(topic="reports", result_ms=7000),
             tick_ms=7200000,
             since_ms=8,
             late_ms=60000,
             overlap="skip",
             arrival="front",
             max_group_depth=9,
+            operation="a" * 32,
         ),
         {
             "topic": "reports",
@@ -109,6 +111,10 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             "tier": 1,
             "id": ENVELOPES[1].id,
             "body": b"body-1",
+            "operation": "a" * 32,
+            "expires_ms": 0,
+            "result_ms": 7000,
+            "message_topic": "reports",
         },
         [],
     ),
@@ -165,7 +171,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             "queue_rate": "1000 1",
             "group_rate": "6000000 4",
             "settlements": 7,
-            "with_places": 1,
+            "mode": 1,
         },
         [
             {
@@ -298,6 +304,16 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [],
     ),
     "start": (calls.operations.start("prefix", operation="me"), {"operation": "me"}, []),
+    "pause_topic": (
+        calls.operations.pause_topic("prefix", "crm", "down", "eve", operation="me"),
+        {"topic": "crm", "user": "eve", "reason": "down", "operation": "me"},
+        [],
+    ),
+    "resume_topic": (
+        calls.operations.resume_topic("prefix", "crm", operation="me"),
+        {"topic": "crm", "operation": "me"},
+        [],
+    ),
     "rate": (
         calls.operations.rate("prefix", "group-1", "6000000 4", "42", operation="once"),
         {"group": "group-1", "rate": "6000000 4", "cursor": "42", "operation": "once"},
@@ -326,8 +342,8 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [],
     ),
     "retry": (
-        calls.operations.retry("prefix", "g", operation="once"),
-        {"group": "g", "operation": "once"},
+        calls.operations.retry("prefix", "g", operation="once", failed_ms=7),
+        {"group": "g", "operation": "once", "failed_ms": 7},
         [],
     ),
     "edit": (
@@ -466,7 +482,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "actions": (
         calls.operations.actions("prefix", "group-1", "(7-0", 100, len),
-        {"target": "group-1", "from": "(7-0", "limit": 100},
+        {"target": "group-1", "from": "(7-0", "limit": 100, "digest": "6f0a4c7e01"},
         [],
     ),
     "redrive": (
@@ -491,6 +507,19 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             "read": 1,
             "detail": b"boom",
             "missing": "",
+        },
+        [],
+    ),
+    "progress": (
+        calls.tasks.progress("prefix", LEASES[1], [TaskSuccess(LEASES[1], b"value", 9000)]),
+        {
+            "group": b"group-1",
+            "token": LEASES[1].token,
+            "id": LEASES[1].id,
+            "ttl_ms": 9000,
+            "index": 0,
+            "tasks": LEASES[1].id,
+            "detail": b"value",
         },
         [],
     ),
@@ -542,12 +571,16 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "mark": (calls.durable.mark("prefix", new_marker()), FIRST_STEP, []),
     "restore": (
-        calls.durable.restore("prefix", new_marker(), "db", [KEPT], arrival="fair", has_more=True),
-        FIRST_STEP | {"database": "db", "arrival": "fair", "has_more": 1, "count": 1},
+        calls.durable.restore(
+            "prefix", new_marker(), "db", [KEPT], arrival="fair", rest="wait", controls=CONTROLS
+        ),
+        FIRST_STEP
+        | {"database": "db", "arrival": "fair", "rest": "wait", "count": 1}
+        | {"controls": b"db old 8 2 Pg6 paused"},
         [
             {
                 "group": "g",
-                "options": "7000 2 9 0 0 5 ",
+                "options": "7000 2 9 0 0 5  ",
                 "element": b"a" * 32 + b"%013d%013dbody" % (5, 0),
                 "dedup_key": "",
                 "dead": b"fields",
@@ -563,7 +596,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         calls.durable.changes(
             "prefix", "db", [calls.durable.Change(b"F1"), calls.durable.Change(b"F2")], ["a"]
         ),
-        {"database": "db", "count": 2, "first": b"F1", "last": b"F2", "deferred": "a"},
+        {"database": "db", "count": 2, "first": b"F1", "last": b"F2", "deferred": "a", "keep": 0},
         [],
     ),
     "scan_stored": (
@@ -581,6 +614,21 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     "finish_kept": (
         calls.durable.finish_kept("prefix", new_marker(), "db", b"3 ", ["a"], swept="+1"),
         FIRST_STEP | {"database": "db", "version": b"3 ", "ids": "a", "swept": "+1"},
+        [],
+    ),
+    "forget_lost": (
+        calls.durable.forget_lost("prefix", "db", ["a", "b"]),
+        {"database": "db", "ids": "a b"},
+        [],
+    ),
+    "read_controls": (
+        calls.durable.read_controls("prefix", new_marker(), "db", "old", "P7"),
+        FIRST_STEP | {"database": "db", "token": "old", "cursor": "P7"},
+        [],
+    ),
+    "write_controls": (
+        calls.durable.write_controls("prefix", new_marker(), "db", saved="old", token="new"),
+        FIRST_STEP | {"database": "db", "controls": "", "saved": "old", "token": "new"},
         [],
     ),
     "drop_kept": (
@@ -606,9 +654,9 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [{"topic": "a", "metrics": "handled=2 31=1"}, {"topic": "b", "metrics": "failed=1"}],
     ),
     "trend": (
-        calls.inspection.trend("prefix", 60, 0, len),
+        calls.inspection.trend("prefix", 60, 0, len, labels=["a", "b"]),
         {"minutes": 60, "last": 0, "step": 1, "halted": 0, "topics": 1},
-        [],
+        [{"label": "a"}, {"label": "b"}],
     ),
     "errors": (calls.inspection.errors("prefix", "42", 20, len), {"cursor": "42", "limit": 20}, []),
     "find": (
@@ -625,7 +673,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "locate": (
         calls.inspection.locate("prefix", "prio", "42", 50, message_id="01a2", since_ms=7),
-        {"source": "prio", "cursor": "42", "limit": 50, "id": "01a2", "since_ms": 7},
+        {"source": "prio", "cursor": "42", "limit": 50, "id": "01a2", "since_ms": 7, "group": ""},
         [],
     ),
     "rank": (
@@ -759,6 +807,7 @@ def test_scripts_use_only_commands_with_bounded_cost():
     ranges = {
         "purge_upto",
         "cancel",
+        "locate",
         "pack",
         "peek",
         "scan_messages",
@@ -772,11 +821,12 @@ def test_scripts_use_only_commands_with_bounded_cost():
     assert senders["LRANGE"] <= ranges
     assert not any(re.search(r'"LRANGE".*, -1', lua_files.read_code(part)) for part in ranges)
     assert senders["HSCAN"] <= {
+        "read_controls",
         "scan_messages",
         "scan_kept",
         *("adopt", "errors", "find", "held", "inspect", "jobs", "locate", "purge", "rank"),
         *("leavers", "lookup", "move_status", "recover", "survey", "trend"),
-        *("@count_messages", "@get_unhandled_topics", "@prune_checkpoints"),
+        *("@count_messages", "@get_unhandled_topics", "@may_adopt", "@prune_checkpoints"),
     }
     # read_hash is only used for the small counter hashes.
     assert senders["HGETALL"] <= {
@@ -930,3 +980,13 @@ async def test_unpacking_more_than_a_thousand_values_is_detected(real_shard: Sha
 
     with pytest.raises(Exception, match="unpack of 1001"):
         await real_shard.transport.perform(too_many)
+
+
+def test_every_script_that_changes_stored_messages_is_an_action_or_is_run_by_workers():
+    # A durable queue's relay records what workers do. An action is recorded before it returns.
+    change = re.compile(r'(?<!function )\brecord_changes\(|increment_stat\(shard, "purged"')
+    changing = {name for name in SCRIPTS if change.search(scripts.load(name).source)}
+    actions = {name for name, (call, _, _) in CALLS.items() if call.action is not None}
+
+    assert actions <= changing
+    assert changing - actions == {"ack", "claim", "nack", "supersede", "trim", "turn", "unpack"}

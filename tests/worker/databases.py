@@ -1,10 +1,11 @@
-"""Temporary SQLite, PostgreSQL and MariaDB databases for tests."""
+"""Temporary SQLite, PostgreSQL, MariaDB and MySQL databases for tests."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
 import os
+import re
 import sqlite3
 import uuid
 from abc import ABC, abstractmethod
@@ -17,14 +18,19 @@ import pytest
 from django.core.management import call_command
 from django.db import connections
 
-from support.databases import find_program, start_mysql, start_pgbouncer, start_postgresql
+from support.databases import (
+    find_mysql,
+    find_program,
+    start_mysql,
+    start_pgbouncer,
+    start_postgresql,
+)
 
 TABLE = "CREATE TABLE notes (n INTEGER)"
 URL = os.environ.get("GROUPQUEUE_TEST_POSTGRESQL")
 """A PostgreSQL server to use instead of starting one. Its user must be able to create schemas."""
-MARIADB = {"HOST": "127.0.0.1", "USER": "root"}
-MYSQLD = os.environ.get("GROUPQUEUE_TEST_MYSQLD")
-"""A MySQL or MariaDB binary to start instead of the installed mariadbd."""
+MYSQL_LOGIN = {"HOST": "127.0.0.1", "USER": "root"}
+WRITE_STATEMENT = re.compile(r"\s*(ALTER|CREATE|DELETE|DROP|INSERT|RENAME|UPDATE)\b", re.IGNORECASE)
 
 
 class Database(ABC):
@@ -53,7 +59,11 @@ class SQLite(Database):
 
     def settings(self, **overrides: Any) -> dict[str, Any]:
         engine = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(self._path)}
-        options = {"timeout": 5, "init_command": "PRAGMA synchronous = OFF"}
+        options = {
+            "timeout": 5,
+            "transaction_mode": "IMMEDIATE",
+            "init_command": "PRAGMA synchronous = OFF",
+        }
         return engine | {"OPTIONS": options} | overrides
 
     def count_notes(self) -> int:
@@ -115,12 +125,13 @@ class PgBouncer(PostgreSQL):
         return direct | {"HOST": "127.0.0.1", "PORT": port, "OPTIONS": {}}
 
 
-class MariaDB(Database):
-    """A private database on the suite's server, with repeatable read isolation."""
+class MySQLCompatible(Database):
+    """A private database for Django's MySQL backend, with repeatable read isolation."""
 
-    def __init__(self) -> None:
+    def __init__(self, port: int) -> None:
+        self._port = port
         self._name = f"groupqueue_{uuid.uuid4().hex[:12]}"
-        self._connection: Any = _mariadb(_mariadb_port())
+        self._connection: Any = _connect_mysql(port)
         self._execute(f"CREATE DATABASE {self._name}")
         self._execute(f"USE {self._name}")
         self._execute(TABLE)
@@ -131,8 +142,9 @@ class MariaDB(Database):
             return cursor.fetchone()
 
     def settings(self, **overrides: Any) -> dict[str, Any]:
-        engine = {"ENGINE": "django.db.backends.mysql", "NAME": self._name, "PORT": _mariadb_port()}
-        return engine | MARIADB | {"OPTIONS": {"isolation_level": "repeatable read"}} | overrides
+        engine = {"ENGINE": "django.db.backends.mysql", "NAME": self._name, "PORT": self._port}
+        options = {"isolation_level": "repeatable read"}
+        return engine | MYSQL_LOGIN | {"OPTIONS": options} | overrides
 
     def count_notes(self) -> int:
         return int(self._execute("SELECT COUNT(*) FROM notes")[0])
@@ -142,6 +154,22 @@ class MariaDB(Database):
         self._connection.close()
 
 
+class MariaDB(MySQLCompatible):
+    """A private database on the suite's MariaDB server."""
+
+    def __init__(self) -> None:
+        super().__init__(_mariadb_port())
+
+
+class MySQL(MySQLCompatible):
+    """A private database on the suite's MySQL server."""
+
+    def __init__(self) -> None:
+        super().__init__(_mysql_port())
+        version = self._execute("SELECT VERSION()")[0]
+        assert "MariaDB" not in version, f"GROUPQUEUE_TEST_MYSQLD must be MySQL, got {version}"
+
+
 @functools.cache
 def _postgresql_url() -> str:
     return URL or start_postgresql()
@@ -149,16 +177,20 @@ def _postgresql_url() -> str:
 
 @functools.cache
 def _mariadb_port() -> int:
-    return start_mysql(MYSQLD or str(find_program("mariadbd")))
+    return start_mysql(str(find_program("mariadbd")))
 
 
-def _mariadb(port: int) -> Any:
+@functools.cache
+def _mysql_port() -> int:
+    return start_mysql(str(find_mysql()))
+
+
+def _connect_mysql(port: int) -> Any:
     import pymysql
 
     pymysql.install_as_MySQLdb()  # for Django
-    return pymysql.connect(
-        host=MARIADB["HOST"], port=port, user=MARIADB["USER"], autocommit=True, connect_timeout=60
-    )
+    host, user = MYSQL_LOGIN["HOST"], MYSQL_LOGIN["USER"]
+    return pymysql.connect(host=host, port=port, user=user, autocommit=True, connect_timeout=60)
 
 
 @contextlib.contextmanager
@@ -187,22 +219,25 @@ def migrate_outbox(using: str = "default") -> None:
     faster.
     """
     connection = connections[using]
-    if connection.vendor in _migration_statements:
+    connection.ensure_connection()  # Connecting may install other wrappers.
+    kind = connection.display_name  # MariaDB and MySQL have the same `vendor` but different SQL.
+    if kind in _migration_statements:
         with connection.cursor() as cursor:
-            for sql, params in _migration_statements[connection.vendor]:
+            for sql, params in _migration_statements[kind]:
                 cursor.execute(sql, params)
         return
     statements = []
 
     def record(execute: Any, sql: str, params: Any, *arguments: Any) -> Any:
-        if sql.startswith(("ALTER", "CREATE", "DROP", "INSERT", "UPDATE")):
-            statements.append((sql, params))
-        return execute(sql, params, *arguments)
+        result = execute(sql, params, *arguments)
+        if WRITE_STATEMENT.match(sql):
+            # CONCURRENTLY fails inside a transaction, and waits for snapshots in other schemas.
+            statements.append((re.sub(r"(?i)(?<=INDEX)\s+CONCURRENTLY\b", "", sql), params))
+        return result
 
-    connection.ensure_connection()  # Connecting may install other wrappers.
     with connection.execute_wrapper(record):
         call_command("migrate", "groupqueue_outbox", database=using, verbosity=0)
-    _migration_statements[connection.vendor] = statements
+    _migration_statements[kind] = statements
 
 
 requires_postgresql = pytest.mark.skipif(
@@ -210,8 +245,12 @@ requires_postgresql = pytest.mark.skipif(
     reason="PostgreSQL is not installed and GROUPQUEUE_TEST_POSTGRESQL is not set",
 )
 requires_mariadb = pytest.mark.skipif(
-    not (find_spec("pymysql") and (MYSQLD or find_program("mariadbd"))),
+    not (find_spec("pymysql") and find_program("mariadbd")),
     reason="MariaDB or PyMySQL is not installed",
+)
+requires_mysql = pytest.mark.skipif(
+    not (find_spec("pymysql") and find_mysql()),
+    reason="MySQL or PyMySQL is not installed; see scripts/mysql",
 )
 DATABASE_PARAMS = ("sqlite", pytest.param("postgresql", marks=requires_postgresql))
 """Parameters that run a test on SQLite and PostgreSQL."""

@@ -19,7 +19,8 @@ from groupqueue import conf, publish
 from groupqueue.core import calls
 from groupqueue.exceptions import HandlerTimeout, Reject, Retry, ServerUnavailable, Snooze
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker import timeouts
+from groupqueue.worker import shutdown, timeouts
+from groupqueue.worker.board import Activity
 from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.dispatch.planner import Planner
 from groupqueue.worker.dispatch.shard_client import ShardClient
@@ -94,6 +95,7 @@ class Simulation:
         self._numbers = itertools.count()
         client.set(CLOCK_KEY, START_US)
         self.processes = [self._start_process() for _ in range(rng.choice([1, 1, 2]))]
+        self.processes.append(self._start_process(is_isolated=True))
         self.current = self.processes[0]
 
     def run(self, steps: int) -> None:
@@ -204,19 +206,19 @@ class Simulation:
             if len(process.table):
                 weights |= {process.kill: rate / 6, process.lose_host: rate / 12}
                 weights |= {self.expire_lease: rate / 8, process.give_up_lease: rate / 10}
-            if process.planner.quarantine.suspects:  # They reach their limit without running.
-                weights[process.lose_host] = 2
         try:
             self.choose(weights)
         except ProcessEnded:
             process.table.board.close()
-            self.processes[self.processes.index(process)] = self._start_process()
+            self.processes[self.processes.index(process)] = self._start_process(
+                is_isolated=process.is_isolated
+            )
         else:
             check_table(process.table, process.planner, process.leases, self.oracle.begun)
             self.oracle.check_settlements(process.table.all())
 
-    def _start_process(self) -> Process:
-        return Process(self, f"worker-{next(self._numbers)}")
+    def _start_process(self, *, is_isolated: bool = False) -> Process:
+        return Process(self, f"worker-{next(self._numbers)}", is_isolated=is_isolated)
 
     def _is_any_group_due(self) -> bool:
         now_ms = int(self.client.get(CLOCK_KEY)) / 1000
@@ -226,22 +228,27 @@ class Simulation:
 class Process:
     """A worker process. Its steps call the table and planner under the dispatcher's conditions."""
 
-    def __init__(self, simulation: Simulation, worker_id: str) -> None:
-        self.worker_id = worker_id
+    def __init__(self, simulation: Simulation, worker_id: str, *, is_isolated: bool) -> None:
+        self.worker_id, self.is_isolated = worker_id, is_isolated
         self.leases: list[HeldLease] = []
         """Every lease that the process has held."""
         self._simulation, self._oracle = simulation, simulation.oracle
         self._random = rng = simulation.random
         self.table = LeaseTable(
-            slots=rng.choice([1, 2, 4]), max_messages=rng.choice([None, None, None, 7])
+            slots=1 if is_isolated else rng.choice([1, 2, 4]),
+            max_messages=rng.choice([None, None, None, 7]),
         )
-        self.planner = Planner(self.table, use_windows=rng.random() < 0.8)
-        self._spare = rng.choice([0, 2, 6])
+        self.planner = Planner(
+            self.table, use_windows=rng.random() < 0.8, runs_suspects=is_isolated
+        )
+        self._spare = 0 if is_isolated else rng.choice([0, 2, 6])
         self._is_stopping = self._keeps_splits = False
         config, max_batch = simulation.config, rng.choice([None, None, 4])
         self._clients = [
             ShardClient(
-                Source(config, shard, VISIBILITY_SECONDS, max_batch=max_batch),
+                Source(
+                    config, shard, VISIBILITY_SECONDS, max_batch=max_batch, is_isolated=is_isolated
+                ),
                 self,
                 self.table,
                 worker_id=worker_id,
@@ -280,6 +287,8 @@ class Process:
     def plan(self) -> None:
         if self.table.claimed:
             client = self._clients[self.table.claimed[0].source.shard]
+            for held in self.table.claimed if self.is_isolated else ():
+                self._oracle.record_suspect(held)
             client.run(self.planner.plan(client.extender))
             self._queue_calls()
 
@@ -293,11 +302,6 @@ class Process:
         if self._is_stopping:
             planner.give_back(keep_splits=self._keeps_splits)
             table.give_back_queued(keep_splits=self._keeps_splits)
-        if any(client.is_unavailable and client.source.finished for client in self._clients):
-            planner.quarantine.forget_unsettled()
-        if suspect := planner.quarantine.next_suspect:
-            self._oracle.record_suspect(suspect)
-            self._clients[suspect.source.shard].run(planner.run_suspect(suspect))
         self._queue_calls()
 
     def give_back_queued(self) -> None:
@@ -322,6 +326,8 @@ class Process:
     def _get_groups_wanted(self) -> int:
         if self._is_stopping or not self.planner.may_claim:
             return 0
+        if self.is_isolated and any(c.source.finished for c in self._clients if c.is_connected):
+            return 0
         return self.table.clamp(self.table.slots + self._spare - self.table.slots_used)
 
     def _get_due_clients(self) -> list[ShardClient]:
@@ -330,8 +336,13 @@ class Process:
             client
             for client in self._clients
             if not client.is_unavailable
-            if client.source.finished or (groups and client.next_due <= now)
+            if client.source.finished or (groups and self._has_work(client, now))
         ]
+
+    def _has_work(self, client: ShardClient, now: float) -> bool:
+        if self.is_isolated:
+            return bool(self._simulation.client.exists(f"{client.source.prefix}:quarantine"))
+        return client.next_due <= now
 
     def _fetch(self, client: ShardClient, groups: int, max_messages: int | None) -> None:
         table = self.table
@@ -349,7 +360,7 @@ class Process:
 
     def _gather(self) -> None:
         table, batcher = self.table, self.planner.batcher
-        while not self._is_stopping and self.planner.quarantine.is_empty:
+        while not self._is_stopping:
             if groups := table.clamp(batcher.next_claim(table.claimed)):
                 room, count = table.clamp(batcher.room - len(table.claimed)), len(self.leases)
                 for client in self._clients:
@@ -420,22 +431,29 @@ class Process:
         mark_lost(self.table, [self._random.choice(self.table.all())])
 
     def close(self) -> None:
-        """Exit at once, as after a timeout or a second signal."""
+        """Exit at once, as after a timeout or a second signal. The supervisor then cleans up."""
         table, transport = self.table, self._simulation.transport
-        kept = {held for held in table.all() if not held.is_lost}
-        with self._oracle.ending(table.all()) as ending:
-            settlements, crashed = table.close(lambda call: call.timeout is not None)
+        sources = [client.source for client in self._clients]
+        stuck = [held for call in table.running if call.timeout for held in call.leases]
+        with self._oracle.ending(table.all()) as ending, table.closing() as settlements:
             assert table.start_next() is None
-            ending.settlements = settlements
-            stuck = [held for call in crashed for held in call.leases]
-            assert {*settlements} == kept.difference(stuck)
-            record = partial(timeouts.record, error=HandlerTimeout(), is_cause=True)
-            records = [(h.source, record(h.source.prefix, table.board.read(h.slot))) for h in stuck]
-            sources = [client.source for client in self._clients]
-            release_all(self.worker_id, {"default": transport}, sources, settlements, records)
-        if crashed:
-            self.kill()
-        raise ProcessEnded
+            finished = {held: held.settlement for held in settlements if held.settlement}
+            ending.settlements = {
+                held: settlement
+                for held, settlement in settlements.items()
+                if held in finished or (held.started and held not in stuck)
+            }
+            records = []
+            for held in stuck:
+                entry = table.board.read(held.slot)
+                record = partial(timeouts.record, is_cause=entry.activity is Activity.RUNNING)
+                records.append((held.source, record(held.source.prefix, entry, HandlerTimeout())))
+            release_all(self.worker_id, {"default": transport}, sources, finished, records)
+            for held, settlement in ending.settlements.items():
+                interruption = shutdown._describe(held, settlement)
+                rates = held.source.queue.rates
+                transport.perform(interruption.settle(held.source.prefix, self.worker_id, rates))
+        self.kill()
 
     def kill(self, *, is_poison: bool = False) -> None:
         """Die, and let the supervisor end the leases according to the board."""

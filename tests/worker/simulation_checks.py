@@ -210,7 +210,6 @@ def _check_containers(table: LeaseTable, planner: Planner, leases: Sequence[Held
         WAITING: [
             *table.splits,
             *(call.leases for call in planner.batcher.waiting),
-            [held for held, _ in planner.quarantine.suspects],
         ],
         QUEUED: [call.leases for call in table.queued],
         RUNNING: [call.leases for call in table.running],
@@ -261,10 +260,10 @@ def _check_board(table: LeaseTable, begun: Collection[HeldLease]) -> None:
 
 
 def _check_isolation(table: LeaseTable) -> None:
-    """While a message that is one crash from its limit runs, only other suspects may be held."""
+    """While a message that is one crash from its limit runs, no other may be prepared or run."""
     for call in table.running:
         limit = call.handler.policy_for(call.queue.policy).max_crashes
         for suspect in (held for held in call.leases if held.lease.crashes >= max(1, limit - 1)):
             assert len(call.deliveries) == 1
             others = [held for held in table.all() if held is not suspect]
-            assert all(held.state in (WAITING, FINISHED) and held.lease.crashes for held in others)
+            assert all(held.state is FINISHED for held in others)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -115,11 +116,11 @@ def test_reaper_logs_thread_start_failure_for_each_shard(caplog: pytest.LogCaptu
 def test_reaper_handles_overlapping_crashes(gate: threading.Event, monkeypatch) -> None:
     reaped: set[str] = set()
 
-    def reap_shard(queue: str, shard: int, worker_id: str, *_: object, **_options: object) -> None:
+    def end_leases(process: Any, *_: object) -> None:
         gate.wait()
-        reaped.add(worker_id)
+        reaped.add(process.worker_id)
 
-    monkeypatch.setattr(lease_reaper, "_reap_shard", reap_shard)
+    monkeypatch.setattr(lease_reaper._DeadProcess, "end_leases", end_leases)
     service = lease_reaper.Reaper(["default"])
     service.reap(dead_process("first"))
     service.reap(dead_process("second"))

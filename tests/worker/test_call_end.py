@@ -72,13 +72,15 @@ def assert_call_ended(errors: dict[str, str | None]) -> None:
 
 def test_forced_shutdown_acknowledges_only_what_has_ended(harness: WorkerHarness) -> None:
     scenario = Scenario(harness, MIDDLEWARE=REQUIRED_MIDDLEWARE, HISTORY={"count": 100})
+    plain = scenario.add_queue("plain", MIDDLEWARE=[])
     unfinished = ("steps", "steps.async", "batch", "batch.async")
     for topic in unfinished:
         scenario.publish(topic, topic, on_exit=["hang"])
-    scenario.publish("batch", "explicit", acknowledge=True)
-    scenario.publish("batch", "explicit", "hang", n=1)
-    worker = scenario.start_worker("--concurrency", 5, "--shutdown-timeout", 0.01)
-    scenario.traces.wait_for("hanging", 5)
+    for group, name in {"explicit": plain, "uncommitted": harness.queue}.items():
+        scenario.publish("batch", group, acknowledge=True, queue=name)
+        scenario.publish("batch", group, "hang", n=1, queue=name)
+    worker = scenario.start_worker("--concurrency", 6, "--shutdown-timeout", 0.01)
+    scenario.traces.wait_for("hanging", 6)
 
     worker.signal()
 
@@ -88,6 +90,8 @@ def test_forced_shutdown_acknowledges_only_what_has_ended(harness: WorkerHarness
         view = harness.group(group)
         assert (view.state, view.depth, view.deliveries) == ("due", 1, 0)
         assert not queue.history(group).entries
+    assert harness.group("uncommitted").depth == 2
+    queue = get_queue(plain)
     assert [entry.outcome for entry in queue.history("explicit").entries] == ["handled"]
     assert [message.payload["n"] for message in queue.peek("explicit").messages] == [1]
 
@@ -119,8 +123,8 @@ def test_call_with_a_slot_does_not_begin_after_a_forced_exit_has_released_it(
     worker = LocalWorker(harness.queue)
     call = worker.start(*worker.claim())
 
-    settlements, _ = worker.table.close(lambda _: False)
-    worker.run_call(call)
+    with worker.table.closing() as settlements:
+        worker.run_call(call)
 
     assert ([settlement.outcome for settlement in settlements.values()], handled) == (
         ["release"],
@@ -257,10 +261,13 @@ def test_remaining_branch_of_a_once_task_cannot_query_or_publish(
     assert (result.status, shared.count_writes(group)) == ("FAILED", 0)
 
 
-def test_task_cannot_query_or_publish_after_its_once_call_timed_out(
-    shared: Scenario, group: str
+@pytest.mark.parametrize(
+    ("topic", "steps"), [("steps.once.async", ["write"]), ("steps.async", []), ("batch.async", [])]
+)
+def test_task_cannot_query_or_publish_after_its_call_timed_out(
+    shared: Scenario, group: str, topic: str, steps: list[str]
 ) -> None:
-    shared.publish("steps.once.async", group, "write", "leave_task", "wait")
+    shared.publish(topic, group, *steps, "leave_task", "wait")
     shared.time_out(group, run=2)
     shared.wait_until_empty(group)
 

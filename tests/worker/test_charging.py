@@ -10,6 +10,7 @@ from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 
 from groupqueue import Delivery, Reject, get_queue, handler, handlers
+from groupqueue.exceptions import HandlerError
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch import cross_group_batching
@@ -286,6 +287,13 @@ def test_crash_limit_of_one_also_exhausts_a_bystander(inline: WorkerHarness) -> 
     run_until_empty(inline.queue, raise_errors=False)
 
     assert (handled, inline.group().held_reason) == ([], "poison")
+
+
+def test_topic_named_split_is_not_mistaken_for_a_split_batch(inline: WorkerHarness) -> None:
+    inline.publish("split")
+
+    with pytest.raises(HandlerError, match="no handler"):
+        run_until_empty(inline.queue)
 
 
 # Batches ----------------------------------------------------------------------------------

@@ -63,7 +63,7 @@ def test_halt_is_reported_with_group_name_and_other_messages_continue(
 
     assert halted.message_id == message_id
     [worker] = live_harness.workers
-    worker.wait_for_logged(f"{group!r} is halted")
+    worker.wait_for_logged(f"halted group {group!r}")
     assert "\\xff" not in worker.log
     assert "\\udcff" not in worker.log
     # A handler records that it has ended before the worker acknowledges its message.

@@ -52,7 +52,7 @@ def test_handler_finishes_despite_repeated_sigterm(harness: WorkerHarness) -> No
 
     assert worker.wait() == 0
     assert harness.backlog() == 0
-    assert "Forced shutdown" not in worker.log
+    assert "interrupted" not in worker.log
 
 
 def test_ctrl_c_still_forces_an_exit(harness: WorkerHarness) -> None:

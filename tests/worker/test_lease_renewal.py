@@ -150,7 +150,7 @@ def test_renewal_survives_unexpected_error(
     worker = harness.start_worker()
     harness.wait_for_started()
 
-    worker.wait_for_logged("error in the lease renewer")
+    worker.wait_for_logged("error in the lease-renewer")
     harness.wait_for_renewal()
 
 

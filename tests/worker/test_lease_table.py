@@ -38,7 +38,7 @@ from support.servers import Server
 from tests.worker.simulation import CLOCK_KEY, HANDLER_OPTIONS, Broken, Clock, Simulation
 
 REQUESTED_EXAMPLES = os.environ.get("MODEL_EXAMPLES")
-QUICK_EXAMPLES, MAX_EXTRA_EXAMPLES, STEPS_PER_EXAMPLE = 5, 50, 200
+QUICK_EXAMPLES, MAX_COVERAGE_EXAMPLES, STEPS_PER_EXAMPLE = 5, 55, 200
 FIRST_SEED = int(os.environ.get("MODEL_SEED", random.randrange(10**9) if REQUESTED_EXAMPLES else 0))
 SEEDS = range(FIRST_SEED, FIRST_SEED + int(REQUESTED_EXAMPLES or QUICK_EXAMPLES))
 
@@ -127,15 +127,20 @@ def simulate(
 
 @pytest.mark.long
 @pytest.mark.timeout(0)
-def test_invariants_hold_and_every_transition_occurs(
-    simulate: Callable[[int], None], transitions: set[tuple[State, State]]
-):
+def test_invariants_hold(simulate: Callable[[int], None]):
     for seed in SEEDS:
         simulate(seed)
 
-    # Any change to the worker changes the runs, so a rare transition may need further seeds.
+
+@pytest.mark.long
+@pytest.mark.extended
+@pytest.mark.timeout(0)
+def test_every_transition_occurs(
+    simulate: Callable[[int], None], transitions: set[tuple[State, State]]
+):
+    # Any change to the worker changes the runs, so a rare transition may need many seeds.
     allowed = {(old, new) for old in State for new in TRANSITIONS[old]}
-    for seed in range(SEEDS.stop, SEEDS.stop + MAX_EXTRA_EXAMPLES):
+    for seed in range(MAX_COVERAGE_EXAMPLES):
         if transitions != allowed:
             simulate(seed)
     assert transitions == allowed
@@ -157,8 +162,8 @@ def test_forced_exit_during_coalescing_releases_the_new_head(
     supersede = flow.send(transport.perform(next(flow)))
     transport.perform(supersede)  # The planner never gets this reply.
 
-    settlements, _ = table.close(lambda call: False)
-    lease_renewal.release_all("first", {"default": transport}, [source], settlements)
+    with table.closing() as settlements:
+        lease_renewal.release_all("first", {"default": transport}, [source], settlements)
 
     lease = transport.claim("second", visibility=600)
     assert (lease.id, lease.deliveries) == (ids[1], 1)

@@ -14,6 +14,7 @@ from groupqueue.core.calls.worker import Preference
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from support.servers import Server
 from tests.worker.harness import WorkerHarness
+from tests.worker.local_worker import LocalWorker
 
 
 def test_burst_worker_exits_when_nothing_is_due(harness: WorkerHarness) -> None:
@@ -145,6 +146,24 @@ def test_priority_share_is_maintained_across_fetches() -> None:
     assert preferred == [1, 0, 0, 0, 1, 0, 0, 1, 0, 0]
     assert shares.preference(10) == Preference(0, 3, -1)
     assert ClaimShares(ratio, get_config()).preference(4) == Preference(1, 4, 2)
+
+
+@pytest.mark.usefixtures("default_client")
+def test_leases_that_are_given_back_do_not_use_up_their_share() -> None:
+    high = [Outgoing("batch", {}, group=f"high{number}", priority=4) for number in range(50)]
+    publish_many([Outgoing("other", {}, group=f"low{n}", priority=0) for n in range(9)] + high)
+    worker = LocalWorker()
+    client, first_tiers = worker.create_client(), []
+
+    for _ in range(3):  # A batch takes the high-priority groups, and the others wait too long.
+        for groups in (1, 9):
+            client.finish_fetch(client.start_fetch(groups, groups))
+        claimed = worker.table.take_claimed()
+        first_tiers.append(claimed[0].lease.priority)
+        worker.table.give_back(held for held in claimed if not held.lease.priority)
+        client.finish_fetch(client.start_fetch(0))
+
+    assert first_tiers[:2] == [4, 0]
 
 
 # Output -----------------------------------------------------------------------------------

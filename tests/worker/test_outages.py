@@ -304,14 +304,10 @@ def test_hung_server_does_not_block_other_queue(harness: WorkerHarness, valkey: 
 
 
 @pytest.mark.long
-def test_message_suspected_of_crashing_is_released_while_another_server_is_unresponsive(
+def test_message_suspected_of_crashing_runs_while_another_server_is_unresponsive(
     harness: WorkerHarness, valkey: Server
 ) -> None:
     harness.configure(MAX_CRASHES=2)
-    harness.config.constants |= {
-        "groupqueue.worker.dispatch.crash_isolation.MAX_WAIT_SECONDS": 0.1,
-        "groupqueue.worker.dispatch.crash_isolation.PARKED_SECONDS": 0.1,
-    }
     harness.publish_suspect("note", "suspect")
     worker = start_on_two_servers(harness, valkey)
     valkey.pause()
@@ -319,16 +315,9 @@ def test_message_suspected_of_crashing_is_released_while_another_server_is_unres
     worker.wait_for_logged("Cannot reach")
 
     harness.expire_lease("suspect")
-    harness.wait_until(
-        lambda snapshot: snapshot.counters.get("released"), "the suspect to be released"
-    )
-    harness.publish("note", "healthy")
-    harness.wait_for_ended(group="healthy")
-    # The message can't run in isolation while a lease on the unresponsive server is unsettled.
-    assert harness.traces.all("started", group="suspect") == []
-    valkey.resume()
 
     harness.wait_for_ended(group="suspect")
+    valkey.resume()
 
 
 def start_on_two_servers(harness: WorkerHarness, valkey: Server) -> Worker:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from django.db import connection
 
-from groupqueue.outbox import inbox_queries, queries
+from groupqueue.outbox import queries
+from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.models import InboxRecord, OutgoingMessage
 from groupqueue.publishing import publish
 from tests.worker.harness import WorkerHarness
@@ -68,7 +69,8 @@ def test_recycled_process_finishes_pruning_the_inbox(harness: WorkerHarness) -> 
     harness.configure(RELAY_INTERVAL=3600)
     harness.add_app(
         "slow",
-        "from groupqueue.outbox import inbox_pruning, relay\n"
+        "from groupqueue.outbox import relay\n"
+        "from groupqueue.outbox.inbox import pruning as inbox_pruning\n"
         "relay.RENEWAL_INTERVAL_SECONDS, inbox_pruning.MAX_SLICE_SECONDS = 3600, 0",
     )
     queue_key = inbox_queries.queue_key(harness.queue)

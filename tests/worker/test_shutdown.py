@@ -73,7 +73,7 @@ def test_first_signal_starts_graceful_shutdown_and_second_releases_leases(
     assert (
         len(harness.traces.all("worker_stopping")) == len(harness.traces.all("worker_stopped")) == 1
     )
-    worker.wait_for_logged("1 lease was released")
+    worker.wait_for_logged("Recovered 1 group")
     assert "1 processed, 0 failed, 0 restarts" in worker.printed
     assert "Traceback" not in worker.log
 
@@ -118,6 +118,14 @@ def get_pid_1_launcher() -> tuple[str, ...] | None:
     return None
 
 
+ORPHAN_HANDLER = """
+import os
+
+from groupqueue import handler
+
+handler("orphan")(lambda delivery: os.system("true &"))
+"""
+
 if (pid_1_launcher := get_pid_1_launcher()) is not None:
 
     @pytest.mark.long
@@ -125,11 +133,18 @@ if (pid_1_launcher := get_pid_1_launcher()) is not None:
     def test_worker_running_as_pid_1_shuts_down_gracefully(
         harness: WorkerHarness,
     ) -> None:
+        harness.add_app("orphans", ORPHAN_HANDLER)
         worker = harness.start_worker("--concurrency", 2, launcher=pid_1_launcher)
         harness.wait_for_processes()
         children = Path(f"/proc/{worker.pid}/task/{worker.pid}/children")
         [first] = map(int, children.read_text().split())
         assert Path(f"/proc/{first}/status").read_text().split("NSpid:")[1].split()[1] == "1"
+
+        harness.publish("orphan", "orphan")
+        harness.wait_until_drained()
+        adopted = Path(f"/proc/{first}/task/{first}/children")
+        wait_until(lambda: len(adopted.read_text().split()) == 1, "the zombie to be collected")
+        harness.client.delete(harness.keys.named("stats"))
 
         assert_drains_then_exits(harness, worker, lambda: os.kill(first, signal.SIGTERM))
 
@@ -203,7 +218,7 @@ def test_shutdown_timeout_releases_unfinished_messages(
     assert worker.wait() == 0
     waiting = harness.snapshot().waiting
     assert {(view.group, view.deliveries) for view in waiting} == {("gate", 0), ("gate.async", 0)}
-    worker.wait_for_logged("2 leases were released")
+    worker.wait_for_logged("Recovered 2 groups")
 
 
 def test_at_most_20_interrupted_messages_are_logged_individually(harness: WorkerHarness) -> None:
@@ -231,10 +246,8 @@ def test_lost_lease_is_not_logged_as_released_at_shutdown(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     delivery = Delivery(LEASE, CONTENT, "default")
-    delivery.mark_lost()
 
-    with log_interrupted([(delivery, 2.0)]):
-        pass
+    log_interrupted([(delivery, 2.0, True)])
 
     assert "already lost" in caplog.text
     assert "releasing" not in caplog.text

@@ -72,9 +72,10 @@ def test_failure_log_names_the_queue_and_says_whether_the_message_will_be_retrie
     [worker] = live_harness.workers
     worker.wait_for_logged(f"{message} in group {group!r}, attempt 2")
     failures = [line for line in worker.log.splitlines() if message in line][:2]
-    for number, (line, next_step) in enumerate(
-        zip(failures, ("; next attempt in 0.0 s", "; not retrying"), strict=True), 1
-    ):
+    # The delay has jitter, so compare the log with the value that the signal reported.
+    delay_seconds = live_harness.traces.all("message_failed", group=group)[0].retry_seconds
+    next_steps = (f"; next attempt in {delay_seconds:.1f} s", "; not retrying")
+    for number, (line, next_step) in enumerate(zip(failures, next_steps, strict=True), 1):
         assert f"attempt {number}> in queue {live_harness.queue!r}" in line
         assert next_step in line
 

@@ -1,6 +1,8 @@
-"""Tests for Django tasks whose worker crashes."""
+"""Tests for Django tasks in a real worker."""
 
 from __future__ import annotations
+
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +13,12 @@ from tests.worker.traces import wait_until
 
 if not hasattr(settings, "TASKS"):
     pytest.skip("there is no Tasks framework", allow_module_level=True)
+
+NO_PROGRESS = """
+from groupqueue.worker.execution import task_progress
+
+task_progress.INTERVAL_SECONDS = 3600
+"""
 
 
 @pytest.mark.long
@@ -47,3 +55,70 @@ def test_task_has_its_own_timeout(harness: WorkerHarness) -> None:
     assert (result.status, result.attempts) == ("FAILED", 1)
     # The result is stored before the message is settled.
     wait_until(lambda: get_queue(harness.queue).snapshot().dead_letters == 1, "a dead letter")
+
+
+@pytest.mark.long
+def test_results_of_a_batch_lease_are_stored_with_its_settlement(harness: WorkerHarness) -> None:
+    from tests.tasks.shop import async_step, step
+
+    sync_task, async_task = (task.using(queue_name=harness.queue) for task in (step, async_step))
+    values = [*range(1, 300), "x" * 10_000, 0, *range(1, 20)]
+    results = [sync_task.enqueue(value) for value in values]
+    results += [async_task.enqueue(value) for value in range(1, 321)]
+    with harness.client as client:
+        before = client.info("commandstats")["cmdstat_evalsha"]["calls"]
+
+        assert harness.start_worker("--batch", 32, "--burst").wait() == 0
+
+        scripts = client.info("commandstats")["cmdstat_evalsha"]["calls"] - before
+    assert scripts / len(results) < 0.3
+    for result in results:
+        result.refresh()
+        [value] = result.args
+        assert (result.status, result.attempts) == ("SUCCESSFUL" if value else "FAILED", 1)
+        assert not value or result.return_value == step.call(value)
+
+
+@pytest.mark.long
+def test_statuses_follow_a_batch_lease_while_a_slow_task_runs(
+    harness: WorkerHarness, tmp_path: Path
+) -> None:
+    from tests.tasks.shop import step
+
+    task, gate = step.using(queue_name=harness.queue), tmp_path / "gate"
+    first = task.enqueue(2)
+    reader = task.enqueue(1, previous=first.id)
+    results = [first, reader, task.enqueue(4), task.enqueue(5, str(gate)), task.enqueue(8)]
+
+    def get_statuses() -> list[str]:
+        return [step.get_result(result.id).status for result in results]
+
+    worker = harness.start_worker("--batch", 32, "--burst")
+
+    expected = [*["SUCCESSFUL"] * 3, "RUNNING", "READY"]
+    wait_until(lambda: get_statuses() == expected, "the statuses")
+    gate.touch()
+    assert worker.wait() == 0
+    finished = [step.get_result(result.id) for result in results]
+    assert [result.return_value for result in finished] == [0.5, 0.5, 0.25, 0.2, 0.125]
+    assert {result.attempts for result in finished} == {1}
+
+
+@pytest.mark.long
+def test_interrupted_batch_lease_acknowledges_no_task_without_its_result(
+    harness: WorkerHarness, tmp_path: Path
+) -> None:
+    from tests.tasks.shop import step
+
+    harness.add_app("no_progress", NO_PROGRESS)
+    task, gate = step.using(queue_name=harness.queue), tmp_path / "gate"
+    results = [task.enqueue(2), task.enqueue(4), task.enqueue(8), task.enqueue(1, str(gate))]
+    worker = harness.start_worker("--batch", 32, "--shutdown-timeout", 0.1)
+    wait_until(gate.with_suffix(".reached").exists, "the last task")
+
+    worker.request_stop()
+    worker.wait()
+
+    assert get_queue(harness.queue).peek("busy").depth == 1
+    assert [step.get_result(result.id).return_value for result in results[:3]] == [0.5, 0.25, 0.125]
+    assert step.get_result(results[3].id).status == "READY"

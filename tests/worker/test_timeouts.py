@@ -196,13 +196,13 @@ def test_orphaned_process_exits_when_a_handler_keeps_the_gil(scenario: Scenario)
 
 @pytest.mark.long
 @linux_only
-@pytest.mark.parametrize("cause", ["timeout", "crash"])
+@pytest.mark.parametrize("cause", ["timeout", "crash", "forced shutdown"])
 def test_subprocesses_are_ended_before_the_group_is_released(
     scenario: Scenario, cause: str
 ) -> None:
-    scenario.start_worker("--processes", 2)
+    scenario.start_worker("--processes", 2, "--shutdown-timeout", 0.01)
     scenario.harness.wait_for_processes(2)
-    scenario.publish("steps", "g", "spawn", "hang")
+    scenario.publish("steps", "g", "spawn", "share_memory", "hang")
     pid = scenario.wait_for_hang("g").pid
     scenario.publish("steps", "other", "spawn", "hang")
     scenario.wait_for_hang("other")
@@ -212,9 +212,11 @@ def test_subprocesses_are_ended_before_the_group_is_released(
     if cause == "timeout":
         scenario.time_out("g")
     else:
-        os.kill(pid, signal.SIGKILL)
+        os.kill(pid, signal.SIGKILL if cause == "crash" else signal.SIGTERM)
 
     scenario.wait_until_empty("g")
+    [memory] = scenario.traces.all("shared_memory")
+    wait_until(lambda: not os.path.exists(f"/dev/shm/{memory.name}"), "the resource tracker")
     assert scenario.runs("g")[1].children == ["own session"]
     scenario.publish("steps", "other", n=1)
     [run] = scenario.traces.wait_for("run", group="other", n=1)
@@ -235,6 +237,43 @@ def test_killing_a_subprocess_does_not_turn_a_timeout_into_a_failure(
 
     shared.wait_until_empty(group)
     assert shared.counts(group) == [(1, 0), (1, 1)]
+
+
+@pytest.mark.long
+def test_blocked_log_handler_does_not_delay_a_restart(scenario: Scenario) -> None:
+    scenario.harness.add_app("blocked", BLOCKED_LOG_HANDLER)
+    scenario.harness.config.constants |= {
+        GRACE: 0.1,
+        "groupqueue.worker.log_thread.WAIT_SECONDS": 0.05,
+        "groupqueue.worker.log_thread.FLUSH_SECONDS": 0.05,
+        "groupqueue.worker.shutdown.MAX_EXIT_SECONDS": 3600,
+    }
+    for group in ("neighbour", "g"):
+        scenario.publish("steps", group, "hang")
+    worker = scenario.start_worker("--concurrency", 2)
+    scenario.wait_for_hang("neighbour")
+
+    scenario.time_out("g")
+
+    scenario.harness.wait_until_drained()
+    assert scenario.counts("neighbour") == [(1, 0), (1, 0)]
+    worker.signal()
+    assert worker.wait() == 0
+
+
+BLOCKED_LOG_HANDLER = """
+import logging
+import threading
+
+
+class Blocked(logging.Handler):
+    def emit(self, record):
+        if record.action in ("handler_overdue", "process_replaced"):
+            threading.Event().wait()
+
+
+logging.getLogger("groupqueue").addHandler(Blocked(logging.ERROR))
+"""
 
 
 def test_ctrl_c_reaches_subprocesses(scenario: Scenario) -> None:
@@ -392,7 +431,7 @@ def test_timeout_of_a_call_that_was_held_up_is_only_final_when_it_runs_alone(
     scenario.wait_until_empty("g")
     assert scenario.counts("g") == [(1, 0), (1, 1), (1, 2), (1, 3)]
     assert len(get_dead_letters(scenario, "g")) == 1
-    assert len({run.pid for run in scenario.runs("g")}) == 1
+    assert len({run.pid for run in scenario.runs("g")[:3]}) == 1
 
 
 def test_async_message_that_keeps_timing_out_is_not_quarantined(
@@ -405,7 +444,8 @@ def test_async_message_that_keeps_timing_out_is_not_quarantined(
     for run in (1, 2):
         shared.time_out(group, run=run)
 
-    shared.wait_until_empty(group)  # In quarantine, it would wait for its neighbour.
+    shared.wait_until_empty(group)
+    assert len({run.pid for run in shared.runs(group)}) == 1
     assert shared.counts(group) == [(1, 0), (1, 1), (1, 2)]
     shared.harness.open_gate(neighbour)
     shared.wait_until_empty(neighbour)
@@ -572,7 +612,7 @@ def test_telemetry_is_flushed_before_a_forced_exit(scenario: Scenario, cause: st
     scenario.record_telemetry()
     harness.config.constants["groupqueue.worker.supervisor.main.EXIT_GRACE_SECONDS"] = 3600
     if "stuck" in cause:
-        harness.config.constants["groupqueue.worker.process.TELEMETRY_FLUSH_SECONDS"] = 0.5
+        harness.config.constants["groupqueue.worker.shutdown.TELEMETRY_FLUSH_SECONDS"] = 0.5
         harness.open_gate("stuck-exporter")
     scenario.publish("steps", "g", "hang")
     worker = scenario.start_worker("--shutdown-timeout", 0.01)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from importlib.util import find_spec
+
 import pytest
 from django.db import connection
 
-from groupqueue.outbox import queries, sender
+from groupqueue.outbox import queries
+from groupqueue.outbox.senders import commit
 from groupqueue.publishing import publish
 from tests.worker.harness import WorkerHarness
 
@@ -69,16 +72,42 @@ OPENTELEMETRY = """
 
     instrument(CursorWrapper, "execute")
 """
+DDTRACE = """
+    import ddtrace
+    from ddtrace.trace import tracer
+
+    class Recorder:
+        def process_trace(self, spans):
+            for span in spans:
+                traces.record("span", name=span.resource)
+
+    tracer.configure(trace_processors=[Recorder()])
+    ddtrace.patch(redis=True, sqlite3=True)
+"""
+SETUPS = [
+    pytest.param(SENTRY, id="sentry"),
+    pytest.param(OPENTELEMETRY, id="opentelemetry"),
+    # It isn't a test dependency, because it is large and its pytest plugin loads in every run.
+    pytest.param(
+        DDTRACE,
+        id="ddtrace",
+        marks=pytest.mark.skipif(not find_spec("ddtrace"), reason="ddtrace is not installed"),
+    ),
+]
 
 
 @pytest.mark.long
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("setup", [SENTRY, OPENTELEMETRY], ids=["sentry", "opentelemetry"])
+@pytest.mark.parametrize("setup", SETUPS)
 def test_only_handlers_and_receivers_create_spans(
     harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch, setup: str
 ) -> None:
+    monkeypatch.setenv("DD_TRACE_AGENT_URL", f"unix://{harness.directory}/agent")
+    monkeypatch.setenv("DD_DOGSTATSD_URL", f"unix://{harness.directory}/statsd")
+    for feature in ("CRASHTRACKING", "INSTRUMENTATION_TELEMETRY", "REMOTE_CONFIGURATION"):
+        monkeypatch.setenv(f"DD_{feature}_ENABLED", "false")
     monkeypatch.setattr(queries, "_database_names", {})
-    monkeypatch.setattr(sender, "MAX_PAGES_AFTER_COMMIT", 0)
+    monkeypatch.setattr(commit, "MAX_PAGES", 0)
     harness.configure(OUTBOX=True, DURABLE=True, RELAY_INTERVAL=0.1)
     harness.add_app("tracing", APP + setup)
     harness.config.apps.append("groupqueue.outbox")
@@ -91,4 +120,5 @@ def test_only_handlers_and_receivers_create_spans(
 
     harness.traces.wait_for("span", name="SELECT 'handler'")
     harness.traces.wait_for("span", name="SELECT 'receiver'")
-    assert not [span.name for span in harness.traces.all("span") if "groupqueue_" in span.name]
+    names = [span.name for span in harness.traces.all("span")]
+    assert not [name for name in names if "groupqueue_" in name or name.startswith("BLPOP")]

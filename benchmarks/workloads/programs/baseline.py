@@ -10,7 +10,7 @@ from benchmarks.workloads.deposits import deposit
 
 def process_partition(thread: int) -> None:
     for account, number in job().messages():
-        if account % (PROCESSES * THREADS) == job().process * THREADS + thread:
+        if account % (PROCESSES * THREADS) == thread * PROCESSES + job().process:
             deposit(account, number)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from django.core.management import call_command
 
+import groupqueue
 from benchmarks.workloads.deposit_job import THREADS, job, run
 from groupqueue import Outgoing, publish_many
 from groupqueue.core.calls.common import chunked
@@ -17,9 +18,13 @@ def publish() -> None:
         )
 
 
+def send(account: int, number: int) -> None:
+    groupqueue.publish("deposit", [account, number], group=str(account))
+
+
 def work() -> None:
     call_command("run_group_workers", verbosity=0, processes=1, concurrency=THREADS)
 
 
 if __name__ == "__main__":
-    run(publish=publish, work=work)
+    run(publish=publish, work=work, send=send)

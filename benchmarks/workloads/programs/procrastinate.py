@@ -9,10 +9,14 @@ from benchmarks.workloads.deposit_job import THREADS, job, run
 from benchmarks.workloads.procrastinate_tasks import deposit
 
 
+def send(account: int, number: int) -> None:
+    deposit.configure(lock=str(account)).defer(account=account, number=number)
+
+
 @transaction.atomic
 def publish() -> None:
     for account, number in job().messages():
-        deposit.configure(lock=str(account)).defer(account=account, number=number)
+        send(account, number)
 
 
 def work() -> None:
@@ -20,4 +24,4 @@ def work() -> None:
 
 
 if __name__ == "__main__":
-    run(publish=publish, work=work)
+    run(publish=publish, work=work, send=send)

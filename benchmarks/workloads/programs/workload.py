@@ -38,6 +38,7 @@ def work() -> None:
         verbosity=0,
         processes=1,
         concurrency=workload.concurrency,
+        batch=workload.batch,
         conn_max_age=workload.conn_max_age,
     )
 

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
+from groupqueue.actions.base import ActionContext
 from groupqueue.admin.components import Block
 from groupqueue.admin.pages import (
     all_queues,
@@ -18,12 +19,14 @@ from groupqueue.admin.pages import (
     error_summary,
     group_detail,
     group_list,
+    message_detail,
     outbox,
     payload_search,
     periodic,
     queue_dashboard,
     scheduled,
     search,
+    topic_detail,
     workers,
 )
 from groupqueue.admin.request_state import PageContext
@@ -42,7 +45,7 @@ class Page(NamedTuple):
     """Returns the page's data for `format=json`."""
     refresh_seconds: int = 5
     """How often the page refreshes itself, or 0 for never."""
-    export: Callable[[PageContext], Iterator[str]] | None = None
+    export: Callable[[PageContext, ActionContext], Iterator[str]] | None = None
     """Returns the lines of the download for `format=jsonl`."""
 
 
@@ -64,6 +67,8 @@ PAGES: Mapping[str, Page] = {
         _("Search payloads for"), payload_search.get_blocks, "text", refresh_seconds=0
     ),
     "group": Page(_("Group"), group_detail.get_blocks, "group", group_detail.get_json),
+    "topic": Page(_("Topic"), topic_detail.get_blocks, "topic"),
     "edit": Page(_("Edit payload in group"), edit_payload.get_blocks, "group", refresh_seconds=0),
-    "letter": Page(_("Dead letter"), dead_letters.get_detail_blocks, "entry"),
+    "message": Page(_("Message"), message_detail.get_blocks, "id"),
+    "letter": Page(_("Dead letter"), message_detail.get_blocks, "entry"),
 }

@@ -46,6 +46,8 @@ def actions_table(actions: Sequence[Action], context: PageContext, *, limit: int
 
 def _row(action: Action, context: PageContext) -> Row:
     link = context.url("find", text=action.target) if action.target else ""
+    if action.action in ("cancel", "reschedule"):
+        link = link and context.url("message", id=action.target)
     if action.source == "bulk job" or action.action == "stop-job":  # The target is a job's id.
         link = link and context.url("jobs")
     is_id = re.fullmatch(r"[0-9a-f]{32}", action.target)

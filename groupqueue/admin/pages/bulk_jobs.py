@@ -29,7 +29,9 @@ def get_blocks(context: PageContext) -> list[Block]:
             numeric(_("Submitted")),
         ),
         rows=[_row(job, context) for job in reversed(context.queue.jobs())],
-        empty=_("No jobs. You can start one from the Errors or Dead letters page."),
+        empty=_(
+            "No jobs. You can start one from the Errors or Dead letters page, or a topic's page."
+        ),
     )
     return [table]
 

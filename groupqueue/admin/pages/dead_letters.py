@@ -1,4 +1,4 @@
-"""The dead letter list, with its selection and export, and the detail page."""
+"""The dead letter list, with its selection and export."""
 
 from __future__ import annotations
 
@@ -7,39 +7,39 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from urllib.parse import urlencode
 
-from django.http import Http404
 from django.utils.translation import gettext as _
 
+from groupqueue import conf
+from groupqueue.actions.base import ActionContext
+from groupqueue.actions.bulk import record_export
 from groupqueue.admin import formatting, payload_display
 from groupqueue.admin.components import (
     Block,
     Button,
     Column,
     Controls,
-    DefinitionList,
     Editor,
     Field,
     Filter,
     Notice,
     Row,
     Table,
-    Text,
     numeric,
 )
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filter_params import get_filter_params, parse_dead_letter_filter
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import rate_field, reason_field
-from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
-from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, split_entry
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
+from groupqueue.core.operations.dead_letter_reader import DeadLetterScan, scan_newest
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from groupqueue.payloads.export import export_dead_letters
 
-PAGE_SIZE = 50
-MAX_SCANNED = 800
+PAGE_SIZE = 25
+# A filter counts its matches among this many, and scans up to the maximum to fill the page.
+MIN_SCANNED, MAX_SCANNED = 800, 20_000
 
 
 def get_blocks(context: PageContext) -> list[Block]:
@@ -51,49 +51,75 @@ def get_blocks(context: PageContext) -> list[Block]:
         selection = parse_dead_letter_filter(get_filter_params(context.params))
     except InvalidArgument as error:
         return [*blocks, Notice(text=printable(str(error)), style="error")]
-    queue = context.queue
-    upto = None  # Bulk actions are only offered when all shards are available.
+    queue, params = context.queue, get_filter_params(context.params)
+    cursor, upto = context.params.get("cursor", ""), None
+    # Bulk actions need all shards, and exclude messages that are dead-lettered from now on.
     with contextlib.suppress(ServerUnavailable):
-        upto = queue.newest_entries() if queue.shards.layout.in_use > 1 else ""
-    page = queue.dead_letters(selection, limit=MAX_SCANNED, scan_limit=MAX_SCANNED)
-    total, dead_letters = page
-    note = _("Matching dead letters: %(count)s.") % {
-        "count": formatting.format_number(len(dead_letters))
-    }
-    if total > MAX_SCANNED:
-        note = _(
-            "Matching dead letters: %(count)s. Only the newest %(scanned)s of %(total)s were"
-            " scanned."
-        ) % {
-            "count": formatting.format_number(len(dead_letters)),
-            "scanned": formatting.format_number(MAX_SCANNED),
-            "total": formatting.format_number(total),
-        }
-    table = dead_letters_table(dead_letters[get_start(context) :][:PAGE_SIZE], context, note=note)
-    params, buttons = get_filter_params(context.params), []
-    if dead_letters and context.permissions.act_in_bulk and upto is not None and not queue.skipped:
-        count = len(dead_letters) if total <= MAX_SCANNED else None
-        # Exclude messages that are dead-lettered after the page is rendered.
-        upto = upto or max((dead_letter.entry for dead_letter in dead_letters), key=entry_sort_key)
-        buttons = _buttons(params | {"upto": upto}, count)
+        upto = queue.newest_entries()
+    min_scanned = MIN_SCANNED if params and not cursor else 0
+    scan = queue.run(
+        scan_newest(
+            queue.shards,
+            conf.get_config(queue.name).codec,
+            replace(selection, cutoff=upto),
+            lambda scanned, matches: (
+                scanned >= (min_scanned if matches > PAGE_SIZE else MAX_SCANNED)
+            ),
+            cursor=cursor,
+            skipped=queue.skipped,
+        )
+    )
+    count = None if cursor or scan.cursor else len(scan.letters)
+    count = count if params else scan.total
+    table = _page_table(scan, count, context)
+    buttons = []
+    if table.rows and context.permissions.act_in_bulk and upto and not queue.skipped:
+        buttons = job_buttons(params | {"upto": upto}, count)
         actions = [("redrive", _("Redrive selected")), ("drop", _("Delete selected"))]
         table = replace(table, selection_actions=actions)
-    if (dead_letters or total > MAX_SCANNED) and not queue.skipped:
+    if count != 0 and not queue.skipped:
         download = Cell(
             _("Download JSON Lines"), link=context.url("dead", **params, format="jsonl")
         )
         blocks.append(Controls(buttons=buttons, links=[download]))
-    if total > MAX_SCANNED:
+    return [*blocks, table]
+
+
+def _page_table(scan: DeadLetterScan, count: int | None, context: PageContext) -> Table:
+    """Return the first matches of a scan, with a link that continues after them."""
+    shown, params = scan.letters[:PAGE_SIZE], get_filter_params(context.params)
+    note = _("Matching dead letters: %(count)s.")
+    if count is None:
+        note = _(
+            "Matches: %(count)s. Dead letters scanned for this page: %(scanned)s of %(total)s."
+        )
+    numbers = {
+        "count": len(scan.letters) if count is None else count,
+        "scanned": scan.scanned,
+        "total": scan.total,
+    }
+    note %= {name: formatting.format_number(number) for name, number in numbers.items()}
+    table = dead_letters_table(shown, context, note=note)
+    if count is None:
         table = replace(table, empty=_("No matches among the scanned dead letters."))
-    return [*blocks, paginate(table, context, "dead", size=PAGE_SIZE, total=len(dead_letters))]
+    if context.params.get("cursor"):
+        first = Cell(_("First page"), link=context.url("dead", **params))
+        table = replace(table, previous_link=first)
+    label, cursor = _("Continue searching"), scan.cursor
+    if len(scan.letters) > PAGE_SIZE:
+        label, cursor = _("Next page"), shown[-1].entry
+    link = Cell(label, link=context.url("dead", **params, cursor=cursor))
+    return replace(table, next_link=link) if cursor else table
 
 
-def export(context: PageContext) -> Iterator[str]:
+def export(context: PageContext, action: ActionContext) -> Iterator[str]:
     """Return the lines of a download with all dead letters that match the filter."""
     selection = parse_dead_letter_filter(get_filter_params(context.params))
     # The page's queue fails fast, which takes a new connection for every 100 dead letters.
     queue = type(context.queue)(context.queue_name)
-    return export_dead_letters(queue, selection, with_payloads=context.permissions.see_payloads)
+    with_payloads = context.permissions.see_payloads
+    record_export(action, selection, with_payloads=with_payloads)
+    return export_dead_letters(queue, selection, with_payloads=with_payloads)
 
 
 def _confirm_selection(context: PageContext) -> list[Block]:
@@ -114,13 +140,13 @@ def _confirm_selection(context: PageContext) -> list[Block]:
         blocks.append(dead_letters_table(letters, context))
         blocks += (
             Editor(button=button)
-            for button in _buttons({"entry": entries}, len(letters))
+            for button in job_buttons({"entry": entries}, len(letters))
             if button.action == context.params["action"]
         )
     return [*blocks, back]
 
 
-def _buttons(selection: Mapping[str, str], total: int | None) -> list[Button]:
+def job_buttons(selection: Mapping[str, str], total: int | None) -> list[Button]:
     """Return buttons that start a bulk job for the selected dead letters."""
     count = _("all matching") if total is None else formatting.format_number(total)
     hidden = {"wanted": urlencode(selection), "count": str(total or ""), "back": "jobs"}
@@ -157,61 +183,10 @@ def _buttons(selection: Mapping[str, str], total: int | None) -> list[Button]:
     ]
 
 
-def get_detail_blocks(context: PageContext) -> list[Block]:
-    """Return the detail page for a dead letter."""
-    try:
-        dead_letters = context.queue.dead_letters(
-            DeadLetterFilter(entries=[context.params["entry"]])
-        ).letters
-    except InvalidArgument as error:
-        raise Http404(str(error)) from error
-    if outage := context.queue.skipped.get(split_entry(context.params["entry"])[0]):
-        raise outage
-    if not dead_letters:
-        return [Notice(text=_("This dead letter no longer exists. It was redriven or deleted."))]
-    [dead_letter] = dead_letters
-    message = dead_letter.message
-    rows = [
-        (_("Group"), _group_cell(dead_letter, context)),
-        (_("Topic"), formatting.plain(message.name)),
-        (_("Message"), formatting.message_id(message.id)),
-        (_("Published"), formatting.timestamp(message.published_at)),
-        (_("Dead-lettered"), formatting.timestamp(dead_letter.died_at)),
-        (_("Reason"), formatting.plain(dead_letter.reason)),
-        (_("Deliveries"), formatting.count(dead_letter.deliveries)),
-        (_("Failures"), formatting.count(dead_letter.failures)),
-    ]
-    if dead_letter.first_died_at:
-        rows += [
-            (_("Redriven"), formatting.count(dead_letter.redriven)),
-            (_("First dead-lettered"), formatting.timestamp(dead_letter.first_died_at)),
-        ]
-    buttons = _buttons({"entry": dead_letter.entry}, 1)
-    blocks: list[Block] = [
-        Notice(text=printable(dead_letter.error) or _("No error was recorded."), style="error"),
-        *(
-            [Controls(buttons=buttons)]
-            if context.permissions.act_in_bulk and not context.queue.skipped
-            else []
-        ),
-        DefinitionList(id="details", caption=_("Details"), rows=rows),
-        *payload_display.payload_blocks(message, context),
-    ]
-    if dead_letter.traceback:
-        blocks.append(
-            Text(
-                id="traceback",
-                caption=_("Traceback"),
-                text=formatting.escape_lines(dead_letter.traceback),
-            )
-        )
-    return blocks
-
-
 def dead_letters_table(
     dead_letters: Sequence[DeadLetter], context: PageContext, *, note: str = ""
 ) -> Table:
-    """Return a table of dead letters that link to their detail pages."""
+    """Return a table of dead letters that link to their messages' pages."""
     return Table(
         id="dead",
         caption=_("Dead letters, newest first"),
@@ -232,21 +207,17 @@ def dead_letters_table(
 
 def _row(dead_letter: DeadLetter, context: PageContext) -> Row:
     timestamp = formatting.timestamp(dead_letter.died_at)
-    link = context.url("letter", entry=dead_letter.entry)
+    message = context.message_cell(dead_letter.message.id, dead_letter.group, dead_letter.entry)
     cells = (
-        formatting.plain(dead_letter.message.name),
-        _group_cell(dead_letter, context),
+        context.topic_cell(dead_letter.message.name),
+        context.group_cell(dead_letter.group),
         formatting.plain(dead_letter.reason),
         formatting.long_text(dead_letter.error),
         payload_display.payload_preview(dead_letter.message, context),
         formatting.count(dead_letter.redriven),
     )
-    return Row(Cell(timestamp.text, timestamp.title, link=link), cells, key=dead_letter.entry)
-
-
-def _group_cell(dead_letter: DeadLetter, context: PageContext) -> Cell:
-    return formatting.identifier(
-        dead_letter.group, link=context.url("group", group=dead_letter.group)
+    return Row(
+        Cell(timestamp.text, timestamp.title, link=message.link), cells, key=dead_letter.entry
     )
 
 

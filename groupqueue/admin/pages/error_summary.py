@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime
 from collections.abc import Iterator
 from dataclasses import replace
-from urllib.parse import quote
 
 from django.utils.crypto import salted_hmac
 from django.utils.translation import gettext as _
@@ -25,10 +24,22 @@ from groupqueue.admin.components import (
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filter_params import encode_halt_filter
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.group_tables import HELD, LARGEST, groups_table, rate_field, reason_field
+from groupqueue.admin.group_tables import (
+    HELD,
+    LARGEST,
+    groups_table,
+    rate_field,
+    reason_field,
+    retry_button,
+)
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
-from groupqueue.core.operations.error_summary import ErrorKind, read_error_groups, read_errors
+from groupqueue.core.operations.error_summary import (
+    ErrorKind,
+    ErrorPage,
+    read_error_groups,
+    read_errors,
+)
 from groupqueue.core.operations.halted_group_search import HaltFilter
 
 PAGE_SIZE = 25
@@ -54,10 +65,10 @@ def get_blocks(context: PageContext) -> list[Block]:
             start=start,
             limit=PAGE_SIZE,
             max_calls=MAX_CALLS,
-            make_key=_make_key,
+            make_key=make_key,
         )
     )
-    overview, selection = page.overview, replace(selection, until=page.until)
+    selection = replace(selection, until=page.until)
     fields = [
         Field(name=name, label=label, value=params.get(name, "")) for name, label in labels.items()
     ]
@@ -68,6 +79,13 @@ def get_blocks(context: PageContext) -> list[Block]:
         buttons := list(_resume_buttons(selection, page.halted, context, is_exact=page.is_exact))
     ):
         blocks.append(Controls(buttons=buttons))
+    table = errors_table(page, selection, context)
+    return [*blocks, paginate(table, context, "errors", size=PAGE_SIZE, total=page.total)]
+
+
+def errors_table(page: ErrorPage, selection: HaltFilter, context: PageContext) -> Table:
+    """Return a row for each kind of error, with buttons that retry or resume its groups."""
+    overview, selection = page.overview, replace(selection, until=page.until)
     note, empty = "", _("No matching errors.") if overview.groups else _("No groups have errors.")
     if not overview.is_complete:
         empty = _("No matches among the scanned groups.")
@@ -75,7 +93,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             "scanned": formatting.format_number(overview.groups_seen),
             "total": formatting.format_number(overview.groups),
         }
-    table = Table(
+    return Table(
         id="errors",
         caption=_("Errors, most frequent first"),
         columns=(
@@ -93,7 +111,6 @@ def get_blocks(context: PageContext) -> list[Block]:
         note=note,
         empty=empty,
     )
-    return [*blocks, paginate(table, context, "errors", size=PAGE_SIZE, total=page.total)]
 
 
 def _group_blocks(context: PageContext) -> list[Block]:
@@ -104,7 +121,7 @@ def _group_blocks(context: PageContext) -> list[Block]:
             queue.shards,
             queue.skipped,
             context.params["kind"],
-            make_key=_make_key,
+            make_key=make_key,
             error=context.params.get("error", "").strip(),
             is_halted=is_halted,
             start=get_start(context),
@@ -131,7 +148,7 @@ def _group_blocks(context: PageContext) -> list[Block]:
     ]
 
 
-def _make_key(identity: bytes) -> str:
+def make_key(identity: bytes) -> str:
     """Return a digest for URLs. It is keyed, so it can't be used to guess a redacted error."""
     return salted_hmac("groupqueue.admin.errors", identity, algorithm="sha256").hexdigest()[:20]
 
@@ -141,10 +158,7 @@ def _row(
 ) -> Row:
     params = {"kind": key, "error": selection.error} if selection.error else {"kind": key}
     cells = (
-        replace(
-            formatting.plain(kind.name),
-            link=kind.name and context.url("errors", topic=kind.name),
-        ),
+        context.topic_cell(kind.name),
         formatting.count(kind.halted, warn=True, link=context.url("errors", **params)),
         formatting.count(kind.retried, link=context.url("errors", **params, state="retrying")),
         formatting.ago(kind.first_at),
@@ -173,14 +187,7 @@ def _row(
 
 def _retry_buttons(kind: ErrorKind, context: PageContext) -> Iterator[Button]:
     if context.permissions.act:
-        yield Button(
-            action="retry",
-            label=_("Retry one"),
-            description=_("Retry group %(group)s now")
-            % {"group": formatting.identifier(kind.group).text},
-            group=quote(kind.group, safe=""),
-            hidden={"back": "group"},
-        )
+        yield replace(retry_button(kind.group, {"back": "group"}), label=_("Retry one"))
 
 
 def _resume_buttons(

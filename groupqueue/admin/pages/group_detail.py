@@ -27,7 +27,13 @@ from groupqueue.admin.components import (
     numeric,
 )
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.group_tables import group_buttons, reason_field, state_cell
+from groupqueue.admin.group_tables import (
+    group_buttons,
+    reason_field,
+    release_button,
+    retry_button,
+    state_cell,
+)
 from groupqueue.admin.pages.audit_log import actions_table
 from groupqueue.admin.pages.related_messages import incomplete_notice, related_tables
 from groupqueue.admin.pagination import get_start, paginate
@@ -35,22 +41,17 @@ from groupqueue.admin.request_state import PageContext
 from groupqueue.core import calls, json_output
 from groupqueue.core.inspection.explanations import Explanation, decode_explanation
 from groupqueue.core.inspection.inactive_message_search import Query
-from groupqueue.core.inspection.message_status import (
-    FINAL_OUTCOMES,
-    MessageStatus,
-    parse_status,
-    read_queued_statuses,
-)
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.inspection.stored_messages import MessagePage
 from groupqueue.core.messages import SLOT_SEPARATOR
 from groupqueue.core.operations.groups import count_purgeable
-from groupqueue.core.text_formatting import printable
+from groupqueue.core.text_formatting import printable, truncate
 from groupqueue.exceptions import ServerUnavailable
 
 MESSAGES_PER_PAGE = 20
 MAX_ACTIONS = 10
 MAX_LOOKUP_CALLS = 4
+MAX_PAYLOAD_LENGTH = 20_000
 
 
 def get_blocks(context: PageContext) -> list[Block]:
@@ -59,15 +60,11 @@ def get_blocks(context: PageContext) -> list[Block]:
     start = get_start(context)
     explanation = queue.explain(name)
     page = queue.peek(name, start=start, limit=MESSAGES_PER_PAGE)
-    message_id = context.params.get("follow", "")
-    status = _read_status(name, message_id, context) if message_id else None
     related = _find_related(context)
     failing = _explain_halted_message(explanation, context) or explanation
     blocks: list[Block] = [
         Notice(text=_describe_state(explanation), style=_STYLES.get(explanation.state, "quiet"))
     ]
-    if status:
-        blocks.insert(0, _status_notice(_complete_status(status, message_id, related)))
     if failing.group.last_error:
         error = formatting.long_text(failing.group.last_error)
         blocks.append(
@@ -92,7 +89,11 @@ def get_blocks(context: PageContext) -> list[Block]:
     else:
         shown = [] if start else list(page.messages)
     if shown:
-        blocks += payload_display.payload_blocks(shown[0], context)
+        payload = payload_display.payload_blocks(shown[0], context)[0]
+        caption = _("Payload of message …%s") % printable(shown[0].id[-8:])
+        blocks.append(
+            replace(payload, caption=caption, text=truncate(payload.text, MAX_PAYLOAD_LENGTH))
+        )
     if failing.traceback:
         blocks.append(
             Text(
@@ -133,54 +134,6 @@ def _explain_halted_message(explanation: Explanation, context: PageContext) -> E
 def _find_related(context: PageContext) -> RelatedMessages:
     query = Query(context.params["group"], MESSAGES_PER_PAGE, max_calls=MAX_LOOKUP_CALLS)
     return find_related(context.queue, query)
-
-
-def _read_status(group: str, message_id: str, context: PageContext) -> MessageStatus:
-    """Read a message's status in one round trip.
-
-    `Queue.message_status` isn't used, because it may scan the whole group.
-    """
-    flow = context.queue.shards.run_for_group(
-        group, lambda prefix: read_queued_statuses(prefix, [(group, message_id)])
-    )
-    return context.queue.run(flow)[0]
-
-
-def _complete_status(
-    status: MessageStatus, message_id: str, related: RelatedMessages
-) -> MessageStatus:
-    """Update a message's status with data from the dead letters, the history and the outbox."""
-    for letter in related.dead_letters:
-        if letter.message.id == message_id:
-            return MessageStatus(state="dead", error=letter.error or letter.reason)
-    for entry in related.history.entries if related.history else ():
-        if entry.id == message_id and entry.outcome in FINAL_OUTCOMES:
-            return parse_status(entry.outcome)
-    if status.is_missing and any(
-        row.id == message_id and not row.rejection for row in related.outbox
-    ):
-        return MessageStatus(state="waiting")
-    return MessageStatus(state="unknown") if status.is_missing and related.incomplete else status
-
-
-def _status_notice(status: MessageStatus) -> Notice:
-    """Return a notice with the status of a message that was just retried or resumed."""
-    error = {"error": formatting.long_text(status.error).text}
-    texts = {
-        "waiting": _("The message is waiting to be delivered…"),
-        "trying": _("A worker is handling the message…"),
-        "retried": _("The message failed again and will be retried: %(error)s") % error,
-        "halted": _("The message failed again and its group is halted: %(error)s") % error,
-        "dead": _("The message was dead-lettered: %(error)s") % error,
-        "handled": _("The message was handled."),
-        "superseded": _("The message was superseded by a newer one."),
-        "expired": _("The message expired."),
-        "gone": _("The message is not in this group, and there is no record of its outcome."),
-        "unknown": _("No record of the message was found, but the scan was incomplete."),
-    }
-    styles = {"handled": "success", "waiting": "quiet", "trying": "quiet"}
-    styles |= {"superseded": "quiet", "gone": "warning", "unknown": "warning"}
-    return Notice(text=texts[status.state], style=styles.get(status.state, "error"))
 
 
 def get_json(context: PageContext) -> dict[str, Any]:
@@ -228,7 +181,8 @@ def _detail_rows(explanation: Explanation, queue: str) -> Iterator[tuple[str, Ce
         yield _("Failures of first message"), formatting.count(view.failures)
     if explanation.failed_at:
         yield _("Last failure"), formatting.timestamp(explanation.failed_at)
-    if view.due_at and not explanation.leased_since:  # While leased, due_at is the lease expiry.
+    # While leased, due_at is the lease expiry. A topic's pause has no end time.
+    if view.due_at and not (explanation.leased_since or view.paused_topic):
         yield _("Due"), replace(formatting.timestamp(view.due_at), term="due")
     if explanation.leased_since:
         yield (
@@ -263,8 +217,8 @@ def _messages_table(page: MessagePage, start: int, context: PageContext) -> Tabl
             Row(
                 Cell(formatting.format_number(position), style="number"),
                 (
-                    formatting.message_id(message.id),
-                    formatting.plain(message.name),
+                    context.message_cell(message.id, context.params["group"]),
+                    context.topic_cell(message.name),
                     payload_display.payload_preview(message, context),
                     formatting.timestamp(message.published_at),
                     formatting.count(message.size_bytes),
@@ -291,7 +245,6 @@ def _buttons(
     group, hidden = quote(view.group, safe=""), {"back": "group"}
     head = quote(view.head_id, safe="", errors="surrogateescape")
     params = {"group": formatting.identifier(view.group).text}
-    guards = {"release": {"token": str(view.token)}, "purge": {"upto": explanation.cutoff}}
 
     def button(
         action: str,
@@ -308,16 +261,17 @@ def _buttons(
             message_id=head,
             confirmation=confirmation,
             fields=fields,
-            hidden=hidden | guards.get(action, {}),
-            is_safe=action not in ("release", "purge"),
+            hidden=hidden | ({"upto": explanation.cutoff} if action == "purge" else {}),
+            is_safe=action != "purge",
         )
 
     if context.permissions.act:
         is_failing = (view.state == "due" and view.last_error) or (
             view.halted and not view.held_since
         )
-        if is_failing or view.state in ("parked", "halted", "unhandled"):
-            yield button("retry", _("Retry now"), _("Retry group %(group)s now") % params)
+        is_parked = view.state == "parked" and not view.paused_topic
+        if is_failing or is_parked or view.state in ("halted", "unhandled"):
+            yield retry_button(view.group, hidden)
         for row_button in group_buttons(view) if explanation.state != "empty" else ():
             if row_button.action == "pause":
                 confirmation = _(
@@ -363,15 +317,7 @@ def _buttons(
                 [Field(name="tier", label=_("Tier"), value=str(view.tier), choices=tiers)],
             )
         if view.token:
-            yield button(
-                "release",
-                _("Release lease"),
-                _("Release the lease on group %(group)s") % params,
-                _(
-                    "The message will be delivered again. The current handler keeps running, but"
-                    " its result will be rejected."
-                ),
-            )
+            yield release_button(view, hidden)
     if context.permissions.act_in_bulk and (count := count_purgeable(view)):
         yield button(
             "purge",

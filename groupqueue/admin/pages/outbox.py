@@ -20,6 +20,7 @@ from groupqueue.admin.components import (
     Row,
     Table,
 )
+from groupqueue.admin.error_redaction import redact
 from groupqueue.admin.group_tables import reason_field
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
@@ -33,11 +34,11 @@ PAGE_SIZE = 25
 
 
 def get_blocks(context: PageContext) -> list[Block]:
-    """Return the rejected and the waiting rows, or the single row that `id` selects."""
+    """Return the rejected and the waiting rows."""
     if not get_outbox_databases(context.queue_name):
         return [Notice(text=_("This queue doesn't use the outbox."), style="quiet")]
     try:
-        return list(_detail_blocks(context) if context.params.get("id") else _list_blocks(context))
+        return list(_list_blocks(context))
     except OutboxUnavailable as error:
         return [Notice(text=printable(str(error)), style="error")]
 
@@ -49,23 +50,14 @@ def _list_blocks(context: PageContext) -> Iterator[Block]:
     for state in STATES:
         start = get_start(context, state)
         page = list_rows(context.queue_name, state=state, group=group, start=start, limit=PAGE_SIZE)
-        table = _table(state, page.rows, _read_contents(page.rows, context), context)
+        rows = redact(context, page.rows)
+        table = _table(state, rows, _read_contents(rows, context), context)
         if page.total:
             note = _("Total messages: %(count)s.") % {"count": formatting.format_number(page.total)}
             table = replace(table, note=note)
         yield paginate(table, context, "outbox", size=PAGE_SIZE, total=page.total, param=state)
         if len(page.rows) > 1 and context.permissions.act_in_bulk:
-            yield Controls(buttons=list(_buttons(page.rows, context)))
-
-
-def _detail_blocks(context: PageContext) -> Iterator[Block]:
-    rows = list_rows(context.queue_name, ids=[context.params["id"]], limit=1).rows
-    if not rows:
-        yield Notice(text=_("This message is no longer in the outbox. It was sent or deleted."))
-        return
-    contents = _read_contents(rows, context)
-    yield _table(rows[0].state, rows, contents, context)
-    yield from payload_display.payload_blocks(contents[rows[0]], context)
+            yield Controls(buttons=list(row_buttons(page.rows, context)))
 
 
 def _read_contents(rows: Sequence[OutboxRow], context: PageContext) -> dict[OutboxRow, Content]:
@@ -88,15 +80,15 @@ def _table(
         columns=list(map(Column, labels)),
         rows=[
             Row(
-                formatting.message_id(row.id, link=context.url("outbox", id=row.id)),
+                context.message_cell(row.id, row.group),
                 (
-                    formatting.identifier(row.group, link=context.url("group", group=row.group)),
-                    formatting.plain(row.topic),
+                    context.group_cell(row.group),
+                    context.topic_cell(row.topic),
                     formatting.timestamp(row.published_at),
                     payload_display.payload_preview(contents[row], context),
                     formatting.long_text(reasons[row]),
                 ),
-                list(_buttons([row], context)),
+                list(row_buttons([row], context)),
             )
             for row in rows
         ],
@@ -104,7 +96,8 @@ def _table(
     )
 
 
-def _buttons(rows: Sequence[OutboxRow], context: PageContext) -> Iterator[Button]:
+def row_buttons(rows: Sequence[OutboxRow], context: PageContext) -> Iterator[Button]:
+    """Yield the buttons that the user may use on rows that have the same state."""
     count = len(rows)
     hidden = {"ids": " ".join(row.id for row in rows), "state": rows[0].state, "back": "outbox"}
     params = {"count": count, "id": rows[0].id}

@@ -7,8 +7,8 @@ from dataclasses import replace
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.admin import formatting, payload_display
-from groupqueue.admin.components import Block, Column, Controls, Field, Filter, Notice, Row, Table
+from groupqueue.admin import payload_display
+from groupqueue.admin.components import Block, Column, Field, Filter, Notice, Row, Table
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.text_formatting import printable
@@ -52,16 +52,15 @@ def get_blocks(context: PageContext) -> list[Block]:
     return [form, table]
 
 
-def search_links(text: str, context: PageContext) -> list[Controls]:
+def search_links(text: str, context: PageContext) -> list[Cell]:
     """Return links to this page for each queue whose payloads the user can see."""
     queues = conf.configured_queues()
     label = _("Search payloads in %(queue)s") if len(queues) > 1 else _("Search payloads")
-    links = [
+    return [
         Cell(label % {"queue": name}, link=context.for_queue(name).url("payloads", text=text))
         for name in queues
         if context.permissions.see_payloads and conf.get_config(name).show_payloads
     ]
-    return [Controls(buttons=(), links=links)] if links else []
 
 
 def _row(match: Match, context: PageContext) -> Row:
@@ -71,13 +70,11 @@ def _row(match: Match, context: PageContext) -> Row:
         "queued": _("queued"),
         "scheduled": _("scheduled"),
     }
-    group_url = context.url("group", group=match.group)
-    link = context.url("letter", entry=match.entry) if match.entry else group_url
     preview = payload_display.payload_preview(match.message, context)
     cells = (
         Cell(statuses[match.source]),
-        formatting.plain(match.message.name),
-        formatting.identifier(match.group, link=group_url),
+        context.topic_cell(match.message.name),
+        context.group_cell(match.group),
         replace(preview, text=printable(match.excerpt)),
     )
-    return Row(formatting.message_id(match.message.id, link=link), cells)
+    return Row(context.message_cell(match.message.id, match.group, match.entry), cells)

@@ -51,6 +51,7 @@ def _row(status: ScheduleStatus, context: PageContext) -> Row:
         "late": _("missed"),
         "running": _("skipped: previous run not finished"),
         "full": _("skipped: group full"),
+        "paused": _("skipped: topic paused"),
     }
     states = {
         "active": Cell(_("active")),
@@ -71,11 +72,11 @@ def _row(status: ScheduleStatus, context: PageContext) -> Row:
     cells = (
         formatting.optional_timestamp(status.next_at),
         formatting.plain(status.times),
-        formatting.identifier(status.group, link=context.url("group", group=status.group)),
+        context.group_cell(status.group),
         # A new schedule records the last tick before its creation, although that tick never ran.
         formatting.optional_timestamp(None if status.became == "new" else status.last_at),
         formatting.plain(outcomes.get(status.became, status.became)),
         states[status.state],
         formatting.plain("") if status.backlog is None else formatting.count(status.backlog),
     )
-    return Row(formatting.identifier(status.topic), cells, buttons)
+    return Row(context.topic_cell(status.topic), cells, buttons)

@@ -144,6 +144,7 @@ _COUNTER_LABELS = {
     "cancelled": gettext_lazy("Cancelled"),
     "purged": gettext_lazy("Purged"),
     "redriven": gettext_lazy("Redriven"),
+    "restored": gettext_lazy("Restored"),
     "dropped": gettext_lazy("Dead letters deleted"),
     "trimmed": gettext_lazy("Dead letters trimmed"),
 }

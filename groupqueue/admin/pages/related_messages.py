@@ -26,7 +26,7 @@ def related_tables(related: RelatedMessages, context: PageContext) -> Iterator[T
     if related.dead_letters:
         yield dead_letters_table(related.dead_letters, context)
     if related.history:
-        yield _history_table(related.history, context)
+        yield history_table(related.history, context)
 
 
 def incomplete_notice(related: RelatedMessages, context: PageContext) -> Iterator[Notice]:
@@ -55,9 +55,9 @@ def _outbox_table(rows: Sequence[OutboxRow], context: PageContext) -> Table:
             Row(
                 formatting.timestamp(row.published_at),
                 (
-                    formatting.message_id(row.id, link=context.url("outbox", id=row.id)),
-                    formatting.plain(row.topic),
-                    formatting.identifier(row.group, link=context.url("group", group=row.group)),
+                    context.message_cell(row.id, row.group),
+                    context.topic_cell(row.topic),
+                    context.group_cell(row.group),
                     formatting.long_text(
                         _("rejected: %s") % row.rejection if row.rejection else _("waiting")
                     ),
@@ -68,7 +68,8 @@ def _outbox_table(rows: Sequence[OutboxRow], context: PageContext) -> Table:
     )
 
 
-def _history_table(history: History, context: PageContext) -> Table:
+def history_table(history: History, context: PageContext) -> Table:
+    """Return a table of finished messages."""
     coverage_note = _("The history is empty.")
     if history.since:
         coverage_note = _("The history goes back to %s.") % formatting.timestamp(history.since).text
@@ -101,9 +102,9 @@ def _history_row(entry: HistoryEntry, context: PageContext) -> Row:
         "skipped": _("skipped"),
     }
     cells = (
-        formatting.message_id(entry.id),
-        formatting.plain(entry.name),
-        formatting.identifier(entry.group, link=context.url("group", group=entry.group)),
+        context.message_cell(entry.id, entry.group),
+        context.topic_cell(entry.name),
+        context.group_cell(entry.group),
         formatting.plain(outcomes.get(entry.outcome, entry.outcome)),
         formatting.count(entry.attempts),
         Cell(formatting.EMPTY_VALUE, style="number quiet")

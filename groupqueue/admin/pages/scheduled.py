@@ -42,15 +42,18 @@ def scheduled_table(
 def _row(scheduled: Scheduled, context: PageContext) -> Row:
     message = scheduled.message  # A held message is stored in its group.
     cells = (
-        formatting.message_id(scheduled.id),
-        formatting.plain(message.name if message else ""),
-        formatting.identifier(scheduled.group, link=context.url("group", group=scheduled.group)),
+        context.message_cell(scheduled.id, scheduled.group),
+        context.topic_cell(message.name if message else ""),
+        context.group_cell(scheduled.group),
         payload_display.payload_preview(message, context) if message else formatting.plain(""),
     )
-    return Row(formatting.timestamp(scheduled.due_at), cells, list(_buttons(scheduled, context)))
+    return Row(
+        formatting.timestamp(scheduled.due_at), cells, list(message_buttons(scheduled, context))
+    )
 
 
-def _buttons(scheduled: Scheduled, context: PageContext) -> Iterator[Button]:
+def message_buttons(scheduled: Scheduled, context: PageContext) -> Iterator[Button]:
+    """Yield the buttons that the user may use on a scheduled message."""
     params = {"id": formatting.identifier(scheduled.id).text}
     hidden = {"id": scheduled.id, "back": "scheduled"}
     if context.permissions.act:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 from django.utils.translation import gettext as _
@@ -10,7 +11,7 @@ from django.utils.translation import pgettext
 from groupqueue import conf
 from groupqueue.actions.inactive_messages import find_related
 from groupqueue.admin import formatting
-from groupqueue.admin.components import Block, Column, Notice, Row, Table, numeric
+from groupqueue.admin.components import Block, Column, Controls, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import state_cell
 from groupqueue.admin.pages.payload_search import search_links
@@ -29,7 +30,8 @@ MAX_CALLS, CALLS_PER_OTHER_QUEUE = 10, 3
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return the search results for each queue, starting with the current one."""
-    text = context.params["text"].strip()
+    # Tables abbreviate ids with an ellipsis.
+    text = re.sub(r"\A(?:…|\.\.\.)(?=[0-9a-f]{8,32}\Z)", "", context.params["text"].strip())
     if not text:
         return [Notice(text=_("Enter a message id or part of a group name."))]
     names = sorted(conf.configured_queues(), key=lambda name: name != context.queue_name)
@@ -70,7 +72,8 @@ def get_blocks(context: PageContext) -> list[Block]:
                 " thoroughly, select it and search again."
             )
         blocks.insert(0, Notice(text=notice))
-    return [*search_links(text, context), *blocks]
+    topic = Cell(_("Open as a topic"), link=context.url("topic", topic=text))
+    return [Controls(buttons=(), links=[*search_links(text, context), topic]), *blocks]
 
 
 def _tables(result: SearchResult, context: PageContext) -> list[Block]:
@@ -105,7 +108,7 @@ def _tables(result: SearchResult, context: PageContext) -> list[Block]:
                 ),
                 rows=[
                     Row(
-                        _group_cell(group.group, context),
+                        context.group_cell(group.group),
                         (
                             state_cell(group),
                             formatting.count(group.depth),
@@ -131,14 +134,9 @@ def _message_row(location: MessageLocation, context: PageContext) -> Row:
         "scheduled": _("scheduled"),
         "dead": _("dead-lettered"),
     }
-    link = context.url("letter", entry=location.entry) if location.entry else ""
     cells = (
-        _group_cell(location.group, context),
+        context.group_cell(location.group),
         Cell(labels[location.kind]),
         formatting.count(location.ahead),
     )
-    return Row(formatting.message_id(location.id, link=link), cells)
-
-
-def _group_cell(name: str, context: PageContext) -> Cell:
-    return formatting.identifier(name, link=context.url("group", group=name))
+    return Row(context.message_cell(location.id, location.group, location.entry), cells)

@@ -52,7 +52,7 @@ def get_blocks(context: PageContext) -> list[Block]:
         blocks.insert(0, Notice(text=text, details=details))
     if not worker_id:
         reports = [item for item in reports if not _is_silent(item[0], snapshot)]
-    return [*blocks, *_call_blocks(reports, snapshot, context)] if reports else blocks
+    return [*blocks, *call_blocks(reports, snapshot, context)] if reports else blocks
 
 
 def _is_silent(worker: WorkerView, snapshot: Snapshot) -> bool:
@@ -157,7 +157,8 @@ def _number_cell(text: str) -> Cell:
 # Calls ------------------------------------------------------------------------------------
 
 
-def _call_blocks(reports: Reports, snapshot: Snapshot, context: PageContext) -> Iterator[Block]:
+def call_blocks(reports: Reports, snapshot: Snapshot, context: PageContext) -> Iterator[Block]:
+    """Yield a table of the calls in one or more reports, followed by their stacks."""
     running = [(worker, call) for worker, report in reports for call in report.calls]
     running.sort(key=lambda item: -item[1].seconds)
     if not context.params.get("worker"):
@@ -207,7 +208,7 @@ def _call_row(
     groups = _group_links(call.groups[:limit], context) or [formatting.plain("")]
     if (omitted := call.group_count - len(groups)) > 0:
         groups.append(Cell(_("and %s more") % formatting.format_number(omitted), link=link))
-    topic, is_slow = formatting.plain(call.name), call.seconds > STACK_AFTER_SECONDS
+    topic, is_slow = context.topic_cell(call.name), call.seconds > STACK_AFTER_SECONDS
     location = Cell(_("not reported") if is_slow else formatting.EMPTY_VALUE, style="quiet")
     if text := call.format_stack():
         caption = _("Stack of %(topic)s in group %(group)s (innermost call last)") % {
@@ -229,7 +230,7 @@ def _call_row(
 
 
 def _group_links(groups: Sequence[str], context: PageContext) -> list[Cell]:
-    return [formatting.identifier(name, link=context.url("group", group=name)) for name in groups]
+    return list(map(context.group_cell, groups))
 
 
 def _format_counts(shown: int, total: int) -> dict[str, str]:

@@ -19,9 +19,18 @@ from groupqueue.core.calls import (  # noqa: F401 - makes them attributes
     worker,
 )
 from groupqueue.core.calls.common import Flow, ScriptCall, arun_flow, run_flow
-from groupqueue.core.calls.worker import FetchResult
+from groupqueue.core.calls.worker import FetchResult, Preference
 from groupqueue.core.settlements import Settlement
 
-__all__ = ["FetchResult", "Flow", "ScriptCall", "Settlement", "Turned", "arun_flow", "run_flow"]
+__all__ = [
+    "FetchResult",
+    "Flow",
+    "Preference",
+    "ScriptCall",
+    "Settlement",
+    "Turned",
+    "arun_flow",
+    "run_flow",
+]
 
 Turned = FetchResult  # Former name, kept for compatibility.

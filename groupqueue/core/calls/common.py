@@ -16,6 +16,17 @@ MAX_LISTED_PER_CALL = 500
 MAX_FOLLOWED_PER_CALL = 200
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OperatorAction:
+    """Marks a call by which an operator removes or changes messages. Durable queues record it."""
+
+    purged_groups: Sequence[str] = ()
+    has_cutoff: bool = False
+    """Whether the purge spares the messages that the operator hasn't seen."""
+    cancelled_id: str = ""
+    rescheduled_id: str = ""
+
+
 @dataclass(frozen=True, slots=True)
 class ScriptCall(Generic[T]):
     """A Lua script invocation and the decoder for its reply."""
@@ -30,10 +41,15 @@ class ScriptCall(Generic[T]):
     """Routing information, passed as the names of nonexistent keys. See `core.shard_router`."""
     patient: bool = True
     """Whether the transport may retry the call after a timeout or during a failover."""
-    confirmed: bool = True
-    """Whether to wait for replicas. Only affects the scripts that CONFIRM applies to."""
+    confirmed: bool = False
+    """Whether CONFIRM applies. Settlements don't need it: losing one only causes a redelivery."""
     replicas: int = 0
     """If positive, the number of replicas that must acknowledge the call. Overrides CONFIRM."""
+    affects_leases: bool = False
+    """Whether to try even a server that has timed out, because skipping it could lose a lease."""
+    has_sequence_number: bool = False
+    """Whether the first arguments are a publisher's name and sequence number."""
+    action: OperatorAction | None = None
 
     @property
     def keys(self) -> tuple[str | bytes, ...]:

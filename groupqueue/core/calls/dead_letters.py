@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from groupqueue.core.calls.common import (
     Argument,
+    OperatorAction,
     Reply,
     ScriptCall,
     T,
@@ -30,7 +31,9 @@ def skip(prefix: str, group: str, message_id: str, *, operation: str = "") -> Sc
     """
     validate_string("message_id", message_id)
     arguments = (encode_name(group), encode_name(message_id), operation or new_id())
-    return ScriptCall("skip", prefix, arguments, decode_status, repeatable=True)
+    return ScriptCall(
+        "skip", prefix, arguments, decode_status, repeatable=True, action=OperatorAction()
+    )
 
 
 def letters(
@@ -52,13 +55,18 @@ def redrive(prefix: str, entries: Sequence[str], *, to_tail: bool = False) -> Sc
     """Redrive up to 100 dead letters, given oldest first. The result is the number redriven."""
     validate_batch_size(entries, MAX_REDRIVEN_PER_CALL, "dead letters")
     arguments: list[Argument] = ["tail" if to_tail else "front", len(entries), *entries]
-    return ScriptCall("redrive", prefix, arguments, decode_count, repeatable=True)
+    return ScriptCall(
+        "redrive", prefix, arguments, decode_count, repeatable=True, action=OperatorAction()
+    )
 
 
 def drop(prefix: str, entries: Sequence[str]) -> ScriptCall[int]:
     """Delete up to 500 dead letters. The result is the number deleted."""
     validate_batch_size(entries, MAX_DROPPED_PER_CALL, "dead letters")
-    return ScriptCall("drop", prefix, (len(entries), *entries), decode_count, repeatable=True)
+    arguments: list[Argument] = [len(entries), *entries]
+    return ScriptCall(
+        "drop", prefix, arguments, decode_count, repeatable=True, action=OperatorAction()
+    )
 
 
 def trim(prefix: str, *, max_age_ms: int | None, max_count: int | None) -> ScriptCall[int]:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple, TypeVar
+import itertools
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Literal, NamedTuple, TypeVar
 
 from groupqueue.core.calls.common import Argument, Reply, ScriptCall, decode_status, encode_name
 from groupqueue.core.calls.inspection import IdPage
@@ -15,10 +16,6 @@ from groupqueue.exceptions import ServerUnavailable
 _T = TypeVar("_T")
 
 MAX_KEPT_PER_CALL = 500
-ACTION_SCRIPTS = frozenset(
-    {"cancel", "drop", "edit", "purge", "purge_upto", "redrive", "reschedule", "skip"}
-)
-"""The scripts of the operator actions that change kept rows."""
 
 
 class Marker:
@@ -57,6 +54,35 @@ class KeptEnvelope(NamedTuple):
     due_ms: int
     dead: bytes
     """The encoded fields of its dead letter, if it is one."""
+    doomed_by: str = ""
+    """The id of the failed message behind which it is to be dead-lettered, if any."""
+
+
+class Controls(NamedTuple):
+    """Mirrored stops, pauses and rate limits, to restore unless the shard has `token`."""
+
+    database: str
+    token: str
+    mirrored_ms: int
+    items: Mapping[bytes, str]
+    """By the names that lua/durable/read_controls.lua gives them."""
+
+    def encode(self) -> bytes:
+        """Return the argument of `apply_controls` in lua/durable/_controls.lua."""
+        header = f"{self.database} {self.token} {self.mirrored_ms} ".encode()
+        values = (value.encode(errors="surrogateescape") for value in self.items.values())
+        texts = itertools.chain.from_iterable(zip(self.items, values, strict=True))
+        return header + b"".join(b"%d %s" % (len(text), text) for text in texts)
+
+
+class ControlPage(NamedTuple):
+    """Some of a shard's stops, pauses and rate limits. The last page has an empty cursor."""
+
+    cursor: str
+    items: Mapping[bytes, str]
+    now_ms: int
+    token_suffix: str
+    """Identifies the shard layout. Empty during resharding."""
 
 
 class Change(bytes):
@@ -92,6 +118,8 @@ class ChangePage(NamedTuple):
     entries: Sequence[Change]
     needs_sweep: bool
     """Whether messages have been removed without being journalled."""
+    start: int
+    """The index of the first entry."""
 
 
 class KeptIds(NamedTuple):
@@ -118,11 +146,16 @@ def restore(
     rows: Sequence[KeptEnvelope],
     *,
     arrival: str,
-    has_more: bool,
+    rest: Literal["", "wait", "run"],
+    controls: Controls | None = None,
 ) -> ScriptCall[tuple[str, int]]:
-    """Store the messages that a shard lacks. The result is a status and the number stored."""
-    arguments: list[Argument] = [*marker.advance(), database, arrival, int(has_more), len(rows)]
-    for envelope, position, committed_ms, due_ms, dead in rows:
+    """Store the messages that a shard lacks. The result is a status and the number stored.
+
+    If the group has further rows, `rest` says whether it waits for them.
+    """
+    encoded = controls.encode() if controls else ""
+    arguments: list[Argument] = [*marker.advance(), database, arrival, rest, encoded, len(rows)]
+    for envelope, position, committed_ms, due_ms, dead, doomed_by in rows:
         options = envelope.options or EnvelopeOptions()
         is_scheduled = due_ms > committed_ms and not options.hold
         published_ms = committed_ms if is_scheduled else position // 1000
@@ -131,7 +164,7 @@ def restore(
         arguments += (
             encode_name(envelope.group),
             f"{position} {envelope.tier} {due_ms} {options.hold:d} {options.width or 0}"
-            f" {window_end_ms} {options.digest}",
+            f" {window_end_ms} {doomed_by} {options.digest}",
             f"{envelope.id}{published_ms:013d}{expires_ms:013d}".encode() + envelope.body,
             options.dedup_key,
             dead,
@@ -163,13 +196,20 @@ def changes(
     prefix: str, database: str, applied: Sequence[Change] = (), deferred: Iterable[str] = ()
 ) -> ScriptCall[ChangePage]:
     """Remove the `applied` page of a journal, except for the `deferred` ids, and read the next."""
-
-    def decode(reply: Reply) -> ChangePage:
-        return ChangePage(reply[0], list(map(Change, reply[1])), bool(reply[2]))
-
     first, last = (applied[0][:49], applied[-1][:49]) if applied else (b"", b"")
-    arguments = (database, len(applied), first, last, " ".join(deferred))
-    return ScriptCall("changes", prefix, arguments, decode, repeatable=True, patient=False)
+    arguments = (database, len(applied), first, last, " ".join(deferred), 0)
+    return ScriptCall("changes", prefix, arguments, _decode_changes, repeatable=True, patient=False)
+
+
+def peek_changes(
+    prefix: str, database: str, previous: ChangePage | None = None
+) -> ScriptCall[ChangePage]:
+    """Read the page of a journal that follows `previous`, or the first if that is out of date."""
+    count, last = 0, b""
+    if previous:
+        count, last = previous.start + len(previous.entries), previous.entries[-1][:49]
+    arguments = (database, count, "", last, "", 1)
+    return ScriptCall("changes", prefix, arguments, _decode_changes, repeatable=True, patient=False)
 
 
 def scan_kept(
@@ -221,3 +261,52 @@ def drop_kept(prefix: str, database: str, ids: Iterable[str]) -> ScriptCall[int]
     return ScriptCall(
         "drop_kept", prefix, arguments, lambda reply: reply[0], repeatable=True, patient=False
     )
+
+
+def forget_lost(prefix: str, database: str, ids: Iterable[str]) -> ScriptCall[list[str]]:
+    """Keep messages from being restored. The result is the ids of those that the shard lacks."""
+
+    def decode(reply: Reply) -> list[str]:
+        return [message_id.decode() for message_id in reply]
+
+    arguments = (database, " ".join(ids))
+    return ScriptCall("forget_lost", prefix, arguments, decode, repeatable=True, patient=False)
+
+
+def read_controls(
+    prefix: str, marker: Marker | None, database: str, token: str, cursor: str = ""
+) -> ScriptCall[ControlPage | None]:
+    """Read a page of a shard's controls. The result is None if the shard lacks `token`."""
+
+    def decode(reply: Reply) -> ControlPage | None:
+        if Marker.verify(reply[0].decode()) == "missing":
+            return None
+        values = (value.decode(errors="surrogateescape") for value in reply[2][1::2])
+        items = dict(zip(reply[2][::2], values, strict=True))
+        return ControlPage(reply[1].decode(), items, reply[3], reply[4].decode())
+
+    arguments = (*(marker.advance() if marker else ("", 0)), database, token, cursor)
+    return ScriptCall(
+        "read_controls", prefix, arguments, decode, repeatable=not marker, patient=False
+    )
+
+
+def write_controls(
+    prefix: str,
+    marker: Marker,
+    database: str,
+    controls: Controls | None = None,
+    *,
+    saved: str = "",
+    token: str = "",
+) -> ScriptCall[str]:
+    """Restore controls, or store a token to follow `saved`. Pass the result to `Marker.verify`."""
+    arguments = (*marker.advance(), database, controls.encode() if controls else "", saved, token)
+    # A retry could store the token in a state of the shard that hasn't been read.
+    return ScriptCall(
+        "write_controls", prefix, arguments, decode_status, repeatable=False, patient=False
+    )
+
+
+def _decode_changes(reply: Reply) -> ChangePage:
+    return ChangePage(reply[0], list(map(Change, reply[1])), bool(reply[2]), reply[3])

@@ -21,6 +21,7 @@ from groupqueue.core.calls.common import (
 MAX_GROUPS_LISTED_PER_CALL = 200
 MAX_WORKERS_LISTED_PER_CALL = 200
 MAX_MINUTES_PER_CALL = 120
+MAX_LABEL_MINUTES = 1500
 MAX_ERRORS_COUNTED_PER_CALL = 10_000
 MAX_LOOKUP_BYTES = 5 * 1024 * 1024
 
@@ -81,14 +82,16 @@ def trend(
     step: int = 1,
     count_halted: bool = False,
     read_topics: bool = True,
+    labels: Sequence[str] = (),
 ) -> ScriptCall[T]:
     """Read per-minute statistics.
 
     `last` is the final minute to read, counted from the epoch, or 0 for the current minute.
-    `minutes` is the number of rows, each of which covers `step` minutes.
+    `minutes` is the number of rows, each of which covers `step` minutes. `labels` selects only the
+    handler metrics of those topics or tasks.
     """
-    rows = validate_limit(minutes, MAX_MINUTES_PER_CALL)
-    arguments = (rows, last, step, int(count_halted), int(read_topics))
+    rows = validate_limit(minutes, MAX_LABEL_MINUTES if labels else MAX_MINUTES_PER_CALL)
+    arguments = (rows, last, step, int(count_halted), int(read_topics), *map(encode_name, labels))
     return ScriptCall("trend", prefix, arguments, decode, repeatable=True)
 
 
@@ -108,10 +111,17 @@ def find(
 
 
 def locate(
-    prefix: str, source: str, cursor: str, limit: int, *, message_id: str, since_ms: int
+    prefix: str,
+    source: str,
+    cursor: str,
+    limit: int,
+    *,
+    message_id: str,
+    since_ms: int = 0,
+    group: str = "",
 ) -> ScriptCall[Any]:
     """Search one page of `source` for a message id."""
-    arguments = (source, cursor, limit, message_id, since_ms)
+    arguments = (source, cursor, limit, encode_name(message_id), since_ms, encode_name(group))
     return ScriptCall("locate", prefix, arguments, list, repeatable=True)
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import datetime
+import hashlib
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from groupqueue.core.calls.common import (
     Argument,
+    OperatorAction,
     Reply,
     ScriptCall,
     T,
@@ -20,12 +22,15 @@ from groupqueue.core.calls.common import (
     validate_limit,
 )
 from groupqueue.core.identifiers import new_id
+from groupqueue.core.message_validation import validate_topic
 from groupqueue.core.rate_limits import format_rate
 from groupqueue.core.text_formatting import to_single_line, truncate_for_storage
 from groupqueue.exceptions import InvalidArgument
 
 MAX_PURGED_PER_CALL = 100
+MAX_LOGGED_GROUPS = 1000
 MAX_TRACKED_PER_CALL = 200
+MAX_PAUSE_TEXT_LENGTH = 500
 
 _PURGE_CUTOFF = re.compile(r"\d{1,20}(:\d{1,20}){4}", re.ASCII)
 
@@ -57,6 +62,27 @@ def stop(prefix: str, why: str, *, operation: str = "") -> ScriptCall[bool]:
 def start(prefix: str, *, operation: str = "") -> ScriptCall[bool]:
     """Restart deliveries from a shard. The result is False if it isn't stopped."""
     return ScriptCall("start", prefix, (operation or new_id(),), decode_success, repeatable=True)
+
+
+def pause_topic(
+    prefix: str, topic: str, reason: str, user: str, *, operation: str = ""
+) -> ScriptCall[bool]:
+    """Pause a topic in a shard. The result is False if it is already paused."""
+
+    def decode(reply: Reply) -> bool:
+        if reply[0] == b"full":
+            raise InvalidArgument("at most 100 topics can be paused; stop the queue instead")
+        return decode_success(reply)
+
+    texts = (to_single_line(text)[:MAX_PAUSE_TEXT_LENGTH] for text in (user, reason))
+    arguments = (_validate_pausable(topic), *texts, operation or new_id())
+    return ScriptCall("pause_topic", prefix, arguments, decode, repeatable=True)
+
+
+def resume_topic(prefix: str, topic: str, *, operation: str = "") -> ScriptCall[bool]:
+    """End a shard's pause of a topic. The result is False if it isn't paused."""
+    arguments = (_validate_pausable(topic), operation or new_id())
+    return ScriptCall("resume_topic", prefix, arguments, decode_success, repeatable=True)
 
 
 class RateChange(NamedTuple):
@@ -138,16 +164,24 @@ def purge(prefix: str, groups: Sequence[str]) -> ScriptCall[PurgeResult]:
     validate_batch_size(groups, MAX_PURGED_PER_CALL, "groups")
     arguments: list[Argument] = [len(groups), *map(encode_name, groups)]
     return ScriptCall(
-        "purge", prefix, arguments, lambda reply: PurgeResult(*reply), repeatable=True
+        "purge",
+        prefix,
+        arguments,
+        lambda reply: PurgeResult(*reply),
+        repeatable=True,
+        action=OperatorAction(purged_groups=groups),
     )
 
 
-def retry(prefix: str, group: str, *, operation: str = "") -> ScriptCall[bool]:
+def retry(
+    prefix: str, group: str, *, operation: str = "", failed_ms: int | None = None
+) -> ScriptCall[bool]:
     """Retry a group's first message now, ahead of the other groups in its tier.
 
-    The result is False if the group has nothing to retry.
+    The result is False if the group has nothing to retry. With `failed_ms`, it is also False if the
+    group is halted or has failed since that time.
     """
-    arguments = (encode_name(group), operation or new_id())
+    arguments = (encode_name(group), operation or new_id(), "" if failed_ms is None else failed_ms)
     return ScriptCall("retry", prefix, arguments, decode_success, repeatable=True)
 
 
@@ -159,7 +193,9 @@ def edit(
     The result is "ok", "not halted", "changed" or "expired".
     """
     arguments = (encode_name(group), encode_name(message_id), old, new, operation or new_id())
-    return ScriptCall("edit", prefix, arguments, decode_status, repeatable=True)
+    return ScriptCall(
+        "edit", prefix, arguments, decode_status, repeatable=True, action=OperatorAction()
+    )
 
 
 def purge_upto(prefix: str, group: str, cutoff: str, *, operation: str = "") -> ScriptCall[int]:
@@ -167,7 +203,8 @@ def purge_upto(prefix: str, group: str, cutoff: str, *, operation: str = "") -> 
     if not isinstance(cutoff, str) or not _PURGE_CUTOFF.fullmatch(cutoff):
         raise InvalidArgument(f"the cutoff must be one returned by explain(), got {cutoff!r}")
     arguments = (encode_name(group), cutoff, operation or new_id())
-    return ScriptCall("purge_upto", prefix, arguments, decode_count, repeatable=True)
+    action = OperatorAction(purged_groups=[group], has_cutoff=True)
+    return ScriptCall("purge_upto", prefix, arguments, decode_count, repeatable=True, action=action)
 
 
 def submit(prefix: str, job_id: str, definition: str, upto: str = "") -> ScriptCall[bool]:
@@ -230,11 +267,16 @@ def stop_job(prefix: str, job_id: str) -> ScriptCall[bool]:
     )
 
 
-def note(prefix: str, fields: Mapping[str, str], *, operation: str = "") -> ScriptCall[bool]:
-    """Append an entry to the audit log."""
+def note(
+    prefix: str, fields: Mapping[str, str], *, groups: Collection[str] = (), operation: str = ""
+) -> ScriptCall[bool]:
+    """Append an entry to the audit log. It also appears in the log of each of `groups`."""
     arguments: list[Argument] = [operation or new_id()]
     for name, value in fields.items():
         arguments += (name, truncate_for_storage(value))
+    if groups:
+        is_listed = len(groups) <= MAX_LOGGED_GROUPS
+        arguments += ("groups", " ".join(map(_digest_group, groups)) if is_listed else "*")
     return ScriptCall("note", prefix, arguments, decode_success, repeatable=True)
 
 
@@ -242,5 +284,16 @@ def actions(
     prefix: str, target: str, start: str, limit: int, decode: Callable[[Reply], T]
 ) -> ScriptCall[T]:
     """Read a page of the audit log, newest first."""
-    arguments = (truncate_for_storage(target), start, validate_limit(limit))
+    arguments = (truncate_for_storage(target), start, validate_limit(limit), _digest_group(target))
     return ScriptCall("actions", prefix, arguments, decode, repeatable=True)
+
+
+def _validate_pausable(topic: str) -> str:
+    if not validate_topic(topic).isprintable():
+        raise InvalidArgument(f"only a topic of printable characters can be paused, got {topic!r}")
+    return topic
+
+
+def _digest_group(group: str) -> str:
+    """Abbreviate a group's name for the audit log. This must be the same in every release."""
+    return hashlib.blake2b(group.encode(errors="replace"), digest_size=5).hexdigest()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -48,7 +48,7 @@ def publish(
     groups = {envelope.group for envelope in envelopes}
     if "" in groups:
         raise InvalidMessage("group must not be empty")
-    if max_group_depth or any(envelope.options is not None for envelope in envelopes):
+    if max_group_depth or any(item.options is not None or item.result_ms for item in envelopes):
         header = (publisher, sequence, arrival, max_group_depth, len(envelopes))
         return _publish_with_options(prefix, envelopes, header, route)
     validate_batch_size(envelopes, MAX_MESSAGES_PER_CALL, "messages")
@@ -64,7 +64,16 @@ def publish(
             tiers += TIER_DIGITS[tier]
             previous_group = group
     arguments[3] = tiers
-    return ScriptCall("publish", prefix, arguments, lambda _: {}, repeatable=True, route=route)
+    return ScriptCall(
+        "publish",
+        prefix,
+        arguments,
+        lambda _: {},
+        repeatable=True,
+        route=route,
+        confirmed=True,
+        has_sequence_number=True,
+    )
 
 
 def consume_sequence_number(rejected: ScriptCall[Any]) -> ScriptCall[bool]:
@@ -84,6 +93,7 @@ def consume_sequence_number(rejected: ScriptCall[Any]) -> ScriptCall[bool]:
         [*publisher_and_sequence, "fair", ""],
         lambda reply: bool(reply[0] == b"ok"),
         repeatable=False,
+        confirmed=True,
     )
 
 
@@ -116,7 +126,7 @@ def publish_rows(
     deleted: Iterable[str] = (),
     marker: str = "",
     required_marker: str = "",
-    tails: Mapping[str, str] | None = None,
+    get_tail: Callable[[str], str] | None = None,
     arrival: str = "fair",
     max_group_depth: int = 0,
     route: Sequence[str] = (),
@@ -131,7 +141,7 @@ def publish_rows(
     `marker` is stored with the messages for a minute. The call is rejected as late if the shard
     doesn't have `required_marker`.
 
-    For a durable queue, `tails` maps each group with kept rows to its tail's "<id>:<position>".
+    For a durable queue, `get_tail` returns "<id>:<position>" of a group's last kept row, or "".
     """
     header = (
         " ".join((f"@{database}", *deleted)),
@@ -143,9 +153,9 @@ def publish_rows(
     arguments = _publish_with_options(
         prefix, envelopes, header, committed_ms=committed_ms
     ).arguments
-    if tails is not None:
+    if get_tail:
         indexes = {envelope.group: index for index, envelope in enumerate(envelopes)}
-        items = [f"{index}:{tails[group]}" for group, index in indexes.items() if group in tails]
+        items = [f"{index}:{tail}" for group, index in indexes.items() if (tail := get_tail(group))]
         arguments = [*arguments, " ".join(items)]
 
     def decode(reply: Reply) -> RelayResult:
@@ -165,7 +175,7 @@ def publish_rows(
         repeatable=True,
         route=route,
         patient=False,  # The rows are safe in the outbox, so there is no need to await a failover.
-        confirmed=tails is None,
+        confirmed=get_tail is None,
     )
 
 
@@ -235,6 +245,8 @@ def _publish_with_options(
         metadata = f"{envelope.id} {envelope.tier} {expires_ms} {options.due} {options.hold:d}"
         if committed_ms:
             metadata += f" {committed_ms[envelope.id]}"
+        if envelope.result_ms:
+            metadata += f" r{envelope.result_ms}"
         arguments += (envelope.group, metadata, envelope.body)
         arguments += (
             options.dedup_key,
@@ -252,7 +264,16 @@ def _publish_with_options(
             raise GroupFull(envelopes[index].group, detail, header[3])
         return _decode_duplicates(detail)
 
-    return ScriptCall("publish_with", prefix, arguments, decode, repeatable=True, route=route)
+    return ScriptCall(
+        "publish_with",
+        prefix,
+        arguments,
+        decode,
+        repeatable=True,
+        route=route,
+        confirmed=True,
+        has_sequence_number=True,
+    )
 
 
 def _decode_duplicates(pairs: Reply) -> Duplicates:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from groupqueue.core.calls.common import (
     MAX_LISTED_PER_CALL,
+    OperatorAction,
     Reply,
     ScriptCall,
     T,
@@ -37,6 +38,7 @@ class LastTick(NamedTuple):
     """The cron expression or interval that was in effect at the last tick."""
     tick_ms: int
     became: str
+    is_paused: bool = False
 
 
 class LastTicks(NamedTuple):
@@ -57,13 +59,17 @@ def tick(
     overlap: str = "queue",
     arrival: str = "fair",
     max_group_depth: int = 0,
+    operation: str = "",
+    name: str = "",
 ) -> ScriptCall[TickResult]:
     """Publish the message for a scheduled run, unless that run was already published or skipped.
 
-    If `tick_ms` is None, publish immediately regardless of the schedule.
+    If `tick_ms` is None, publish immediately regardless of the schedule. Workers submit the same
+    message id, so `operation` tells a retry from another worker's call. `name` identifies the
+    schedule, and defaults to the message's topic.
     """
     arguments = (
-        envelope.topic,
+        name or envelope.topic,
         times,
         "" if tick_ms is None else tick_ms,
         since_ms,
@@ -75,6 +81,10 @@ def tick(
         envelope.tier,
         envelope.id,
         envelope.body,
+        operation or envelope.id,
+        (envelope.options.expires_ms if envelope.options else None) or 0,
+        envelope.result_ms,
+        envelope.topic,
     )
     return ScriptCall(
         "tick",
@@ -96,8 +106,9 @@ def ticks(prefix: str, topics: Sequence[str]) -> ScriptCall[LastTicks]:
                 times.decode(errors="replace"),
                 int(tick) if tick.isdigit() and len(tick) <= MAX_DIGITS else 0,
                 outcome.decode(errors="replace"),
+                bool(is_paused),
             )
-            for times, tick, outcome in reply[1:]
+            for times, tick, outcome, is_paused in reply[1:]
         ]
         return LastTicks(reply[0], tuple(last_ticks))
 
@@ -114,12 +125,14 @@ def cancel(prefix: str, message_id: str, *, operation: str = "") -> ScriptCall[s
     """Cancel a scheduled message. The result is a status code, "ok" on success."""
     validate_string("message_id", message_id)
     arguments = (encode_name(message_id), operation or new_id())
-    return ScriptCall("cancel", prefix, arguments, decode_status, repeatable=True)
+    action = OperatorAction(cancelled_id=message_id)
+    return ScriptCall("cancel", prefix, arguments, decode_status, repeatable=True, action=action)
 
 
 def reschedule(prefix: str, message_id: str, due: str) -> ScriptCall[bool]:
     """Change a message's due time. The result is False if the message isn't scheduled."""
     validate_string("message_id", message_id)
+    arguments, action = (encode_name(message_id), due), OperatorAction(rescheduled_id=message_id)
     return ScriptCall(
-        "reschedule", prefix, (encode_name(message_id), due), decode_success, repeatable=True
+        "reschedule", prefix, arguments, decode_success, repeatable=True, action=action
     )

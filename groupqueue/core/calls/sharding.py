@@ -19,7 +19,7 @@ def layout(prefix: str, newer: str = "", *, if_unused: str = "") -> ScriptCall[L
     def decode(reply: Reply) -> Layout:
         return Layout.read(reply[0].decode(errors="replace"))
 
-    return ScriptCall("layout", prefix, (newer, if_unused), decode, repeatable=True)
+    return ScriptCall("layout", prefix, (newer, if_unused), decode, repeatable=True, confirmed=True)
 
 
 class MigrationStatus(NamedTuple):
@@ -131,14 +131,15 @@ def pack(
         return MigrationBatch(groups_left, leased, int(number), int(target), data)
 
     arguments = (delivered, offset, int(pause_busy), int(replicated))
-    return ScriptCall("pack", prefix, arguments, decode, repeatable=True)
+    return ScriptCall("pack", prefix, arguments, decode, repeatable=True, confirmed=True)
 
 
 def unpack(
     prefix: str, data: Sequence[Argument], sender: int = 0, number: int = 0
 ) -> ScriptCall[bool]:
     """Import a migration batch. The result is False if it must be sent again."""
-    return ScriptCall("unpack", prefix, (sender, number, *data), decode_success, repeatable=True)
+    arguments = (sender, number, *data)
+    return ScriptCall("unpack", prefix, arguments, decode_success, repeatable=True, confirmed=True)
 
 
 def lagging(prefix: str, shards: int) -> ScriptCall[list[str]]:

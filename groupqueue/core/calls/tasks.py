@@ -2,20 +2,30 @@
 
 from __future__ import annotations
 
-from groupqueue.core.calls.common import Reply, ScriptCall, encode_name
+from collections.abc import Sequence
+
+from groupqueue.core.calls.common import Argument, Reply, ScriptCall, decode_success, encode_name
 from groupqueue.core.messages import Lease
+from groupqueue.core.settlements import TaskSuccess
 from groupqueue.core.task_results import TaskRecord, TaskState, Unrecorded, decode_record
 from groupqueue.core.validators import validate_string
-from groupqueue.exceptions import StaleLease
+from groupqueue.exceptions import InvalidArgument, StaleLease
+
+_MAX_KEPT_MS = 10**15
 
 
 def record_published(
     prefix: str, message_id: str, group: str, body: bytes, *, kept_ms: int
 ) -> ScriptCall[TaskRecord]:
-    """Create the record of a newly published task, unless a worker has already done so."""
+    """Create the record of a task in the outbox, without waiting for a failover."""
     arguments = (message_id, group, body, kept_ms, 0, "", "", "", 1)
     return ScriptCall(
-        "record", prefix, arguments, lambda reply: decode_record(reply[1:]), repeatable=True
+        "record",
+        prefix,
+        arguments,
+        lambda reply: decode_record(reply[1:]),
+        repeatable=True,
+        patient=False,
     )
 
 
@@ -44,6 +54,40 @@ def record(
     return ScriptCall("record", prefix, arguments, decode, repeatable=True)
 
 
+def progress(prefix: str, lease: Lease, results: Sequence[TaskSuccess]) -> ScriptCall[bool]:
+    """Record the results of a lease's tasks. A task without a `detail` has only started.
+
+    The result is False if the lease has ended.
+    """
+    arguments = (lease.key, lease.token, encode_name(lease.id), *encode_results(lease, results))
+    return ScriptCall("progress", prefix, arguments, decode_success, repeatable=True, patient=False)
+
+
+def encode_results(
+    lease: Lease, results: Sequence[TaskSuccess]
+) -> tuple[int, int, Argument, bytes]:
+    """Return the `ttl_ms`, `index`, `id` and `detail` of `record_task_results`.
+
+    Further results are appended to `id`, because some services limit the number of arguments.
+    """
+    indexes = {item.id: index for index, item in enumerate(lease.rest, 1)} | {lease.id: 0}
+    for task, _, kept_ms, _ in results:
+        if not 0 <= kept_ms <= _MAX_KEPT_MS:
+            raise InvalidArgument(f"'kept_ms' must be from 0 to {_MAX_KEPT_MS}, got {kept_ms}")
+        if task.id not in indexes:
+            raise InvalidArgument(
+                f"'result' must belong to a message of the settled lease, got {task.id}"
+            )
+    first, *others = results
+    packed = encode_name(first.lease.id)
+    if others:
+        packed = _to_bytes(first.lease.id) + b"".join(
+            b"%d %d %d " % (indexes[task.id], kept_ms, len(detail)) + _to_bytes(task.id) + detail
+            for task, detail, kept_ms, _ in others
+        )
+    return first.kept_ms, indexes[first.lease.id], packed, first.detail
+
+
 def result(prefix: str, message_id: str) -> ScriptCall[TaskRecord | None]:
     """Read a task's record. The result is None if the task has no record."""
     validate_string("task id", message_id)
@@ -53,3 +97,7 @@ def result(prefix: str, message_id: str) -> ScriptCall[TaskRecord | None]:
         return decode_record(parts, location.decode(), int(token or 0), error) if parts else None
 
     return ScriptCall("result", prefix, (encode_name(message_id),), decode, repeatable=True)
+
+
+def _to_bytes(message_id: str) -> bytes:
+    return message_id.encode(errors="surrogateescape")

@@ -15,6 +15,7 @@ from groupqueue.core.calls.common import (
     encode_name,
     validate_batch_size,
 )
+from groupqueue.core.calls.tasks import encode_results
 from groupqueue.core.messages import HIGHEST_TIER, Lease, Leased, split_element, split_slot
 from groupqueue.core.rate_limits import MAX_DIGITS, NO_RATES, Rates
 from groupqueue.core.settlements import Settled, Settlement
@@ -37,7 +38,6 @@ ALL_FETCHES = 2**53
 STILL_PROMOTING = -2
 """The wait time that a fetch returns while due messages are still being added to their groups."""
 _LEASE_DEFAULTS = tuple(Lease._field_defaults.values())
-_MAX_KEPT_MS = 10**15
 _STAGE = re.compile(r"[A-Za-z0-9_-]{0,32}")
 NO_REPORT = (0, "")
 """Leaves the stored list of a worker's running calls unchanged."""
@@ -68,6 +68,7 @@ class FetchResult(NamedTuple):
             first be added to their groups. The next call continues adding them.
         places: For each lease, its group's place in line, for `Settlement.unclaim()`. Only set if
             `with_places` is true.
+        paused_topics: The topics and task names that are paused. Only set if there are leases.
     """
 
     settled: list[Settled]
@@ -78,16 +79,23 @@ class FetchResult(NamedTuple):
     rows: Sequence[LeaseRow] = ()
     is_joining: bool = False
     places: Sequence[bytes] = ()
+    paused_topics: Sequence[str] = ()
 
 
 class Preference(NamedTuple):
-    """How a fetch divides its claims between priority tiers."""
+    """How a fetch divides its claims between priority tiers.
+
+    Attributes:
+        min_tier: The lowest tier to claim from.
+        preferred: The number of claims reserved for urgent groups. Other claims are ordered by wait
+            time.
+        threshold: The lowest tier that counts as urgent, or -1 for the highest tier with a due
+            group.
+    """
 
     min_tier: int = 0
     preferred: int = 0
-    """The number of claims reserved for urgent groups. Other claims are ordered by wait time."""
     threshold: int = -1
-    """The lowest tier that counts as urgent, or -1 for the highest tier with a due group."""
 
 
 def turn(
@@ -106,6 +114,7 @@ def turn(
     mark_last: bool = False,
     history: bytes = b"",
     with_places: bool = False,
+    is_isolated: bool = False,
 ) -> ScriptCall[FetchResult]:
     """Settle finished deliveries and claim up to `want` groups in one round trip.
 
@@ -118,7 +127,8 @@ def turn(
     invalidate a delayed fetch. The limits in `rates` apply unless an operator has overridden them.
     If `decode_leases` is false, the result contains raw rows instead of leases. `history` holds the
     history entries to record for the settlements; see `worker.message_history`. Pass `with_places`
-    to be able to return the leases with `Settlement.unclaim()`.
+    to be able to return the leases with `Settlement.unclaim()`. `is_isolated` implies that, and
+    claims quarantined messages instead of due groups.
     """
     if not 1 <= batch <= MAX_BATCH:
         raise InvalidArgument(f"batch must be from 1 to {MAX_BATCH}, got {batch}")
@@ -149,13 +159,13 @@ def turn(
         rates.queue.argument if rates.queue else "",
         rates.group.argument if rates.group else "",
         len(settlements),
-        int(with_places),
+        2 if is_isolated else int(with_places),
     ]
     _add_settlements(arguments, settlements)
     if history:
         arguments.append(history)
     decode = _decode_fetch if decode_leases else _decode_fetch_rows
-    return ScriptCall("turn", prefix, arguments, decode, repeatable=False)
+    return ScriptCall("turn", prefix, arguments, decode, repeatable=False, affects_leases=True)
 
 
 def settle(prefix: str, settlement: Settlement, *, rates: Rates = NO_RATES) -> ScriptCall[int]:
@@ -169,7 +179,9 @@ def settle(prefix: str, settlement: Settlement, *, rates: Rates = NO_RATES) -> S
         return _backlog_decoder(settlement.lease)(reply[0])
 
     call = turn(prefix, "", [settlement], 0, visibility_ms=1, rates=rates)
-    return ScriptCall(call.script, prefix, call.arguments, decode, repeatable=True)
+    return ScriptCall(
+        call.script, prefix, call.arguments, decode, repeatable=True, affects_leases=True
+    )
 
 
 def claim(
@@ -276,7 +288,7 @@ def renew(prefix: str, leases: Sequence[Lease], *, visibility_ms: int) -> Script
     arguments: list[Argument] = [visibility_ms, len(leases)]
     for lease in leases:
         arguments += (_lease_key(lease), lease.token)
-    return ScriptCall("renew", prefix, arguments, decode, repeatable=True)
+    return ScriptCall("renew", prefix, arguments, decode, repeatable=True, affects_leases=True)
 
 
 def extend(
@@ -327,7 +339,7 @@ class AdoptionPage(NamedTuple):
 
 
 def adopt(prefix: str, topics: Sequence[str], cursor: str = "0") -> ScriptCall[AdoptionPage]:
-    """Resume groups that were parked because no worker had a handler for one of `topics`."""
+    """Resume groups that were parked for a handler of `topics`, or for a pause that has ended."""
     return ScriptCall(
         "adopt",
         prefix,
@@ -382,6 +394,7 @@ def recover(
         arguments,
         lambda reply: RecoveryPage(reply[0].decode(), reply[1]),
         repeatable=True,
+        affects_leases=True,
     )
 
 
@@ -479,6 +492,11 @@ def decode_token(row: LeaseRow) -> int:
 def is_last_message(row: LeaseRow) -> bool:
     """Return whether a lease's reply row says that its message is the only one in the group."""
     return isinstance(row[-1], int)
+
+
+def was_interrupted(row: LeaseRow) -> bool:
+    """Return whether a lease's reply row says that a timeout has interrupted its message."""
+    return len(row[3].split()) > 4
 
 
 def decode_lease(row: LeaseRow) -> Lease:
@@ -596,35 +614,20 @@ def _add_settlements(arguments: list[Argument], settlements: Sequence[Settlement
                 f"'done' must be {int(outcome == 'ack')} when the lease has one message and"
                 f" the outcome is {outcome!r}, got {done}"
             )
-        if unused or result:
-            action = f"{outcome} {span or ' '} {_encode_extras(settlement)}"
+        if not 0 <= unused <= MAX_BATCH:
+            raise InvalidArgument(f"'unused' must be from 0 to {MAX_BATCH}, got {unused}")
+        if result:
+            kept_ms, index, *task = encode_results(lease, (result, *result.others))
+            action = f"{outcome} {span or ' '} {int(unused) or ''} {kept_ms:d} {index:d}"
+        elif unused:
+            action = f"{outcome} {span or ' '} {unused:d}"
         else:
             action = f"{outcome} {span}" if span else outcome
         arguments += (action, _lease_key(lease), lease.token, encode_name(lease.id))
         if outcome != "ack":
             arguments += (f"{value} {note}" if note else value, error, details)
         if result:
-            arguments += (encode_name(result.lease.id), result.detail)
-
-
-def _encode_extras(settlement: Settlement) -> str:
-    """Encode the number of unused messages, and the retention and index of a task's result."""
-    lease, unused, result = settlement.lease, settlement.unused, settlement.result
-    if not 0 <= unused <= MAX_BATCH:
-        raise InvalidArgument(f"'unused' must be from 0 to {MAX_BATCH}, got {unused}")
-    if result is None:
-        return f"{unused:d}"
-    if not 0 <= result.kept_ms <= _MAX_KEPT_MS:
-        raise InvalidArgument(f"'kept_ms' must be from 0 to {_MAX_KEPT_MS}, got {result.kept_ms}")
-    index = 0
-    if result.lease.id != lease.id:
-        ids = [message.id for message in lease.rest]
-        if result.lease.id not in ids:
-            raise InvalidArgument(
-                f"'result' must belong to a message of the settled lease, got {result.lease.id}"
-            )
-        index = 1 + ids.index(result.lease.id)
-    return f"{int(unused) or ''} {result.kept_ms:d} {index}"
+            arguments += task
 
 
 def _lease_key(lease: Lease) -> str | bytes:
@@ -641,6 +644,7 @@ def _decode_fetch_rows(reply: Reply) -> FetchResult:
     expired = _decode_removed(reply[3]) if len(reply) > 3 and reply[3] else []
     dead_lettered = _decode_removed(reply[4]) if len(reply) > 4 and reply[4] else []
     places = reply[5].split() if len(reply) > 5 else ()
+    paused = reply[6].decode(errors="replace").split("\n")[1:] if len(reply) > 6 else ()
     settled = [
         tuple.__new__(Settled, (statuses[index].decode(), statuses[index + 1]))
         for index in range(0, len(statuses), 2)
@@ -649,7 +653,7 @@ def _decode_fetch_rows(reply: Reply) -> FetchResult:
     if is_promoting:
         wait_ms = 0
     return FetchResult._make(
-        (settled, [], wait_ms, expired, dead_lettered, rows, is_promoting, places)
+        (settled, [], wait_ms, expired, dead_lettered, rows, is_promoting, places, paused)
     )
 
 

@@ -218,7 +218,9 @@ class DeadLetterFilter:
             entries = sorted(set(self.entries), key=entry_sort_key, reverse=newest_first)
             return [(entry, entry) for entry in entries]
         oldest = "-" if self.since is None else f"{_to_epoch_ms(self.since)}-0"
-        newest = (self.cutoff or "+") if self.until is None else _exclusive_end(self.until)
+        newest = self.cutoff or "+"
+        if self.until and (newest == "+" or _to_epoch_ms(self.until) <= entry_sort_key(newest)[0]):
+            newest = _exclusive_end(self.until)
         return [(newest, oldest) if newest_first else (oldest, newest)]
 
 

@@ -23,6 +23,7 @@ from groupqueue.core.inspection.snapshot import (
     decode_worker,
     heartbeat_age_seconds,
 )
+from groupqueue.core.inspection.topic_pauses import decode_pauses
 from groupqueue.core.messages import MILLISECOND, from_epoch_ms
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import ServerUnavailable
@@ -132,6 +133,10 @@ def decode_explanation(reply: Any, shard: int | None = None, registry: Any = Non
     details_ms = decode_int(fields["details"].partition(b" ")[0])
     stopped_since, stopped_reason = decode_stop(fields["stopped"])
     reason = describe_state(view)
+    for pause in decode_pauses(fields.get("topic_pauses", b""), {}):
+        if pause.topic == view.paused_topic and (view.state == "parked" or view.started):
+            reason += f" by {pause.user}" if pause.user else ""
+            reason += f": {pause.reason}" if pause.reason else ""
     if fields["doomed"]:
         count, _, head_id = decode_text(fields["doomed"]).partition(" ")
         reason += (
@@ -180,6 +185,8 @@ def describe_state(view: GroupView) -> str:
         if view.held_since:
             return "the group is empty and paused; new messages will wait until it is resumed"
         return "no messages are waiting in the group"
+    if view.paused_topic and view.state == "parked":
+        return f"topic {view.paused_topic!r} has been paused"
     failures = "1 failure" if view.failures == 1 else f"{view.failures} failures"
     return {
         "leased": _describe_lease(view)
@@ -227,7 +234,7 @@ def _describe_lease(view: GroupView) -> str:
 def _describe_concurrent_group(view: GroupView) -> str:
     parts = [f"{view.in_flight} of {view.width} messages in flight, {view.depth} waiting"]
     if parked := view.started - view.in_flight - view.halted:
-        parts.append(f"{parked} waiting for a retry, a handler or a free concurrency slot")
+        parts.append(f"{parked} waiting for a retry, a handler, a paused topic or a free slot")
     if view.halted:
         action = "resume the group" if view.held_since else "retry"
         parts.append(f"{view.halted} halted: {action} or skip the halted messages")
@@ -235,6 +242,8 @@ def _describe_concurrent_group(view: GroupView) -> str:
         parts.append(_BLOCKED_REASONS[view.state])
     if view.held_since:
         parts.append("the group is paused" + (f": {view.held_reason}" if view.held_reason else ""))
+    if view.paused_topic:
+        parts.append(f"topic {view.paused_topic!r} has been paused")
     return "; ".join(parts)
 
 

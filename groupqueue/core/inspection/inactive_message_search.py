@@ -30,27 +30,30 @@ from groupqueue.core.shard_router import Shards
 _Match = TypeVar("_Match", Scheduled, DeadLetter, HistoryEntry)
 
 MIN_ID_LENGTH = 8
-"""The minimum length of an id prefix in a search. Also defined in lua/inspection/lookup.lua."""
+"""The minimum length of a partial id in a search. Also defined in lua/inspection/lookup.lua."""
 
 
 class Query(NamedTuple):
     """The search text and the limits of a search."""
 
     text: str
-    """A group name. If `is_search` is true, partial names and message id prefixes also match."""
+    """A group name. If `is_search` is true, partial names and either end of an id also match."""
     limit: int
     """The maximum number of matches from each source."""
     is_search: bool = False
     max_calls: int | None = None
     """The maximum number of calls per shard."""
     sources: Collection[LookupSource] = tuple(calls.inspection.FIRST_CURSORS)
+    group: str = ""
+    """Limits a search to the shard of this group."""
 
     def matches(self, group: bytes, message_id: bytes) -> bool:
         """Return whether a message matches. If `is_search` is true, ASCII case is ignored."""
         if not self.is_search:
             return group == self.text.encode()
         text = self.text.encode().lower()
-        return text in group.lower() or (len(text) >= MIN_ID_LENGTH and message_id.startswith(text))
+        is_id = message_id.startswith(text) or message_id.endswith(text)
+        return text in group.lower() or (len(text) >= MIN_ID_LENGTH and is_id)
 
 
 class Matches(NamedTuple):
@@ -75,16 +78,17 @@ def look_up(
     """Find the messages that match a query.
 
     If `query.is_search` is false, the query is a group name, and only that group's shard is read.
-    All shards are read for a search, and for any query during resharding.
+    All shards are read for a search without a group, and for any query during resharding.
     """
     query = query._replace(sources=[name for name in query.sources if limits or name != "history"])
 
     def scan(prefix: str) -> Flow[_Scan]:
         return _scan_shard(shards, prefix, query, limits)
 
-    scans = [] if query.is_search else [(yield from shards.run_for_group(query.text, scan))]
+    group = query.group if query.is_search else query.text
+    scans = [(yield from shards.run_for_group(group, scan))] if group else []
     incomplete: set[LookupSource] = set()
-    if query.is_search or shards.layout.is_changing:
+    if not group or shards.layout.is_changing:
         scans = list((yield from read_shards(shards, scan, skipped)).values())
         if skipped or shards.layout.is_changing:
             incomplete.update(query.sources)
@@ -162,7 +166,7 @@ def _scan_shard(
             text=name.lower() if query.is_search else b"",
             limit=query.limit,
             max_bytes=calls.inspection.MAX_LOOKUP_BYTES
-            // (shards.layout.in_use if query.is_search else 1),
+            // (shards.layout.in_use if query.is_search and not query.group else 1),
         )
         cutoff_ms = page.now_ms - limits.max_age_ms if limits else 0
         if page.oldest_ms:

@@ -11,9 +11,16 @@ from typing import Literal, NamedTuple, cast
 from groupqueue.common.compat import accept_old_names
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
+from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.dead_letter_ids import with_shard
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import GroupView, decode_existing_groups, decode_text
+from groupqueue.core.inspection.stored_messages import (
+    Scheduled,
+    StoredMessage,
+    decode_message,
+    decode_scheduled,
+)
 from groupqueue.core.messages import ID_LENGTH, split_slot
 from groupqueue.core.shard_router import Shards
 
@@ -25,12 +32,14 @@ MAX_CALLS = 8
 NAMES_PER_CALL = 20_000
 FIRST_PAGE_SIZE = 2000  # Smaller, in case every name matches.
 MESSAGES_PER_CALL = 2000
+GROUP_MESSAGES_PER_CALL = 20_000
 # Page sizes are divided between shards so that sharding doesn't slow down a search.
 MIN_PAGE_SIZE = 200
 MAX_SUGGESTIONS = 5
 
 # An id starts with a 12-digit hex timestamp. The prefix "01" covers 2004 to 2039.
 _ID_PREFIX = re.compile(r"01[0-9a-f]{6,30}")
+_ID_SUFFIX = re.compile(r"[0-9a-f]{8,31}")
 _TIMESTAMP_DIGITS = 12
 
 
@@ -59,7 +68,7 @@ class SearchResult(NamedTuple):
 
     Attributes:
         groups: The exact match, then prefix matches, then substring matches.
-        messages: Messages whose id starts with the query.
+        messages: Messages whose id starts or ends with the query.
         scanned: Number of groups whose names were checked. If the query looks like a message id,
             the number of groups whose messages were checked.
         is_complete: Whether these are all the matches.
@@ -69,6 +78,15 @@ class SearchResult(NamedTuple):
     messages: tuple[MessageLocation, ...]
     scanned: int
     is_complete: bool
+
+
+class QueuedMessage(NamedTuple):
+    """A message in its group or in the schedule. One that was published with `hold` is in both."""
+
+    location: MessageLocation | None = None
+    message: StoredMessage | None = None
+    scheduled: Scheduled | None = None
+    is_complete: bool = True
 
 
 def find_in_queue(
@@ -120,7 +138,37 @@ def find(
             yield from search.scan_messages(source)
         if not search.messages or len(query) < ID_LENGTH:
             yield from search.scan_messages("unsorted")
+    elif _ID_SUFFIX.fullmatch(query) and query not in search.groups:
+        # The end of an id says nothing about the message's position.
+        for source in ("attempts", "unsorted", "moment"):
+            yield from search.scan_messages(source)
     return search.result()
+
+
+def find_in_group(
+    prefix: str, codec: Codec, group: str, message_id: str, max_calls: int = 1
+) -> Flow[QueuedMessage]:
+    """Read a message from the schedule, or from any position in its group."""
+    found, cursor = QueuedMessage(), b"0"
+    for _ in range(max_calls):
+        cursor, _groups, rows, *_truncated = yield calls.inspection.locate(
+            prefix,
+            "group",
+            cursor.decode(),
+            GROUP_MESSAGES_PER_CALL,
+            message_id=message_id,
+            group=group,
+        )
+        for *fields, data in rows:
+            location = _decode_location(*fields)
+            if location.kind == "scheduled":
+                scheduled = decode_scheduled(data, codec)
+                found = found._replace(scheduled=scheduled, message=scheduled.message)
+            elif location.id == message_id:
+                found = found._replace(location=location, message=decode_message(data, codec))
+        if found.message or cursor == b"0":
+            return found
+    return found._replace(is_complete=False)
 
 
 def find_similar_groups(
@@ -149,7 +197,7 @@ class _Search:
         self._query = query
         self._limit = limit
         self._shards = shards
-        self._groups: dict[str, GroupView] = {}
+        self.groups: dict[str, GroupView] = {}
         self._calls_left = max_calls
         self._names_seen = self._groups_seen = 0
         self._is_complete = True
@@ -179,19 +227,20 @@ class _Search:
             self._is_complete = self._is_complete and not omitted
             for view in decode_existing_groups(rows, now_ms):
                 if self._query.casefold() in view.group.casefold():
-                    self._groups[view.group] = view
+                    self.groups[view.group] = view
             if cursor == "0":
                 return
-            if sum(_has_prefix(group, self._query) for group in self._groups) >= self._limit:
+            if sum(_has_prefix(group, self._query) for group in self.groups) >= self._limit:
                 break
-            if len(self._groups) >= self._limit:
+            if len(self.groups) >= self._limit:
                 pattern = _prefix_pattern(self._query)
         self._is_complete = False
 
     def scan_messages(self, source: str, max_calls: int = MAX_CALLS) -> Flow[None]:
         """Start or continue scanning a source for the message id."""
         cursor = self._cursors.get(source, "0")
-        since_ms = int(self._query[:_TIMESTAMP_DIGITS].ljust(_TIMESTAMP_DIGITS, "0"), 16)
+        start = self._query[:_TIMESTAMP_DIGITS] if self.may_be_message_id else ""
+        since_ms = int(start.ljust(_TIMESTAMP_DIGITS, "0"), 16)
         for _ in range(min(max_calls, self._calls_left) if cursor else 0):
             self._calls_left -= 1
             next_cursor, seen, rows, *truncated = yield calls.inspection.locate(
@@ -217,7 +266,7 @@ class _Search:
     def result(self) -> SearchResult:
         """Return the matches so far, best first."""
         result = SearchResult(
-            tuple(self._groups.values()),
+            tuple(self.groups.values()),
             tuple(self.messages.values()),
             self._groups_seen if self.may_be_message_id else self._names_seen,
             self._is_complete and not any(self._cursors.values()),

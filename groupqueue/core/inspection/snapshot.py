@@ -13,8 +13,10 @@ from groupqueue.core.calls import Flow
 from groupqueue.core.calls.common import pairs_to_dict
 from groupqueue.core.display_names import split_label
 from groupqueue.core.inspection.snoozes import SnoozeSummary, decode_snoozes
+from groupqueue.core.inspection.topic_pauses import PausedTopic, decode_pauses
 from groupqueue.core.messages import MAX_TIMESTAMP_MS, from_epoch_ms, split_element, split_slot
 from groupqueue.core.rate_limits import MAX_DIGITS, format_rate
+from groupqueue.core.settlements import PAUSE_MARK
 
 GroupState = Literal[
     "due", "leased", "parked", "unhandled", "scheduled", "rate-limited", "paused", "halted"
@@ -74,6 +76,7 @@ class GroupView:
         name: A task's dotted path, otherwise the topic.
         unhandled_topic: The topic that workers had no handler for, if any.
         unhandled_since: When the group was first parked because of the missing handler.
+        paused_topic: The paused topic or task that the group is parked for, if any.
         held_since: When the group was paused or halted.
         held_reason: Why the group is paused or halted.
         rate: The rate limit set by an operator, such as "10/m", if any.
@@ -113,6 +116,7 @@ class GroupView:
     started: int
     halted: int
     is_started: bool
+    paused_topic: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -205,6 +209,7 @@ class Snapshot:
             if that hasn't happened in the last day.
         replayed: Number of lost messages that a durable queue has restored. Each shard's count is
             reset after a day without any.
+        paused_topics: The topics that are paused in any shard, oldest pause first.
     """
 
     taken_at: datetime.datetime
@@ -233,6 +238,7 @@ class Snapshot:
     lost_workers: tuple[WorkerView, ...] = ()
     data_lost_at: datetime.datetime | None = None
     replayed: int = 0
+    paused_topics: tuple[PausedTopic, ...] = ()
 
     @property
     def has_worker_registry(self) -> bool:
@@ -264,7 +270,11 @@ class HeldGroups(NamedTuple):
 
 
 def take_snapshot(
-    prefix: str, limit: int, workers: int = calls.inspection.MAX_WORKERS_LISTED_PER_CALL
+    prefix: str,
+    limit: int,
+    workers: int = calls.inspection.MAX_WORKERS_LISTED_PER_CALL,
+    *,
+    count_halted: bool = True,
 ) -> Flow[Snapshot]:
     """Take a shard's snapshot.
 
@@ -273,7 +283,7 @@ def take_snapshot(
     reply = yield calls.inspection.inspect(prefix, limit, list, workers)
     snapshot: Snapshot = snapshot_decoder(limit)(reply)
     halted, cursor = snapshot.halted, pairs_to_dict(reply)["held_cursor"].decode()
-    while cursor != "0":
+    while count_halted and cursor != "0":
         page = yield calls.inspection.rank(prefix, "held", cursor, HELD_COUNTED_PER_CALL, 0)
         halted, cursor = halted + page[2], page[1].decode()
     return replace(snapshot, halted=halted)
@@ -322,6 +332,9 @@ def snapshot_decoder(limit: int) -> Any:
             clock_back_seconds=clock_rollback_seconds(fields["last_token"], now_ms),
             data_lost_at=from_epoch_ms(data_lost_ms) if data_lost_ms else None,
             replayed=fields.get("replayed", 0),
+            paused_topics=decode_pauses(
+                fields.get("topic_pauses", b""), pairs_to_dict(fields.get("pause_counts", ()))
+            ),
         )
 
     return decode
@@ -377,7 +390,10 @@ def decode_group(row: list[Any], now_ms: int) -> GroupView:
         _decode_pause(fields["paused"]) if fields["paused"] else ("paused", 0, "")
     )
     topic, head_name = split_label(decode_text(fields["topic"]))
-    unhandled_ms, _, unhandled_topic = fields["unhandled"].partition(b" ")
+    paused_topic = decode_text(fields["unhandled"]).partition(PAUSE_MARK)[2]
+    unhandled_ms, _, unhandled_topic = (b"" if paused_topic else fields["unhandled"]).partition(
+        b" "
+    )
     # Corrupt messages also get an id, so that an operator can skip them.
     message_id, published_ms, _, _ = split_element(fields["head"])
     # A group placed at the front of the ready set has a score of 0.
@@ -429,6 +445,7 @@ def decode_group(row: list[Any], now_ms: int) -> GroupView:
         started=fields["started"],
         halted=fields["halted"],
         is_started=bool(slot),
+        paused_topic=paused_topic,
     )
 
 

@@ -18,13 +18,16 @@ from groupqueue.core.inspection.snapshot import (
     take_snapshot,
 )
 from groupqueue.core.inspection.snoozes import merge_snoozes
+from groupqueue.core.inspection.topic_pauses import merge_pauses
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.shard_router import Shards
 
 MAX_UNHANDLED_TOPICS = 100
 
 
-def read_snapshot(shards: Shards, limit: int, skipped: SkippedShards | None) -> Flow[Snapshot]:
+def read_snapshot(
+    shards: Shards, limit: int, skipped: SkippedShards | None, *, count_halted: bool = True
+) -> Flow[Snapshot]:
     """Merge the snapshots of all shards.
 
     The limit on the number of listed workers applies to all shards combined.
@@ -33,7 +36,7 @@ def read_snapshot(shards: Shards, limit: int, skipped: SkippedShards | None) -> 
 
     def read_shard(prefix: str) -> Flow[Snapshot]:
         remaining = MAX_WORKERS_LISTED_PER_CALL - len(workers)
-        snapshot = yield from take_snapshot(prefix, limit, remaining)
+        snapshot = yield from take_snapshot(prefix, limit, remaining, count_halted=count_halted)
         workers.update(worker.id for worker in snapshot.workers)
         return replace(snapshot, shard=shards.number(prefix))
 
@@ -88,6 +91,7 @@ def merge_snapshots(
         clock_back_seconds=max(snapshot.clock_back_seconds for snapshot in snapshots),
         data_lost_at=max(filter(None, (shard.data_lost_at for shard in snapshots)), default=None),
         replayed=sum(snapshot.replayed for snapshot in snapshots),
+        paused_topics=merge_pauses(pause for shard in snapshots for pause in shard.paused_topics),
         shards=tuple(snapshots),
         unavailable_shards=tuple(unavailable),
     )

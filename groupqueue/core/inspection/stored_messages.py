@@ -103,6 +103,11 @@ def agenda_decoder(codec: Codec) -> Callable[[Any], ScheduledPage]:
 def decode_message(element: bytes, codec: Codec) -> StoredMessage:
     """Decode an element of a group's list. A corrupt message gets an empty topic."""
     message_id, published_ms, _, body = split_element(element)
+    return decode_body(message_id, published_ms, body, codec)
+
+
+def decode_body(message_id: str, published_ms: int, body: bytes, codec: Codec) -> StoredMessage:
+    """Decode a message whose header is stored separately."""
     try:
         content = codec.decode(body)
     except Exception:  # A custom codec can raise anything.

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.common import pairs_to_dict
-from groupqueue.core.display_names import split_label
+from groupqueue.core.display_names import TASK_TOPICS, split_label, to_label
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
 from groupqueue.core.messages import from_epoch_ms
@@ -112,6 +112,16 @@ def read_trend(shards: Shards, minutes: int, skipped: SkippedShards | None = Non
     return _build_trend(list(pages.values()))
 
 
+def read_topic_summaries(shards: Shards, minutes: int) -> Flow[list[TopicSummary]]:
+    """Read the statistics of each topic or task with one call. Workers report them to shard 0."""
+    page = yield from shards.at(
+        0, lambda prefix: calls.inspection.trend(prefix, minutes, 0, _decode_page)
+    )
+    trend = _build_trend([page])
+    topics = (summary for summary in trend.topics if summary.topic not in ("", *TASK_TOPICS))
+    return [*topics, *trend.names]
+
+
 def read_counts(
     shards: Shards, rows: int, step_minutes: int, skipped: SkippedShards | None = None
 ) -> Flow[tuple[Minute, ...]]:
@@ -131,6 +141,14 @@ def read_counts(
 
     pages = yield from read_shards(shards, read, skipped)
     return _build_trend(list(pages.values())).minutes
+
+
+def read_topic_minutes(prefix: str, name: str, minutes: int) -> Flow[dict[int, str]]:
+    """Read a topic's or task's encoded statistics from shard 0, by minute since the epoch."""
+    labels = list(dict.fromkeys(to_label(topic, name) for topic in (name, *TASK_TOPICS)))
+    now_ms, _, rows, *_rest = yield calls.inspection.trend(prefix, minutes, 0, list, labels=labels)
+    first = now_ms // (MINUTE_SECONDS * 1000) - minutes + 1
+    return dict(enumerate(map(decode_text, rows), first))
 
 
 def _read_minutes(prefix: str, minutes: int, last: int) -> Flow[_TrendPage]:
@@ -188,7 +206,8 @@ def _build_minutes(
     for number in sorted(counters_by_minute, reverse=True):
         counters = counters_by_minute[number]
         minutes.append(_build_minute(number, counters, max(backlog, 0)))
-        backlog += _net_outflow(counters)
+        # Restored messages add to the backlog, but say nothing about its future.
+        backlog += _net_outflow(counters) - counters.get("restored", 0)
     return tuple(reversed(minutes))
 
 

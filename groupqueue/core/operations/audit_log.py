@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -39,11 +40,14 @@ class Action:
     at: datetime.datetime | None = None
 
 
-def record_action(prefix: str, action: Action) -> calls.ScriptCall[bool]:
-    """Append an action to the log, timestamped by the server."""
+def record_action(
+    prefix: str, action: Action, groups: Collection[str] = ()
+) -> calls.ScriptCall[bool]:
+    """Append an action to the log, and to the logs of the groups that it affected."""
     fields = {stored: getattr(action, name) for name, stored in _STORED_FIELDS.items()}
     fields["count"] = "" if action.count is None else str(action.count)
-    return calls.operations.note(prefix, {name: value for name, value in fields.items() if value})
+    fields = {name: value for name, value in fields.items() if value}
+    return calls.operations.note(prefix, fields, groups=groups)
 
 
 def read_actions(prefix: str, target: str, limit: int) -> Flow[tuple[Action, ...]]:

@@ -22,7 +22,7 @@ from groupqueue.core.shard_router import Shards
 from groupqueue.core.validators import validate_choice
 from groupqueue.exceptions import GroupQueueError, InvalidArgument
 
-JobKind = Literal["resume", "redrive", "drop"]
+JobKind = Literal["resume", "retry", "redrive", "drop"]
 JobState = Literal["waiting", "running", "stopped", "done", "failed"]
 
 
@@ -32,8 +32,10 @@ class BulkJob:
     """A bulk operation for workers to run in the background. Pass it to `Queue.submit()`.
 
     Attributes:
-        kind: "resume" for halted groups, or "redrive" or "drop" for dead letters.
-        filter: A `HaltFilter` for "resume", otherwise a `DeadLetterFilter`.
+        kind: "resume" for halted groups, "retry" for groups that are waiting for a retry, or
+            "redrive" or "drop" for dead letters.
+        filter: A `HaltFilter` for "resume", a `HaltFilter` with only a `topic` for "retry",
+            otherwise a `DeadLetterFilter`.
         per_second: Maximum number of groups or dead letters per second, or None for no limit.
             Unless `to_tail` is set, all of a group's dead letters are redriven at once, so the
             limit only holds on average.
@@ -64,6 +66,8 @@ class BulkJob:
                 f"a {self.kind} job requires a {_get_filter_class(self.kind).__name__}, got"
                 f" {self.filter!r}"
             )
+        if self.kind == "retry" and self.filter != HaltFilter(topic=self.filter.topic or ""):
+            raise InvalidArgument(f"a retry job selects groups by topic alone, got {self.filter!r}")
         calls.common.validate_per_second(self.per_second)
         if self.to_tail and self.kind != "redrive":
             raise InvalidArgument(f"to_tail requires kind='redrive', got {self.kind!r}")
@@ -92,7 +96,7 @@ class JobView:
         total: Number of groups or dead letters selected. 0 until a worker starts the job.
         done: Number processed so far.
         failed: Number left unchanged because of an error.
-        handled: Number of resumed or redriven messages that are known to have been handled.
+        handled: Number of the affected messages that are known to have been handled.
         failed_again: Number of those messages that have failed or been dead-lettered again.
         waiting: Number of those messages that haven't been attempted yet.
         since: When the job was submitted. The job doesn't affect groups that halt, or messages that
@@ -148,7 +152,7 @@ def submit_job(shards: Shards, job: BulkJob) -> calls.Flow[str]:
 
     while True:  # Retry if a call changed the known number of shards.
         cutoff, count = "", shards.layout.in_use
-        if count > 1 and job.kind == "resume":
+        if count > 1 and isinstance(job.filter, HaltFilter):
             cutoff = format_cutoff((yield from shards.each(_current_entry_id)))
         elif count > 1:
             cutoff = yield from newest_entries(shards)
@@ -180,7 +184,7 @@ def _current_entry_id(prefix: str) -> calls.ScriptCall[str]:
 
 
 def _get_filter_class(kind: JobKind) -> type[HaltFilter | DeadLetterFilter]:
-    return HaltFilter if kind == "resume" else DeadLetterFilter
+    return HaltFilter if kind in ("resume", "retry") else DeadLetterFilter
 
 
 def encode_job(job: BulkJob) -> str:

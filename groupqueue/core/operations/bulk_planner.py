@@ -1,4 +1,4 @@
-"""Divide a bulk resume, redrive or drop into steps.
+"""Divide a bulk resume, retry, redrive or drop into steps.
 
 `foreground_bulk_runner` runs the steps in the calling process, and `bulk_runner` runs them in a
 worker.
@@ -13,9 +13,15 @@ from typing import NamedTuple
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.explanations import Explanation, decode_explanation
-from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, decode_held_groups
+from groupqueue.core.inspection.snapshot import (
+    GroupView,
+    HeldGroups,
+    decode_group,
+    decode_held_groups,
+)
 from groupqueue.core.operations.bulk_jobs import BulkJob
 from groupqueue.core.operations.dead_letter_reader import DeadLetterRef
+from groupqueue.core.operations.error_summary import find_retrying
 from groupqueue.core.operations.halted_group_search import get_stored_name
 
 # Stored in Redis and compared to recognize an interrupted redrive, so it must not change.
@@ -35,11 +41,26 @@ class Step(NamedTuple):
     """The number of groups or dead letters, for progress and rate limiting."""
     messages: Sequence[tuple[str, str]] = ()
     """The (group, id) pairs of the messages that become deliverable again."""
+    groups: Collection[str] = ()
+    """The groups that the step affects, for the audit log."""
 
 
 def plan_resume(group: GroupView) -> Step:
     """Return a step that resumes a group if it is still halted by the same failure."""
-    return Step(partial(_resume, group), 1, [(group.group, group.head_id)])
+    return Step(partial(_resume, group), 1, [(group.group, group.head_id)], [group.group])
+
+
+def plan_retries(prefix: str, topic: str, failed_ms: int) -> Flow[list[Step]]:
+    """Return a step for each group that is backing off from a failure of the topic."""
+    steps = []
+    names = yield from find_retrying(prefix, topic, failed_ms)
+    for chunk in calls.common.chunked(names, calls.inspection.MAX_GROUPS_LISTED_PER_CALL):
+        now_ms, rows = yield calls.inspection.describe(prefix, chunk)
+        for view in (decode_group(row, now_ms) for row in rows):
+            if view.state == "parked" and not view.paused_topic:
+                run = partial(_retry, get_stored_name(view), failed_ms)
+                steps.append(Step(run, 1, [(view.group, view.head_id)], [view.group]))
+    return steps
 
 
 def plan_dead_letters(
@@ -68,7 +89,7 @@ def plan_dead_letters(
         size = min(size, max(1, int(job.per_second)))
     if job.kind == "drop":
         for chunk in calls.common.chunked(refs, size):
-            yield Step(partial(_drop, chunk), len(chunk))
+            yield Step(partial(_drop, chunk), len(chunk), groups={ref.group for ref in chunk})
     elif job.to_tail:
         for sequence in _split_by_group(refs).values() if isolate_groups else [refs]:
             for chunk in calls.common.chunked(sequence, size):
@@ -123,13 +144,17 @@ def _redrive_step(
     redrive: Callable[..., Flow[int]], refs: Sequence[DeadLetterRef], **options: object
 ) -> Step:
     messages = [(ref.group, ref.message_id) for ref in refs]
-    return Step(partial(redrive, refs, **options), len(refs), messages)
+    return Step(partial(redrive, refs, **options), len(refs), messages, dict(messages).keys())
 
 
 def _resume(group: GroupView, prefix: str) -> Flow[int]:
     return int(
         (yield calls.operations.resume(prefix, get_stored_name(group), halted_at=group.held_since))
     )
+
+
+def _retry(name: str, failed_ms: int, prefix: str) -> Flow[int]:
+    return int((yield calls.operations.retry(prefix, name, failed_ms=failed_ms)))
 
 
 def _drop(refs: Sequence[DeadLetterRef], prefix: str) -> Flow[int]:

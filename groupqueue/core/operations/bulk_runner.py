@@ -22,7 +22,7 @@ from groupqueue.core.inspection.message_status import (
     read_queued_statuses,
     scan_dead_letters,
 )
-from groupqueue.core.messages import from_epoch_ms
+from groupqueue.core.messages import SLOT_SEPARATOR, from_epoch_ms
 from groupqueue.core.operations.audit_log import Action, record_action
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobState, JobView, Progress, read_jobs
 from groupqueue.core.operations.bulk_planner import (
@@ -31,8 +31,10 @@ from groupqueue.core.operations.bulk_planner import (
     find_paused_groups,
     plan_dead_letters,
     plan_resume,
+    plan_retries,
 )
 from groupqueue.core.operations.dead_letter_reader import DeadLetterReader
+from groupqueue.core.operations.error_summary import find_retrying
 from groupqueue.core.operations.halted_group_search import HaltFilter, find_halted
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable, WrongShards
@@ -43,6 +45,7 @@ POLL_INTERVAL_SECONDS = 2.0
 MAX_POLL_INTERVAL_SECONDS = 30.0
 MAX_TRACKING_SECONDS = 3600.0
 """How long a job waits for its resumed or redriven messages to be attempted."""
+_SLOT_SEPARATOR = SLOT_SEPARATOR.decode(errors="surrogateescape")
 
 
 class _JobLost(Exception):
@@ -115,6 +118,9 @@ class _JobRunner:
         self._failed_permanently = 0
         self._seconds_since_poll = 0.0
         self._definition: BulkJob | None = None
+        self._cutoff_times: dict[str, int] = {}
+        """When the job was submitted, by the clock of each shard."""
+        self._unlogged_groups: set[str] = set()
         self._unlogged = 0
         """The number of changes that are not in the audit log yet.
 
@@ -143,7 +149,8 @@ class _JobRunner:
             source="bulk job",
         )
         with contextlib.suppress(GroupQueueError):  # A damaged log must not fail the job.
-            yield record_action(self._shards.prefix(0), action)
+            yield record_action(self._shards.prefix(0), action, self._unlogged_groups)
+        self._unlogged_groups.clear()
 
     def report_progress(
         self, state: JobState | None = None, messages: Sequence[tuple[str, str]] = ()
@@ -251,10 +258,18 @@ class _JobRunner:
             # `job.since` uses shard 0's clock. The cutoff has the time on the other shards.
             entry = self._cutoffs.get(shard) if shard else None
             since = from_epoch_ms(entry_sort_key(entry)[0]) if entry else job.since
+            if definition.kind == "retry":
+                failed_ms = self._cutoff_times[prefix] = round(since.timestamp() * 1000)
+                steps = yield from plan_retries(prefix, definition.filter.topic or "", failed_ms)
+            else:
+                halted = yield from find_halted(prefix, self._codec, definition.filter)
+                steps = [
+                    plan_resume(group)
+                    for group in halted
+                    if group.held_since and group.held_since <= since
+                ]
             return [
-                (step := plan_resume(group), self._shards.run_for_group(group.group, step.run))
-                for group in (yield from find_halted(prefix, self._codec, definition.filter))
-                if group.held_since and group.held_since <= since
+                (step, self._shards.run_for_group(step.messages[0][0], step.run)) for step in steps
             ]
         self._check_layout()
         reader = DeadLetterReader(prefix, self._codec, definition.filter.in_shard(shard))
@@ -265,10 +280,10 @@ class _JobRunner:
         reason, interrupted = f"{PAUSE_REASON} by job {job.id}", set[str]()
         if job.total and definition.kind == "redrive":  # A previous worker started this job.
             interrupted = yield from find_paused_groups(prefix, reason)
-        steps = plan_dead_letters(
+        plan = plan_dead_letters(
             definition, refs, isolate_groups=True, pause_reason=reason, interrupted=interrupted
         )
-        return [(step, self._run_on_shard(shard, step)) for step in steps]
+        return [(step, self._run_on_shard(shard, step)) for step in plan]
 
     def _run_on_shard(self, shard: int, step: Step) -> Flow[int]:
         def guarded(prefix: str) -> Flow[int]:
@@ -285,7 +300,9 @@ class _JobRunner:
     def _run_step(self, step: Step, flow: Flow[int]) -> Flow[None]:
         """Run a step, recording its failure without ending the job."""
         try:
-            self._unlogged += yield from flow
+            if changed := (yield from flow):
+                self._unlogged += changed
+                self._unlogged_groups.update(step.groups)
         except (*TRANSIENT_ERRORS, _LayoutChanged):
             raise
         except GroupQueueError as error:
@@ -340,6 +357,7 @@ class _JobRunner:
     def _poll_outcomes(self) -> Flow[None]:
         """Update the counters with the outcomes since the last poll."""
         messages = [(group, message_id) for message_id, group in self._tracked.items()]
+        unattempted = yield from self._find_unattempted()
         statuses = yield from self._shards.run_for_groups(
             [group for group, _ in messages],
             lambda prefix, indexes: read_queued_statuses(
@@ -352,8 +370,10 @@ class _JobRunner:
         for shard_statuses in (yield from self._shards.each(self._scan_new_dead_letters)):
             dead |= shard_statuses
         states = Counter[str]()
-        for (_, message_id), queued_status in zip(messages, statuses, strict=True):
+        for (group, message_id), queued_status in zip(messages, statuses, strict=True):
             status = dead.get(message_id, queued_status)
+            if status.state == "retried" and not unattempted.isdisjoint((group, message_id)):
+                status = MessageStatus(state="waiting")
             states[status.state] += 1
             if status.state not in ("waiting", "trying", "retried", "unknown"):
                 del self._tracked[message_id]
@@ -365,6 +385,16 @@ class _JobRunner:
             waiting=states["waiting"] + states["trying"] + states["unknown"],
         )
         yield from self.report_progress()
+
+    def _find_unattempted(self) -> Flow[set[str]]:
+        """Return the groups, and the ids of subgroups, whose last failure precedes a retry job."""
+        names: set[str] = set()
+        for prefix, failed_ms in self._cutoff_times.items():
+            topic = self._definition and self._definition.filter.topic
+            find = partial(find_retrying, topic=topic or "", failed_ms=failed_ms)
+            found = yield from self._shards.at(self._shards.number(prefix), find)
+            names.update(name.rpartition(_SLOT_SEPARATOR)[2] for name in found)
+        return names
 
     def _scan_new_dead_letters(self, prefix: str) -> Flow[dict[str, MessageStatus]]:
         shard = self._shards.number(prefix)
@@ -387,4 +417,4 @@ def _estimate_tracked_seconds(job: JobView, now: datetime.datetime | None) -> fl
 
 
 def _affects_dead_letters(job: JobView) -> bool:
-    return job.request is None or job.request.kind != "resume"
+    return job.request is None or not isinstance(job.request.filter, HaltFilter)

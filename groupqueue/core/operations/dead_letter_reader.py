@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import heapq
 from collections import deque
+from collections.abc import Callable
 from dataclasses import replace
+from functools import lru_cache
 from typing import NamedTuple
 
 from groupqueue.core import calls
@@ -14,6 +15,7 @@ from groupqueue.core.inspection.dead_letter_ids import (
     NO_ENTRY,
     entry_sort_key,
     format_cutoff,
+    split_entry,
     with_shard,
 )
 from groupqueue.core.inspection.dead_letters import (
@@ -36,6 +38,16 @@ class DeadLetterRef(NamedTuple):
     entry: str
     group: str
     message_id: str
+
+
+class DeadLetterScan(NamedTuple):
+    """The result of `scan_newest()`."""
+
+    total: int
+    letters: tuple[DeadLetter, ...]
+    scanned: int
+    cursor: str
+    """The last entry that was scanned, or an empty string if no older ones remain."""
 
 
 def read_dead_letters(
@@ -69,50 +81,76 @@ def read_newest(
     *,
     skipped: SkippedShards | None = None,
 ) -> Flow[DeadLetterPage]:
-    """Like `read_dead_letters()`, but across all shards.
+    """Like `read_dead_letters()`, but across all shards."""
+    scan = yield from scan_newest(
+        shards,
+        codec,
+        selection,
+        lambda scanned, matches: matches >= limit or scanned >= (scan_limit or float("inf")),
+        page_size=limit,
+        skipped=skipped,
+    )
+    newest = sorted(scan.letters, key=lambda dead_letter: dead_letter.died_at, reverse=True)
+    return DeadLetterPage(scan.total, tuple(newest))
 
-    Each page is read from the shard that has the newest unread entries.
+
+def scan_newest(
+    shards: Shards,
+    codec: Codec,
+    selection: DeadLetterFilter,
+    should_stop: Callable[[int, int], bool],
+    *,
+    cursor: str = "",
+    page_size: int = DEAD_LETTERS_PER_CALL,
+    skipped: SkippedShards | None = None,
+) -> Flow[DeadLetterScan]:
+    """Scan all shards' dead letters in order of entry id, newest first.
+
+    Args:
+        shards: The queue's shards.
+        codec: The queue's codec.
+        selection: The dead letters to return.
+        should_stop: Called with the numbers of dead letters scanned and matched so far.
+        cursor: An entry id. Only older entries are scanned.
+        page_size: How many to read at once if the filter only selects by time.
+        skipped: Collects the unavailable shards.
     """
     yield from validate_filter(shards, selection)
+    start = cursor and _get_order(cursor)
     readers: dict[int, DeadLetterReader] = {}
-    # A heap of (-timestamp, is_match) for entries that may be older than unread ones on other
-    # shards.
-    pending: list[tuple[int, bool]] = []
-    dead_letters: list[DeadLetter] = []
+    unmerged: dict[int, deque[tuple[str, DeadLetter | None]]] = {}
 
     def read_page(prefix: str) -> Flow[None]:
         shard = shards.number(prefix)
         if shard not in readers:
-            shard_selection = selection.in_shard(shard)
+            local = selection.in_shard(shard)
+            if cursor:
+                cutoffs = filter(None, (local.cutoff, split_entry(cursor)[1]))
+                local = replace(local, cutoff=min(cutoffs, key=entry_sort_key))
             readers[shard] = DeadLetterReader(
-                prefix, codec, shard_selection, newest_first=True, limit=limit
+                prefix, codec, local, newest_first=True, limit=page_size
             )
-        page = {
-            dead_letter.entry: dead_letter
-            for dead_letter in (yield from readers[shard].next_page())
-        }
-        for entry in readers[shard].entries:
-            heapq.heappush(pending, (-entry_sort_key(entry)[0], entry in page))
-        for entry, dead_letter in page.items():
-            dead_letters.append(
-                replace(dead_letter, entry=with_shard(entry, shard, shards.layout.in_use))
-            )
+        page = {letter.entry: letter for letter in (yield from readers[shard].next_page())}
+        rows = [
+            (with_shard(entry, shard, shards.layout.in_use), page.get(entry))
+            for entry in readers[shard].entries
+        ]
+        unmerged[shard] = deque(row for row in rows if not start or _get_order(row[0]) < start)
 
     available = yield from read_shards(shards, read_page, skipped)
-    readers = {shard: readers[shard] for shard in available}
-    seen = matches = 0
-    while reached := {
-        shard: reader.reached_ms for shard, reader in readers.items() if reader.has_more
-    }:
-        shard = max(reached, key=reached.__getitem__)
-        while pending and -pending[0][0] >= reached[shard]:
-            seen, matches = seen + 1, matches + heapq.heappop(pending)[1]
-        if matches >= limit or (scan_limit is not None and seen >= scan_limit):
+    letters, scanned = list[DeadLetter](), 0
+    while active := [shard for shard in available if unmerged[shard] or readers[shard].has_more]:
+        if should_stop(scanned, len(letters)):
             break
-        yield from shards.at(shard, read_page)
-    dead_letters.sort(key=lambda dead_letter: entry_sort_key(dead_letter.entry), reverse=True)
-    newest = sorted(dead_letters[:limit], key=lambda dead_letter: dead_letter.died_at, reverse=True)
-    return DeadLetterPage(sum(reader.total for reader in readers.values()), tuple(newest))
+        if empty := [shard for shard in active if not unmerged[shard]]:
+            yield from shards.at(empty[0], read_page)
+            continue
+        newest = max(active, key=lambda shard: _get_order(unmerged[shard][0][0]))
+        cursor, letter = unmerged[newest].popleft()
+        letters += [replace(letter, entry=cursor)] if letter else []
+        scanned += 1
+    total = sum(readers[shard].total for shard in available)
+    return DeadLetterScan(total, tuple(letters), scanned, cursor if active else "")
 
 
 def newest_entries(shards: Shards) -> Flow[str]:
@@ -157,8 +195,6 @@ class DeadLetterReader:
         """The shard's dead letter count. Set after the first page."""
         self.entries: list[str] = []
         """The entry ids that the last page scanned, including those that don't match."""
-        self.reached_ms = float("inf")
-        """The timestamp of the last entry read."""
         self._prefix = prefix
         self._decode = dead_letters_decoder(codec)
         self._selection = selection
@@ -205,12 +241,14 @@ class DeadLetterReader:
             newest_first=self._newest_first,
             decode=lambda reply: (self._decode(reply), b"moved" in reply[2:]),
         )
+        if has_moved and self._later_ranges and self._newest_first:
+            self._ranges.appendleft(self._later_ranges.pop())
+            self._page_size = DEAD_LETTERS_PER_CALL
+            return (yield from self.next_page())
         self._ranges.popleft()
         if has_moved and self._later_ranges:
             self._ranges.append(self._later_ranges.pop())
         self.entries = [dead_letter.entry for dead_letter in page.letters]
-        if self.entries:
-            self.reached_ms = entry_sort_key(self.entries[-1])[0]
         is_full = first != last and len(self.entries) == self._page_size
         if self._selection.entries:
             self._discard_ranges(first, self.entries[-1] if is_full else last)
@@ -230,3 +268,8 @@ class DeadLetterReader:
         low, high = sorted(map(entry_sort_key, (first, last)))
         while self._ranges and low <= entry_sort_key(self._ranges[0][0]) <= high:
             self._ranges.popleft()
+
+
+@lru_cache(maxsize=1024)  # A merge compares each shard's next entry many times.
+def _get_order(entry: str) -> tuple[int, int, int]:
+    return *entry_sort_key(entry), split_entry(entry)[0]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import math
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -108,6 +109,8 @@ class ErrorPage(NamedTuple):
     """The total number of error kinds across all pages."""
     halted: int
     """The total number of halted groups across all pages."""
+    retried: int
+    """The total number of groups that are being retried."""
     is_exact: bool
     """False if the filter may match more halted groups than were counted."""
     until: datetime.datetime
@@ -131,7 +134,9 @@ def read_errors(
     `make_key` turns the text that identifies a kind of error into a key for `read_error_groups`.
     """
     scans = (
-        yield from read_shards(shards, lambda prefix: _scan(prefix, shards, max_calls), skipped)
+        yield from read_shards(
+            shards, lambda prefix: _scan_share(prefix, shards, max_calls), skipped
+        )
     ).values()
     rows = [row for scan in scans for row in scan.rows]
     seen, is_complete = len(rows), not skipped and all(scan.is_complete for scan in scans)
@@ -155,6 +160,7 @@ def read_errors(
         ErrorOverview(kinds, sum(scan.total for scan in scans), seen, is_complete),
         total=len(ranked),
         halted=sum(1 for row in rows if row[_HALTED_MS]),
+        retried=sum(1 for row in rows if not row[_HALTED_MS]),
         is_exact=is_exact,
         until=from_epoch_ms(min(scan.started_ms for scan in scans)),
         keys=tuple(make_key(_identify(rows[0])) for rows in shown),
@@ -182,7 +188,9 @@ def read_error_groups(
     max_calls: int,
 ) -> Flow[ErrorGroups]:
     """List by name the halted or retrying groups behind one of the counts of `read_errors`."""
-    scans = yield from read_shards(shards, lambda prefix: _scan(prefix, shards, max_calls), skipped)
+    scans = yield from read_shards(
+        shards, lambda prefix: _scan_share(prefix, shards, max_calls), skipped
+    )
     get_key = cache(make_key)
     members = sorted(
         (row[_GROUP].decode(errors="surrogateescape"), shard)
@@ -204,6 +212,18 @@ def read_error_groups(
     return ErrorGroups(tuple(views), len(members), is_complete)
 
 
+def find_retrying(prefix: str, topic: str, failed_ms: int) -> Flow[list[str]]:
+    """Return a topic's retrying groups and subgroups that last failed by the given time."""
+    names = cache(lambda label: split_label(decode_text(label)))
+    return [
+        row[_GROUP].decode(errors="surrogateescape")
+        for row in (yield from _scan(prefix, sys.maxsize)).rows
+        if topic in names(row[_LABEL])
+        and not row[_HALTED_MS]
+        and decode_int(row[_LAST_MS]) <= failed_ms
+    ]
+
+
 def _identify(row: _Row) -> bytes:
     return row[_LABEL] + b"\xfe" + (row[_ORIGIN] or row[_KIND])
 
@@ -220,11 +240,15 @@ class _Scan(NamedTuple):
     is_complete: bool
 
 
-def _scan(prefix: str, shards: Shards, max_calls: int) -> Flow[_Scan]:
+def _scan_share(prefix: str, shards: Shards, max_calls: int) -> Flow[_Scan]:
     """Read a shard's failing groups, using that shard's share of `max_calls`."""
+    return _scan(prefix, math.ceil(max_calls / shards.layout.in_use))
+
+
+def _scan(prefix: str, max_calls: int) -> Flow[_Scan]:
     rows: dict[bytes, _Row] = {}  # Pages may overlap.
     cursor, total, started_ms = b"0", 0, 0
-    for _ in range(math.ceil(max_calls / shards.layout.in_use)):
+    for _ in range(max_calls):
         total, cursor, now_ms, data = yield calls.inspection.errors(
             prefix, cursor.decode(), GROUPS_PER_CALL, list
         )
@@ -234,7 +258,9 @@ def _scan(prefix: str, shards: Shards, max_calls: int) -> Flow[_Scan]:
         rows |= {row[_GROUP]: row for row in page if len(row) == len(_FIELDS)}
         if cursor == b"0":
             break
-    return _Scan(list(rows.values()), total, started_ms, cursor == b"0")
+    # A group that only waits for a paused topic has an empty error.
+    failed = [row for row in rows.values() if row[_ERROR] or row[_FIRST_MS] or row[_HALTED_MS]]
+    return _Scan(failed, max(0, total - len(rows) + len(failed)), started_ms, cursor == b"0")
 
 
 def _summarize(rows: Sequence[_Row]) -> ErrorKind:

@@ -47,15 +47,19 @@ def process_dead_letters(
     *,
     to_tail: bool = False,
     per_second: float | None = None,
+    groups: set[str] | None = None,
 ) -> Flow[int]:
-    """Redrive or drop the matching dead letters, one shard at a time, and return the count."""
+    """Redrive or drop the matching dead letters, one shard at a time, and return the count.
+
+    The affected groups are added to `groups`, even if the operation is interrupted.
+    """
     yield from validate_filter(shards, selection)
     # The filter is passed to the runner separately for each shard.
     job = BulkJob(kind=kind, filter=DeadLetterFilter(), to_tail=to_tail, per_second=per_second)
     if shards.layout.in_use > 1 and not (selection.entries or selection.cutoff):
         # Exclude messages that are dead-lettered while earlier shards are being processed.
         selection = replace(selection, cutoff=(yield from newest_entries(shards)))
-    runner, shard_count = ForegroundRunner(job, codec), shards.layout.in_use
+    runner, shard_count = ForegroundRunner(job, codec, groups), shards.layout.in_use
 
     def run_on_shard(prefix: str) -> Flow[int]:
         nonlocal shard_count
@@ -75,8 +79,9 @@ def process_dead_letters(
 class ForegroundRunner:
     """Redrive or drop dead letters one shard at a time, with a shared rate limit."""
 
-    def __init__(self, job: BulkJob, codec: Codec) -> None:
+    def __init__(self, job: BulkJob, codec: Codec, groups: set[str] | None = None) -> None:
         self.processed = 0
+        self._groups = groups
         self._job = job
         self._codec = codec
         self._delay_seconds = 0.0
@@ -99,6 +104,8 @@ class ForegroundRunner:
             for step in plan_dead_letters(job, refs, interrupted=interrupted):
                 if self._delay_seconds:
                     yield self._delay_seconds
+                if self._groups is not None:
+                    self._groups.update(step.groups)
                 self.processed += yield from step.run(prefix)
                 self._delay_seconds = step.size / job.per_second if job.per_second else 0.0
         return self.processed

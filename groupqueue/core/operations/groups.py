@@ -1,4 +1,4 @@
-"""Group operations that take several calls: purging, and changing the tier or rate limit."""
+"""Operations on groups that take several calls, such as purging or changing the tier."""
 
 from __future__ import annotations
 
@@ -14,6 +14,15 @@ MAX_IN_PROGRESS_PER_CALL = 1000
 def count_purgeable(group: GroupView) -> int:
     """Return how many messages a purge would delete, ignoring any that are published later."""
     return group.depth + min(group.started, MAX_IN_PROGRESS_PER_CALL)
+
+
+def resume_topic(prefix: str, topic: str) -> Flow[bool]:
+    """End a shard's pause of a topic, and make the groups that were waiting for it due."""
+    was_paused: bool = yield calls.operations.resume_topic(prefix, topic)
+    cursor = ""
+    while cursor != "0":
+        cursor = (yield calls.worker.adopt(prefix, (), cursor or "0")).cursor
+    return was_paused
 
 
 def purge_group(prefix: str, group: str, upto: str | None = None) -> Flow[int]:

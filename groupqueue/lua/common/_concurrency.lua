@@ -181,7 +181,7 @@ end
 --
 -- The score in `places:<group>` is each subgroup's slot state:
 --   0  no slot (for example, parked)
---   1  in flight
+--   1  in flight, quarantined or waiting for a paused topic
 --   2  due and waiting for a slot
 --   3  halted
 -- Invariants: a paused group is unchanged; `resume` offers its slots later.
@@ -211,15 +211,22 @@ local function offer_slot(shard, parent)
   return waiting ~= nil
 end
 
+--@define keep_slot
+-- Let a subgroup that this call parks keep its slot, so that later messages can't take it.
+local function keep_slot(shard, group)
+  shard.kept_slots = shard.kept_slots or {}
+  shard.kept_slots[group] = true
+end
+
 --@define release_slot
 -- Release the slot of a subgroup that is no longer in flight and offer it to the next message. `remaining` is
--- 0 if the subgroup's message was removed.
+-- 0 if the subgroup's message was removed. See also keep_slot.
 --@include try_read
 --@include get_parent_group
 --@include offer_slot
 local function release_slot(shard, group, remaining, is_halted)
   local parent = get_parent_group(group)
-  if not parent then return end
+  if not parent or (shard.kept_slots and shard.kept_slots[group] and not is_halted) then return end
   local slots_key = shard.prefix .. ":places:" .. parent
   if not try_read("ZCARD", slots_key) then return end
   if remaining == 0 then

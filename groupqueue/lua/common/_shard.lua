@@ -42,7 +42,8 @@ local function open_shard(prefix, names)
   if size.paused > 0 then shard.flags = redis.call("HGET", prefix .. ":paused", "") or "" end
   if shard.flags ~= "" then
     -- Keys that are only used while the corresponding flag is set.
-    local FLAG_KEYS = { stopped = "meta", rates = "rates", doomed = "doomed", wide = "wide", moving = "moving" }
+    local FLAG_KEYS = { stopped = "meta", rates = "rates", doomed = "doomed", wide = "wide", moving = "moving",
+      topics = "meta" }
     for flag in string.gmatch(shard.flags, "%a+") do
       if FLAG_KEYS[flag] then read("HLEN", prefix .. ":" .. FLAG_KEYS[flag]) end
     end
@@ -100,6 +101,7 @@ end
 -- Set or clear a queue flag. Flags are stored in `paused` under the empty field, which is not a valid group
 -- name. Scripts read that hash anyway, so flags cost nothing in queues that have none.
 --   stopped  the whole queue is paused
+--   topics   topics are paused
 --   rates    the queue or a group has a rate override
 --   doomed   groups are being dead-lettered
 --   wide     concurrent groups exist

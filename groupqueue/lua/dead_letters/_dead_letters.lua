@@ -109,11 +109,12 @@ end
 -- Subtract `removed` from the number of a group's messages awaiting dead-lettering. Clear the mark if the
 -- count reaches zero or `removed` is nil.
 -- `position` is the position of a single removed message (1 for the head). Messages beyond the count were
--- published later and do not affect it.
+-- published later and do not affect it. `is_redriven` also clears the mark for messages that aren't restored yet.
 --@include format_int
 --@include has_flag
 --@include set_flag
-local function decrement_doomed(shard, group, removed, position)
+--@lazy record_doom
+local function decrement_doomed(shard, group, removed, position, is_redriven)
   local key = shard.prefix .. ":doomed"
   local record = has_flag(shard, "doomed") and redis.call("HGET", key, group)
   if not record then return end
@@ -125,6 +126,7 @@ local function decrement_doomed(shard, group, removed, position)
     return
   end
   redis.call("HDEL", key, group)
+  record_doom(shard, group, "", not is_redriven)
   if redis.call("HLEN", key) == 0 then set_flag(shard, "doomed", false) end
 end
 

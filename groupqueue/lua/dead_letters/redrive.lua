@@ -86,7 +86,7 @@ for index, group in ipairs(groups) do
   end
   if place == "front" then
     prepend(group)
-    decrement_doomed(shard, group.name) -- The head that caused the dead-lettering is back.
+    decrement_doomed(shard, group.name, nil, nil, true) -- The head that caused the dead-lettering is back.
   else
     redis.call("RPUSH", prefix .. ":q:" .. group.name, unpack(group.elements))
   end

@@ -1,5 +1,6 @@
 -- Record which messages of a durable queue a shard has accepted, and what happens to them.
 -- docs/internals/durability.md has the invariants.
+--@const FORGOTTEN_TTL_MS 60000
 
 --@define read_durable
 -- Return {removals, databases} from the `durable` key, or false if no database keeps rows for this shard. A
@@ -123,6 +124,20 @@ local function record_changes(shard, kind, elements, detail)
   end
 end
 
+--@define record_doom
+-- Journal that a group's remaining messages are being dead-lettered because of `head_id`, or no longer are if it is
+-- "". The entry has the kind G, an id of zeros, and the detail "<head id> <group>". With `unless_partial`, a
+-- database that has more of the group to restore isn't told.
+--@include read_durable
+local function record_doom(shard, group, head_id, unless_partial)
+  for _, database in ipairs(read_durable(shard) and shard.durable.databases or {}) do
+    if not unless_partial or redis.pcall("HEXISTS", shard.prefix .. ":restoring:" .. database, group) ~= 1 then
+      redis.pcall("RPUSH", shard.prefix .. ":changes:" .. database,
+        string.format("G%016d", shard.now_us) .. string.rep("0", ID_LENGTH) .. head_id .. " " .. group)
+    end
+  end
+end
+
 --@define record_dead_letter
 -- Journal a dead letter, given its fields as {name, value, …}. Its group and element are in the kept row.
 --@include format_int
@@ -171,8 +186,6 @@ end
 --@include read
 --@include load_move
 --@lazy mark_for_migration
-local FORGOTTEN_TTL_MS = 60000
-
 local function forget_kept(shard, database, ids)
   if not ids[1] then return end
   local kept, members = shard.prefix .. ":kept:" .. database, {}

@@ -5,17 +5,19 @@
 -- ARGV[2] step      integer  number of this call in the sequence
 -- ARGV[3] database  string   database name
 -- ARGV[4] arrival   fair | front
--- ARGV[5] has_more  0 | 1    1 if the messages belong to one group, which has further rows
--- ARGV[6] count     integer  number of messages, 0..500, in the order in which they joined their groups
+-- ARGV[5] rest      string   if the messages belong to one group that has further rows, "wait" to postpone the group
+--                            or "run" not to; otherwise ""
+-- ARGV[6] controls  string   the controls that affect these groups (see apply_controls in durable/_controls.lua), or ""
+-- ARGV[7] count     integer  number of messages, 0..500, in the order in which they joined their groups
 -- then per message:
 --   group      string
---   options    "<position> <tier> <due time in ms or 0> <hold: 0 or 1> <width or 0> <dedup window's end or 0> <digest>"
+--   options    "<position> <tier> <due ms or 0> <hold: 0 or 1> <width or 0> <dedup end or 0> <failed head's id> <digest>"
 --   element    the stored message
 --   dedup_key  string or ""
 --   dead       the fields of a dead letter (see record_dead_letter in durable/_kept.lua), or ""
 -- Reply {"ok", messages stored} | {"lost"} | {"later"} if due scheduled messages must be promoted first
 -- Invariants: a message whose id the shard has isn't stored again. Until its last rows arrive, a group is listed in
--- `restoring` and is postponed.
+-- `restoring`. Controls are restored before messages. A message with a failed head's id is marked for dead-lettering.
 --@include open_shard
 --@include read
 --@include format_int
@@ -34,26 +36,28 @@
 --@include format_kept
 --@include count_replayed
 --@lazy mark_for_migration
+--@include apply_controls
+--@include set_flag
 local POSTPONED_MS = 10000
 
 local marker, step, database = ARGV[1], tonumber(ARGV[2]), ARGV[3]
-local arrival, has_more, count = ARGV[4], ARGV[5] == "1", tonumber(ARGV[6])
+local arrival, rest, controls, count = ARGV[4], ARGV[5], ARGV[6], tonumber(ARGV[7])
 local shard = open_shard(KEYS[1], { "prio", "paused", "meta", "wide", "dead", "scheduled", "scheduled:data",
   "scheduled:held", "scheduled:dedup", "kept:" .. database, "restoring:" .. database,
-  "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
+  "rates", "doomed", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
 local kept, restoring = prefix .. ":kept:" .. database, prefix .. ":restoring:" .. database
 local relayed, has_layout = prefix .. ":relayed:" .. database, read("GET", prefix .. ":layout")
 
 local function parse_row(offset)
   local group, options, element, dedup_key, dead = unpack(ARGV, offset, offset + 4)
-  local position, tier, due, hold, width, window_end, digest =
-    string.match(options, "^(%d+) (%d) (%d+) (%d) (%d+) (%d+) %*?(.*)$")
+  local position, tier, due, hold, width, window_end, doomed_by, digest =
+    string.match(options, "^(%d+) (%d) (%d+) (%d) (%d+) (%d+) (%x*) %*?(.*)$")
   local id = string.sub(element, 1, ID_LENGTH)
   if has_layout and dedup_key ~= "" then dedup_key = dedup_key .. "\255" .. (group == id and "" or group) end
   return { id = id, group = group, element = element, dead = dead, position = tonumber(position), tier = tier,
     due = tonumber(due) > shard.now_ms and due, hold = hold == "1", width = width ~= "0" and width or nil,
-    dedup_key = dedup_key, window_end = tonumber(window_end), digest = digest }
+    dedup_key = dedup_key, window_end = tonumber(window_end), doomed_by = doomed_by, digest = digest }
 end
 
 local function restore_dead_letter(row)
@@ -105,7 +109,7 @@ end
 
 local rows, groups, lost, is_known, has_adopted = {}, {}, {}, {}, false
 for number = 1, count do
-  local row = parse_row(2 + number * 5)
+  local row = parse_row(3 + number * 5)
   rows[number], groups[row.group] = row, true
   read("LLEN", prefix .. ":q:" .. row.group)
   if not is_known[row.id] and redis.call("HEXISTS", kept, row.id) == 0 then
@@ -115,6 +119,7 @@ for number = 1, count do
   is_known[row.id] = true
 end
 if not advance_marker(shard, marker, step) then return { "lost" } end
+if lost[1] then apply_controls(shard, controls) end
 if lost[1] and is_scheduled_due(shard) and promote_before_publish(shard) then return { "later" } end
 
 local staged = { numbers = {}, groups = {}, tiers = "", elements = {}, held = {}, widths = {} }
@@ -124,6 +129,12 @@ for _, row in ipairs(lost) do
     local index = stage_message(staged, row.group, row.tier, row.element)
     if is_first then staged.held[index] = row.due and tonumber(row.due) or nil end
     staged.widths[index] = row.width or staged.widths[index]
+    if row.doomed_by ~= "" then
+      local added = type(staged.elements[index]) == "table" and #staged.elements[index] or 1
+      local depth = redis.call("LLEN", prefix .. ":q:" .. row.group) + added
+      redis.call("HSET", prefix .. ":doomed", row.group, format_int(depth) .. " " .. row.doomed_by)
+      set_flag(shard, "doomed", true)
+    end
   end
 end
 append(shard, staged, arrival)
@@ -141,11 +152,12 @@ for _, row in ipairs(rows) do
   if shard.move then mark_for_migration(shard, row.group, "kept " .. row.id, "+inf") end
 end
 for group in pairs(groups) do
-  if not has_more then
+  if rest == "" then
     if shard.size["restoring:" .. database] > 0 then place_group(group, false) end
-  elseif lost[1] or (redis.call("HGET", restoring, group) or "0") ~= "0" then
+  elseif rest == "wait" and (lost[1] or (redis.call("HGET", restoring, group) or "0") ~= "0") then
     place_group(group, true)
   else
+    place_group(group, false)
     redis.call("HSET", restoring, group, "0")
   end
 end
@@ -153,7 +165,7 @@ if has_adopted then redis.call("HDEL", prefix .. ":meta", "swept " .. database) 
 if lost[1] then
   redis.call("HSET", prefix .. ":meta", "replayed",
     format_int(count_replayed(shard) + #lost) .. " " .. format_int(shard.now_ms))
-  increment_stat(shard, "published", #lost)
+  increment_stat(shard, "restored", #lost)
 end
-if not has_more then wake_worker(shard) end
+if rest ~= "wait" then wake_worker(shard) end
 return { "ok", #lost }

@@ -11,7 +11,7 @@
 --   error, error_kind       the head's last error and its normalised form; see normalize_error
 --   origin                  that error's class and where it was raised; see get_error_origin
 --   topic                   the head's topic, if it has failed
---   unhandled               "<ms> <topic>" if no worker had a handler
+--   unhandled               "<ms> <topic>" if no worker had a handler; see also get_paused_topic
 --   paused                  the pause or halt record
 --   rate                    the group's rate override
 --   free_us                 when the rate limit allows the next message
@@ -28,6 +28,17 @@
 --@include get_next_allowed_us
 --@include normalize_error
 --@include get_error_origin
+--@include get_subgroups
+--@include get_paused_topic
+-- Return how many slots are kept for a paused topic, and one of their entries in `unhandled`.
+local function count_paused_slots(shard, group)
+  local subgroups, count, found = has_flag(shard, "topics") and get_subgroups(shard, group, "1") or {}, 0, nil
+  for _, entry in ipairs(subgroups[1] and redis.call("HMGET", shard.prefix .. ":unhandled", unpack(subgroups)) or {}) do
+    if get_paused_topic(entry or "") then count, found = count + 1, found or entry end
+  end
+  return count, found
+end
+
 local function describe_group(shard, group, tier, due)
   local prefix = shard.prefix
   local function field(name)
@@ -43,6 +54,8 @@ local function describe_group(shard, group, tier, due)
   local details = last_error ~= "" and read("HGET", prefix .. ":details", group) or unhandled
   local width, slots_key = get_width(shard, group), prefix .. ":places:" .. group
   local started = width and try_read("ZCARD", slots_key)
+  local paused_slots, pause_entry = 0, nil
+  if started then paused_slots, pause_entry = count_paused_slots(shard, group) end
   return {
     group = group, tier = tier, due = due, depth = read("LLEN", prefix .. ":q:" .. group),
     head = string.sub(head, 1, HEADER_LENGTH), token = token,
@@ -50,12 +63,12 @@ local function describe_group(shard, group, tier, due)
     holder = holder, heard_ms = is_leased and read("ZSCORE", prefix .. ":workers", holder) or "",
     deliveries = string.match(field("attempts"), "^%d+") or "", failures = get_failure_count(shard, group),
     error = last_error, error_kind = normalize_error(last_error), topic = string.match(details, "^%d+ ([^\n]*)") or "",
-    origin = get_error_origin(last_error, details), unhandled = unhandled, paused = field("paused"),
+    origin = get_error_origin(last_error, details), unhandled = pause_entry or unhandled, paused = field("paused"),
     rate = has_flag(shard, "rates") and field("rates") or "", free_us = get_next_allowed_us(shard, group),
     is_holding = shard.size.held > 0
       and redis.call("HEXISTS", prefix .. ":scheduled:held", string.sub(head, 1, ID_LENGTH)) or 0,
     width = width or 0, started = started or 0,
-    in_flight = started and redis.call("ZCOUNT", slots_key, "1", "1") or 0,
+    in_flight = started and redis.call("ZCOUNT", slots_key, "1", "1") - paused_slots or 0,
     halted = started and redis.call("ZCOUNT", slots_key, "3", "3") or 0,
   }
 end
@@ -94,18 +107,22 @@ end
 
 --@define get_unhandled_topics
 -- Return up to 100 topics that have no handler, each as a flattened {topic, groups, since_ms}. Also return
--- the earliest time, by tier, at which a group was parked for that reason.
+-- the earliest time, by tier, at which a group was parked for that reason, and {topic, groups, …} for the groups
+-- that a pause has parked.
+--@include get_paused_topic
 --@include flatten
 --@include get_tier
 local MAX_GROUPS, MAX_TOPICS = 10000, 100
 
 local function get_unhandled_topics(shard)
-  local by_topic, topics, since_by_tier, cursor, scanned = {}, {}, {}, "0", 0
+  local by_topic, topics, since_by_tier, paused, cursor, scanned = {}, {}, {}, {}, "0", 0
   repeat
     local page = redis.call("HSCAN", shard.prefix .. ":unhandled", cursor, "COUNT", "1000")
     cursor = page[1]
     for index = 1, #page[2], 2 do
       local since_ms, topic = string.match(page[2][index + 1], "^(%d+) (.*)$")
+      local paused_topic = topic and get_paused_topic(topic)
+      if paused_topic then paused[paused_topic], topic = (paused[paused_topic] or 0) + 1, nil end
       local summary = topic and by_topic[topic]
       since_ms, scanned = tonumber(since_ms), scanned + 1
       if topic and not summary then
@@ -127,5 +144,5 @@ local function get_unhandled_topics(shard)
       rows[index] = flatten({ topic = summary.topic, groups = summary.groups, since_ms = summary.since_ms })
     end
   end
-  return rows, since_by_tier
+  return rows, since_by_tier, flatten(paused)
 end

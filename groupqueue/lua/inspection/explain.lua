@@ -11,6 +11,7 @@
 --   holder         the lease holder's registration, {field, value, …}
 --   heard_ms       the last heartbeat of ARGV[2], or ""
 --   stopped        "<ms> <reason>" if the queue is stopped, or ""
+--   topic_pauses   see read_topic_pauses in operations/_topic_pauses.lua
 --   queue_free_us  when the queue's rate limit allows the next message, or ""
 --   doomed         "<messages awaiting dead-lettering> <id of the failed head>", or ""
 --   details        the time, topic and traceback of the head's last failure, or ""
@@ -28,6 +29,7 @@
 --@include get_next_allowed_us
 --@include get_purge_cutoff
 --@include get_subgroups
+--@include read_topic_pauses
 --@include flatten
 local group, remote_holder = ARGV[1], ARGV[2]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
@@ -59,6 +61,7 @@ for index = 1, #workers, 2 do
 end
 return flatten({
   cutoff = table.concat(get_purge_cutoff(shard, group), ":"),
+  topic_pauses = read_topic_pauses(shard),
   last_token = try_read("GET", prefix .. ":fence") or "",
   halted_id = string.sub(get_subgroups(shard, group, "3")[1] or "", -ID_LENGTH),
   at_it = busy_workers, now_ms = shard.now_ms, group = flatten(row), ahead = ahead, above = above,

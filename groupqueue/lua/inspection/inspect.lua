@@ -22,6 +22,8 @@
 --   rate             the queue's rate override, or ""
 --   queue_free_us    when the queue's rate limit allows the next message, or ""
 --   unhandled        for each topic without a handler: topic, groups, since_ms
+--   topic_pauses     see read_topic_pauses in operations/_topic_pauses.lua
+--   pause_counts     {paused topic, parked groups, …}
 --   snoozed          see summarize_snoozes in common/_snoozes.lua
 --   last_token       the last fencing token, or ""
 --   data_lost_ms     when a loss of data was last detected, if within a day, or 0
@@ -39,6 +41,7 @@
 --@include summarize_snoozes
 --@include read_data_loss
 --@include count_replayed
+--@include read_topic_pauses
 --@lazy get_unhandled_topics
 local MAX_SCANNED, MAX_IN_FRONT = 2000, 100
 
@@ -105,8 +108,8 @@ local function get_oldest_due_ms(ready, oldest)
 end
 
 -- Groups without a handler are parked but still count towards the waiting time.
-local topics, since_by_tier = {}, {}
-if shard.size.unhandled > 0 then topics, since_by_tier = get_unhandled_topics(shard) end
+local topics, since_by_tier, pause_counts = {}, {}, {}
+if shard.size.unhandled > 0 then topics, since_by_tier, pause_counts = get_unhandled_topics(shard) end
 for tier = 4, 0, -1 do
   local name = TIER_NAMES[tier]
   local ready = prefix .. ":ready:" .. name
@@ -158,7 +161,7 @@ end
 local _, data_lost_ms = read_data_loss(shard)
 return flatten({
   lost_workers = lost_workers, data_lost_ms = data_lost_ms, replayed = count_replayed(shard),
-  scheduled = shard.size.scheduled,
+  scheduled = shard.size.scheduled, topic_pauses = read_topic_pauses(shard), pause_counts = pause_counts,
   now_ms = shard.now_ms, tiers = tiers, waiting = waiting, leased = leased_rows, parked = parked, held = held,
   workers = workers, counters = redis.call("HGETALL", prefix .. ":stats"), leases_seen = scanned,
   halted = #halted, held_cursor = cursor, dead_letters = shard.size.dead, snoozed = summarize_snoozes(shard),

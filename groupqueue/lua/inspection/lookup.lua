@@ -2,7 +2,7 @@
 -- FLAGS no-writes
 -- KEYS[1] prefix     routing key of the shard
 -- ARGV[1] group      string   a group to match exactly, or "" for every page of the history
--- ARGV[2] text       string   also match this lowercase part of a group name or start of an id; "" for none
+-- ARGV[2] text       string   also match this lowercase part of a group name, or start or end of an id; "" for none
 -- ARGV[3] limit      integer  exact matches, and other matches, to return from each source
 -- ARGV[4] max_bytes  integer  approximate amount to read from each source
 -- ARGV[5] scheduled  string   cursor; starts at "0", and "" skips the source
@@ -32,7 +32,9 @@ end
 
 local function classify(name, id)
   if name == group then return "exact" end
-  return (contains_text(name) or (#text >= MIN_ID_LENGTH and string.sub(id, 1, #text) == text)) and "partial"
+  local is_id = #text >= MIN_ID_LENGTH
+    and (string.sub(id, 1, #text) == text or string.sub(id, ID_LENGTH - #text + 1, ID_LENGTH) == text)
+  return (is_id or contains_text(name)) and "partial"
 end
 
 -- Each reader passes the matches in one chunk to `add`, and returns the next cursor and the bytes read.

@@ -1,14 +1,16 @@
 -- trend: read per-minute publishing and handler metrics.
 -- FLAGS no-writes
 -- KEYS[1] prefix   routing key of the shard
--- ARGV[1] minutes  integer  number of rows, 1..120
+-- ARGV[1] minutes  integer  number of rows, 1..120, or up to 1,500 with labels
 -- ARGV[2] last     integer  final minute, counted from the epoch; 0 for the current minute
 -- ARGV[3] step     integer  minutes per row, 1..15; their counters are summed
 -- ARGV[4] halted   0 | 1    whether to count the messages in halted groups
 -- ARGV[5] topics   0 | 1    whether to read the metrics of each topic; requires a step of 1
+-- then per label: label
 -- Reply {now_ms, backlog, {{minute, {counter, value, …}, {topic, metrics, …}}, …}, scheduled, halted}
 --   Rows are oldest first. The counters are those of `stats`. See worker/report.lua for the metrics.
 --   `scheduled` counts messages that are not in the backlog yet, and `halted` those in halted groups.
+--   With labels, each row is only one string: the metrics of those labels.
 -- Invariants: read-only. To bound the cost, a call scans about 10,000 paused or halted groups at most.
 --@include init_shard
 --@include format_int
@@ -57,8 +59,15 @@ for _, number in ipairs(try_read("HMGET", shard.prefix .. ":backlog", "0", "1", 
 end
 if last == 0 then last = math.floor(shard.now_ms / 60000) end
 last = last - last % step
+
+local function read_labels(minute)
+  local values = try_read("HMGET", shard.prefix .. ":work:" .. format_int(minute), unpack(ARGV, 6)) or {}
+  for index = 1, #values do values[index] = values[index] or "" end
+  return table.concat(values, " ")
+end
+
 for minute = last - (row_count - 1) * step, last, step do
-  minutes[#minutes + 1] = { minute, sum_counters(minute),
+  minutes[#minutes + 1] = #ARGV > 5 and read_labels(minute) or { minute, sum_counters(minute),
     should_read_topics and try_read("HGETALL", shard.prefix .. ":work:" .. format_int(minute)) or {} }
 end
 return { shard.now_ms, messages, minutes, try_read("HLEN", shard.prefix .. ":scheduled:data") or 0,

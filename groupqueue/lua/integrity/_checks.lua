@@ -289,7 +289,7 @@ end
 -- Return the faults and state of the queue's flags (see set_flag) and stop record.
 --@include has_flag
 --@include is_pause_record
-local FLAGS = { "doomed", "moving", "rates", "stopped", "wide" }
+local FLAGS = { "doomed", "moving", "rates", "stopped", "topics", "wide" }
 
 -- Return whether the string contains only known flags, without duplicates.
 local function are_flags_valid(text)
@@ -308,7 +308,8 @@ local function check_flags(shard)
   local function size(name) return redis.call("HLEN", prefix .. ":" .. name) end
   local stop = redis.call("HGET", prefix .. ":meta", "stopped")
   local expected = { doomed = size("doomed") > 0, rates = size("rates") > 0, wide = size("wide") > 0,
-    moving = size("moving") > 0, stopped = stop and true or false }
+    moving = size("moving") > 0, stopped = stop and true or false,
+    topics = redis.call("HEXISTS", prefix .. ":meta", "topics") == 1 }
   if redis.call("HEXISTS", prefix .. ":paused", "") == 1 and not are_flags_valid(shard.flags) then
     table.insert(faults, { "wrong-flag", "'" .. string.sub(shard.flags, 1, 50) .. "'" })
   end

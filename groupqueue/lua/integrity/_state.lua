@@ -26,11 +26,13 @@ local KEY_FAMILIES = { -- {type, must expire}
   gathering = { "string", true }, windows = { "zset", true }, sweep = { "string", true },
   receipt = { "string", true }, relay = { "string", true }, relayed = { "zset", false },
   kept = { "hash", false }, changes = { "list", false }, restoring = { "hash", false }, marker = { "string", true },
+  restored = { "hash", false }, removed = { "string", true },
 }
 
 local function classify_key(name)
   if name == "clock" or name == "watched" or name == "history:state" then return "string", true, name end
   if name == "deep" or name == "history" or name == "workers:lost" then return "zset", true, name end
+  if name == "quarantine" then return "zset", true, name end
   if name == "snoozed:logged" then return "string", true, name end
   if KEY_TYPES[name] then return KEY_TYPES[name], false end
   local family, suffix = string.match(name, "^(%a+):(.*)$")
@@ -110,6 +112,7 @@ end
 
 --@define get_expected_slot
 -- Return the slot state that a subgroup should have in `places:<group>`; see offer_slot.
+--@include get_paused_topic
 local SLOT_TOLERANCE_MS = 1000
 local SLOT_WAIT_MS = 60000 -- See acquire_slot.
 
@@ -121,7 +124,11 @@ local function get_expected_slot(shard, state)
   -- defer any subgroup.
   local due = state.ready_entries[1] and tonumber(state.ready_entries[1].due) or 0
   local latest = shard.now_ms + SLOT_TOLERANCE_MS + (slot == "2" and SLOT_WAIT_MS or 0)
-  return (due > latest and not state.is_rate_limited and not state.holder) and "0" or slot
+  if due <= latest or state.is_rate_limited or state.holder then return slot end
+  -- So does one that waits for a paused topic, and a quarantined one, whose name ends in its message's id.
+  if get_paused_topic(state.unhandled or "") then return slot end
+  local member = string.sub(state.group, -ID_LENGTH) .. state.group
+  return type(redis.pcall("ZSCORE", shard.prefix .. ":quarantine", member)) == "string" and slot or "0"
 end
 
 --@define find_invalid_counters

@@ -11,11 +11,12 @@
 --@include get_width
 --@include offer_slot
 --@include apply_hold
+--@include delete_pause
 local function retry_head(shard, group)
   watch_head(shard, group)
   local prefix, parent = shard.prefix, get_parent_group(group)
   local ready = prefix .. ":ready:" .. get_tier(shard, group)
-  if redis.call("HDEL", prefix .. ":paused", group) == 1 then
+  if delete_pause(shard, group) then
     clear_head_state(shard, { group })
     for _ = 1, get_width(shard, group) or 0 do
       if not offer_slot(shard, group) then break end

@@ -12,6 +12,7 @@
 --@include get_tier
 --@include is_repeated
 --@include record_call
+--@include record_control
 local group, reason, operation = ARGV[1], ARGV[2], ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "paused",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
@@ -20,6 +21,7 @@ if is_repeated(shard, operation, "1") then return { "repeated" } end
 if redis.call("HEXISTS", prefix .. ":paused", group) == 1 then return { "already" } end
 redis.call("HSET", prefix .. ":paused", group, "paused " .. format_int(shard.now_ms) .. " " .. reason)
 redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, group), "XX", "+inf", group)
+record_control(shard, "P" .. group, false)
 if shard.move then mark_for_migration(shard, group) end
 record_call(shard, operation, "1")
 return { "ok" }

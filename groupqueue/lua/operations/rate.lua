@@ -22,6 +22,7 @@
 --@include try_read
 --@include set_flag
 --@include record_call
+--@include record_control
 --@include wake_worker
 local group, rate = ARGV[1], ARGV[2]
 local cursor, operation = ARGV[3], ARGV[4]
@@ -39,7 +40,9 @@ if is_new then
   else
     redis.call("HSET", prefix .. ":rates", group, rate)
   end
+  record_control(shard, "R" .. group, rate == "")
   set_flag(shard, "rates", redis.call("HLEN", prefix .. ":rates") > 0)
+  redis.pcall("HSET", prefix .. ":meta", "rated", format_int(shard.now_ms)) -- See apply_controls.
   -- The new rate starts with a full burst.
   deferred_until_us = tonumber(get_next_allowed_us(shard, group))
   redis.call("DEL", prefix .. ":tat:" .. group)

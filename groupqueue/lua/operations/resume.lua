@@ -20,6 +20,7 @@
 --@include wake_worker
 --@include is_repeated
 --@include record_call
+--@include delete_pause
 --@include watch_group
 --@include watch_head
 local group, halted_ms, operation = ARGV[1], ARGV[2], ARGV[3]
@@ -29,12 +30,11 @@ local prefix = shard.prefix
 if is_repeated(shard, operation, "1") then return { "repeated" } end
 local previous_state
 local function resume_group(name, now)
-  local record = redis.call("HGET", prefix .. ":paused", name)
+  local record = delete_pause(shard, name)
   if not record then return end
   local kind = string.match(record, "^%a+")
   local lease_ms, due = redis.call("PTTL", prefix .. ":lock:" .. name), format_score(now)
   due = lease_ms > 0 and format_int(shard.now_ms + lease_ms) or apply_hold(shard, name, due)
-  redis.call("HDEL", prefix .. ":paused", name)
   if kind == "halted" then clear_head_state(shard, { name }) end
   redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, name), "XX", due, name)
   watch_head(shard, name)

@@ -3,11 +3,13 @@
 -- KEYS[1] prefix     routing key of the shard
 -- ARGV[1] group      string
 -- ARGV[2] operation  string  unique id, used to detect retries
+-- ARGV[3] failed_ms  integer or ""  if given, only end this group's own backoff, after a failure at or before this time
 -- Reply {"ok"} | {"not retryable"} | {"repeated"}
 -- Invariants: leases, holds and rate limits are respected, and so is the pause of a group that is not halted.
 -- Up to 1,000 subgroups are retried with their parent, halted ones first.
 --@include open_shard
 --@include read
+--@include try_read
 --@include get_tier
 --@include get_width
 --@include get_subgroups
@@ -21,7 +23,7 @@
 --@include watch_group
 local MAX_RETRIED = 1000
 
-local group, operation = ARGV[1], ARGV[2]
+local group, operation, failed_ms = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
@@ -43,8 +45,16 @@ local function is_retryable(name)
   return redis.call("HEXISTS", prefix .. ":errors", name) == 1 or (is_parked and not get_width(shard, name))
 end
 
+local function is_backing_off()
+  local last_ms = tonumber(string.match(try_read("HGET", prefix .. ":details", group) or "", "^%d+") or "")
+  return last_ms and last_ms <= failed_ms and not is_halted_group(shard, group)
+    and not try_read("HGET", prefix .. ":unhandled", group)
+end
+
 local names = {}
-for _, candidates in ipairs({ { group }, get_subgroups(shard, group, "3"), get_subgroups(shard, group, "0") }) do
+local sources = failed_ms and { is_backing_off() and { group } or {} }
+  or { { group }, get_subgroups(shard, group, "3"), get_subgroups(shard, group, "0") }
+for _, candidates in ipairs(sources) do
   for _, name in ipairs(candidates) do
     if #names < MAX_RETRIED and is_retryable(name) then table.insert(names, name) end
   end

@@ -9,10 +9,12 @@
 --@include set_flag
 --@include is_repeated
 --@include record_call
+--@include record_control
 --@include wake_worker
 local operation = ARGV[1]
 local shard = open_shard(KEYS[1], { "paused", "meta" })
 if is_repeated(shard, operation, "1") then return { "repeated" } end
+record_control(shard, "S", true)
 if not has_flag(shard, "stopped") then return { "not stopped" } end
 redis.call("HDEL", shard.prefix .. ":meta", "stopped")
 set_flag(shard, "stopped", false)

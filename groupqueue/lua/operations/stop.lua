@@ -11,11 +11,13 @@
 --@include set_flag
 --@include is_repeated
 --@include record_call
+--@include record_control
 local reason, operation = ARGV[1], ARGV[2]
 local shard = open_shard(KEYS[1], { "paused", "meta" })
 if is_repeated(shard, operation, "1") then return { "repeated" } end
 if has_flag(shard, "stopped") then return { "already" } end
 redis.call("HSET", shard.prefix .. ":meta", "stopped", format_int(shard.now_ms) .. " " .. reason)
 set_flag(shard, "stopped", true)
+record_control(shard, "S", false)
 record_call(shard, operation, "1")
 return { "ok" }

@@ -10,11 +10,13 @@
 --   due           when the message joins its group: "", +delay_ms or epoch_ms
 --   hold          1 to join the group now and block it until the message is due, otherwise 0
 --   committed_ms  optional commit time of an outbox row, which replaces "now"; returned in `committed`, by id
+--   result_ms     optional, after an "r": how long to keep a new task record; returned in `result_ms`, by id
 local function expand_arguments(args)
-  local expanded = { committed = {}, unpack(args, 1, 5) }
+  local expanded = { committed = {}, result_ms = {}, unpack(args, 1, 5) }
   for offset = 6, #args - 6, 7 do
-    local id, tier, expires_ms, due, hold, committed_ms =
-      string.match(args[offset + 1], "^(%S*) (%S*) (%S*) (%S*) (%S*) ?(%d*)$")
+    local id, tier, expires_ms, due, hold, committed_ms, result_ms =
+      string.match(args[offset + 1], "^(%S*) (%S*) (%S*) (%S*) (%S*) ?(%d*) ?r?(%d*)$")
+    if result_ms ~= "" then expanded.result_ms[id] = result_ms end
     if committed_ms ~= "" then expanded.committed[id] = tonumber(committed_ms) end
     local size = #expanded
     expanded[size + 1], expanded[size + 2], expanded[size + 3], expanded[size + 4] =

@@ -3,20 +3,24 @@
 --@define find_relayed
 -- Return the outbox messages in this call that were already stored, as {[id] = true}. Return nil if the rows
 -- were read so long ago that their deduplication records may have expired, or if the shard has lost the
--- marker of an earlier call whose rows the sender skipped; see outbox/unconfirmed_rows.py.
+-- marker of an earlier call whose rows the sender skipped; see outbox/senders/unconfirmed_rows.py.
 -- In `relayed`, a message's score is its negated storage time in ms until its row is known to be deleted, and
 -- its expiry time afterwards; see `relay`. That is sufficient because a deleted row cannot be read again.
 --@include read
 local MAX_READ_AGE_MS = 60000
 
-local function find_relayed(shard, database, args)
+local function find_relayed(shard, database, args, is_durable)
   local read_ms, required_marker = string.match(args[2], "^(%S+) ?%S* ?(%S*)$")
   if tonumber(read_ms) < shard.now_ms - MAX_READ_AGE_MS then return nil end
   local relayed, known = shard.prefix .. ":relayed:" .. database, {}
   if required_marker ~= "" and not read("ZSCORE", relayed, required_marker) then return nil end
-  if read("ZCARD", relayed) == 0 then return known end
+  -- A crash of the database can return a kept row to the outbox. A durable send checks for that in verify_tails.
+  local kept = shard.prefix .. ":kept:" .. database
+  local has_kept = not is_durable and read("HLEN", kept) > 0
+  if read("ZCARD", relayed) == 0 and not has_kept then return known end
   for offset = 8, #args, 11 do
-    if redis.call("ZSCORE", relayed, args[offset]) then known[args[offset]] = true end
+    local id = args[offset]
+    if redis.call("ZSCORE", relayed, id) or has_kept and redis.call("HEXISTS", kept, id) == 1 then known[id] = true end
   end
   return known
 end

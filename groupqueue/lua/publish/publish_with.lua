@@ -11,7 +11,7 @@
 -- ARGV[5] count      integer       number of messages, 1..500
 -- then per message:
 --   group      string
---   options    id, tier, expires_ms, due, hold and optionally committed_ms; see expand_arguments
+--   options    id, tier, expires_ms, due, hold and optionally committed_ms and result_ms; see expand_arguments
 --   body       opaque bytes
 --   dedup_key  string or ""
 --   dedup_ms   length of the deduplication window, or ""
@@ -52,6 +52,7 @@
 --@lazy check_layout
 --@lazy check_message_routes
 --@lazy mark_for_migration
+--@lazy create_task_record
 local publisher, sequence, arrival = ARGV[1], ARGV[2], ARGV[3]
 local max_depth, count = tonumber(ARGV[4]), tonumber(ARGV[5])
 local shard = open_shard(KEYS[1], { "paused", "scheduled", "scheduled:data", "scheduled:held",
@@ -65,7 +66,7 @@ if (layout or #KEYS > 1) and not is_retry then check_layout(shard, layout) end
 local messages, relayed = {}, {}
 for index = 1, count do messages[index] = parse_message(shard, args, index - 1, layout) end
 if shard.move then check_message_routes(shard, messages, database, tails) end
-if database then relayed = find_relayed(shard, database, args) end
+if database then relayed = find_relayed(shard, database, args, tails) end
 if not relayed then return { "late", 0, {} } end
 local send = tails and verify_tails(shard, database, messages, tails, relayed)
 
@@ -146,6 +147,7 @@ if shard.size.scheduled > 0 then
   earliest = redis.call("ZRANGE", prefix .. ":scheduled", 0, 0, "WITHSCORES")[2]
 end
 for _, message in ipairs(new_messages) do
+  message.is_stored = true
   if message.due then
     redis.call("ZADD", prefix .. ":scheduled",
       message.due % 1 == 0 and format_int(message.due) or format_score(message.due), message.id)
@@ -167,6 +169,11 @@ for _, message in ipairs(new_messages) do
     redis.call("SET", prefix .. ":dedup:" .. message.dedup_key, message.id .. message.digest, "PX",
       format_int(message.window_end - shard.now_ms))
   end
+end
+for _, message in ipairs(next(args.result_ms) and messages or {}) do
+  -- Another sender may have relayed the row, but only its publisher knows the retention.
+  local ttl_ms = (message.is_stored or relayed[message.id]) and args.result_ms[message.id]
+  if ttl_ms then create_task_record(shard, message.id, message.group, message.body, ttl_ms) end
 end
 if database then
   for member, expires_ms in pairs(commit_scores) do

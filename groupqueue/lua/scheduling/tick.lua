@@ -13,9 +13,13 @@
 -- ARGV[10] tier      0..4           used if the group is new
 -- ARGV[11] id        32 hex digits
 -- ARGV[12] body      bytes          opaque
+-- ARGV[13] operation 32 hex digits  identifies the call; all workers use the same id for a tick
+-- ARGV[14] expires_ms integer       the message's time to live; 0 for no limit
+-- ARGV[15] result_ms integer        how long to keep a new task record; 0 for none
+-- ARGV[16] message_topic string     differs from `topic` for a task; a pause of either skips the tick
 -- Reply {status, now_ms}
 --   status  "published", "known" (already processed), "early", or the reason for skipping the tick: "new" (it
---           predates the schedule), "late", "running" or "full"
+--           predates the schedule), "paused", "late", "running" or "full"
 -- Invariants: same as `publish`. Each tick is processed once, in increasing order. A new schedule skips ticks
 -- from before a worker loaded it.
 --@include open_shard
@@ -31,19 +35,23 @@
 --@include is_scheduled_due
 --@lazy promote_before_publish
 --@lazy defer_messages
+--@lazy create_task_record
 --@include read
+--@lazy find_topic_pause
 local SCHEDULE_TTL_MS = "2592000000" -- 30 days after the last call.
 local MAX_SKEW_MS = 60000 -- After a failover or resharding, a slower clock must not repeat ticks.
 
 local topic, expression, tick_ms = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local since_ms, late_ms, overlap = tonumber(ARGV[4]), ARGV[5], ARGV[6]
 local arrival, max_depth, group = ARGV[7], tonumber(ARGV[8]), ARGV[9]
-local tier, id, body = ARGV[10], ARGV[11], ARGV[12]
+local tier, id, body, operation = ARGV[10], ARGV[11], ARGV[12], ARGV[13]
+local expires_ms, result_ms, message_topic = tonumber(ARGV[14]), ARGV[15], ARGV[16]
 local shard = open_shard(KEYS[1], { "paused" })
 local prefix, now_ms, key = shard.prefix, shard.now_ms, shard.prefix .. ":schedule:" .. topic
-local times, last_ms, last_id, last_group = unpack(read("HMGET", key, "times", "tick", "id", "group"))
+local times, last_ms, last_id, last_group, last_operation =
+  unpack(read("HMGET", key, "times", "tick", "id", "group", "operation"))
 last_ms = tonumber(last_ms or "") or 0
-if last_id == id then return { "published", now_ms } end -- A retry after a lost reply.
+if last_operation == operation then return { "published", now_ms } end -- A retry after a lost reply.
 
 local function is_unfinished()
   if not last_id or not last_group then return false end
@@ -62,6 +70,9 @@ local function get_tick_status()
   if tick_ms <= last_ms and last_ms <= now_ms + MAX_SKEW_MS then return "known" end
   -- A last tick far in the future means that the clock moved backwards. Restart the schedule from now.
   if last_ms > now_ms or times ~= expression and tick_ms < since_ms then return "new" end
+  if shard.flags ~= "" and (find_topic_pause(shard, topic) or find_topic_pause(shard, message_topic)) then
+    return "paused"
+  end
   if late_ms ~= "" and tick_ms < now_ms - tonumber(late_ms) then return "late" end
   return overlap == "skip" and is_unfinished() and "running" or "published"
 end
@@ -70,14 +81,16 @@ local function publish()
   local list = prefix .. ":q:" .. group
   read("LLEN", list) -- Type check before the first write.
   local staged, claimable = { groups = { group }, tiers = tier }, 0
-  staged.elements = { id .. format_int(now_ms) .. NO_EXPIRY .. body }
+  local expires = expires_ms > 0 and string.format(TIMESTAMP_FORMAT, now_ms + expires_ms) or NO_EXPIRY
+  staged.elements = { id .. format_int(now_ms) .. expires .. body }
   if is_scheduled_due(shard) and promote_before_publish(shard) then
     defer_messages(shard, staged)
   else
     if max_depth > 0 and redis.call("LLEN", list) >= max_depth then return "full" end
     claimable = append(shard, staged, arrival)
   end
-  redis.call("HSET", key, "id", id, "group", group)
+  redis.call("HSET", key, "id", id, "group", group, "operation", operation)
+  if result_ms ~= "0" then create_task_record(shard, id, group, body, result_ms) end
   increment_stat(shard, "published", 1)
   if claimable > 0 then wake_worker(shard) end
   return "published"

@@ -204,6 +204,7 @@ end
 --@define unpack_row
 -- Apply one migration row, {kind, name, value, …}. Record the due times of groups that received messages in
 -- `shard.due`.
+--@include add_topic_pauses
 --@include format_int
 --@include format_score
 --@include increment
@@ -323,6 +324,10 @@ end
 function unpackers.stopped(shard, _, record)
   redis.call("HSET", shard.prefix .. ":meta", "stopped", record)
   set_flag(shard, "stopped", true)
+end
+
+function unpackers.topics(shard, _, lines)
+  add_topic_pauses(shard, lines)
 end
 
 local function unpack_row(shard, row)

@@ -27,13 +27,13 @@ if not string.find(proposed, "moving$") then
   end
   set_flag(shard, "moving", false)
 end
-if is_unused and string.find(proposed, "ing$") then
+if is_unused and string.find(proposed, "ing$") and redis.call("HEXISTS", shard.prefix .. ":meta", "mirrored") == 0 then
   redis.call("HSET", shard.prefix .. ":move", "listed", "complete")
 end
 local number, shards = string.match(shard.prefix, "(%d+)}$"), string.match(proposed, " (%d+)")
 if tonumber(number or "0") >= tonumber(shards) and not string.find(proposed, "ing$") then
-  -- The shard is retired. Clear its stop and rate state, which could be outdated if it is reused.
-  redis.call("HDEL", shard.prefix .. ":meta", "stopped")
+  -- The shard is retired. Clear its stop, pauses and rates, which could be outdated if it is reused.
+  redis.call("HDEL", shard.prefix .. ":meta", "stopped", "topics")
   for _, name in ipairs({ "paused", "rates", "workers" }) do
     redis.call("DEL", shard.prefix .. ":" .. name)
   end

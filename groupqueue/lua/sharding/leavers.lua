@@ -62,6 +62,7 @@ local function mark_key(key)
   if family == "dedup" then return mark_dedup_key(key, name) end
   if family == "relayed" or family == "kept" then pending_sources = pending_sources .. " " .. name end
   local group = family == "tat" and suffix or family == "result" and try_read("LINDEX", key, "0")
+    or family == "removed" and string.sub(suffix, 2)
     or family == "receipt" and string.match(try_read("GET", key) or "", " (.*)$")
     or family == "schedule" and (try_read("HMGET", key, "group") or {})[1]
   if group then mark_for_migration(shard, group, "key " .. name) end
@@ -78,8 +79,11 @@ local function mark_field(name, value)
     mark_for_migration(shard, name)
   elseif shard.number == 0 and source == "rates" then
     rows[#rows + 1] = { "field", "", "rates", value }
-  elseif shard.number == 0 and redis.call("HEXISTS", prefix .. ":meta", "stopped") == 1 then
-    rows[#rows + 1] = { "stopped", "", redis.call("HGET", prefix .. ":meta", "stopped") }
+  elseif shard.number == 0 then
+    for _, field in ipairs({ "stopped", "topics" }) do
+      local record = redis.call("HGET", prefix .. ":meta", field)
+      if record then rows[#rows + 1] = { field, "", record } end
+    end
   end
 end
 

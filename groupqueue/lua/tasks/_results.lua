@@ -9,17 +9,29 @@ local function read_task_record(shard, id, read_key)
   return read_key("LRANGE", shard.prefix .. ":result:" .. id, "0", "101")
 end
 
+--@define create_task_record
+-- Create the record of a newly published task, unless a worker has already done so.
+--@lazy mark_for_migration
+local function create_task_record(shard, id, group, body, ttl_ms)
+  local key = shard.prefix .. ":result:" .. id
+  if redis.call("EXISTS", key) == 1 then return end
+  if shard.move then mark_for_migration(shard, group, "key result:" .. id) end
+  redis.call("RPUSH", key, group, body)
+  redis.call("PEXPIRE", key, ttl_ms)
+end
+
 --@define format_start_entry
 -- Return the RUNNING entry for a lease whose worker did not record one. A token is the claim's time in µs.
 --@include format_int
-local function format_start_entry(shard, token, holder)
-  local at_ms = math.min(shard.now_ms, math.floor(tonumber(token) / 1000))
+local function format_start_entry(shard, token, holder, at_ms)
+  at_ms = at_ms or math.min(shard.now_ms, math.floor(tonumber(token) / 1000))
   return token .. " RUNNING " .. format_int(at_ms) .. " " .. (holder or "unknown")
 end
 
 --@define write_task_record
 -- Apply a status change to a task's key and to `record`, its current contents. `change` has the arguments of the
--- `record` script as fields, and `holder`, the lease's worker if known. Return whether a later lease has written.
+-- `record` script as fields, and optionally `holder`, the lease's worker, and `started_ms`. Return whether a later
+-- lease has written.
 --@include format_int
 --@include format_start_entry
 local MAX_RECORD_LENGTH = 102
@@ -36,7 +48,7 @@ local function write_task_record(shard, record, change)
   if latest_token ~= token or latest_status ~= change.status then
     local now_ms = format_int(shard.now_ms)
     if change.missing == "start" and latest_token ~= token then
-      record[#record + 1] = format_start_entry(shard, token, change.holder)
+      record[#record + 1] = format_start_entry(shard, token, change.holder, change.started_ms)
     elseif change.missing == "crash" and not record[3] then
       record[#record + 1] = "0 RUNNING " .. now_ms .. " unknown"
     end
@@ -58,9 +70,10 @@ end
 
 --@define record_task_results
 -- Record the successes that settlements carry, before any of their messages is removed. `settlement.task` has:
---   id      the task's message id
+--   id      the task's message id, followed by "<index> <ttl_ms> <length of detail> <id><detail>" for each
+--           further task of the lease
 --   index   the message's index in the lease
---   detail  the encoded return value
+--   detail  the encoded return value, or "" if the task has only started
 --   ttl_ms  the result retention
 --   head    the group's first element if the settlement was accepted, otherwise false
 -- Invariants: requires the head's id but not the token, because the task has run even if its lease has expired.
@@ -74,9 +87,20 @@ end
 --@lazy mark_for_migration
 --@lazy reset_read_budget
 --@lazy find_in_group
-local function find_task_element(shard, settlement)
-  local task = settlement.task
-  local element = task.head or try_read("LINDEX", settlement.list, "0")
+local function unpack_tasks(first)
+  local tasks, packed, offset = { first }, first.id, ID_LENGTH + 1
+  first.id = string.sub(packed, 1, ID_LENGTH)
+  while offset <= #packed do
+    local index, ttl_ms, length, start = string.match(packed, "^(%d+) (%d+) (%d+) ()", offset)
+    offset = start + ID_LENGTH + tonumber(length)
+    tasks[#tasks + 1] = { id = string.sub(packed, start, start + ID_LENGTH - 1), index = index, ttl_ms = ttl_ms,
+      detail = string.sub(packed, start + ID_LENGTH, offset - 1) }
+  end
+  return tasks
+end
+
+local function find_task_element(shard, settlement, task)
+  local element = settlement.task.head or try_read("LINDEX", settlement.list, "0")
   if not element or string.sub(element, 1, ID_LENGTH) ~= settlement.id then return nil end
   if task.id == settlement.id then return element end
   element = redis.call("LINDEX", settlement.list, task.index)
@@ -98,14 +122,18 @@ local function record_task_results(shard, settlements)
   local routing = { prefix = shard.prefix }
   load_move(routing, try_read("GET", shard.prefix .. ":layout"))
   for index, settlement in ipairs(with_task) do
-    local task, element = settlement.task, find_task_element(shard, settlement)
-    local record = element and read_task_record(shard, task.id, try_read)
-    if record then
-      local group = get_parent_group(settlement.group) or settlement.group
-      if routing.move then mark_for_migration(routing, group, "key result:" .. task.id) end
-      write_task_record(shard, record, { id = task.id, group = group, body = string.sub(element, BODY_START),
-        ttl_ms = task.ttl_ms, token = settlement.token, status = "SUCCESSFUL", detail = task.detail,
-        missing = "start", holder = holders[index] })
+    local group = get_parent_group(settlement.group) or settlement.group
+    for _, task in ipairs(unpack_tasks(settlement.task)) do
+      local element, has_finished = find_task_element(shard, settlement, task), task.detail ~= ""
+      local record = element and read_task_record(shard, task.id, try_read)
+      -- A start must not follow the outcome of the same attempt.
+      if record and (has_finished or not record[3] or string.match(record[#record], "^%d+") ~= settlement.token) then
+        if routing.move then mark_for_migration(routing, group, "key result:" .. task.id) end
+        write_task_record(shard, record, { id = task.id, group = group, body = string.sub(element, BODY_START),
+          ttl_ms = task.ttl_ms, token = settlement.token, status = has_finished and "SUCCESSFUL" or "RUNNING",
+          detail = task.detail, missing = has_finished and "start" or "", holder = holders[index],
+          started_ms = task.id ~= settlement.id and shard.now_ms })
+      end
     end
   end
 end

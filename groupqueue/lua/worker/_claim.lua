@@ -16,6 +16,7 @@
 --                  tier with a due group
 --   queue_rate     the queue's default rate limit: "<interval in µs> <burst>" or ""
 --   group_rate     the default rate limit per group, in the same format
+--   is_isolated    whether to claim quarantined messages instead of due groups
 --   places         an optional table that receives, for each lease, the score that its group had
 -- Return the leases, each {group, token, deliveries, failures, tier, element, …} (see extend_batch), and the
 -- ms until the next group is due: 0 if one is due now, -1 if there is none.
@@ -26,6 +27,8 @@
 --@include increment
 --@include increment_stat
 --@include make_picker
+--@lazy make_suspect_picker
+--@include mark_interrupted
 --@lazy get_fair_share
 --@lazy handle_damaged_group
 --@include is_expired
@@ -107,9 +110,14 @@ local function claim_once(shard, request, leases)
   local prefix, leased, holders, revisit_count = shard.prefix, {}, {}, 0
   request.visibility = format_int(request.visibility_ms)
   local deadline = format_int(shard.now_ms + request.visibility_ms)
-  local pick, wait_ms, count_due = make_picker(shard, request)
+  local pick, wait_ms, count_due
+  if request.is_isolated then
+    pick, wait_ms = make_suspect_picker(shard, request)
+  else
+    pick, wait_ms, count_due = make_picker(shard, request)
+  end
   local places = request.places
-  if request.free_threads and request.free_threads < request.max_groups then
+  if count_due and request.free_threads and request.free_threads < request.max_groups then
     local due = count_due()
     if due <= request.max_groups then
       request.max_groups = math.max(request.free_threads, get_fair_share(shard, due) or request.max_groups)
@@ -171,6 +179,7 @@ local function claim(shard, request)
   end
   if revisit_count > 0 then wait_ms = 0 end
   if #leases > 0 then
+    if request.places then mark_interrupted(shard, leases) end
     redis.call("SET", shard.prefix .. ":fence", format_int(shard.token))
     increment_stat(shard, "delivered", shard.leased)
     if rate then consume_rate(shard, rate, shard.leased) end

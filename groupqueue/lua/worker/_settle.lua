@@ -12,7 +12,8 @@
 --               the next one
 --   value       the delay in ms (retry, crash, release) or the reason (dead, dead_group, halt). A retry may
 --               append "outage" for a transient error, and a release the topic that has no handler. A release
---               without an error may append "snooze", or "split" to isolate the unfinished messages. Instead of
+--               without an error may append "snooze", "quarantine", "split" to isolate the unfinished messages, or
+--               "<label>\npaused <topic>" if the topic is paused. Instead of
 --               a delay, a release may have "front", which makes the group due since its head was published,
 --               or "at <score>", which restores the score that the group had when it was claimed
 --   error       the error text shown to operators; may be "" for a release
@@ -36,7 +37,6 @@
 --@lazy settle_unacked
 --@lazy record_acks
 --@lazy match_any_head
---@lazy clear_blame
 --@lazy record_task_results
 local COUNTERS = { ack = "acked", retry = "retried", crash = "retried", release = "released", dead = "dead",
   dead_group = "dead", halt = "halted" }
@@ -117,14 +117,6 @@ local function settle(shard, settlements, is_strict)
       count("released", math.max(0, tonumber(settlement.batch_size) - attempted))
     end
   end
-  if #accepted < #settlements then
-    -- The worker survived the message, even though its lease has ended.
-    for number, settlement in ipairs(settlements) do
-      if settlement.batch_size == "-1" and results[number * 2 - 1] ~= "ok" then
-        clear_blame(shard, settlement.group, settlement.token)
-      end
-    end
-  end
   clear_head_state(shard, heads)
   end_leases(shard, rows)
   for tier, popped in pairs(removed) do
@@ -174,7 +166,10 @@ end
 --@include dead_letter
 --@include get_parent_group
 --@lazy record_snooze
+--@lazy record_doom
 --@lazy isolate_unfinished
+--@lazy add_suspect
+--@lazy park_for_pause
 local outcomes = {}
 
 function outcomes.retry(shard, settlement)
@@ -212,8 +207,12 @@ function outcomes.release(shard, settlement)
     record_error(shard, settlement.group, settlement.error, topic ~= "" and topic)
   elseif topic == "snooze" then
     record_snooze(shard, settlement.group)
+  elseif topic == "quarantine" then
+    add_suspect(shard, settlement)
   elseif topic == "split" then
     isolate_unfinished(shard, settlement, tonumber(delay_ms))
+  elseif topic ~= "" then
+    return 0, park_for_pause(shard, settlement, topic, tonumber(delay_ms))
   end
   return 0, settlement.now + tonumber(delay_ms)
 end
@@ -255,19 +254,42 @@ end
 function outcomes.dead_group(shard, settlement)
   -- In a batch, the failed message may differ from settlement.id, which is the first leased message.
   local id = string.sub(redis.call("LINDEX", shard.prefix .. ":q:" .. settlement.group, 0), 1, ID_LENGTH)
-  local popped, due = outcomes.dead(shard, settlement)
-  if popped == 0 then return popped, due end
   local parent = get_parent_group(settlement.group) or settlement.group
-  local remaining = try_read("LLEN", shard.prefix .. ":q:" .. parent) or 0
-  if remaining > 0 then
+  local remaining = (try_read("LLEN", shard.prefix .. ":q:" .. parent) or 0) - (parent == settlement.group and 1 or 0)
+  -- Journal this first, so that the head is never restored as a dead letter while the rest would run.
+  if remaining > 0 then record_doom(shard, parent, id) end
+  local popped, due = outcomes.dead(shard, settlement)
+  if remaining > 0 and popped == 0 then
+    record_doom(shard, parent, "")
+  elseif remaining > 0 then
     redis.call("HSET", shard.prefix .. ":doomed", parent, format_int(remaining) .. " " .. id)
     set_flag(shard, "doomed", true)
   end
-  return 1, settlement.now
+  return popped, due
 end
 
 local function settle_unacked(shard, settlement)
   return outcomes[settlement.outcome](shard, settlement)
+end
+
+--@define park_for_pause
+-- Record in `unhandled` that a group is waiting for a paused topic, and return its next due time. The head keeps its
+-- last error. If it has none, it gets an empty one, so that clear_head_state deletes the record.
+--@include format_int
+--@include get_paused_topic
+--@include find_topic_pause
+--@include keep_slot
+local function park_for_pause(shard, settlement, reason, delay_ms)
+  local key, group = shard.prefix .. ":unhandled", settlement.group
+  if not find_topic_pause(shard, get_paused_topic(reason) or "") then return settlement.now end -- Resumed meanwhile.
+  keep_slot(shard, group)
+  redis.call("HSETNX", shard.prefix .. ":errors", group, "")
+  shard.size.errors = math.max(shard.size.errors, 1)
+  local stored = redis.pcall("HGET", key, group)
+  local since = type(stored) == "string" and string.match(stored, "^%d+") or format_int(shard.now_ms)
+  redis.pcall("HSET", key, group, since .. " " .. reason)
+  local expires_ms = tonumber(string.sub(redis.call("LINDEX", settlement.list, "0"), EXPIRES_START, HEADER_LENGTH)) or 0
+  return math.min(settlement.now + delay_ms, expires_ms > 0 and expires_ms or math.huge)
 end
 
 --@define isolate_unfinished

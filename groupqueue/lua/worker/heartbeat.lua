@@ -29,6 +29,7 @@
 --@lazy record_lost_workers
 --@lazy sample_peers
 --@lazy review_snoozes
+--@lazy may_adopt
 local MAX_CLOCK_JUMP_MS = 3660 * 86400000 -- Anything further ahead is a manual edit.
 local MAX_SILENT = "100"
 local ALL_FETCHES = "9007199254740992" -- Stored by `recover` when a worker has exited.
@@ -72,6 +73,8 @@ for offset = 8, #ARGV, 2 do
 end
 local snoozes = (try_read("ZCARD", prefix .. ":snoozed") or 0) > 0 and review_snoozes(shard) or nil
 if snoozes then peers, behind = peers or 1, behind or {} end
+local unhandled = try_read("HLEN", prefix .. ":unhandled") or 0
+if unhandled > 0 and not may_adopt(shard) then unhandled = 0 end
 return { "ok", redis.call("HGET", prefix .. ":meta", "schema"), redis.call("ZCARD", prefix .. ":workers"),
-  try_read("HLEN", prefix .. ":unhandled") or 0, tonumber(jump_ms or "0"), get_unclaimed_jobs(shard),
+  unhandled, tonumber(jump_ms or "0"), get_unclaimed_jobs(shard),
   next_evidence, lost_ms, peers, behind, snoozes }

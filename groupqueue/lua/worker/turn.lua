@@ -13,18 +13,19 @@
 -- ARGV[10] queue_rate    string   "<interval in µs> <burst>", or "" for no limit
 -- ARGV[11] group_rate    string   same format as queue_rate
 -- ARGV[12] settlements   integer  0..400
--- ARGV[13] with_places   0 | 1    whether the reply includes `places`
+-- ARGV[13] mode          0..2     1 adds `places` to the reply; 2 also claims only quarantined messages
 -- then per settlement: outcome, group, token, id, value, error, details, task_id, task_detail; see
--- worker/_settle.lua. An ack omits value, error and details. The last two are only sent with a task result.
+-- worker/_settle.lua. An ack omits value, error and details. The last two are only sent with task results.
 -- The outcome is "<outcome> <done> <batch size> <unused> <result TTL in ms> <the task's index in the lease>",
 -- where fields that don't apply are empty or, at the end, omitted. `unused` messages are refunded to the rates.
 -- With HISTORY, one more argument follows; see record_settled in history/_history.lua.
--- Reply {{status, remaining, …}, {lease, …}, wait_ms, expired, dead_lettered, places}
+-- Reply {{status, remaining, …}, {lease, …}, wait_ms, expired, dead_lettered, places, paused_topics}
 --   lease          {group, token, deliveries, failures, tier, element, …}
 --   wait_ms        -2 if nothing was claimed because due scheduled messages are still being promoted
 --   expired        optional {group, id, …} of dropped messages
 --   dead_lettered  optional {group, id, …} of messages dead-lettered along with their group
 --   places         optional; the score that each lease's group had when it was claimed, separated by spaces
+--   paused_topics  optional, with leases; the paused topics, each after a newline
 -- Invariants: settling requires the token and the head's id. A group is leased to one worker at a time. A
 -- fetch that leaves due groups unclaimed wakes another worker. An abandoned fetch claims nothing; see
 -- `recover`.
@@ -39,11 +40,12 @@
 --@include wake_worker
 --@lazy is_lower_tier_due
 --@include is_fetch_abandoned
+--@lazy read_topic_pauses
 local worker, fetch_number, visibility_ms = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local max_groups, free_threads, batch = tonumber(ARGV[4]), tonumber(ARGV[5]), tonumber(ARGV[6])
 local min_tier, preferred, threshold = tonumber(ARGV[7]), tonumber(ARGV[8]), tonumber(ARGV[9])
 local queue_rate, group_rate, settlement_count = ARGV[10], ARGV[11], tonumber(ARGV[12])
-local places = ARGV[13] == "1" and {}
+local places, is_isolated = ARGV[13] ~= "0" and {}, ARGV[13] == "2"
 local shard = open_shard(KEYS[1], { "attempts", "failures", "errors", "holders", "paused", "fence",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 
@@ -82,7 +84,7 @@ if has_unused and (shard.flags ~= "" or queue_rate ~= "" or group_rate ~= "") th
 end
 -- Nothing was settled.
 if max_groups > 0 and not shard.tiers_checked then read("HLEN", KEYS[1] .. ":prio") end
-local scheduled_ms = shard.size.scheduled > 0 and promote(shard) or -1
+local scheduled_ms = shard.size.scheduled > 0 and not is_isolated and promote(shard) or -1
 local is_promoting = max_groups > 0 and scheduled_ms == 0
 if is_promoting then max_groups = 0 end -- Priorities are only known once all due messages are promoted.
 local leases, wait_ms = claim(shard, {
@@ -90,14 +92,19 @@ local leases, wait_ms = claim(shard, {
   batch = math.max(1, batch), mark_last = batch == 0,
   min_tier = min_tier, preferred = preferred,
   threshold = threshold, queue_rate = queue_rate, group_rate = group_rate, places = places,
+  is_isolated = is_isolated,
 })
 wait_ms = min_wait(wait_ms, scheduled_ms)
-if wait_ms == 0 then
+if wait_ms == 0 or (is_isolated and settlement_count > 0) then
   wake_worker(shard)
 elseif min_tier > 0 and is_lower_tier_due(shard, min_tier) then
   wake_worker(shard) -- Another worker must serve the lower tiers.
 end
 if is_promoting then wait_ms = -2 end
+if shard.flags ~= "" and leases[1] and read_topic_pauses(shard) ~= "" then
+  return { results, leases, wait_ms, shard.expired or {}, shard.dead_lettered or {}, table.concat(places or {}, " "),
+    (string.gsub(shard.topic_pauses, "\t[^\n]*", "")) }
+end
 if places and places[1] then
   return { results, leases, wait_ms, shard.expired or {}, shard.dead_lettered or {}, table.concat(places, " ") }
 end

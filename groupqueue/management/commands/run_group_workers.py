@@ -217,12 +217,12 @@ class Command(BaseCommand):
         except GroupQueueError as error:
             raise CommandError(str(error)) from error
         self._write(options, format_summary(summary), self.stdout)
+        if summary.should_reload:
+            autoreload.restart(self._entry_point)
         if summary.has_permanent_failure:
             raise CommandError(
                 "A worker process crashed and was not restarted. See the worker log for details."
             )
-        if summary.should_reload:
-            autoreload.restart(self._entry_point)
 
     def _write(
         self,

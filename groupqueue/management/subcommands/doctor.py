@@ -24,7 +24,8 @@ from groupqueue.management.base import (
     Output,
     get_action_context,
 )
-from groupqueue.outbox.backlog import get_backlog
+from groupqueue.outbox.backlog import get_backlog, get_outbox_databases
+from groupqueue.outbox.old_snapshots import find_old_snapshot
 from groupqueue.queues import Queue
 from groupqueue.transport.diagnostics import doctor
 from groupqueue.transport.diagnostics.preflight import Finding
@@ -80,6 +81,7 @@ def check(queue: Queue) -> Report:
     findings: list[Finding] = []
     audit, placement, outbox = None, None, get_backlog(queue.name)
     try:
+        findings += _check_databases(queue.name)
         findings += doctor.check_queue(queue.name)
         audit = _audit(view)
         faults = audit.faults if audit else ()
@@ -110,6 +112,16 @@ def _audit(queue: Queue) -> IntegrityReport | None:
         if queue.shards.layout.is_changing:
             return None
         raise
+
+
+def _check_databases(queue: str) -> Iterator[Finding]:
+    for using in get_outbox_databases(queue):
+        if text := find_old_snapshot(using):
+            hint = (
+                "Publishing and relaying get slower until it ends and the tables are vacuumed. End"
+                " it unless it is a backup or report that will finish soon."
+            )
+            yield Finding("old-snapshot", "warning", f"database {using!r}: {text}", hint)
 
 
 def _check_shards(shards: Shards, faults: Sequence[Fault]) -> Iterator[Finding]:

@@ -8,6 +8,7 @@ from typing import get_args
 from django.core.management.base import CommandError, CommandParser
 
 from groupqueue import conf
+from groupqueue.actions.bulk import record_export
 from groupqueue.actions.inactive_messages import find_related
 from groupqueue.actions.statistics import get_effective_rates
 from groupqueue.common.time_formats import format_duration, format_time
@@ -28,9 +29,11 @@ from groupqueue.management.base import (
     Output,
     Subcommand,
     allow_partial,
+    get_action_context,
 )
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.management.subcommands.bulk_jobs import JOBS
+from groupqueue.management.subcommands.details import MESSAGE, TOPIC
 from groupqueue.management.subcommands.outbox import OUTBOX
 from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, TOPICS, status_lines
@@ -131,7 +134,8 @@ def dead(queue: Queue, options: Options) -> Output:
     selection, limit = arguments.get_dead_letter_filter(options), options["limit"]
     if options["payloads"]:
         lines = export_dead_letters(queue, selection, with_payloads=True, limit=limit)
-        return Output(document={}, text="", json_lines=lines)
+        result = record_export(get_action_context(queue, "export"), selection, with_payloads=True)
+        return Output(document={}, text="", json_lines=lines, warnings=result.warnings)
     page = queue.dead_letters(selection, limit=limit or 20)
     return Output(
         document={
@@ -274,7 +278,9 @@ READ_SUBCOMMANDS = (
         add_arguments=_add_groups_arguments,
     ),
     TOPICS,
+    TOPIC,
     FIND,
+    MESSAGE,
     Subcommand(
         name="history",
         help="List a group's finished messages, newest first.",
@@ -365,7 +371,7 @@ def _explanation_rows(explanation: Explanation) -> list[tuple[str, str]]:
         ("halted message", printable(explanation.halted_id) if view.halted else ""),
         ("topic", printable(view.name)),
         ("published", format_time(view.head_published_at)),
-        ("due", format_time(view.due_at) if view.depth else ""),
+        ("due", format_time(view.due_at) if view.depth and not view.paused_topic else ""),
         ("waiting for", format_duration(view.wait_seconds) if explanation.state == "due" else ""),
         ("groups ahead", ahead if explanation.state == "due" else ""),
         ("held since", format_time(view.held_since)),

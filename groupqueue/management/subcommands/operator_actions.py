@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from django.core.management.base import CommandParser
 
-from groupqueue.actions import bulk, groups, queues, scheduled_messages
+from groupqueue.actions import bulk, groups, queues, scheduled_messages, topics
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY
 from groupqueue.core.operations.groups import count_purgeable
@@ -18,7 +18,7 @@ from groupqueue.management.base import Options, Subcommand, action_handler
 from groupqueue.management.output import excerpt, identifier, pluralize
 from groupqueue.management.subcommands.bulk_jobs import STOP_JOB
 from groupqueue.management.subcommands.edit_payload import EDIT
-from groupqueue.management.subcommands.outbox import OUTBOX_DELETE, OUTBOX_RETRY, RELAY
+from groupqueue.management.subcommands.outbox import KEPT_ROWS, OUTBOX_DELETE, OUTBOX_RETRY, RELAY
 from groupqueue.management.subcommands.periodic import SCHEDULE
 from groupqueue.management.subcommands.publish.command import PUBLISH
 from groupqueue.management.subcommands.reshard import RESHARD
@@ -42,6 +42,21 @@ def _resume(context: ActionContext, options: Options) -> ActionResult:
         count = len(confirmed) if confirmed else None
         return bulk.submit_job(context, "resume", selection, per_second=per_second, count=count)
     return bulk.resume_halted(context, selection, confirmed=confirmed, per_second=per_second)
+
+
+@action_handler
+def _pause_topic(context: ActionContext, options: Options) -> ActionResult:
+    return topics.pause(context, options["topic"])
+
+
+@action_handler
+def _resume_topic(context: ActionContext, options: Options) -> ActionResult:
+    return topics.resume(context, options["topic"])
+
+
+@action_handler
+def _retry_topic(context: ActionContext, options: Options) -> ActionResult:
+    return topics.retry(context, options["topic"], per_second=options["per_second"])
 
 
 @action_handler
@@ -231,6 +246,11 @@ def _add_release_arguments(parser: CommandParser) -> None:
     )
 
 
+def _add_retry_topic_arguments(parser: CommandParser) -> None:
+    arguments.add_topic(parser)
+    arguments.add_per_second(parser, "Retry at most N groups per second.")
+
+
 def _add_message_id(parser: CommandParser) -> None:
     parser.add_argument("id", metavar="ID", help="Id of the scheduled message.")
 
@@ -304,6 +324,24 @@ WRITE_SUBCOMMANDS = (
     ),
     EDIT,
     Subcommand(
+        name="pause-topic",
+        help="Pause a topic or task, and its schedule, until it is resumed.",
+        handle=_pause_topic,
+        add_arguments=arguments.add_topic,
+    ),
+    Subcommand(
+        name="resume-topic",
+        help="Resume a paused topic or task.",
+        handle=_resume_topic,
+        add_arguments=arguments.add_topic,
+    ),
+    Subcommand(
+        name="retry-topic",
+        help="Submit a bulk job that retries a topic's failing groups now.",
+        handle=_retry_topic,
+        add_arguments=_add_retry_topic_arguments,
+    ),
+    Subcommand(
         name="stop",
         help="Stop delivery for the whole queue.",
         handle=_stop,
@@ -375,4 +413,5 @@ WRITE_SUBCOMMANDS = (
     RELAY,
     OUTBOX_RETRY,
     OUTBOX_DELETE,
+    KEPT_ROWS,
 )

@@ -9,12 +9,14 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from groupqueue.actions import outbox
+from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
 from groupqueue.management import arguments, output
 from groupqueue.management.base import (
     EXIT_NOT_DONE,
     EXIT_UNAVAILABLE,
+    EXIT_USAGE,
     Options,
     Output,
     Subcommand,
@@ -23,7 +25,7 @@ from groupqueue.management.base import (
     render_result,
 )
 from groupqueue.management.output import excerpt, identifier, pluralize
-from groupqueue.outbox.backlog import Backlog
+from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.outbox.listing import STATES, OutboxRow, list_rows
 from groupqueue.outbox.row_details import explain_rows, read_contents
 from groupqueue.payloads.visibility import get_visible_data
@@ -127,6 +129,62 @@ def relay(queue: Queue, options: Options) -> Output:
         document = rendered.document | {"done": False}
         return replace(rendered, document=document, error=remaining, exit_code=EXIT_NOT_DONE)
     return rendered
+
+
+@action_handler
+def _resolve_kept_rows(context: ActionContext, options: Options) -> ActionResult:
+    databases = _get_databases(context.queue, options)
+    if options["choice"] == "adopt":
+        return outbox.adopt_kept_rows(context, databases)
+    return outbox.discard_kept_rows(context, databases, is_all=options["all"])
+
+
+def _kept_rows_prompt(queue: Queue, options: Options) -> str:
+    databases = ", ".join(_get_databases(queue, options))
+    if options["choice"] == "adopt":
+        return (
+            f"Deliver the messages of queue {queue.name} that only the database has ({databases})?"
+            " If it is a copy, they will be handled here as well as in the original."
+        )
+    rows = "all kept and unsent rows" if options["all"] else "the copied or leftover rows"
+    return (
+        f"Permanently delete {rows} of queue {queue.name} in the database ({databases})? Messages"
+        " that Redis lacks will never be handled."
+    )
+
+
+def _get_databases(queue: Queue, options: Options) -> list[str]:
+    """Return the chosen database, or else the ones that are copies, or else all."""
+    databases, chosen = get_outbox_databases(queue.name), options["database"]
+    if not databases or (chosen and chosen not in databases):
+        where = f" in database {chosen!r}" if chosen else ""
+        raise CommandError(f"queue {queue.name!r} has no outbox{where}", returncode=EXIT_USAGE)
+    statuses = (get_backlog(queue.name) or Backlog()).statuses
+    copies = [status.using for status in statuses if status.is_inherited]
+    return [chosen] if chosen else copies if copies and not options["all"] else list(databases)
+
+
+def _add_kept_rows_arguments(parser: CommandParser) -> None:
+    parser.add_argument(
+        "choice",
+        choices=("adopt", "discard"),
+        help='"adopt" restores the messages that Redis lacks, and "discard" deletes the rows.',
+    )
+    parser.add_argument(
+        "--all",
+        action="store_true",
+        help="Discard all kept and unsent rows, even if the database isn't known to be a copy.",
+    )
+    parser.add_argument("--database", help="Only change the rows in this database.")
+
+
+KEPT_ROWS = Subcommand(
+    name="kept-rows",
+    help="Adopt or discard the rows in a copied or restored database.",
+    handle=_resolve_kept_rows,
+    add_arguments=_add_kept_rows_arguments,
+    get_prompt=_kept_rows_prompt,
+)
 
 
 def _add_relay_arguments(parser: CommandParser) -> None:

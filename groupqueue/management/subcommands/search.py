@@ -12,7 +12,12 @@ from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.search import MessageLocation
-from groupqueue.core.operations.error_summary import ErrorKind, ErrorOverview, read_errors
+from groupqueue.core.operations.error_summary import (
+    ErrorKind,
+    ErrorOverview,
+    ErrorPage,
+    read_errors,
+)
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.text_formatting import printable
 from groupqueue.management import arguments, output
@@ -78,6 +83,16 @@ def errors(queue: Queue, options: Options) -> Output:
         )
     )
     overview, kinds = page.overview, page.overview.kinds
+    return Output(
+        document=overview._asdict()
+        | {"kinds": list(map(json_output.to_dict, kinds)), "total": page.total, "start": start},
+        text=format_errors(page),
+    )
+
+
+def format_errors(page: ErrorPage) -> str:
+    """Return a table of the kinds of error, with samples."""
+    overview, kinds = page.overview, page.overview.kinds
     table = output.table(_ERROR_COLUMNS, list(map(_error_row, kinds)), empty="no errors").split(
         "\n"
     )
@@ -94,11 +109,7 @@ def errors(queue: Queue, options: Options) -> Output:
         lines.append(
             f"showing {len(kinds):,} of {page.total:,} errors; use --start to see the others"
         )
-    return Output(
-        document=overview._asdict()
-        | {"kinds": list(map(json_output.to_dict, kinds)), "total": page.total, "start": start},
-        text="\n".join((*lines, *_incomplete_scan_lines(overview))),
-    )
+    return "\n".join((*lines, *_incomplete_scan_lines(overview)))
 
 
 def _find_in_payloads(queue: Queue, options: Options) -> Output:
@@ -173,7 +184,7 @@ def _incomplete_scan_lines(overview: ErrorOverview) -> list[str]:
 
 def _add_find_arguments(parser: CommandParser) -> None:
     parser.add_argument(
-        "text", metavar="TEXT", help="Part of a group name, or the start of a message id."
+        "text", metavar="TEXT", help="Part of a group name, or the start or end of a message id."
     )
     arguments.add_limit(parser, "groups and messages")
     parser.add_argument(

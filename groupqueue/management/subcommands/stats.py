@@ -145,6 +145,7 @@ def _format_stats(
                     *_resharding_lines(queue),
                     *_clock_warning_lines(snapshot),
                     *map(problems.describe_unhandled, snapshot.unhandled),
+                    *map(problems.describe_paused, snapshot.paused_topics),
                     *([problems.describe_snoozed(snapshot.snoozed)] if snapshot.snoozed else []),
                     *_outbox_lines(backlog or Backlog()),
                 )

@@ -5,36 +5,40 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, TypeVar, cast
 
 from django.db import Error, connections, transaction
 
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
-from groupqueue.core.calls.durable import Marker
-from groupqueue.exceptions import GroupQueueError, ServerUnavailable
+from groupqueue.core.calls.durable import Change, Marker
+from groupqueue.core.calls.operations import PurgeResult
+from groupqueue.database.connection_recovery import discard_if_broken
+from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable
+from groupqueue.outbox import queries
 from groupqueue.outbox.backlog import get_outbox_databases
-from groupqueue.outbox.connection_recovery import discard_if_broken
-from groupqueue.outbox.durable.journal import apply_journal
+from groupqueue.outbox.durable import journal, origins
 from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.durable.sweeping import sweep_ids
-from groupqueue.outbox.sender import Sender
+from groupqueue.outbox.senders.backlog import BacklogSender
 from groupqueue.transport.connections import get_transport
 
 T = TypeVar("T")
 
 MAX_TRIES = 5
 MAX_SEND_SECONDS = 5.0
-# An older marker may have expired, which would look like a loss.
-MAX_MARKER_SECONDS = 25.0
+
+_UNCHANGED = "nothing was changed, because"
+_UNRECORDED = "the action may be undone if Redis loses data, because"
 
 
 def perform_action(queue: str, call: ScriptCall[T], perform: Callable[[ScriptCall[Any]], Any]) -> T:
-    """Perform a call whose script is in `calls.durable.ACTION_SCRIPTS`.
+    """Perform a call that has an `action`.
 
     Raises:
         ServerUnavailable: If a database is unavailable, or Redis lost data in the meantime.
@@ -69,10 +73,15 @@ def _perform_with_autocommit(
 def _perform(queue: str, call: ScriptCall[T], perform: Callable[[ScriptCall[Any]], Any]) -> T:
     action = _Action(queue, call, perform)
     action.prepare()
-    result: T = perform(action.marker.attach(action.call))
+    result: Any = perform(action.marker.attach(action.call))
     for rows in action.tables:
-        action.record_when_possible(rows, result)
-    return result
+        if connections[rows.using].in_atomic_block:
+            action.record_after_commit(rows, result)
+        else:
+            action.record(rows, result)
+    if action.purged_lost:
+        result = PurgeResult(max(1, result.groups), result.messages + action.purged_lost)
+    return cast(T, result)
 
 
 class _Action:
@@ -82,93 +91,158 @@ class _Action:
         self._queue, self._perform = queue, perform
         self._shards = conf.get_config(queue).shards
         self.call = dataclasses.replace(call, route=call.route or self._shards.route(call.prefix))
+        self._action = call.action or calls.common.OperatorAction()
+        self._message_id = self._action.cancelled_id or self._action.rescheduled_id
         self.tables = [KeptRows(queue, using) for using in get_outbox_databases(queue)]
         self.marker = Marker()
-        names = {"purge": call.arguments[1:], "purge_upto": call.arguments[:1]}.get(call.script, ())
-        self._purged_groups = list(map(_decode, names))
+        self.purged_lost = 0
+        """The number of messages that were purged without having been restored."""
 
     def prepare(self) -> None:
         """Verify the databases, and restore any messages that the action would otherwise miss."""
+        for rows in self.tables:
+            with _explain(rows, _UNCHANGED):
+                rows.check_access()
+                queries.read_database_name(rows.using)
         for _ in range(MAX_TRIES):
             self.marker = Marker()
             if all(self._is_ready(rows) for rows in self.tables):
                 return
         raise ServerUnavailable("the group's lost messages could not be restored; try again")
 
-    def record_when_possible(self, rows: KeptRows, result: Any) -> None:
-        """Record the action now, or after the caller's transaction, which might be rolled back.
+    def record(self, rows: KeptRows, result: Any) -> None:
+        """Apply the journal, and verify that it has had the action's changes all along."""
+        with _recording(rows):
+            self._sweep(rows, result)
+            self._run(self._apply_journal(rows))
 
-        Otherwise the relay records it, as long as a worker is running.
-        """
-        performed_at = time.monotonic()
+    def record_after_commit(self, rows: KeptRows, result: Any) -> None:
+        """Record the action after the caller's transaction. After a rollback, the relay does."""
+        changes: list[Change] = []
+        with contextlib.suppress(GroupQueueError), _explain(rows, _UNRECORDED):
+            self._sweep(rows, result)
+            changes = self._run(journal.read_journal(rows, self.call.prefix))
 
         def record() -> None:
             self._perform = get_transport(self._queue).perform  # The caller's may be closed by now.
-            if time.monotonic() - performed_at > MAX_MARKER_SECONDS:
-                self.marker = Marker()
-            self._record(rows, result)
+            with _recording(rows):
+                try:
+                    self._run(self._apply_journal(rows))
+                except GroupQueueError:  # Redis may have lost the journal in the meantime.
+                    for chunk in calls.common.chunked(changes, queries.MAX_BATCH_ROWS):
+                        journal.apply_changes(rows, chunk)
+                    self._repeat(rows, changes)
 
-        connection = connections[rows.using]
-        if connection.in_atomic_block:
-            transaction.on_commit(record, rows.using, robust=True)
-        else:
-            self._record(rows, result)
+        transaction.on_commit(record, rows.using, robust=True)
+
+    def _repeat(self, rows: KeptRows, changes: Sequence[Change]) -> None:
+        """Cancel or reschedule the message again, since it may have been restored as it was."""
+        name, shards = self._message_id, self._shards
+        if not (own := [change for change in changes if change.message_id == name]):
+            return
+        if own[-1].kind == journal.RESCHEDULED:
+            due = own[-1].detail.decode()
+            move = partial(calls.scheduling.reschedule, message_id=name, due=due)
+            perform = partial(_perform, self._queue, perform=self._perform)
+            flow = shards.run_for_message(name, move, bool)
+            calls.run_flow(
+                flow, lambda call: perform(call) if call.action else self._perform(call), time.sleep
+            )
+        elif self._action.cancelled_id:
+            self._perform(calls.durable.forget_lost(self.call.prefix, rows.database, [name]))
+            cancel = partial(calls.scheduling.cancel, message_id=name)
+            self._run(shards.run_for_message(name, cancel, lambda status: status == "ok"))
 
     def _is_ready(self, rows: KeptRows) -> bool:
-        with _explain(rows, "nothing was changed, because"):
-            rows.check_access()
-            tails = {
-                group: tail for group in self._find_groups(rows) if (tail := rows.get_tail(group))
-            }
-            if not tails:
+        with _explain(rows, _UNCHANGED):
+            if not (groups := self._find_lost_groups(rows)):
                 return True
-            items = [f"{message_id}:{position}" for message_id, position in tails.values()]
-            check = calls.durable.check_kept(self.call.prefix, rows.database, items)
-            if not self._perform(self.marker.attach(self._route(check))):
+            try:
+                skipped = Restorer(rows).restore_now(groups, self._perform)
+            except ServerOutOfMemory:
+                if not self._action.purged_groups:
+                    raise
+                # The lost messages come after any cutoff, and purging the others makes room.
+                if not self._action.has_cutoff:
+                    self._purge_lost(rows, groups)
                 return True
-            Restorer(rows).restore_now(tails, self._perform)
+            if skipped and origins.get_inherited(origins.read(rows)):
+                raise ServerUnavailable(f"{_UNCHANGED} {origins.describe_problem(rows)}")
             return False
 
-    def _find_groups(self, rows: KeptRows) -> Sequence[str]:
-        if self.call.script not in ("cancel", "reschedule"):
-            return self._purged_groups
-        layout, shard = self._shards.layout, self._shards.number(self.call.prefix)
-        groups = rows.find_groups([_decode(self.call.arguments[0])]).values()
-        return [g for g in groups if not layout.is_changing and layout.shard_of(g) == shard]
+    def _find_lost_groups(self, rows: KeptRows) -> set[str]:
+        groups = self._action.purged_groups
+        if self._message_id:
+            layout, shard = self._shards.layout, self._shards.number(self.call.prefix)
+            found = rows.find_groups([self._message_id]).values()
+            groups = [g for g in found if not layout.is_changing and layout.shard_of(g) == shard]
+        if not groups:
+            return set()
+        if self._action.cancelled_id:  # The group's other messages don't matter.
+            scan = calls.durable.scan_kept(
+                self.call.prefix, self.marker, rows.database, ids=[self._message_id]
+            )
+            page = self._perform(self._route(scan))
+            Marker.verify(page.status)
+            missing = () if page.messages else [self._message_id]
+        else:
+            tails = [
+                f"{tail.message_id}:{tail.position}" for tail in rows.get_tails(groups).values()
+            ]
+            check = calls.durable.check_kept(self.call.prefix, rows.database, tails)
+            missing = self._perform(self.marker.attach(self._route(check))) if tails else ()
+        return set(rows.confirm_lost(missing).values())
 
-    def _record(self, rows: KeptRows, result: Any) -> None:
-        problem = "the action may be undone if Redis loses data, because"
-        with _explain(rows, problem):
-            try:
-                calls.run_flow(self._record_flow(rows, result), self._perform_routed, time.sleep)
-            except GroupQueueError as error:  # A routing error would repeat the action.
-                raise ServerUnavailable(f"{problem} it could not be recorded: {error}") from error
+    def _purge_lost(self, rows: KeptRows, groups: Collection[str]) -> None:
+        """Delete the rows of the lost messages that would be in these groups."""
+        now_ms = self._perform(calls.publish.relay(self.call.prefix)).now_ms
+        for group in groups:
+            for page in rows.read_group(group, "message_id, joins, dead IS NULL"):
+                ids = [name for name, joins, is_live in page if is_live and joins // 1000 <= now_ms]
+                forget = calls.durable.forget_lost(self.call.prefix, rows.database, ids)
+                rows.delete(lost := self._perform(self._route(forget)))
+                self.purged_lost += len(lost)
 
-    def _record_flow(self, rows: KeptRows, result: Any) -> Flow[None]:
+    def _apply_journal(self, rows: KeptRows) -> Flow[None]:
         prefix = self.call.prefix
-        if self._purged_groups:
-            yield from self._sweep(rows, getattr(result, "messages", result))
         Marker.verify((yield calls.durable.mark(prefix, self.marker)))
-        if deferred := (yield from apply_journal(rows, prefix)).deferred:
-            Sender(self._queue, rows.using, get_transport(self._queue)).send_all(MAX_SEND_SECONDS)
-            if deferred & (yield from apply_journal(rows, prefix)).deferred:
-                raise ServerUnavailable("a changed message is still in the outbox")
+        applied = yield from journal.apply_journal(rows, prefix)
+        if pending := applied.pending:
+            sender = BacklogSender(self._queue, rows.using, get_transport(self._queue))
+            sender.send_all(MAX_SEND_SECONDS)
+            applied = yield from journal.apply_journal(rows, prefix)
+        # Only an action on a single message knows that the others aren't its own.
+        unwritten = applied.failed | (pending & applied.pending)
+        if self._message_id in unwritten or (unwritten and not self._message_id):
+            raise ServerUnavailable("a changed message's row is in the outbox or can't be written")
         Marker.verify((yield calls.durable.mark(prefix, self.marker)))
 
-    def _sweep(self, rows: KeptRows, purged: int) -> Flow[None]:
-        ids = [message_id for group in self._purged_groups for message_id in rows.list_ids(group)]
-        prefix = self.call.prefix
+    def _sweep(self, rows: KeptRows, result: Any) -> None:
+        if not (groups := self._action.purged_groups):
+            return
+        ids = [message_id for group in groups for message_id in rows.list_ids(group)]
+        prefix, purged = self.call.prefix, getattr(result, "messages", result)
         for _ in range(MAX_TRIES):
-            if (yield from sweep_ids(prefix, self.marker, rows.database, ids, purged=purged)):
+            # A sweep is only valid while its group stays on this shard. The journal always is.
+            sweep = sweep_ids(prefix, self.marker, rows.database, ids, purged=purged)
+            if calls.run_flow(sweep, lambda call: self._perform(self._route(call)), time.sleep):
                 return
         raise ServerUnavailable("dead letters are being redriven")
 
-    def _perform_routed(self, call: ScriptCall[Any]) -> Any:
-        # A sweep is only valid while its group stays on this shard. The journal always is.
-        return self._perform(call if call.script in ("changes", "mark") else self._route(call))
+    def _run(self, flow: Flow[T]) -> T:
+        return calls.run_flow(flow, self._perform, time.sleep)
 
     def _route(self, call: ScriptCall[T]) -> ScriptCall[T]:
         return dataclasses.replace(call, route=self.call.route)
+
+
+@contextlib.contextmanager
+def _recording(rows: KeptRows) -> Iterator[None]:
+    with _explain(rows, _UNRECORDED):
+        try:
+            yield
+        except GroupQueueError as error:  # A routing error would repeat the action.
+            raise ServerUnavailable(f"{_UNRECORDED} it could not be recorded: {error}") from error
 
 
 @contextlib.contextmanager
@@ -181,7 +255,3 @@ def _explain(rows: KeptRows, consequence: str) -> Iterator[None]:
             f"{consequence} database {rows.using!r}, which keeps the messages of durable queue"
             f" {rows.config.name!r}, is unavailable: {error}"
         ) from error
-
-
-def _decode(name: calls.common.Argument) -> str:
-    return name.decode(errors="surrogateescape") if isinstance(name, bytes) else str(name)

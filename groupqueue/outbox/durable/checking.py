@@ -3,15 +3,32 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection
+import itertools
+import logging
+import time
+from collections import deque
+from collections.abc import Collection, Sequence
 from functools import partial
+from typing import Any
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.identifiers import new_id
+from groupqueue.outbox import queries
+from groupqueue.outbox.durable import checkpoints, origins, state
+from groupqueue.outbox.durable.checkpoints import Checkpoint
 from groupqueue.outbox.durable.restoring import Restorer
-from groupqueue.outbox.durable.rows import Checkpoint, KeptRows
+from groupqueue.outbox.durable.rows import MAX_KEY, KeptRows, Unchecked
 from groupqueue.outbox.durable.shard_errors import ShardErrors
+from groupqueue.outbox.failures import Failures
+
+log = logging.getLogger("groupqueue")
+
+REFRESH_SECONDS = 10.0
+"""How often to ask the database for its identity."""
+HEARTBEAT_MS = 30_000
+# One foreign token can be due to a change of leader, followed by a loss.
+MIN_CONFLICTS, CONFLICT_WINDOW_SECONDS = 3, 60.0
 
 
 class _Outdated(Exception):
@@ -27,6 +44,12 @@ class Checker:
         self._shards = rows.config.shards
         self._checkpoint = Checkpoint(0, {})
         self._errors = ShardErrors()
+        self._failures = Failures(rows.config.name, rows.using, "check message", rows.check_access)
+        self._inherited: origins.Inherited | None = None
+        self._own_tokens: dict[str, str] = {}
+        self._conflicts: deque[float] = deque(maxlen=MIN_CONFLICTS)
+        self._refresh_at = 0.0
+        self._watch, self._is_waiting = origins.Watch(rows), False
 
     def run_pass(self) -> Flow[None]:
         """Verify the shards' tokens, and check the rows that are unchecked.
@@ -34,26 +57,62 @@ class Checker:
         The groups that senders are waiting for go first. They are restored in this flow, because
         two restores of one group would make it look incomplete to each other.
         """
-        self._checkpoint, self._errors = self._rows.get_checkpoint(), ShardErrors()
+        rows, self._errors = self._rows, ShardErrors()
+        # Adopting rows changes the checkpoint, so reading it first invalidates an outdated pass.
+        checkpoint = checkpoints.read(rows)
+        stored = state.read(rows.using, rows.config.name, [state.ORIGIN, state.RELAYED_AT])
+        origin, was_inherited = stored.get(state.ORIGIN), self._inherited
+        was_waiting, self._is_waiting = self._is_waiting, self._watch.is_loading(origin)
+        if self._is_waiting:
+            if not was_waiting:
+                log.warning(
+                    "Not restoring queue %r while database %r is being replaced. If it was only"
+                    " emptied, restart the workers",
+                    rows.config.name,
+                    rows.using,
+                    extra={"action": "relay_failed", "queue": rows.config.name},
+                )
+            return
+        self._checkpoint = checkpoint or checkpoints.create(rows)
+        self._inherited = yield from origins.check(rows, origin)
+        if origins.get_inherited(origin) and not was_inherited:
+            origins.report(rows)
         with contextlib.suppress(_Outdated):
             yield from self._verify_tokens()
+            self._record_presence(origin, stored.get(state.RELAYED_AT, 0))
             yield from self._restore_broken()
             yield from self._check_rows()
         self._errors.raise_first()
 
+    def _record_presence(self, origin: Any, relayed_ms: int) -> None:
+        if time.monotonic() >= self._refresh_at and not self._errors:
+            self._refresh_at = time.monotonic() + REFRESH_SECONDS
+            origins.refresh(self._rows, origin)
+        if abs(queries.now_ms() - relayed_ms) > HEARTBEAT_MS:
+            self._write_time(state.RELAYED_AT)
+
     def _check_rows(self) -> Flow[None]:
-        after, upto = (0, 0), None
+        rows, number, covered = self._rows, self._checkpoint.number, self._checkpoint.covered
+        # If the keys' sequence has been reset, new rows would otherwise count as checked.
+        if covered and (last_key := checkpoints.get_last_key(rows.using)) < covered:
+            self._save(self._checkpoint.with_covered(covered := last_key))
+        after = 0, covered
         # A migrating group has no fixed shard. The final layout invalidates all tokens.
-        while not self._shards.layout.is_changing and (
-            page := self._rows.list_unchecked(self._checkpoint.number, after, upto)
-        ):
-            yield from self._check_page(page)
+        if self._shards.layout.is_changing or not rows.list_unchecked(number, after, 1):
+            return
+        final_key = checkpoints.get_final_key(rows.using)
+        can_cover, last_key = bool(final_key), final_key or checkpoints.get_last_key(rows.using)
+        while not self._shards.layout.is_changing and (page := rows.list_unchecked(number, after)):
+            is_last = len(page) < queries.MAX_BATCH_ROWS
+            # New rows sort first, so without a limit a busy queue would starve its idle groups.
+            # They aren't final yet either, so leaving them to the next pass saves marking them.
+            after = (page[-1].checked, MAX_KEY) if page[-1].key > last_key else page[-1][:2]
+            page = [row for row in page if row.key <= last_key]
+            can_cover = yield from self._check_page(page, can_cover=can_cover)
             yield from self._restore_broken()
             yield 0.0
-            if len(page) < calls.durable.MAX_KEPT_PER_CALL:
+            if is_last:
                 return
-            # New rows sort first, so without a limit a busy queue would starve its idle groups.
-            after, upto = page[-1][:2], upto or self._rows.get_last_key()
 
     def _restore_broken(self) -> Flow[None]:
         by_shard: dict[int, list[str]] = {}
@@ -62,7 +121,9 @@ class Checker:
         for shard, groups in by_shard.items():
             if shard not in self._errors:
                 with self._errors.catch(shard):
-                    yield from self._restorer.restore(groups)
+                    skipped = yield from self._restorer.restore(groups)
+                    self._restorer.broken_groups.difference_update(groups)
+                    self._restorer.repaired_groups.update(set(groups) - skipped)
 
     def _verify_tokens(self) -> Flow[None]:
         tokens = {}
@@ -70,47 +131,84 @@ class Checker:
             with self._errors.catch(shard):
                 known = self._checkpoint.tokens.get(str(shard))
                 if not known or (yield from self._call(shard, (), required=known)) is None:
+                    yield from self._detect_conflict(shard)
                     yield from self._call(shard, (), token=(token := new_id()))
                     tokens[str(shard)] = token
         if tokens:
-            self._save(self._checkpoint.number + 1, tokens)
+            self._save(self._checkpoint._replace(number=self._checkpoint.number + 1), tokens)
 
-    def _check_page(self, page: Collection[tuple[int, int, str, str]]) -> Flow[None]:
+    def _detect_conflict(self, shard: int) -> Flow[None]:
+        """Report another relay whose tokens keep replacing the ones that this shard still has."""
+        own = self._own_tokens.get(str(shard))
+        if not own or (yield from self._call(shard, (), required=own)) is None:
+            return
+        self._conflicts.append(now := time.monotonic())
+        count = sum(now - other < CONFLICT_WINDOW_SECONDS for other in self._conflicts)
+        if count >= MIN_CONFLICTS:
+            self._conflicts.clear()
+            self._write_time(state.CONFLICT_AT)
+            queue, using = self._rows.config.name, self._rows.using
+            log.error(
+                "Workers that use another Redis server also relay queue %r from database %r, so"
+                " messages are handled on both. Stop the workers of one of the servers",
+                queue,
+                using,
+                extra={"action": "relays_conflict", "queue": queue, "database": using},
+            )
+
+    def _check_page(self, page: Sequence[Unchecked], *, can_cover: bool) -> Flow[bool]:
+        """Check rows and record the result. Return whether the checkpoint covers all of them."""
         by_shard: dict[int, dict[str, str]] = {}
-        for _, _, message_id, group in page:
-            by_shard.setdefault(self._shards.layout.shard_of(group), {})[message_id] = group
-        present, tokens = set[str](), {}
+        done, tokens = set[str](), {}
+        for _, key, message_id, group in page:
+            if self._inherited and key <= self._inherited.kept:
+                done.add(message_id)
+            else:
+                by_shard.setdefault(self._shards.layout.shard_of(group), {})[message_id] = group
         for shard, groups in by_shard.items():
             if shard not in self._errors:
                 with self._errors.catch(shard):
                     tokens[str(shard)], found = yield from self._check_shard(shard, groups)
-                    present |= found
-        if present:
-            self._save(self._checkpoint.number, tokens)
-            keys = [key for _, key, message_id, _ in page if message_id in present]
-            self._rows.mark_checked(self._checkpoint.number, keys)
+                    done |= found
+        # Advancing a key is much cheaper than updating the rows, but it can't skip any.
+        covered = list(
+            itertools.takewhile(
+                lambda row: not row.checked and row.message_id in done, page if can_cover else ()
+            )
+        )
+        if done:
+            checkpoint = self._checkpoint
+            self._save(checkpoint.with_covered(covered[-1].key) if covered else checkpoint, tokens)
+            rest = (row.message_id for row in page[len(covered) :] if row.message_id in done)
+            for attempt in self._failures.isolate(rest, set()):
+                with attempt.catch(), attempt.limit():
+                    self._rows.mark_checked(checkpoint.number, attempt.keys)
+        return can_cover and len(covered) == len(page)
 
     def _check_shard(self, shard: int, groups: dict[str, str]) -> Flow[tuple[str, set[str]]]:
-        """Return a new token, and the ids that the shard had when it stored that token."""
-        required, missing = self._checkpoint.tokens.get(str(shard)), set[str]()
+        """Return a new token, and the ids that had finished or were there when it was stored."""
+        required, lost = self._checkpoint.tokens.get(str(shard)), dict[str, str]()
         for _ in range(2):
-            if missing:
-                lost = [group for message_id, group in groups.items() if message_id in missing]
-                yield from self._restorer.restore(dict.fromkeys(lost))
+            if lost:
+                yield from self._restorer.restore(dict.fromkeys(lost.values()))
             token = new_id()
-            reply = yield from self._call(shard, groups, required=required or token, token=token)
-            if reply is None:
+            missing = yield from self._call(shard, groups, required=required or token, token=token)
+            if missing is None:
                 raise _Outdated
-            if not (missing := reply):
+            if not (lost := self._rows.confirm_lost(missing)):
                 break
-        return token, groups.keys() - missing
+        return token, groups.keys() - lost.keys()
 
     def _call(self, shard: int, ids: Collection[str], **tokens: str) -> Flow[set[str] | None]:
         check = partial(calls.durable.check_kept, database=self._rows.database, rows=ids, **tokens)
         return self._shards.at(shard, check)
 
-    def _save(self, number: int, tokens: dict[str, str]) -> None:
-        checkpoint = Checkpoint(number, self._checkpoint.tokens | tokens)
-        if not self._rows.save_checkpoint(self._checkpoint, checkpoint):
+    def _save(self, checkpoint: Checkpoint, tokens: dict[str, str] | None = None) -> None:
+        checkpoint = checkpoint._replace(tokens=checkpoint.tokens | (tokens or {}))
+        if not checkpoints.save(self._rows, self._checkpoint, checkpoint):
             raise _Outdated
         self._checkpoint = checkpoint
+        self._own_tokens |= tokens or {}
+
+    def _write_time(self, name: bytes) -> None:
+        state.write(self._rows.using, self._rows.config.name, {name: queries.now_ms()})

@@ -2,39 +2,72 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.calls.durable import Change
+from groupqueue.core.calls.durable import Change, ChangePage
 from groupqueue.outbox import queries
+from groupqueue.outbox.durable import state
 from groupqueue.outbox.durable.rows import KeptRows
+from groupqueue.outbox.failures import Failures
 from groupqueue.signals import send_published_signals
 
 FINISHED, DEAD, TO_FRONT, TO_TAIL, EDITED, RESCHEDULED = b"F", b"D", b"R", b"T", b"E", b"S"
+DOOMED = b"G"
 
 
 class Applied(NamedTuple):
     """What is left to do after a journal has been applied."""
 
-    deferred: set[str]
+    pending: set[str]
     """The ids of the changed messages whose rows are still pending."""
+    failed: set[str]
+    """The ids of the changed messages whose rows couldn't be written."""
     needs_sweep: bool
 
 
+@functools.cache
+def get_failures(queue: str, using: str) -> Failures:
+    """Return the rows at which this process has failed, so that it doesn't wait for them again."""
+    return Failures(queue, using, "record a change to message", KeptRows(queue, using).check_access)
+
+
+conf.on_reset(get_failures.cache_clear)
+
+
 def apply_journal(rows: KeptRows, prefix: str) -> Flow[Applied]:
-    """Apply at least the changes that a shard has journalled so far."""
-    page: calls.durable.ChangePage = yield calls.durable.changes(prefix, rows.database)
-    remaining, deferred = page.length, set[str]()
+    """Apply at least the changes that a shard has journalled so far. The rest stay in it."""
+    database, failures = rows.database, get_failures(rows.config.name, rows.using)
+    page: ChangePage = yield calls.durable.changes(prefix, database)
+    remaining, pending, failed = page.length, set[str](), set[str]()
     while page.entries and remaining > 0:
         remaining -= len(page.entries)
-        deferred |= (pending := _apply(rows, page.entries))
-        page = yield calls.durable.changes(prefix, rows.database, page.entries, pending)
-    return Applied(deferred, page.needs_sweep)
+        deferred = set[str]()
+        for attempt in failures.isolate((change.message_id for change in page.entries), failed):
+            with attempt.catch(), attempt.limit():
+                changes = [change for change in page.entries if change.message_id in attempt.keys]
+                deferred |= apply_changes(rows, changes)
+        pending |= deferred
+        deferred |= failed.intersection(change.message_id for change in page.entries)
+        page = yield calls.durable.changes(prefix, database, page.entries, deferred)
+    return Applied(pending, failed, page.needs_sweep)
 
 
-def _apply(rows: KeptRows, changes: Sequence[Change]) -> set[str]:
+def read_journal(rows: KeptRows, prefix: str) -> Flow[list[Change]]:
+    """Return at least the changes that a shard has journalled so far, and leave them there."""
+    page: ChangePage = yield calls.durable.peek_changes(prefix, rows.database)
+    changes, remaining = dict.fromkeys(page.entries), page.length
+    while page.entries and len(changes) < remaining:
+        page = yield calls.durable.peek_changes(prefix, rows.database, page)
+        changes.update(dict.fromkeys(page.entries))
+    return list(changes)
+
+
+def apply_changes(rows: KeptRows, changes: Sequence[Change]) -> set[str]:
     """Apply changes, except those of pending rows, whose ids are returned."""
     finished = {change.message_id for change in changes if change.kind == FINISHED}
     others = [change for change in changes if change.kind != FINISHED]
@@ -54,7 +87,11 @@ def _apply(rows: KeptRows, changes: Sequence[Change]) -> set[str]:
 def _update(rows: KeptRows, change: Change) -> None:
     message_id, time_us = change.message_id, change.time_us
     if change.kind == DEAD:
-        rows.update(message_id, time_us, dead=change.detail)
+        rows.update(message_id, time_us, dead=change.detail, joins=time_us)
+    elif change.kind == DOOMED:
+        head_id, _, group = change.detail.partition(b" ")
+        doom = [time_us, head_id.decode()] if head_id else None
+        state.write(rows.using, rows.config.name, {state.DOOM + group: doom})
     elif change.kind == TO_TAIL:
         rows.update(message_id, time_us, dead=None, due_ms=0, joins=time_us)
     elif change.kind == TO_FRONT:

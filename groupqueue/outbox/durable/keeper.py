@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 import time
+from collections.abc import Callable
 from functools import partial
-
-from django.db import Error
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.durable import KeptIds, Marker
-from groupqueue.core.database_errors import ErrorKind, classify
-from groupqueue.exceptions import GroupQueueError
+from groupqueue.outbox.backlog import has_kept_rows
+from groupqueue.outbox.durable import controls, origins
 from groupqueue.outbox.durable.checking import Checker
 from groupqueue.outbox.durable.journal import apply_journal
 from groupqueue.outbox.durable.restoring import Restorer
@@ -21,67 +21,91 @@ from groupqueue.outbox.durable.sweeping import sweep_shard
 from groupqueue.outbox.sliced_flows import SlicedFlow
 from groupqueue.transport.redis import RedisTransport
 
+log = logging.getLogger("groupqueue")
+
 SLICE_SECONDS = 0.3
 # A purge sweeps its own group within this time, which makes sweeping the whole shard unnecessary.
 SWEEP_DELAY_SECONDS = 5.0
 # While older workers are running, sweeps take at most about a fifth of the relay's time.
 SWEEP_PAUSE_FACTOR = 4
+# Without DURABLE, how often to look for rows that no shard knows of.
+LOOKUP_INTERVAL_SECONDS = 10.0
 
 
 class Keeper:
-    """Maintains the kept rows of one queue in one database."""
+    """Maintains one queue's kept rows in one database. Without DURABLE, only while any exist."""
 
     def __init__(self, queue: str, using: str) -> None:
         self._rows = rows = KeptRows(queue, using)
         self._shards = rows.config.shards
         self.restorer = Restorer(rows)
-        self._may_have_rows = True
-        """Whether rows may be left from when DURABLE was on, even if no shard knows of them."""
+        self.is_server_tracking = False
+        """Whether any shard has the ids of kept rows."""
+        self.is_active = rows.config.durable
+        """Whether there may be kept rows."""
+        self.last_inherited = 0
+        """Without DURABLE, the key up to which pending rows came from another database."""
+        self._mirror = controls.Mirror(rows)
+        self._has_mirror = self._has_warned = False
+        self._lookup_at = 0.0
         self._sweep_at: dict[str, float] = {}
-        steps = [self._discard]
-        if rows.config.durable:
-            checker = Checker(rows, self.restorer)
-            steps = [self._apply_journals, checker.run_pass, self._sweep]
-        self._flows = [SlicedFlow(step) for step in steps]
-        self._is_server_tracking = False
+        self.is_brief = False
+        """Whether the relay is about to exit, and so can't put off a sweep."""
+        self._early_flows = [] if rows.config.durable else [SlicedFlow(self._watch_leftovers)]
+        if controls.get_mirror_rows(rows).using == using:
+            self._early_flows.append(SlicedFlow(self._mirror_controls))
+        steps = self._apply_journals, Checker(rows, self.restorer).run_pass, self._sweep
+        self._flows = list(map(self._while_active, steps))
 
     @property
     def has_more(self) -> bool:
-        """Whether the last call to `run` ran out of time."""
-        return any(flow.is_suspended for flow in self._flows)
+        """Whether a step ran out of time."""
+        return any(flow.is_suspended for flow in (*self._early_flows, *self._flows))
 
-    def run(
-        self,
-        transport: RedisTransport,
-        broken_groups: set[str],
-        share: float,
-        *,
-        is_server_tracking: bool,
-    ) -> None:
-        """Do each kind of work for `share` times SLICE_SECONDS.
+    def restart(self) -> None:
+        """Abandon the steps that ran out of time."""
+        for flow in (*self._early_flows, *self._flows):
+            flow.abandon()
 
-        `broken_groups` are those that a sender found to be incomplete but couldn't restore.
-        `is_server_tracking` is whether any shard has the ids of kept rows.
-        """
-        self.restorer.broken_groups |= broken_groups
-        self._is_server_tracking = is_server_tracking
-        failure = None
-        for flow in self._flows:
-            try:
-                flow.run(transport, time.monotonic() + SLICE_SECONDS * share)
-            except GroupQueueError as error:  # The other flows may still serve other shards.
-                failure = failure or error
+    def get_steps(
+        self, transport: RedisTransport, share: float, send: Callable[[], object]
+    ) -> list[Callable[[], object]]:
+        """Return each kind of work, limited to `share` times SLICE_SECONDS, along with `send`."""
+
+        def run(flow: SlicedFlow) -> None:
+            flow.run(transport, time.monotonic() + SLICE_SECONDS * share)
+
+        # After a loss, the controls should be back before the rows that have piled up are sent.
+        return [
+            *(partial(run, flow) for flow in self._early_flows),
+            send,
+            *(partial(run, flow) for flow in self._flows),
+            self._report,
+        ]
+
+    def _report(self) -> None:
         if not self.has_more:
             self.restorer.report()
-        if failure:
-            raise failure
+
+    def _while_active(self, start: Callable[[], Flow[None]]) -> SlicedFlow:
+        def run() -> Flow[None]:
+            if self.is_active:
+                yield from start()
+
+        return SlicedFlow(run)
+
+    def _mirror_controls(self) -> Flow[None]:
+        # Even without rows, an outdated mirror would bring back old controls later.
+        if self.is_active or self._has_mirror:
+            yield from self._mirror.run_pass()
 
     def _apply_journals(self) -> Flow[None]:
         errors = ShardErrors()
         for shard, prefix in enumerate(self._shards.prefixes):
             with errors.catch(shard):
                 if (yield from apply_journal(self._rows, prefix)).needs_sweep:
-                    self._sweep_at.setdefault(prefix, time.monotonic() + SWEEP_DELAY_SECONDS)
+                    delay = 0 if self.is_brief else SWEEP_DELAY_SECONDS
+                    self._sweep_at.setdefault(prefix, time.monotonic() + delay)
                 else:
                     self._sweep_at.pop(prefix, None)
         errors.raise_first()
@@ -102,21 +126,32 @@ class Keeper:
         self._shards.check_not_resharding("sweeping the kept rows")
         return sweep_shard(prefix, self._rows.database)
 
-    def _discard(self) -> Flow[None]:
-        """Delete all rows, and then the ids that have no row, because DURABLE is off."""
-        try:
-            while (self._may_have_rows or self._is_server_tracking) and self._rows.discard_page():
-                yield 0.0
-        except Error as error:
-            # A project that has never used the setting may lack the table, or access to it.
-            if classify(error) not in (ErrorKind.MISSING_SCHEMA, ErrorKind.PERMANENT):
-                raise
-            self._is_server_tracking = False
-        self._may_have_rows = False
+    def _watch_leftovers(self) -> Flow[None]:
+        """Without DURABLE, find out if rows are left, and clean up after the last one."""
+        rows, was_active = self._rows, self.is_active
+        is_in_use = was_active or self._has_mirror or self.is_server_tracking
+        if not (is_in_use or time.monotonic() >= self._lookup_at):
+            return
+        self.is_active = has_kept_rows(rows.config.name, rows.using)
+        self._has_mirror = controls.has_mirror(rows)
+        self._lookup_at = time.monotonic() + LOOKUP_INTERVAL_SECONDS
+        inherited = (yield from origins.check(rows, origins.read(rows))) if self.is_active else None
+        self.last_inherited = inherited.pending if inherited else 0
+        if self.is_active and not self._has_warned:
+            self._has_warned, queue = True, rows.config.name
+            log.warning(
+                "DURABLE is off for queue %r in this process, but database %r has kept rows. They"
+                " are still restored after a loss, but newer messages can overtake them",
+                queue,
+                rows.using,
+                extra={"action": "durable_off", "queue": queue, "database": rows.using},
+            )
+        if self.is_active or not (was_active or self.is_server_tracking):
+            return
         errors = ShardErrors()
-        for shard, prefix in enumerate(self._shards.prefixes if self._is_server_tracking else ()):
+        for shard, prefix in enumerate(self._shards.prefixes):
             with errors.catch(shard):
-                yield from apply_journal(self._rows, prefix)
+                yield from apply_journal(rows, prefix)
                 yield from self._drop_ids(prefix)
         errors.raise_first()
 

@@ -4,20 +4,20 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from django.db import IntegrityError, connections, transaction
-from django.db.models import QuerySet
 
 from groupqueue import conf
-from groupqueue.core.calls.common import chunked
 from groupqueue.core.calls.durable import KeptEnvelope
-from groupqueue.outbox import queries
-from groupqueue.outbox.models import KeptCheckpoint, KeptMessage, OutgoingMessage
+from groupqueue.database.query_timeouts import query_timeout
+from groupqueue.outbox import pending_rows, queries, sql
+from groupqueue.outbox.models import KeptMessage, OutgoingMessage
+from groupqueue.outbox.pending_rows import Tail
 from groupqueue.outbox.queries import MAX_BATCH_ROWS, Row
-from groupqueue.outbox.query_timeouts import query_timeout
+
+MAX_KEY = 2**63 - 1
 
 _KEPT, _PENDING = KeptMessage._meta.db_table, OutgoingMessage._meta.db_table
 _NUMBERS = ("place", "previous", "joins", "committed_ms", "due_ms")
@@ -69,13 +69,23 @@ class Listed(NamedTuple):
     joins: int
     key: int
     size: int
+    position: int
 
 
-class Checkpoint(NamedTuple):
-    """The number of the current check of all rows, and the token of each shard by its number."""
+class Doom(NamedTuple):
+    """Says that the messages that were in a group at some time are to be dead-lettered."""
 
-    number: int
-    tokens: dict[str, str]
+    time_us: int
+    head_id: str
+
+
+class Unchecked(NamedTuple):
+    """A kept row in the order of checking."""
+
+    checked: int
+    key: int
+    message_id: str
+    group: str
 
 
 class KeptRows:
@@ -84,7 +94,7 @@ class KeptRows:
     def __init__(self, queue: str, using: str) -> None:
         self.config = conf.get_config(queue)
         self.using = using
-        self._queue_key = queries.get_digest(queue.encode())
+        self.queue_key = queries.get_digest(queue.encode())
 
     @property
     def database(self) -> str:
@@ -97,21 +107,23 @@ class KeptRows:
         """Move rows out of the outbox, and return their ids. No group is moved only in part.
 
         A group is left alone if another sender has moved any of its rows, or has extended it.
+        If a crash of the database undoes the move, the rows are sent again, which has no effect.
         """
         try:
             if connections[self.using].vendor != "postgresql":
                 return self._keep_portable(accepted)
             if len(accepted) == 1:  # Planning the general statement costs more than running this.
                 [item] = accepted
-                values = [item.row.key, self._queue_key, item.group_name, *item.numbers]
-                is_moved = queries.execute(self.using, _MOVE_ONE, values)
+                values = [item.row.key, self.queue_key, item.group_name, *item.numbers]
+                is_moved = sql.execute(self.using, _MOVE_ONE, values, sql.UNFLUSHED)
                 return {item.row.envelope.id} if is_moved else set()
             columns = zip(
                 *((item.row.key, item.group_name.hex(), *item.numbers) for item in accepted),
                 strict=True,
             )
-            arrays = list(map(queries.to_array, columns))
-            moved = queries.select(self.using, _MOVE_MANY, [*arrays, arrays[0], self._queue_key])
+            arrays = list(map(sql.to_array, columns))
+            values = [*arrays, arrays[0], self.queue_key]
+            moved = sql.select(self.using, _MOVE_MANY, values, sql.UNFLUSHED)
         except IntegrityError:
             return set()
         return {message_id for (message_id,) in moved}
@@ -130,7 +142,7 @@ class KeptRows:
         envelope, data = item.row.envelope, queries.serialize(item.row.envelope)
         return KeptMessage(
             message_id=envelope.id,
-            queue_key=self._queue_key,
+            queue_key=self.queue_key,
             group_key=queries.get_group_key(envelope.group),
             group_name=item.group_name,
             size=len(data),
@@ -140,188 +152,160 @@ class KeptRows:
 
     # Restoring ------------------------------------------------------------------------------
 
-    def get_tail(self, group: str) -> tuple[str, int] | None:
-        """Return the id and position of a group's last row."""
-        rows = self._of_groups([group]).order_by("-previous").values_list("message_id", "place")
-        return next(iter(self._fetch(rows[:1])), None)
+    def get_tails(self, groups: Collection[str]) -> dict[str, Tail]:
+        """Return the last row of each group that has any."""
+        by_key = {queries.get_group_key(group): group for group in groups}
+        tails = pending_rows.read_tails(self.using, self.config.name, by_key) if by_key else {}
+        return {by_key[key]: tail for key, tail in tails.items()}
+
+    def confirm_lost(self, message_ids: Collection[str]) -> dict[str, str]:
+        """Given the messages that a shard lacks, return the groups of the lost ones, by id.
+
+        The others have finished since they were read: an id is forgotten after its row is deleted.
+        """
+        return self.find_groups(message_ids) if message_ids else {}
 
     def list_groups(self, groups: Collection[str], limit: int) -> list[Listed]:
         """Return up to `limit` of the groups' rows, in no particular order."""
-        rows = self._of_groups(groups).values_list("joins", "id", "size")
-        return [Listed(*row) for row in self._fetch(rows[:limit])]
+        condition, keys = sql.is_in(
+            self.using, "group_key", list(map(queries.get_group_key, groups))
+        )
+        rest = f"{condition} AND queue_key = %s ORDER BY group_key LIMIT {limit:d}"
+        rows = self._select(
+            "joins, id, size, place", "gq_kept_joins", rest, [*keys, self.queue_key]
+        )
+        return list(map(Listed._make, rows))
 
-    def list_group(self, group: str, upto: int, after: Listed | None, limit: int) -> list[Listed]:
-        """Return a group's next rows, ignoring those whose position is above `upto`."""
-        rows = self._of_groups([group]).filter(place__lte=upto)
-        if after:
-            rows = rows.filter(joins__gte=after.joins).exclude(joins=after.joins, id__lte=after.key)
-        page = rows.order_by("joins", "id").values_list("joins", "id", "size")[:limit]
-        return [Listed(*row) for row in self._fetch(page)]
+    def list_group(self, group: str, after: Listed | None, limit: int) -> list[Listed]:
+        """Return a group's next rows."""
+        return [Listed._make(row) for row in self._page_group(group, "size, place", after, limit)]
 
-    def read(self, listed: Sequence[Listed]) -> list[KeptEnvelope]:
+    def read(self, listed: Sequence[Listed], dooms: Mapping[str, Doom]) -> list[KeptEnvelope]:
         """Return the messages of the rows that still exist, in the same order."""
-        condition, values = self._is_in("id", [row.key for row in listed], "bigint")
-        sql = f"SELECT id, envelope, place, committed_ms, due_ms, dead FROM {_KEPT}"
-        found = {
-            key: KeptEnvelope._make(
-                (queries.deserialize(bytes(data)), *numbers, bytes(dead or b""))
+        keys = [row.key for row in listed]
+        table, condition, values = sql.by_keys(self.using, KeptMessage, keys, "gq_kept_message")
+        columns = "id, envelope, joins, changed_us, dead, place, committed_ms, due_ms"
+        # Other indexes contain the key too, but not in order.
+        query = f"SELECT {columns} FROM {table} WHERE {condition} ORDER BY id"
+        rows = sql.select(self.using, query, values)
+        found = {}
+        for key, data, joins, changed_us, dead, position, committed_ms, due_ms in rows:
+            envelope = queries.deserialize(bytes(data))
+            doom = dooms.get(envelope.group)
+            doomed_by = doom.head_id if doom and max(joins, changed_us) <= doom.time_us else ""
+            found[key] = KeptEnvelope(
+                envelope, position, committed_ms, due_ms, bytes(dead or b""), doomed_by
             )
-            for key, data, *numbers, dead in self._select(f"{sql} WHERE {condition}", values)
-        }
         return [found[row.key] for row in listed if row.key in found]
 
     # Finding messages -----------------------------------------------------------------------
 
     def find_pending(self, message_ids: Collection[str]) -> dict[str, int]:
         """Return the primary keys of the messages that are still in the outbox, by id."""
-        condition, values = self._is_in("message_id", message_ids)
-        return dict(
-            self._select(f"SELECT message_id, id FROM {_PENDING} WHERE {condition}", values)
-        )
+        return dict(queries.find(self.using, message_ids, "message_id, id"))
 
     def find_groups(self, message_ids: Collection[str]) -> dict[str, str]:
         """Return the groups of the messages that are kept, by id."""
-        condition, values = self._is_in("message_id", message_ids)
-        rows = self._select(f"SELECT message_id, group_name FROM {_KEPT} WHERE {condition}", values)
+        rows = self.find(message_ids, "message_id, group_name")
         return {message_id: _decode(name) for message_id, name in rows}
 
-    def is_live(self, message_id: str) -> bool:
-        """Return whether a message is kept and isn't a dead letter."""
-        rows = self._table.filter(message_id=message_id, dead=None)
-        return bool(self._fetch(rows.values_list("id")[:1]))
+    def find(self, message_ids: Collection[str], columns: str) -> list[Any]:
+        """Read rows by the ids of their messages, whatever their queue."""
+        condition, values = sql.is_in(self.using, "message_id", message_ids)
+        return self._select(columns, "gq_kept_message", condition, values)
 
     def list_ids(self, group: str) -> list[str]:
         """Return the ids of a group's pending and kept rows."""
-        pending = queries.get_queue_rows(self.using, self.config.name)
-        # A row that moves in the meantime is found by the second query.
-        tables = pending.filter(group_key=queries.get_group_key(group)), self._of_groups([group])
-        return [
-            message_id
-            for rows in tables
-            for message_id in self._fetch(rows.values_list("message_id", flat=True))
-        ]
+        ids = list(
+            pending_rows.iterate_ids(self.using, self.config.name, queries.get_group_key(group))
+        )
+        # A row that moves in the meantime is found by the later queries.
+        return ids + [row[0] for page in self.read_group(group, "message_id") for row in page]
+
+    def read_group(self, group: str, columns: str) -> Iterator[list[Any]]:
+        """Yield pages with some columns of a group's rows."""
+        after = None
+        while page := self._page_group(group, columns, after, MAX_BATCH_ROWS):
+            yield [row[2:] for row in page]
+            if len(page) < MAX_BATCH_ROWS:
+                return
+            after = page[-1]
+
+    def list_unchecked(
+        self, number: int, after: tuple[int, int], limit: int = MAX_BATCH_ROWS
+    ) -> list[Unchecked]:
+        """Return the next rows after `(checked, key)` whose last check was before `number`."""
+        rest = (
+            f"queue_key = %s AND {sql.is_after(self.using, 'checked', *after)}"
+            f" AND checked < {number:d} ORDER BY checked, id LIMIT {limit:d}"
+        )
+        rows = self._select(
+            "checked, id, message_id, group_name", "gq_kept_checked", rest, [self.queue_key]
+        )
+        return [Unchecked(checked, key, name, _decode(group)) for checked, key, name, group in rows]
+
+    def exist(self) -> bool:
+        """Return whether the queue has any kept rows."""
+        return bool(self.list_unchecked(MAX_KEY, (0, 0), 1))
 
     # Changing rows --------------------------------------------------------------------------
 
     def delete(self, message_ids: Collection[str]) -> None:
-        """Delete the rows of finished messages."""
+        """Delete finished rows. The commit is flushed, because Redis then forgets their ids."""
         if message_ids:
-            condition, values = self._is_in("message_id", message_ids)
-            queries.execute(self.using, f"DELETE FROM {_KEPT} WHERE {condition}", values)
+            condition, values = sql.is_in(self.using, "message_id", message_ids)
+            start = sql.delete_from(self.using, KeptMessage, "gq_kept_message")
+            sql.execute(self.using, f"{start} WHERE {condition}", values)
 
     def update(self, message_id: str, time_us: int, **fields: Any) -> None:
         """Change a row, unless a later change has been applied."""
-        rows = self._table.filter(message_id=message_id, changed_us__lt=time_us)
-        with query_timeout(connections[self.using]):
-            rows.update(changed_us=time_us, **fields)
+        self._update([message_id], f" AND changed_us < {time_us:d}", changed_us=time_us, **fields)
 
     def replace_body(self, message_id: str, time_us: int, body: bytes) -> None:
         """Record an edited payload."""
-        for data, _ in self._read_envelope(message_id):
+        for (data,) in self.find([message_id], "envelope"):
             edited = queries.serialize(queries.deserialize(bytes(data))._replace(body=body))
             self.update(message_id, time_us, envelope=edited, size=len(edited))
 
     def reschedule(self, message_id: str, time_us: int, due_ms: int) -> None:
         """Record a new due time."""
-        for data, position in self._read_envelope(message_id):
+        for data, position in self.find([message_id], "envelope, place"):
             options = queries.deserialize(bytes(data)).options
             # A message that is rescheduled into the past joins its group now.
             joins = _get_joins(position, max(due_ms, time_us // 1000), options)
             self.update(message_id, time_us, due_ms=due_ms, joins=joins)
 
+    def mark_checked(self, number: int, message_ids: Collection[str]) -> None:
+        """Record that a check has found these rows on their shards."""
+        if message_ids:
+            self._update(message_ids, "", checked=number)
+
     def check_access(self) -> None:
         """Raise a database error if the rows can't be changed. No lock is left in a transaction."""
-        if connections[self.using].in_atomic_block:
-            self._select(f"SELECT id FROM {_KEPT} WHERE id < 0", [])
-        else:
-            queries.execute(self.using, f"DELETE FROM {_KEPT} WHERE id < 0", [])
-
-    def discard_page(self) -> bool:
-        """Delete some of the rows, finished or not. Return False if there were none left."""
-        rows = self._table.filter(queue_key=self._queue_key).values_list("message_id", flat=True)
-        message_ids = self._fetch(rows[:MAX_BATCH_ROWS])
-        self.delete(message_ids)
-        return bool(message_ids)
-
-    # Checking -------------------------------------------------------------------------------
-
-    def get_checkpoint(self) -> Checkpoint:
-        """Return the checkpoint, creating it on first use."""
-        table = KeptCheckpoint.objects.using(self.using)
-        rows = table.filter(queue_key=self._queue_key).values_list("number", "tokens")
-        for number, tokens in self._fetch(rows):
-            return Checkpoint(number, json.loads(tokens))
-        with query_timeout(connections[self.using]):
-            first = KeptCheckpoint(queue_key=self._queue_key, number=0, tokens="{}")
-            table.bulk_create([first], ignore_conflicts=True)
-        return Checkpoint(0, {})
-
-    def save_checkpoint(self, old: Checkpoint, new: Checkpoint) -> bool:
-        """Replace the checkpoint. Return False if another relay has changed it."""
-        rows = KeptCheckpoint.objects.using(self.using).filter(
-            queue_key=self._queue_key, number=old.number, tokens=json.dumps(old.tokens)
-        )
-        with query_timeout(connections[self.using]):
-            return rows.update(number=new.number, tokens=json.dumps(new.tokens)) > 0
-
-    def list_unchecked(
-        self, number: int, after: tuple[int, int], upto: int | None
-    ) -> list[tuple[int, int, str, str]]:
-        """Return `(checked, key, id, group)` for the next rows that a check hasn't covered.
-
-        Keys above `upto` are ignored.
-        """
-        limit = f" AND id <= {upto:d}" if upto else ""
-        sql = (
-            f"SELECT checked, id, message_id, group_name FROM {_KEPT} WHERE queue_key = %s"
-            " AND checked >= %s AND checked < %s AND (checked, id) > (%s, %s)"
-            f"{limit} ORDER BY checked, id LIMIT {MAX_BATCH_ROWS}"
-        )
-        rows = self._select(sql, [self._queue_key, after[0], number, *after])
-        return [
-            (checked, key, message_id, _decode(name)) for checked, key, message_id, name in rows
-        ]
-
-    def get_last_key(self) -> int | None:
-        """Return the highest primary key of any queue's rows."""
-        key: int | None = self._select(f"SELECT MAX(id) FROM {_KEPT}", [])[0][0]
-        return key
-
-    def mark_checked(self, number: int, keys: Collection[int]) -> None:
-        """Record that a check has found these rows on their shards."""
-        for chunk in chunked(list(keys), MAX_BATCH_ROWS):
-            condition, values = self._is_in("id", chunk, "bigint")
-            sql = f"UPDATE {_KEPT} SET checked = %s WHERE {condition}"
-            queries.execute(self.using, sql, [number, *values])
+        start = "SELECT id FROM" if connections[self.using].in_atomic_block else "DELETE FROM"
+        sql.execute(self.using, f"{start} {_KEPT} WHERE 1 = 0", settings={})
 
     # Helpers --------------------------------------------------------------------------------
 
-    @property
-    def _table(self) -> QuerySet[KeptMessage]:
-        return KeptMessage.objects.using(self.using)
+    def _page_group(
+        self, group: str, columns: str, after: Sequence[Any] | None, limit: int
+    ) -> list[Any]:
+        start = f" AND {sql.is_after(self.using, 'joins', after[0], after[1])}" if after else ""
+        rest = f"group_key = %s AND queue_key = %s{start} ORDER BY joins, id LIMIT {limit:d}"
+        values = [queries.get_group_key(group), self.queue_key]
+        return self._select(f"joins, id, {columns}", "gq_kept_joins", rest, values)
 
-    def _of_groups(self, groups: Collection[str]) -> QuerySet[KeptMessage]:
-        keys = list(map(queries.get_group_key, groups))
-        return self._table.filter(queue_key=self._queue_key, group_key__in=keys)
+    def _select(self, columns: str, index: str, rest: str, values: Sequence[Any]) -> list[Any]:
+        table = sql.scan(self.using, KeptMessage, index)
+        return sql.select(self.using, f"SELECT {columns} FROM {table} WHERE {rest}", values)
 
-    def _read_envelope(self, message_id: str) -> Sequence[tuple[Any, ...]]:
-        sql = f"SELECT envelope, place FROM {_KEPT} WHERE message_id = %s LIMIT 1"
-        return self._select(sql, [message_id])
-
-    def _fetch(self, rows: QuerySet[Any, Any]) -> list[Any]:
-        # Raw SQL bypasses query caches, such as django-cacheops.
-        sql, values = rows.query.get_compiler(self.using).as_sql()
-        return [row[0] if len(row) == 1 else row for row in self._select(sql, values)]
-
-    def _select(self, sql: str, values: Sequence[Any]) -> Sequence[Any]:
-        return queries.select(self.using, sql, values)
-
-    def _is_in(
-        self, column: str, values: Collection[Any], kind: str = "text"
-    ) -> tuple[str, list[Any]]:
-        if connections[self.using].vendor == "postgresql":
-            return f"{column} = ANY(%s::{kind}[])", [queries.to_array(values)]
-        return f"{column} IN ({', '.join(['%s'] * len(values)) or 'NULL'})", list(values)
+    def _update(self, message_ids: Collection[str], condition: str, **fields: Any) -> None:
+        is_wanted, values = sql.is_in(self.using, "message_id", message_ids)
+        query = (
+            f"UPDATE {sql.scan(self.using, KeptMessage, 'gq_kept_message')}"
+            f" SET {', '.join(f'{name} = %s' for name in fields)} WHERE {is_wanted}{condition}"
+        )
+        sql.execute(self.using, query, [*fields.values(), *values])
 
 
 def _get_joins(position: int, due_ms: int, options: Any) -> int:

@@ -17,6 +17,9 @@ class ShardErrors:
     def __contains__(self, shard: int) -> bool:
         return shard in self._errors
 
+    def __bool__(self) -> bool:
+        return bool(self._errors)
+
     @contextlib.contextmanager
     def catch(self, shard: int) -> Iterator[None]:
         """Record the error of a block that calls a shard, instead of raising it."""

@@ -120,23 +120,50 @@ async function fetchFragment(url) {
   }
 }
 
-// Replaces the content, preserving scroll positions and focus.
+// Replaces the content, preserving scroll positions, focus and whatever was typed into a filter.
 function replaceContent(html) {
   const scrollPositions = new Map();
   for (const element of region.querySelectorAll(".scroll")) {
     scrollPositions.set(element.id, [element.scrollLeft, element.scrollTop]);
   }
-  const focused = region.contains(document.activeElement) ? document.activeElement : null;
+  const restoreFocus = saveFocus();
+  const filter = region.querySelector("form.filter");
   const { scrollX, scrollY } = window;
 
   region.innerHTML = html;
 
+  if (filter) {
+    region.querySelector("form.filter")?.replaceWith(filter);
+  }
   for (const [id, position] of scrollPositions) {
     document.getElementById(id)?.scrollTo(...position);
   }
-  if (focused) {
-    const link = [...region.querySelectorAll("a")].find((link) => link.href === focused.href);
-    (document.getElementById(focused.id) ?? link)?.focus({ preventScroll: true });
-  }
+  restoreFocus();
   window.scrollTo(scrollX, scrollY);
+}
+
+// Returns a function that focuses the new counterpart of the focused element. If that is gone, its
+// table or the region gets the focus, because a neighbour might act on something else.
+function saveFocus() {
+  const focused = document.activeElement;
+  if (focused === region || !region.contains(focused)) {
+    return () => {};
+  }
+  const key = getKey(focused);
+  const findAlike = () =>
+    [...region.querySelectorAll(focused.tagName)].filter((element) => getKey(element) === key);
+  const index = findAlike().indexOf(focused);
+  const tableId = focused.closest(".scroll")?.id;
+  return () => {
+    const target = findAlike()[index] ?? document.getElementById(tableId) ?? region;
+    target.focus({ preventScroll: true });
+  };
+}
+
+// Identifies an element by its section, row and purpose. Counts in labels change, so they're ignored.
+function getKey(element) {
+  const text = element.textContent.replace(/[\d\s.,+]/g, "");
+  const label = element.id || element.href || element.value || text;
+  const row = element.closest("tr")?.firstElementChild.textContent;
+  return [element.closest("section")?.id, row, label].join("\n");
 }

@@ -111,7 +111,9 @@ def check_server(
     for prefix in prefixes:
         if (permissions := _check_permissions(transport, prefix)) is not None:
             return [permissions]  # The remaining checks could be denied too.
-    info, info_error = read_info(transport.client_of(prefixes[0]))
+    client = transport.client_of(prefixes[0])
+    info, info_error = read_info(client)
+    snapshots = _check_snapshots(client, info) if is_durable else None
     if is_durable:  # The database provides the persistence.
         info = {**info, "aof_enabled": 1}
     findings = [
@@ -121,6 +123,7 @@ def check_server(
             for check in (_check_version, _check_eviction, _check_persistence, _check_role)
         ),
         _check_replicas(info, transport.confirm),
+        snapshots,
     ]
     return [finding for finding in findings if finding is not None]
 
@@ -243,6 +246,29 @@ def _check_persistence(info: Info) -> Finding | None:
         " are restored from the database. If you rely on a replica with automatic failover or on"
         " your provider's own durability option, as on ElastiCache, add groupqueue.W101 to"
         " SILENCED_SYSTEM_CHECKS.",
+    )
+
+
+def _check_snapshots(client: redis.Redis, info: Info) -> Finding | None:
+    if info.get("aof_enabled", 1):
+        return None
+    try:
+        takes_snapshots: object = client.config_get("save")["save"]
+    except (RESPONSE_ERROR, KeyError):  # CONFIG GET is often not permitted.
+        takes_snapshots = info.get("rdb_saves") or info.get("rdb_last_load_keys_loaded")
+    if not takes_snapshots:
+        return None
+    hint = "Set appendonly to yes."
+    # A primary that restarts empty also empties its replicas. Any queue may share this server.
+    is_all_durable = all(conf.get_config(name).durable for name in conf.configured_queues())
+    if is_all_durable and info.get("connected_slaves") == 0 and info.get("role") == "master":
+        hint += ' Or, if nothing else needs the data, set save "" and delete the snapshot file.'
+    return Finding(
+        "snapshots-only",
+        "warning",
+        "the server takes snapshots but has no append-only file: a restart from a snapshot repeats"
+        " finished messages, and undoes cancel, reschedule, purge and resume",
+        hint,
     )
 
 

@@ -15,12 +15,6 @@ from groupqueue.transport.error_translation import ASK, translate_error
 
 Command = Sequence[str | bytes]
 
-SCRIPTS = frozenset({"publish", "publish_with", "pack", "unpack", "layout"})
-"""The scripts whose writes must be replicated.
-
-Settlements aren't included, because losing one only causes a redelivery.
-"""
-
 # Both are well below the corresponding socket timeout.
 WAIT_MS = 2000
 FAIL_FAST_WAIT_MS = 500

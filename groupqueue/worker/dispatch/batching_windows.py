@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import itertools
 import logging
-import time
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 from groupqueue import conf
-from groupqueue.common.service_threads import ServiceThread, mark_busy
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import Handler, registered
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.worker.background_threads import ShardThreads
+from groupqueue.worker.background_threads import PeriodicThread, ShardThreads
 from groupqueue.worker.execution.preparation import is_within_window
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import HeldLease
@@ -85,14 +83,7 @@ class WindowSweeper:
             self._sweep()
             self._threads.join()
         else:
-            ServiceThread("groupqueue-windows", self._run).start()
-
-    def _run(self) -> None:
-        while True:
-            mark_busy()
-            # Check before waiting, because the process may be recycled before the interval ends.
-            self._sweep()
-            time.sleep(SWEEP_SECONDS)
+            PeriodicThread("windows", self._sweep, SWEEP_SECONDS).start()
 
     def _sweep(self) -> None:
         for config in map(conf.get_config, self._transports):

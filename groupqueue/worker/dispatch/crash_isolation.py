@@ -1,16 +1,13 @@
-"""Find out whether a message is the cause of the crashes that were counted against it.
+"""Gather the evidence against messages that have crashed, and act on the verdicts of `blame`.
 
-A crash may count against any message in the process. The count alone therefore only makes a message
-a suspect, which must run alone. Before each stage of that run, the stage is stored in Redis, and
-any settlement deletes it. A timeout is stored in the same way. A message is exhausted only if its
-next delivery finds such evidence, or if its limit is one crash.
+A suspect is quarantined: its group is parked, and listed in Redis for the isolation process. If no
+such process has taken it when the group is due again, the next claim quarantines it again.
 """
 
 from __future__ import annotations
 
 import logging
-import time
-from collections import deque
+from functools import lru_cache
 from typing import Any
 
 from groupqueue import signals
@@ -21,127 +18,93 @@ from groupqueue.core.settlements import Settlement
 from groupqueue.exceptions import StaleLease
 from groupqueue.handlers import Handler, registered
 from groupqueue.worker import timeouts
+from groupqueue.worker.blame import CALL, COALESCE, DECODE, LOAD, TIMEOUT, Evidence, Verdict, judge
 from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.dispatch.message_coalescing import coalesce
 from groupqueue.worker.execution import failures
 from groupqueue.worker.execution.preparation import decode, load
 from groupqueue.worker.lease_table import LeaseTable
-from groupqueue.worker.leases import FINISHED, SETTLED, WAITING, HeldLease
+from groupqueue.worker.leases import SETTLED, WAITING, HeldLease
+from groupqueue.worker.logs import get_log_fields
 
 log = logging.getLogger("groupqueue.worker")
 
-# How long a suspect waits for other handlers to finish. It is then parked, so that one slow handler
-# doesn't keep the rest of the process idle.
-MAX_WAIT_SECONDS = 2.0
 PARKED_SECONDS = 10.0
-
-DECODE, LOAD, COALESCE, CALL = "decode", "load", "coalesce", "call"
 
 
 class Quarantine:
-    """Reviews the messages that have crashed before, and runs suspects one at a time."""
+    """Reviews the messages that have crashed or been interrupted before."""
 
-    def __init__(self, table: LeaseTable, ready: list[HandlerCall]) -> None:
-        """Initialise an empty quarantine, which appends its calls to `ready`."""
-        self.suspects: deque[tuple[HeldLease, float]] = deque()
-        """The leases that are waiting to run alone, with their deadlines."""
-        self._current: HeldLease | None = None
+    def __init__(self, table: LeaseTable, ready: list[HandlerCall] | None) -> None:
+        """If `ready` is given, suspects run in this process, and their calls are added to it."""
         self._table = table
         self._ready = ready
+        self._unconfirmed: list[HeldLease] = []
 
-    @property
-    def is_empty(self) -> bool:
-        """Whether new messages may be claimed.
-
-        A suspect stays until it is settled, or the next crash would leave evidence against it.
-        """
-        return not self.suspects and (self._current is None or self._current.state is SETTLED)
-
-    @property
-    def next_suspect(self) -> HeldLease | None:
-        """The suspect to pass to `run_alone` now, if any."""
-        is_alone = self.suspects and len(self._table) == len(self.suspects)
-        return self.suspects[0][0] if is_alone else None
+    def take_confirmed(self) -> int:
+        """Return how many more quarantined messages Redis has listed."""
+        if count := self._unconfirmed and sum(h.state is SETTLED for h in self._unconfirmed):
+            self._unconfirmed = [held for held in self._unconfirmed if held.state is not SETTLED]
+        return count or 0
 
     def review(self, held: HeldLease) -> Flow[bool]:
-        """Prepare a lease whose message has crashed before.
-
-        Return True if it is an ordinary lease. Otherwise it was finished or quarantined.
-        """
-        blame = yield from _blame(held)
-        crashes, policy = held.lease.crashes, held.source.queue.policy
-        if blame.stage == DECODE and policy.is_poison(crashes):
+        """Prepare a lease. Return False if it was finished or its call was made ready instead."""
+        stored = yield from _blame(held)
+        policy = held.source.queue.policy
+        policies = [policy, *(handler.policy_for(policy) for handler in registered().values())]
+        evidence = Evidence(
+            stored.stage,
+            crashes=held.lease.crashes,
+            has_timed_out=timeouts.is_recorded(stored),
+            limit=policy.max_crashes,
+        )
+        highest = max(other.max_crashes for other in policies)
+        verdict = judge(evidence._replace(highest_limit=highest))
+        if verdict is Verdict.POISON:
             self._exhaust(held, None)
             return False
-        highest = max(
-            (handler.policy_for(policy).max_crashes for handler in registered().values()), default=0
-        )
-        highest = max(highest, policy.max_crashes)
-        has_timed_out = timeouts.is_recorded(blame) and crashes < highest
-        is_decodable = has_timed_out or blame.stage in (LOAD, CALL, timeouts.TIMEOUT_STAGE)
-        if not is_decodable and crashes >= max(2, highest - 1):
-            self._add(held)  # Decoding may be what crashes.
+        if not (yield from self._enter(held, verdict, DECODE)):
             return False
         if not (handler := decode(self._table, held)):
             return False
         limit = handler.policy_for(policy).max_crashes
-        if blame.stage == LOAD and crashes >= limit:
+        verdict = judge(evidence._replace(limit=limit, is_async=handler.is_async))
+        if verdict is Verdict.POISON and stored.stage == LOAD:
             self._exhaust(held, handler)
-        elif blame.stage == timeouts.TIMEOUT_STAGE or (
-            crashes >= limit and (blame.stage == CALL or limit == 1)
-        ):
-            if load(self._table, held, handler):
-                self._convict(held, blame)
-        elif crashes < limit - 1 or (crashes < limit and has_timed_out and handler.is_async):
-            # Another timeout would be evidence enough, and cancelling it disturbs no other call.
-            return load(self._table, held, handler)
-        else:
-            self._add(held)
+        elif (yield from self._enter(held, verdict, LOAD)) and load(self._table, held, handler):
+            if verdict in (Verdict.POISON, Verdict.TIMED_OUT):
+                self._convict(held, stored)
+            elif self._ready is not None and (
+                verdict is Verdict.ISOLATE or held.source.is_isolated
+            ):
+                # Coalescing decodes later messages, so a crash in that stage isn't this message's.
+                if handler.coalesce and stored.stage != COALESCE:
+                    yield from _blame(held, COALESCE)
+                    yield from coalesce(self._table, [held])
+                if held.state is WAITING:
+                    yield from _blame(held, CALL)
+                    self._ready.append(HandlerCall.of([held]))
+            else:
+                if handler.coalesce and held.was_interrupted:  # The survivor inherits the count.
+                    yield from coalesce(self._table, [held])
+                    if held.state is WAITING:
+                        yield from _blame(held, stored.stage)
+                return held.state is WAITING
         return False
 
-    def run_alone(self) -> Flow[None]:
-        """Prepare `next_suspect` in stages, and make its call ready."""
-        held = self._current = self.suspects.popleft()[0]
-        _clear_evidence_when_settled(held)
-        previous = yield from _blame(held, DECODE)
-        if not (handler := decode(self._table, held)):
-            return
-        yield from _blame(held, LOAD)
-        if not load(self._table, held, handler):
-            return
-        if handler.policy_for(held.source.queue.policy).is_poison(1):
-            self._convict(held, previous)
-            return
-        # Coalescing decodes the later messages, so a crash in that stage isn't this message's.
-        if handler.coalesce and previous.stage != COALESCE:
-            yield from _blame(held, COALESCE)
-            yield from coalesce(self._table, [held])
-        if held.state is WAITING:
-            yield from _blame(held, CALL)
-            self._ready.append(HandlerCall.of([held]))
-
-    def release_overdue(self, now: float) -> None:
-        """Release the suspects that have waited too long."""
-        while self.suspects and self.suspects[0][1] <= now:
-            held = self.suspects.popleft()[0]
-            if self._current is not None and self._current.state < FINISHED:
-                self._table.give_back([held])  # This process claims nothing, so another takes it.
-            else:
-                self._table.resolve(held, Settlement.release(held.lease, PARKED_SECONDS))
-
-    def give_back(self) -> None:
-        """Give back all waiting suspects."""
-        self._table.give_back([held for held, _ in self.suspects])
-        self.suspects.clear()
-
-    def forget_unsettled(self) -> None:
-        """Stop waiting for a finished suspect's settlement, because its shard is unavailable."""
-        if self._current is not None and self._current.state is FINISHED:
-            self._current = None
-
-    def _add(self, held: HeldLease) -> None:
-        self._table.hold(held)
-        self.suspects.append((held, time.monotonic() + MAX_WAIT_SECONDS))
+    def _enter(self, held: HeldLease, verdict: Verdict, stage: str) -> Flow[bool]:
+        """Return whether a lease may enter a stage, and record that if it is running alone."""
+        if self._ready is None and verdict is Verdict.ISOLATE:
+            lease = held.lease._replace(is_alone=False)  # Keep the evidence.
+            parked = Settlement.release(lease, PARKED_SECONDS)
+            self._table.resolve(held, parked._replace(note="quarantine"))
+            self._unconfirmed.append(held)
+            _log_quarantined(held.source.queue.name, lease.group, lease.id, lease.crashes)
+            return False
+        if verdict is Verdict.ISOLATE or held.source.is_isolated:
+            _clear_evidence_when_settled(held)
+            yield from _blame(held, stage)
+        return True
 
     def _convict(self, held: HeldLease, blame: Blame) -> None:
         """Apply the policy to a prepared message that crashed or timed out, unless it committed."""
@@ -167,7 +130,7 @@ class Quarantine:
             _clear_evidence_when_settled(held)
             result = handler.get_result(call.deliveries[0]) if handler.get_result else None
             self._table.resolve(held, Settlement.ack(held.lease)._replace(result=result))
-        elif blame.stage == timeouts.TIMEOUT_STAGE:
+        elif blame.stage == TIMEOUT:
             self._report_timeout(held, handler, blame)
         else:
             self._exhaust(held, handler)
@@ -204,6 +167,17 @@ class Quarantine:
         policy = handler.policy_for(policy) if handler else policy
         settlement = failures.exhausted_settlement(lease, policy, "poison", text)
         self._table.resolve(held, settlement.with_details(handler.label) if handler else settlement)
+
+
+@lru_cache(maxsize=10_000)  # A message that is still waiting is quarantined again and again.
+def _log_quarantined(queue: str, group: str, message_id: str, crashes: int) -> None:
+    log.warning(
+        "Message %s of group %r in queue %r will run alone in the isolation process (crashes: %s)",
+        *(message_id, group, queue, crashes),
+        extra=get_log_fields(
+            "message_quarantined", None, message_id=message_id, group=group, queue=queue
+        ),
+    )
 
 
 def _blame(held: HeldLease, stage: str = "") -> Flow[Blame]:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from groupqueue.core.calls.worker import MAX_LEASED_BYTES
 from groupqueue.middleware import partition_key
 from groupqueue.worker.call import HandlerCall
-from groupqueue.worker.leases import HeldLease
+from groupqueue.worker.leases import WAITING, HeldLease, Source
 
 # The maximum number of waiting calls, and of groups claimed per fetch, while filling a batch.
 MAX_WAITING_CALLS = 64
@@ -52,7 +52,23 @@ class CrossGroupBatcher:
         self.room = self.remaining_bytes = 0
         """The remaining capacity of the batch, in messages and in bytes."""
         self._open: dict[Hashable, _Call] = {}
+        self._gathered: dict[tuple[Source, bytes], tuple[_Call, HeldLease]] = {}
         self._added_count = 0
+
+    def take_replaced(self, held: HeldLease) -> list[HeldLease]:
+        """Remove and return the group's earlier lease, if it is in a batch that is being filled.
+
+        That lease has ended, for example by `Queue.release()`, so the batch would repeat messages.
+        """
+        call, earlier = self._gathered.pop((held.source, held.lease.key), (None, held))
+        if call is None or earlier not in call.leases:
+            return []
+        call.leases.remove(earlier)
+        call.messages -= len(earlier.deliveries)
+        if not call.leases:
+            self.waiting = deque(other for other in self.waiting if other is not call)
+            self._open = {key: other for key, other in self._open.items() if other is not call}
+        return [earlier] if earlier.state is WAITING else []
 
     def add(self, held: HeldLease) -> None:
         """Queue a prepared lease, adding it to a cross-group batch if possible."""
@@ -79,6 +95,7 @@ class CrossGroupBatcher:
         ):
             call = self._open[key] = self._new_call()
         call.leases.append(held)
+        self._gathered[held.source, lease.key] = call, held
         call.messages += messages
         call.size_bytes += size_bytes
         self.room -= messages
@@ -119,6 +136,7 @@ class CrossGroupBatcher:
                 if call.release_at:
                     call.release_at = max(call.release_at, time.monotonic() + MAX_WAIT_SECONDS)
         self._open.clear()
+        self._gathered.clear()
 
     @property
     def is_next_mixable(self) -> bool:

@@ -25,6 +25,7 @@ from groupqueue.worker.dispatch.shard_client import (
     WakeupListener,
 )
 from groupqueue.worker.dispatch.shard_rotation import Fetcher, ShardRotation
+from groupqueue.worker.execution.database_connections import clean_used_connections
 from groupqueue.worker.exit_codes import RECYCLING
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import Source
@@ -54,11 +55,13 @@ class Dispatcher:
         on_stopping: Callable[[str], None],
         on_claimed: Callable[[int], None],
         on_loop_ended: Callable[[], None],
+        on_quarantined: Callable[[int], None] | None = None,
     ) -> None:
         """Initialise the dispatcher with a client for the first shard of each queue.
 
         If --max-messages is set, `on_claimed` is called with the number of messages that may still
-        be claimed.
+        be claimed. `on_quarantined` is called with the number of messages that have been left to
+        the isolation process. Without it, suspects run in this process.
         """
         self.table = table
         self.rotations = {client.config.name: ShardRotation(client) for client in clients}
@@ -68,11 +71,13 @@ class Dispatcher:
         """The monotonic time of the last loop iteration."""
         self.deadline = time.monotonic() + (options.max_seconds or math.inf)
         """The monotonic time at which the --max-seconds limit is reached."""
-        self._is_burst = options.burst
+        self._is_burst, self._is_isolated = options.burst, options.is_isolated
+        self._on_quarantined = None if options.is_isolated else on_quarantined
         self._events: SimpleQueue[ShardClient | None] = SimpleQueue()
         """Shards that may have a due group. None only wakes the dispatcher."""
         # With a crash limit of one, losing the host would also exhaust the prefetched messages.
         is_prefetching = not any(exhausts_on_first_crash(client.config) for client in clients)
+        is_prefetching &= not options.is_isolated
         self._prefetch = Prefetch(table, is_enabled=is_prefetching)
         # With --max-messages, each fetch must be counted before the next one starts.
         self._is_pipelined = is_prefetching and options.max_messages is None
@@ -82,7 +87,9 @@ class Dispatcher:
             on_finished=self._on_finished,
             on_loop_ended=on_loop_ended,
         )
-        self._planner = Planner(table, use_windows=not options.burst)
+        self._planner = Planner(
+            table, use_windows=not options.burst, runs_suspects=not self._on_quarantined
+        )
         self._fetcher = Fetcher(list(self.rotations.values()), self._events.put)
         self._fetch_lock = threading.Lock()
         self._fetched_at = 0.0
@@ -127,7 +134,8 @@ class Dispatcher:
     @property
     def has_free_thread(self) -> bool:
         """Whether a handler could start immediately."""
-        return self.table.slots_used < self.table.slots and not self.stop_reason
+        is_claiming = not (self.stop_reason or self._is_isolated)
+        return is_claiming and self.table.slots_used < self.table.slots
 
     def close(self, seconds: float) -> None:
         """Prevent further fetches, waiting up to `seconds` for one in progress.
@@ -149,8 +157,11 @@ class Dispatcher:
         self._context = copy_context()
         try:
             while not (self.stop_reason and not self._on_stopping and not len(self.table)):
-                if not self._step():
+                is_busy = self._step()
+                clean_used_connections()  # Receivers, codecs and validators run in this thread.
+                if not is_busy:
                     self._wait()
+                    clean_used_connections()
         finally:
             self.last_active_at = math.inf  # A recycled process may keep running for a while.
             self.pool.close()
@@ -177,7 +188,7 @@ class Dispatcher:
         elif is_idle and self.table.messages_left == 0:
             self.stop("max_messages")
         elif self._is_burst and self._is_drained(is_idle=is_idle):
-            self.stop("burst")
+            self.stop("quarantine empty" if self._is_isolated else "burst")
         elif self._recycling:
             self._recycling.check()
 
@@ -231,11 +242,6 @@ class Dispatcher:
             planner.give_back(keep_splits=self._finishes_splits)
         if table.queued and (self.stop_reason or self._prefetch.is_stalled):
             table.give_back_queued(keep_splits=self._finishes_splits)
-        if not planner.quarantine.is_empty:
-            if any(client.is_unavailable and client.source.finished for client in self.clients):
-                planner.quarantine.forget_unsettled()
-            if suspect := planner.quarantine.next_suspect:
-                self._get_client(suspect.source).run(planner.run_suspect(suspect))
         self._start_ready()
 
     def _start_ready(self) -> None:
@@ -252,7 +258,7 @@ class Dispatcher:
     def _gather(self) -> None:
         """Claim due groups until the current cross-group batch is full."""
         table, batcher = self.table, self._planner.batcher
-        while not self.stop_reason and self._planner.quarantine.is_empty:
+        while not self.stop_reason:
             # Claim again before decoding the last fetch, if its size is already known.
             if groups := table.clamp(batcher.next_claim(table.claimed)):
                 if not self._claim_more(self.rotations[batcher.queue], groups):
@@ -304,6 +310,8 @@ class Dispatcher:
                 self._prefetch.wait_until_at_most(0, MAX_FETCH_DELAY_SECONDS)
             client.finish_fetch(fetch)
         self._fetched_at = time.monotonic()
+        if self._on_quarantined and (count := self._planner.quarantine.take_confirmed()):
+            self._on_quarantined(count)
         self._report_claims()
         return bool(table.unplanned) if self._is_pipelined else self._plan()
 
@@ -314,6 +322,9 @@ class Dispatcher:
 
     def _groups_wanted(self) -> int:
         if self.stop_reason or not self._planner.may_claim:
+            return 0
+        # A suspect must be settled first, or the next one's crash would leave evidence against it.
+        if self._is_isolated and any(c.source.finished for c in self.clients if c.is_connected):
             return 0
         table = self.table
         capacity = table.slots + self._prefetch.spare
@@ -434,6 +445,7 @@ class Dispatcher:
         if client.shard < len(rotation.active) and client.is_ready(now):
             self._fetch(client, self._get_limits)
             self._plan()
+            clean_used_connections()
             if client.is_unavailable:
                 self._fetcher.recover(rotation, client, now)
         return bool(self.table.queued) and not client.has_backlog

@@ -53,7 +53,7 @@ class HandlerPool:
         self.is_stopping = False
         """Whether to give queued leases back instead of handling them."""
         self.loop = EventLoop(
-            on_begin=table.begin, on_result=self._finish_async, on_ended=on_loop_ended
+            table.slots, on_begin=table.begin, on_result=self._finish_async, on_ended=on_loop_ended
         )
         self._table = table
         self._prefetch = prefetch

@@ -30,17 +30,19 @@ ERROR_DELAY_SECONDS = 1.0
 class Planner:
     """Holds each lease from its claim until its call is taken, or finishes it without a call."""
 
-    def __init__(self, table: LeaseTable, *, use_windows: bool) -> None:
+    def __init__(
+        self, table: LeaseTable, *, use_windows: bool, runs_suspects: bool = False
+    ) -> None:
         self._table = table
         self._use_windows = use_windows
         self._ready: list[HandlerCall] = []
         self.batcher = CrossGroupBatcher()
-        self.quarantine = Quarantine(table, self._ready)
+        self.quarantine = Quarantine(table, self._ready if runs_suspects else None)
 
     @property
     def may_claim(self) -> bool:
         """Whether more groups may be claimed, other than to fill a cross-group batch."""
-        return not (self.batcher.waiting or self._table.splits) and self.quarantine.is_empty
+        return not (self.batcher.waiting or self._table.splits)
 
     def plan(self, extender: LeaseExtender) -> Flow[bool]:
         """Plan the newly claimed leases, which must all come from the extender's shard.
@@ -54,7 +56,9 @@ class Planner:
                 table.give_back([held])
             elif (
                 (yield from self._guard(self.quarantine.review(held), [held]))
-                if held.lease.deliveries > 1 and held.lease.crashes > 0
+                if (held.lease.deliveries > 1 and held.lease.crashes > 0)
+                or held.was_interrupted
+                or held.source.is_isolated
                 else prepare(table, held)
             ):
                 prepared.append(held)
@@ -75,14 +79,12 @@ class Planner:
             if held.state is not WAITING:
                 continue
             if self.batcher.waiting or (not is_plain and is_mixable(held)):
+                if replaced := self.batcher.take_replaced(held):
+                    table.give_back(replaced)
                 self.batcher.add(held)
             elif held.handler:
                 self._ready.append(HandlerCall(held.handler, (held,), held.deliveries[:]))
         return has_returned
-
-    def run_suspect(self, held: HeldLease) -> Flow[None]:
-        """Prepare the quarantine's next suspect to run alone."""
-        yield from self._guard(self.quarantine.run_alone(), [held])
 
     def take_ready(self, spare: int = 0) -> list[HandlerCall]:
         """Return the calls to queue now. `spare` is the number that may be prefetched."""
@@ -112,14 +114,11 @@ class Planner:
             self.batcher.split([held for held in table.splits.popleft() if prepare(table, held)])
         if overdue := self.batcher.take_overdue(now) if self.batcher.waiting else ():
             table.give_back(overdue)
-        if self.quarantine.suspects:
-            self.quarantine.release_overdue(now)
         return bool(overdue and self.batcher.waiting)
 
     def give_back(self, *, keep_splits: bool) -> None:
         """Give back the waiting leases, optionally except for the parts of a failed batch."""
         self._table.give_back(self.batcher.take_all(keep_splits=keep_splits))
-        self.quarantine.give_back()
 
     def _coalesce_or_park(self, prepared: Sequence[HeldLease]) -> Flow[None]:
         leases = [

@@ -40,6 +40,8 @@ POLL_SECONDS = 0.05
 MAX_POLLED_SHARDS = 4
 BASE_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 5.0
 ERROR_DELAY_SECONDS = 0.5
+# How long the isolation process waits for the queue's rate limit, rather than exiting.
+MAX_RATE_WAIT_MS = 10_000
 
 
 class PendingFetch(NamedTuple):
@@ -116,7 +118,7 @@ class ShardClient:
 
     def should_listen(self, now: float) -> bool:
         """Return whether to listen for a wake-up signal, assuming that a handler thread is free."""
-        if self.is_listening or self.min_priority:
+        if self.is_listening or self.min_priority or self.source.is_isolated:
             return False
         return self.next_due > now and self.shard in self.assignment.watched
 
@@ -128,7 +130,7 @@ class ShardClient:
         `free_threads` groups could start immediately. Further ones are shared with idle workers.
         """
         source, preference = self.source, self._shares.preference(groups)
-        lease_size = source.max_batch or self.extender.claim_size
+        lease_size = 1 if source.is_isolated else source.max_batch or self.extender.claim_size
         if max_messages is not None and groups:
             lease_size = min(lease_size, max_messages // groups)
         finished = source.finished[: calls.worker.MAX_LEASES_PER_CALL]
@@ -153,6 +155,7 @@ class ShardClient:
                 mark_last=self.extender.expects_batches and source.max_batch is None,
                 history=encode_history(self.config.history, finished, settlements),
                 with_places=True,
+                is_isolated=source.is_isolated,
             )
         )
         return PendingFetch(groups, preference, lease_size, finished, requested_at, get_reply)
@@ -175,10 +178,21 @@ class ShardClient:
         for held, settled in zip(fetch.finished, reply.settled, strict=True):
             if held.error is not None or settled.word != "ok" or not held.started:
                 report_settlement(self._table, held, settled, is_uncertain=held in self._uncertain)
+                if not held.started:
+                    self._shares.refund(was_preferred=held.was_preferred)
         self._uncertain.difference_update(fetch.finished)
-        add_leases(self._table, self.source, reply, fetch.requested_at, fetch.lease_size)
+        add_leases(
+            self._table,
+            self.source,
+            reply,
+            fetch.requested_at,
+            fetch.lease_size,
+            preferred=fetch.preference.preferred,
+        )
         self._shares.charge(fetch.preference, len(reply.rows))
         self.is_drained = len(reply.rows) < fetch.groups and reply.wait_ms != 0
+        if self.source.is_isolated and self.is_drained and 0 < reply.wait_ms <= MAX_RATE_WAIT_MS:
+            self.is_drained, self.paused_until = False, time.monotonic() + reply.wait_ms / 1000
         self.has_backlog = reply.wait_ms == 0
         self.next_due = (
             0.0 if self.has_backlog else time.monotonic() + self._poll_delay_seconds(reply.wait_ms)
@@ -250,11 +264,19 @@ class ShardClient:
 
 
 def add_leases(
-    table: LeaseTable, source: Source, reply: FetchResult, requested_at: float, lease_size: int
+    table: LeaseTable,
+    source: Source,
+    reply: FetchResult,
+    requested_at: float,
+    lease_size: int,
+    *,
+    preferred: int = 0,
 ) -> None:
     """Add a fetch's leases to the table, and send the signals for the messages that it removed."""
     expires_at = requested_at + source.visibility_seconds
-    table.add(Claims(source, reply.rows, reply.places, expires_at, lease_size))
+    if reply.rows:
+        source.paused_topics = reply.paused_topics
+    table.add(Claims(source, reply.rows, reply.places, expires_at, lease_size, preferred))
     signals.send_expired(source.queue.name, reply.expired)
     signals.send_dead_lettered(source.queue.name, reply.dead_lettered)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import select
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
@@ -18,12 +19,15 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.transaction import TransactionManagementError
 
+from groupqueue.common import fork_safety
+from groupqueue.database import failover, query_timeouts
+from groupqueue.database.connection_reuse import closed_in_transaction
+from groupqueue.database.uncommitted_work import TransactionTracker
 from groupqueue.handlers.call import check_scope
 from groupqueue.middleware import Call
-from groupqueue.outbox import query_timeouts
-from groupqueue.worker.execution import database_failover
-from groupqueue.worker.execution.database_connection_reuse import closed_in_transaction
-from groupqueue.worker.execution.uncommitted_work import TransactionTracker
+from groupqueue.worker.board import Board
+from groupqueue.worker.execution.database_sessions import SessionRecorder
+from groupqueue.worker.execution.forks import detach_transactions
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -43,15 +47,17 @@ def check_pooled_connections() -> None:
                 _close_pool(connections[alias])
 
 
-def watch_connections() -> None:
-    """Watch this process's connections for read-only errors and uncommitted writes."""
+def watch_connections(board: Board) -> None:
+    """Record this process's sessions, and watch for read-only errors and uncommitted writes."""
+    install = partial(_install_wrappers, SessionRecorder(*board.sessions))
     _Usage.has_manual_commits = not all(
         settings["AUTOCOMMIT"] for settings in connections.settings.values()
     )
-    connection_created.connect(_install_wrappers)
+    fork_safety.after_fork(detach_transactions)
+    connection_created.connect(install, weak=False)
     for connection in connections.all(initialized_only=True):
         if connection.connection is not None:
-            _install_wrappers(connection)
+            install(connection, is_new=False)
 
 
 def has_manual_commits() -> bool:
@@ -65,10 +71,11 @@ def watch_query(execute: Callable[..., Any], *arguments: Any) -> Any:
     This function is installed as a database execute wrapper.
     """
     check_scope()
+    _thread.has_queried = True
     try:
         return execute(*arguments)
     except Exception as error:
-        database_failover.record_error(error)
+        failover.record_error(error)
         raise
 
 
@@ -76,19 +83,28 @@ def clean_connections() -> None:
     """Prepare this thread's database connections for the next message.
 
     Close connections that are broken, obsolete or inside a transaction, and clear the DEBUG query
-    log. Database errors are only logged, because the next query will raise them.
+    log. Errors are only logged, because the next query will raise them.
     """
     if not _Usage.has_connected:
         return
-    should_reconnect = database_failover.should_reconnect()
+    should_reconnect, _thread.has_queried = failover.should_reconnect(), False
     for connection in connections.all(initialized_only=True):
         connection.queries_log.clear()
         try:
             _clean(connection, should_reconnect=should_reconnect)
-        except Error:
+        except Exception:
             log.exception(
                 "Could not clean up a database connection", extra={"action": "clean_up_failed"}
             )
+
+
+def clean_used_connections() -> None:
+    """Call `clean_connections()` only if a query or a failover has happened since the last time.
+
+    That is enough, because a cleaned connection is checked before its next use.
+    """
+    if _thread.has_queried or failover.has_failed_over():
+        clean_connections()
 
 
 def check_transactions() -> None:
@@ -167,14 +183,23 @@ class _Usage:
     has_manual_commits = False
 
 
+class _ThreadUsage(threading.local):
+    has_queried = False
+
+
+_thread = _ThreadUsage()
+
+
 def _record_connection(**_: object) -> None:
-    _Usage.has_connected = True
+    _Usage.has_connected = _thread.has_queried = True
 
 
 connection_created.connect(_record_connection)
 
 
-def _install_wrappers(connection: BaseDatabaseWrapper, **_: object) -> None:
+def _install_wrappers(
+    sessions: SessionRecorder, connection: BaseDatabaseWrapper, *, is_new: bool = True, **_: object
+) -> None:
     query_timeouts.limit_pool_checks(connection)
     wrappers = connection.execute_wrappers
     if watch_query not in wrappers:
@@ -182,6 +207,8 @@ def _install_wrappers(connection: BaseDatabaseWrapper, **_: object) -> None:
         wrappers.insert(0, watch_query)
         if not connection.settings_dict["AUTOCOMMIT"]:
             wrappers.insert(0, TransactionTracker(connection))
+    if not sessions.record(connection, is_new=is_new) and sessions.add_comment not in wrappers:
+        wrappers.insert(wrappers.index(watch_query) + 1, sessions.add_comment)
 
 
 def _get_tracker(connection: BaseDatabaseWrapper) -> TransactionTracker | None:
@@ -204,7 +231,7 @@ def _clean(connection: BaseDatabaseWrapper, *, should_reconnect: bool) -> None:
     if tracker := _get_tracker(connection):
         is_left_open |= tracker.has_written or bool(connection.run_on_commit)
     if should_reconnect:
-        database_failover.discard(connection)
+        failover.discard(connection)
     if is_left_open:
         _end_transaction(connection)
         return

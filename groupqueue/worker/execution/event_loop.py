@@ -45,6 +45,7 @@ class EventLoop:
 
     def __init__(
         self,
+        concurrency: int = 1,
         *,
         on_begin: Callable[[HandlerCall], None],
         on_result: Callable[[HandlerCall, CallResult], None],
@@ -54,6 +55,10 @@ class EventLoop:
 
         The callbacks run in the loop's thread: before and after each call, and if the loop stops.
         """
+        self.blocked_seconds = 0.0
+        """How long the loop has been blocked by code outside the tasks that run calls."""
+        self._has_responded, self._polled_at = True, 0.0
+        self._concurrency = concurrency
         self._on_begin = on_begin
         self._on_result = on_result
         self._on_ended = on_ended
@@ -85,6 +90,22 @@ class EventLoop:
             timed.is_due = True
             self._loop.call_soon_threadsafe(timed.cancel)
 
+    def poll(self, now: float) -> None:
+        """Update `blocked_seconds`. The watchdog's thread calls this several times a second."""
+        # A longer interval means that the whole process was suspended.
+        seconds, self._polled_at = min(now - self._polled_at, 1.0), now
+        if not self._is_started:
+            return
+        if self._has_responded:
+            self._has_responded, self.blocked_seconds = False, 0.0
+            self._loop.call_soon_threadsafe(setattr, self, "_has_responded", True)
+        elif asyncio.current_task(self._loop) not in self._tasks:
+            self.blocked_seconds += seconds
+
+    def get_stack(self) -> list[FrameSummary]:
+        """Return the stack of the loop's thread. Thread-safe."""
+        return get_thread_stack(self._thread_id or 0)
+
     def measure_lag(self, call: HandlerCall) -> float:
         """Return how long other tasks have blocked the loop since this was first asked for a call.
 
@@ -115,7 +136,7 @@ class EventLoop:
         timed = self._timed.get(call)
         if timed is None or asyncio.current_task(self._loop) is timed.task:
             return False
-        return (timed.is_late or timed.is_due or call.is_held_up) and not timed.is_cancelled
+        return (timed.is_late or timed.is_due) and not timed.is_cancelled
 
     def _get_stack(
         self, call: HandlerCall, task: asyncio.Task[CallResult], executor: CallExecutor
@@ -137,7 +158,7 @@ class EventLoop:
         with self._start_lock:
             if not self._is_started:
                 self._loop = asyncio.new_event_loop()
-                self._loop.set_default_executor(DefaultExecutor(thread_name_prefix="asyncio"))
+                self._loop.set_default_executor(DefaultExecutor(self._concurrency))
                 threading.Thread(
                     target=run_in_startup_context,
                     args=(self._serve,),
@@ -229,7 +250,7 @@ class _TimedCall:
     def respond(self) -> None:
         seconds = time.monotonic() - self.asked_at if self.asked_at and not self.is_blocking else 0
         self.lag, self.is_late, self.asked_at = (self.lag or 0.0) + seconds, False, None
-        self._call.is_held_up = self.lag > MAX_LAG_SECONDS
+        self._call.is_held_up |= self.lag > MAX_LAG_SECONDS
 
     def cancel(self) -> None:
         if self.task and self._is_in_handler and not self.is_cancelled:
@@ -253,6 +274,13 @@ class _TimedCall:
             self._is_in_handler = False
             if self.is_cancelled and self.task:
                 self.task.uncancel()
-                # The group's next delivery must not overlap with the handler's threads.
-                while futures := list(self.work.futures):
-                    await asyncio.gather(*map(asyncio.wrap_future, futures), return_exceptions=True)
+                # The group's next delivery must not overlap with the handler's threads or tasks.
+                # Functions that have already been submitted may still query, so as to clean up.
+                await self._wait_for_threads()
+                self._call.close_scope()
+                while self.work.futures:
+                    await self._wait_for_threads()
+
+    async def _wait_for_threads(self) -> None:
+        futures = map(asyncio.wrap_future, list(self.work.futures))
+        await asyncio.gather(*futures, return_exceptions=True)

@@ -8,9 +8,10 @@ import logging
 import os
 import sys
 import time
+import weakref
 from collections.abc import Awaitable, Callable, Iterator
 from functools import cache, partial
-from typing import Any, NoReturn
+from typing import Any
 
 from asgiref.sync import sync_to_async
 from django.dispatch import Signal
@@ -18,15 +19,15 @@ from django.dispatch import Signal
 from groupqueue import signals
 from groupqueue.core.exception_chains import get_exc_info, unmask
 from groupqueue.core.settlements import Settlement
-from groupqueue.core.text_formatting import format_traceback
+from groupqueue.database import pending_migrations
 from groupqueue.handlers.call import Scope, current_scope
 from groupqueue.worker.call import CallResult, HandlerCall
-from groupqueue.worker.execution import pending_migrations
 from groupqueue.worker.execution.database_connections import (
     check_transactions,
     has_manual_commits,
 )
 from groupqueue.worker.execution.failures import get_failure_result, get_failure_signal
+from groupqueue.worker.execution.forks import exit_fork
 from groupqueue.worker.execution.middleware import CallMiddleware, get_middleware
 
 log = logging.getLogger("groupqueue.worker")
@@ -48,6 +49,8 @@ def run(call: HandlerCall) -> CallResult:
     """Run a sync call. A handler that leaves a transaction open fails."""
     if call.is_lost:
         return _release(call)
+    for delivery in call.deliveries:
+        delivery.get_call = weakref.ref(call)
     middleware = get_middleware(call)
     if middleware is None:  # Avoid nullcontext(), which costs as much as a fast handler.
         return invoke(call, None, check_transactions)
@@ -64,6 +67,8 @@ async def arun(
     """Run an async call. `wrap` is applied to the handler itself, inside any transaction."""
     if call.is_lost:
         return _release(call)
+    for delivery in call.deliveries:
+        delivery.get_call = weakref.ref(call)
     middleware = get_middleware(call)
     if middleware is None:
         return await ainvoke(call, None, check, wrap=wrap)
@@ -129,15 +134,11 @@ async def ainvoke(
             for delivery in call.deliveries:
                 await signals.asend(signals.message_started, handler, delivery=delivery)
         argument = call.deliveries[0] if handler.batch is None else list(call.deliveries)
-        try:
-            if handler.once:
-                once = _bind(call, lambda inner: partial(_await_in_scope, call, wrap(inner)))
-                await once(argument)
-            else:
-                await _await_in_scope(call, wrap(handler), argument)
-        finally:
-            if os.getpid() != call.leases[0].source.pid:
-                exit_fork(sys.exception())
+        if handler.once:
+            once = _bind(call, lambda inner: partial(_await_in_scope, call, wrap(inner)))
+            await once(argument)
+        else:
+            await _await_in_scope(call, wrap(handler), argument)
         await check()
     except catch as error:
         is_clean = False
@@ -164,27 +165,6 @@ def log_internal_error(error: BaseException) -> None:
         exc_info=get_exc_info(error),
         extra={"action": "handling_broke_off"},
     )
-
-
-def exit_fork(error: BaseException | None) -> NoReturn:
-    """Exit a process forked by a handler, without running the parent's cleanup.
-
-    Otherwise, a forked process that returned from the handler would settle and claim
-    messages under the worker's id.
-    """
-    code: object = 0
-    if isinstance(error, SystemExit):
-        code = 0 if error.code is None else error.code
-    elif error is not None:
-        sys.stderr.write(format_traceback(error))
-        code = 1
-    if not isinstance(code, int):
-        sys.stderr.write(f"{code}\n")
-        code = 1
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError, ValueError):
-            stream.flush()
-    os._exit(code)
 
 
 def _bind(call: HandlerCall, guard: Callable[[Function], Function]) -> Function:
@@ -214,7 +194,7 @@ def _bind(call: HandlerCall, guard: Callable[[Function], Function]) -> Function:
 
 @cache
 def _import_inbox() -> tuple[Callable[..., Any], ...]:
-    from groupqueue.outbox.exactly_once import acall_once, call_once  # noqa: PLC0415 - optional app with models
+    from groupqueue.outbox.inbox.exactly_once import acall_once, call_once  # noqa: PLC0415 - optional app with models
     from groupqueue.worker.execution.inbox import read_inbox  # noqa: PLC0415 - likewise
 
     return call_once, acall_once, read_inbox
@@ -233,6 +213,8 @@ def _in_scope(call: HandlerCall, function: Function) -> Function:
         try:
             return function(argument)
         finally:
+            if os.getpid() != call.leases[0].source.pid:  # Before the transaction of `once` ends.
+                exit_fork(sys.exception())
             current_scope.reset(token)
 
     return run_in_scope
@@ -245,6 +227,8 @@ async def _await_in_scope(call: HandlerCall, function: Function, argument: Any) 
     try:
         return await function(argument)
     finally:
+        if os.getpid() != call.leases[0].source.pid:
+            exit_fork(sys.exception())
         current_scope.set(previous)  # reset() fails if the coroutine is garbage collected.
 
 

@@ -15,10 +15,11 @@ from groupqueue.core.messages import Lease
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
 from groupqueue.core.settlements import Settlement
 from groupqueue.core.text_formatting import format_error, format_traceback
+from groupqueue.database import failover, pending_migrations
 from groupqueue.exceptions import HandlerTimeout, Reject, Retry, Snooze, StaleLease
 from groupqueue.handlers import Handler
+from groupqueue.worker import blame
 from groupqueue.worker.call import CallResult, HandlerCall
-from groupqueue.worker.execution import database_failover, pending_migrations
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -35,7 +36,7 @@ def get_failure_result(
     call: HandlerCall, error: BaseException, finished: Sequence[Delivery]
 ) -> CallResult:
     """Return the result of a call that raised `error` after acknowledging `finished`."""
-    database_failover.record_error(error)  # COMMIT and COPY bypass execute wrappers.
+    failover.record_error(error)  # COMMIT and COPY bypass execute wrappers.
     seconds, unfinished = time.monotonic() - call.started_at, call.get_unfinished(finished)
     if call.is_abandoned:  # The error may be due to the worker killing the handler's subprocesses.
         return CallResult((), seconds, Settlement.release(call.leases[0].lease))
@@ -121,8 +122,13 @@ def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: floa
 def _is_cause_known(call: HandlerCall, error: BaseException, finished: Sequence[Delivery]) -> bool:
     """Return whether the first unfinished message must have caused an error."""
     if isinstance(error, HandlerTimeout):  # The finished messages may have used up the time.
-        is_alone = call.leases[0].lease.is_alone
-        return len(call.deliveries) == 1 and (is_alone or not call.is_held_up)
+        evidence = blame.Evidence(
+            blame.TIMEOUT,
+            is_sole_message=len(call.deliveries) == 1,
+            is_held_up=call.is_held_up,
+            is_isolated=call.leases[0].source.is_isolated,
+        )
+        return blame.judge(evidence) is blame.Verdict.TIMED_OUT
     # A handler that acknowledges messages as it goes has failed on the next one. With `once`, only
     # the inbox's acknowledgements survive the rollback, and they say nothing about that.
     return len(call.deliveries) - len(finished) == 1 or bool(finished and not call.handler.once)

@@ -13,9 +13,9 @@ from django.db import connections, transaction
 
 from groupqueue import signals
 from groupqueue.core.delivery import Delivery
-from groupqueue.outbox import inbox_queries
-from groupqueue.outbox.inbox_transaction import autocommit
-from groupqueue.outbox.query_timeouts import query_timeout
+from groupqueue.database.query_timeouts import query_timeout
+from groupqueue.outbox.inbox import queries as inbox_queries
+from groupqueue.outbox.inbox.transaction import autocommit
 from groupqueue.worker.call import HandlerCall
 
 

@@ -47,7 +47,7 @@ class CallMiddleware(MiddlewareStack):
         self.has_required = False
         for instance in middleware:
             if getattr(instance, "required", False) and getattr(instance, "handling", None):
-                self.has_required = True
+                self.has_required = call.awaits_commit = True
         super().__init__(with_commit_check(middleware), self._view)
 
     def __enter__(self) -> None:

@@ -6,6 +6,7 @@ import time
 from typing import Any
 
 from groupqueue.core.delivery import Delivery
+from groupqueue.core.display_names import to_label
 from groupqueue.core.messages import Lease
 from groupqueue.core.payload_types import PayloadMismatch
 from groupqueue.core.settlements import Settlement
@@ -14,6 +15,7 @@ from groupqueue.exceptions import CorruptMessage
 from groupqueue.handlers import Handler, get_handler
 from groupqueue.middleware import partition_key
 from groupqueue.worker.call import CallResult, HandlerCall
+from groupqueue.worker.execution import task_progress
 from groupqueue.worker.execution.failures import exhausted_settlement, record_unknown_topic
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import HeldLease
@@ -21,6 +23,8 @@ from groupqueue.worker.leases import HeldLease
 # A multi-message lease is settled after this long and its remaining messages are released. This
 # limits how much work a crash repeats.
 MAX_RUN_SECONDS = 1.0
+# Resuming a topic unparks its groups. This delay only matters after a downgrade.
+PAUSE_SECONDS = 600.0
 
 
 def prepare(table: LeaseTable, held: HeldLease) -> bool:
@@ -45,6 +49,10 @@ def decode(table: LeaseTable, held: HeldLease) -> Handler[Any] | None:
         table.resolve(held, exhausted_settlement(lease, config.policy, *cause), error)
         return None
     held.deliveries.append(Delivery(lease, content, config.name))
+    if held.source.paused_topics and (paused := _get_paused_topic(held, held.deliveries[0])):
+        label = to_label(content.topic, held.deliveries[0].name)
+        table.resolve(held, Settlement.paused(lease, PAUSE_SECONDS, label, paused))
+        return None
     held.handler = get_handler(content.topic)
     if held.handler is None:
         delay_seconds = record_unknown_topic(content.topic, lease.group, config.name)
@@ -88,7 +96,6 @@ def finish_call(
         or result.settlement is not None
         or len(call.leases) > 1
         or len(held.deliveries) > len(held.lease.rest)
-        or call.deliveries[0].task_result is not None
         or time.monotonic() >= min(held.expires_at, call.slot_at + MAX_RUN_SECONDS)
         or (not held.done and _exhausts_on_first_crash(held, call.handler))
     ):
@@ -100,6 +107,8 @@ def finish_call(
         following = _prepare_following(call, held)
     finally:
         following = table.proceed(call, following)
+    if following and (call.handler.get_result or following.handler.get_result):
+        task_progress.track(held)
     return following
 
 
@@ -127,6 +136,11 @@ def _exhausts_on_first_crash(held: HeldLease, handler: Handler[Any]) -> bool:
     return handler.policy_for(held.source.queue.policy).is_poison(1)
 
 
+def _get_paused_topic(held: HeldLease, delivery: Delivery) -> str | None:
+    names = (delivery.name, delivery.topic)
+    return next((name for name in names if name in held.source.paused_topics), None)
+
+
 def _prepare_following(call: HandlerCall, held: HeldLease) -> HandlerCall | None:
     """Return the next call, unless its message needs the planner or another kind of thread."""
     index = len(held.deliveries)
@@ -135,6 +149,7 @@ def _prepare_following(call: HandlerCall, held: HeldLease) -> HandlerCall | None
     if (
         delivery is None
         or handler is None
+        or (held.source.paused_topics and _get_paused_topic(held, delivery))
         or handler.is_async != call.handler.is_async
         or handler.coalesce
         or (handler.window_ms and is_within_window(handler, delivery.lease))

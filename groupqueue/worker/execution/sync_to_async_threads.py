@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import inspect
-import logging
+import os
+import sys
 import threading
+from collections import defaultdict, deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextvars import Context, ContextVar
@@ -16,9 +18,11 @@ from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
 from groupqueue.common.thread_state import ThreadState
 from groupqueue.worker.execution.database_connections import acheck_transactions, clean_connections
+from groupqueue.worker.execution.forks import exit_fork
 from groupqueue.worker.timeouts import get_thread_stack
 
-log = logging.getLogger("groupqueue.worker")
+THREADS_PER_CALL = min(32, (os.cpu_count() or 1) + 4)
+"""The size that asyncio would give the whole default executor."""
 
 T = TypeVar("T")
 
@@ -56,13 +60,26 @@ class TrackingExecutor(ThreadPoolExecutor):
 
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Schedule a function."""
+        function = partial(_call_in_this_process, function, *args, **kwargs)
         if (work := _thread_work.get()) is None:
-            return super().submit(function, *args, **kwargs)
-        return work.submit(super().submit, lambda: function(*args, **kwargs))
+            return self._schedule(function)
+        return work.submit(self._schedule, function)
+
+    def _schedule(self, function: Callable[[], T]) -> Future[T]:
+        return super().submit(function)
 
 
 class DefaultExecutor(TrackingExecutor):
-    """The event loop's default executor. Functions run with their caller's `ThreadState`."""
+    """The event loop's default executor. Functions run with their caller's `ThreadState`.
+
+    Each call can use `THREADS_PER_CALL` threads, so that it never waits for another call's work.
+    The tasks that belong to no running call share the same number.
+    """
+
+    def __init__(self, concurrency: int) -> None:
+        super().__init__((concurrency + 1) * THREADS_PER_CALL, "asyncio")
+        self._lock = threading.Lock()
+        self._shares: defaultdict[object, _Share] = defaultdict(_Share)
 
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Schedule a function."""
@@ -72,8 +89,47 @@ class DefaultExecutor(TrackingExecutor):
         ):
             # `asyncio.to_thread()` passes `Context.run`. Activate the state inside that context.
             function = partial(function.func, run, *function.args, **function.keywords)
-            return super().submit(function, *args, **kwargs)
-        return super().submit(run, function, *args, **kwargs)
+            return super().submit(_call_isolated, function, *args, **kwargs)
+        return super().submit(_call_isolated, run, function, *args, **kwargs)
+
+    def _schedule(self, function: Callable[[], T]) -> Future[T]:
+        future: Future[T] = Future()
+        key = SyncToAsync.thread_sensitive_context.get(None)
+        owner = key and SyncToAsync.context_to_thread_executor.get(key)
+        if not isinstance(owner, CallExecutor) or owner.is_released:
+            owner = None
+        with self._lock:
+            share = self._shares[owner]
+            share.waiting.append((future, function))
+            if share.threads == THREADS_PER_CALL:
+                return future
+            share.threads += 1
+        super()._schedule(partial(self._serve, owner, share))
+        return future
+
+    def _serve(self, owner: object, share: _Share) -> None:
+        while True:
+            with self._lock:
+                if not share.waiting:
+                    share.threads -= 1
+                    if not share.threads:
+                        del self._shares[owner]
+                    return
+                future, function = share.waiting.popleft()
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(function())
+                except BaseException as error:
+                    future.set_exception(error)
+            del future, function  # An error's traceback refers to this frame.
+
+
+class _Share:
+    """One call's use of the default executor."""
+
+    def __init__(self) -> None:
+        self.threads = 0
+        self.waiting: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
 
 
 class SyncThread(TrackingExecutor):
@@ -102,7 +158,7 @@ class SyncThreads:
     def acquire(self) -> SyncThread:
         """Return the most recently used idle thread, or a new one. The caller holds `lock`."""
         thread = self.idle.pop() if self.idle else SyncThread()
-        thread.submit(_clean_connections)
+        thread.submit(clean_connections)
         return thread
 
 
@@ -116,7 +172,7 @@ class CallExecutor(Executor):
         """Register this executor for the thread-sensitive calls made in `context`."""
         self._threads = threads
         self._thread: SyncThread | None = None
-        self._is_released = False
+        self.is_released = False
         # Older versions of asgiref have no `executor` argument, and newer ones reject calls from
         # tasks that outlive it. The key is weak, so the entry lasts as long as the context.
         key = ThreadSensitiveContext()
@@ -126,7 +182,7 @@ class CallExecutor(Executor):
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Schedule a sync call. Thread-safe, because a handler may run other event loops."""
         with self._threads.lock:
-            if self._is_released:
+            if self.is_released:
                 return self._threads.background.submit(_call_isolated, function, *args, **kwargs)
             if self._thread is None:
                 self._thread = self._threads.acquire()
@@ -149,26 +205,27 @@ class CallExecutor(Executor):
         Return a future for the cleanup, or None if no thread was used.
         """
         with self._threads.lock:
-            self._is_released = True
+            self.is_released = True
         return self._thread.submit(self._return_thread, self._thread) if self._thread else None
 
     def _return_thread(self, thread: SyncThread) -> None:
-        _clean_connections()
+        clean_connections()
         self._threads.idle.append(thread)
 
 
 def _call_isolated(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-    _clean_connections()
+    clean_connections()
     try:
         return function(*args, **kwargs)
     finally:
-        _clean_connections()
-
-
-def _clean_connections() -> None:
-    try:
         clean_connections()
-    except Exception:  # Nothing reads the result of the future.
-        log.exception(
-            "Could not clean up a database connection", extra={"action": "clean_up_failed"}
-        )
+
+
+def _call_in_this_process(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+    """Exit a child that the function forks, which has no event loop to return to."""
+    pid = os.getpid()
+    try:
+        return function(*args, **kwargs)
+    finally:
+        if os.getpid() != pid:
+            exit_fork(sys.exception())

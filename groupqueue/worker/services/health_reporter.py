@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import threading
-import time
 from collections.abc import Callable
 
 from groupqueue.common.service_threads import describe_failures
 from groupqueue.core.display_names import to_label
+from groupqueue.worker.background_threads import PeriodicThread
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.logs import OutageLoggers, describe_stop_reason
 
@@ -17,7 +16,7 @@ MAX_STALL_SECONDS = 60.0
 MAX_REPORTED_THREADS = 5
 
 
-class LivenessReporter(threading.Thread):
+class LivenessReporter(PeriodicThread):
     """Reports every second whether this process is live and ready to claim messages.
 
     The arrival of a report also shows that no handler is blocking the process by holding the GIL.
@@ -29,31 +28,24 @@ class LivenessReporter(threading.Thread):
         outages: OutageLoggers,
         report: Callable[[dict[str, object]], None],
     ) -> None:
-        super().__init__(name="groupqueue-liveness", daemon=True)
+        super().__init__("liveness", self._send_report, REPORT_SECONDS)
         self._dispatcher = dispatcher
         self._outages = outages
         self._report = report
 
-    def run(self) -> None:
-        """Send reports until the process exits."""
-        while True:
-            running = self._dispatcher.table.get_running()[:1]
-            longest = [
-                (delivery.queue, to_label(delivery.topic, delivery.name), round(seconds, 3))
-                for delivery, seconds in running
-            ]
-            self._report(
-                {
-                    "trouble": self._liveness_error(),
-                    "hindrance": self._readiness_error(),
-                    "longest": longest,
-                }
-            )
-            time.sleep(REPORT_SECONDS)
+    def _send_report(self) -> None:
+        longest = [
+            (delivery.queue, to_label(delivery.topic, delivery.name), round(seconds, 3))
+            for delivery, seconds in self._dispatcher.table.get_running()[:1]
+        ]
+        trouble, hindrance = self._liveness_error(), self._readiness_error()
+        self._report({"trouble": trouble, "hindrance": hindrance, "longest": longest})
 
     def _liveness_error(self) -> str:
         """Describe the background threads that have died or stalled, or return an empty string."""
         failures = describe_failures(MAX_STALL_SECONDS * len(self._dispatcher.rotations))
+        if (seconds := self._dispatcher.pool.loop.blocked_seconds) > MAX_STALL_SECONDS:
+            failures.insert(0, f"the event loop has been blocked for {seconds:.0f} seconds")
         return "; ".join(failures[:MAX_REPORTED_THREADS])
 
     def _readiness_error(self) -> str:

@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING
 
 from groupqueue.core import calls
 from groupqueue.core.display_names import to_label
+from groupqueue.core.inspection import topic_pauses
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.topic_statistics import encode_stats
 from groupqueue.exceptions import GroupQueueError, WrongShards
+from groupqueue.periodic import DIFFERING_FIELD, describe_schedules
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.background_threads import ShardThreads
 from groupqueue.worker.handler_metrics import HandlerMetrics
@@ -35,10 +37,7 @@ REGISTRY_TTL_MS = 60_000
 
 
 class HeartbeatSender:
-    """Keeps this worker registered with each queue.
-
-    Runs in the lease renewer's thread and shares its connections.
-    """
+    """Keeps this worker registered with each queue. Runs in the maintenance thread."""
 
     def __init__(
         self,
@@ -54,6 +53,7 @@ class HeartbeatSender:
         maintenance: Maintenance,
         send_signal: Callable[..., None],
         report: Callable[[dict[str, object]], None],
+        schedules: Mapping[str, str],
     ) -> None:
         """Initialise the sender. `report` is called to send status fields to the supervisor."""
         self._worker_id = worker_id
@@ -67,6 +67,7 @@ class HeartbeatSender:
         self._on_unknown_schema = on_unknown_schema
         self._maintenance = maintenance
         self._report = report
+        self._supervisor_schedules = schedules
         self._data_loss = DataLossMonitor(send_signal)
         self._threads = ShardThreads("heartbeat")
         self._shard_counts = dict.fromkeys(transports, 0)
@@ -155,6 +156,9 @@ class HeartbeatSender:
         longest = [item for item in self._table.get_running(source) if item[0].queue == name]
         fields = self._describe()
         fields["shards"] = self._shard_counts[name]
+        fields[topic_pauses.WORKER_FIELD] = 1
+        if differing := self._compare_schedules(name):
+            fields[DIFFERING_FIELD] = ", ".join(differing)
         fields["running"] = encode_running(
             (to_label(delivery.topic, delivery.name), delivery.group, seconds)
             for delivery, seconds in select_running(longest)
@@ -164,6 +168,15 @@ class HeartbeatSender:
                 is_idle=self._dispatcher.has_free_thread
             )
         return fields
+
+    def _compare_schedules(self, name: str) -> list[str]:
+        """Report and return a queue's schedules that differ from the supervisor's."""
+        differing = []
+        for topic, text in describe_schedules([name]).items():
+            if text != self._supervisor_schedules.get(topic, text):
+                differing.append(topic)
+                self._report({"schedule": (topic, text)})
+        return differing
 
     def _process_reply(self, reply: calls.worker.Heartbeat, name: str, shard: int) -> None:
         rotation = self._dispatcher.rotations[name]

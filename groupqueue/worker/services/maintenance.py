@@ -19,7 +19,7 @@ from groupqueue.worker.logs import describe_shard
 
 log = logging.getLogger("groupqueue.worker")
 
-# Each trim deletes about 500 dead letters. The limit keeps it from delaying lease renewals.
+# Each trim deletes about 500 dead letters. The limit keeps it from delaying the next heartbeat.
 MAX_TRIMS_PER_HEARTBEAT = 10
 
 

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from django.db import connections
 
@@ -25,13 +25,13 @@ from groupqueue.core import calls
 from groupqueue.core.messages import Envelope, from_epoch_ms
 from groupqueue.core.periodic_schedules import Schedule
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
-from groupqueue.handlers import Handler
 from groupqueue.periodic import (
     ON_TIME_SECONDS,
     build_tick_envelope,
+    get_schedules,
     log_halted,
-    scheduled_handlers,
     status_flow,
+    task_tick_published,
     tick_flow,
 )
 from groupqueue.signals import published_signal_arguments
@@ -48,7 +48,7 @@ RETRY_SECONDS = 5.0
 # The monotonic clock may stop while the machine is suspended.
 CLOCK_SYNC_SECONDS = 60.0
 HALT_CHECK_SECONDS = 60.0
-# The limit applies per schedule, and keeps overdue ticks from delaying lease renewals.
+# The limit applies per schedule, and keeps overdue ticks from delaying other schedules.
 MAX_TICKS_PER_PASS = 10
 # A schedule's key expires 30 days after the last submission, but it may tick only once a year.
 MAX_IDLE_MS = 24 * 3600 * 1000
@@ -56,6 +56,7 @@ SKIP_REASONS = {
     "late": "no worker was running when it was due",
     "running": "the previous message has not finished",
     "full": "its group is full",
+    "paused": "the topic is paused",
 }
 
 
@@ -93,10 +94,10 @@ class Scheduler:
 
     def _due_by_shard(self) -> dict[int, list[_Cursor]]:
         due = defaultdict(list)
-        for handler, schedule in scheduled_handlers(self._queue):
-            cursor = self._cursors.get(handler.topic)
-            if cursor is None or cursor.handler is not handler:
-                cursor = self._cursors[handler.topic] = _Cursor(handler, schedule)
+        for schedule in get_schedules(self._queue).values():
+            cursor = self._cursors.get(schedule.topic)
+            if cursor is None or cursor.schedule is not schedule:
+                cursor = self._cursors[schedule.topic] = _Cursor(schedule)
             shard = self._shards.layout.shard_of(schedule.group)
             clock = self._clocks[shard]
             is_due = clock.is_stale or cursor.is_due(clock.now_ms)
@@ -124,10 +125,10 @@ class Scheduler:
                 cursor.retry_at = time.monotonic() + RETRY_SECONDS
                 log.warning(
                     "Could not publish the periodic message for topic %r: %s",
-                    cursor.handler.topic,
+                    cursor.schedule.topic,
                     error,
                     exc_info=not isinstance(error, GroupQueueError),
-                    extra=self._fields("tick_failed", cursor.handler),
+                    extra=self._fields("tick_failed", cursor.schedule),
                 )
             else:
                 outage.record_success()
@@ -159,23 +160,28 @@ class Scheduler:
                 self._warn_if_halted(cursor)
 
     def _submit(self, cursor: _Cursor, tick: datetime.datetime) -> calls.scheduling.TickResult:
-        handler, schedule = cursor.handler, cursor.schedule
-        envelope = _build_message(handler, schedule, tick)
+        schedule = cursor.schedule
+        envelope = _build_message(schedule, tick)
         tick_ms = round(tick.timestamp() * 1000)
-        result = self._run(
-            tick_flow(handler, schedule, envelope, tick_ms=tick_ms, since_ms=cursor.since_ms)
-        )
+        # A tick is resubmitted daily to keep the schedule's key. If Redis has lost that key, don't
+        # publish the tick again, since its inbox record may have expired.
+        since_ms = tick_ms + 1 if tick == cursor.last_tick else cursor.since_ms
+        result = self._run(tick_flow(schedule, envelope, tick_ms=tick_ms, since_ms=since_ms))
         if result.word == "published":
             for sender, arguments in published_signal_arguments(self._queue, [envelope], ()):
                 self._send_signal(signals.message_published, sender, **arguments)
+            if task := schedule.message:
+                self._send_signal(
+                    task_tick_published, None, payload=task.payload, message_id=envelope.id
+                )
         elif result.word in SKIP_REASONS:
             log.log(
                 logging.WARNING if result.word == "full" else logging.INFO,
                 "Skipped the periodic message for topic %r at %s: %s",
-                handler.topic,
+                schedule.topic,
                 tick.isoformat(),
                 SKIP_REASONS[result.word],
-                extra=self._fields("tick_left_out", handler),
+                extra=self._fields("tick_left_out", schedule),
             )
         return result
 
@@ -183,15 +189,15 @@ class Scheduler:
         if time.monotonic() < cursor.halt_check_at:
             return
         cursor.halt_check_at = time.monotonic() + HALT_CHECK_SECONDS
-        [status] = self._run(status_flow(self._shards, [(cursor.handler, cursor.schedule)]))
+        [status] = self._run(status_flow(self._shards, [cursor.schedule]))
         if status.state == "halted":
-            log_halted(cursor.handler, cursor.schedule)
+            log_halted(cursor.schedule)
 
     def _run(self, flow: calls.Flow[T]) -> T:
         return calls.run_flow(flow, self._transport.perform, _raise_instead_of_sleeping)
 
-    def _fields(self, action: str, handler: Handler[Any]) -> dict[str, str]:
-        return {"action": action, "topic": handler.topic, "queue": self._queue}
+    def _fields(self, action: str, schedule: Schedule) -> dict[str, str]:
+        return {"action": action, "topic": schedule.topic, "queue": self._queue}
 
 
 @dataclass(slots=True)
@@ -201,7 +207,6 @@ class _Cursor:
     Fields that end in `_ms` use the server's clock, and those that end in `_at` are monotonic.
     """
 
-    handler: Handler[Any]
     schedule: Schedule
     since_ms: int = 0
     """When the worker started."""
@@ -260,16 +265,16 @@ class _ServerClock:
         self._synced_at = time.monotonic()
 
 
-def _build_message(handler: Handler[Any], schedule: Schedule, tick: datetime.datetime) -> Envelope:
-    if not conf.get_config(handler.queue).middleware:
-        return build_tick_envelope(handler, schedule, tick)
+def _build_message(schedule: Schedule, tick: datetime.datetime) -> Envelope:
+    if not conf.get_config(schedule.queue).middleware:
+        return build_tick_envelope(schedule, tick)
     clean_connections()  # Middleware may query the database.
     try:
-        return build_tick_envelope(handler, schedule, tick)
+        return build_tick_envelope(schedule, tick)
     finally:
         clean_connections()
 
 
 def _raise_instead_of_sleeping(_seconds: float) -> None:
-    """Fail instead of waiting for a migrating group, since waiting could delay lease renewals."""
+    """Fail instead of waiting for a migrating group, which would delay other schedules."""
     raise GroupQueueError("the group is being moved to another shard")

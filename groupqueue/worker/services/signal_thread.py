@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections.abc import Callable
+from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
@@ -11,7 +13,7 @@ from django.dispatch import Signal
 
 from groupqueue import signals
 from groupqueue.common.service_threads import ServiceThread, mark_busy, mark_idle
-from groupqueue.worker.execution.database_connections import clean_connections
+from groupqueue.worker.execution.database_connections import clean_used_connections
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -20,41 +22,39 @@ class SignalThread:
     """Calls signal receivers in a dedicated thread, in the order the signals were sent."""
 
     def __init__(self) -> None:
-        self._pending: SimpleQueue[tuple[Signal, object, dict[str, Any]] | threading.Event] = (
-            SimpleQueue()
-        )
+        self._pending: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._thread: threading.Thread | None = None
         self._start_lock = threading.Lock()
 
     def send_signal(self, signal: Signal, sender: object, **arguments: Any) -> None:
         """Queue a signal and return immediately."""
-        self._pending.put((signal, sender, arguments))
+        self.defer(partial(signals.send, signal, sender, **arguments))
+
+    def defer(self, function: Callable[[], None]) -> None:
+        """Queue a function that runs project code, and return immediately."""
+        self._pending.put(function)
         with self._start_lock:
             if self._thread is None:
                 thread = ServiceThread("groupqueue-signals", self._run)
                 thread.start()
                 self._thread = thread
 
-    def flush(self, seconds: float) -> None:
-        """Wait for the queued signals to be sent, with a timeout in case a receiver hangs."""
+    def flush(self, seconds: float | None = None) -> None:
+        """Wait for the queued signals to be sent. `seconds` limits the wait for slow receivers."""
         if self._thread is None:
             return
         flushed = threading.Event()
-        self._pending.put(flushed)
+        self._pending.put(flushed.set)
         flushed.wait(seconds)
 
     def _run(self) -> None:
         while True:
             mark_idle()
-            item = self._pending.get()
+            function = self._pending.get()
             mark_busy()
-            if isinstance(item, threading.Event):
-                item.set()
-                continue
-            signal, sender, arguments = item
-            clean_connections()
+            clean_used_connections()
             try:
-                signals.send(signal, sender, **arguments)
+                function()
             except BaseException:  # Even SystemExit must not prevent later signals.
                 log.exception("Signal receiver failed", extra={"action": "signal_receiver_failed"})
-            clean_connections()
+            clean_used_connections()

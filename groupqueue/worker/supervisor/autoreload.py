@@ -8,17 +8,29 @@ code changes, and then re-executes itself.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import json
 import os
 import sys
 import threading
+import time
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
 
 from django.utils import autoreload
 
+from groupqueue.core.exception_chains import get_source_files
 from groupqueue.handlers import discover
-from groupqueue.worker.supervisor.original_command_line import EntryPoint, get_startup_environment
+from groupqueue.worker.os_signals import handle_signals
+from groupqueue.worker.supervisor.original_command_line import (
+    EntryPoint,
+    find_entry_point,
+    get_startup_environment,
+)
+
+POLL_SECONDS = 0.5
 
 
 def watch(on_change: Callable[[], None]) -> None:
@@ -36,14 +48,31 @@ def watch(on_change: Callable[[], None]) -> None:
     threading.Thread(target=reloader.run, args=(threading.main_thread(),), daemon=True).start()
 
 
+def wait_for_repair(error: BaseException, started_at: float) -> None:
+    """Print the error that ended a run, and wait until a source file has changed since it began."""
+    if not isinstance(error, SystemExit) or not isinstance(error.code, int):
+        traceback.print_exception(error)
+    reloader = autoreload.StatReloader()
+    reloader.extra_files.update(Path(file).absolute() for file in get_source_files(error))
+    with handle_signals(lambda *_: sys.exit(0)):
+        # A file that changed during the run matches no snapshot.
+        now = time.time()
+        known = {(file, at) for file, at in reloader.snapshot_files() if not started_at < at <= now}
+        sys.stderr.write("groupqueue: waiting for a code change\n")
+        while set(reloader.snapshot_files()) == known:
+            time.sleep(POLL_SECONDS)
+
+
 def restart(entry_point: EntryPoint | None) -> NoReturn:
     """Replace this process with a new run of the same command."""
     sys.stdout.flush()
     sys.stderr.flush()
-    if entry_point:
+    if entry_point := entry_point or find_entry_point():
         with contextlib.suppress(OSError):  # The directory may be deleted and no longer needed.
             os.chdir(entry_point.directory)
-        arguments = [sys.executable, *sys.orig_argv[1:]]
+        runner = str(Path(__file__).with_name("reload_runner.py"))
+        program = json.dumps([dataclasses.asdict(entry_point), sys.orig_argv])
+        arguments = [sys.executable, *entry_point.interpreter_options, runner, program]
     else:
         arguments = autoreload.get_child_arguments()
     os.environ.update(get_startup_environment() or {})

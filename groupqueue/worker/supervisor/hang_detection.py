@@ -7,16 +7,17 @@ import os
 import re
 import time
 from collections import defaultdict
+from functools import partial
 from traceback import FrameSummary
 
-from groupqueue.worker import timeouts, watchdog
+from groupqueue.worker import blame, log_thread, timeouts, watchdog
 from groupqueue.worker.board import DUMP_SIGNAL, Activity, Board, Entry
 from groupqueue.worker.supervisor.process_slot import ProcessSlot
 
 CHECK_SECONDS = 0.5
 DUMP_TIMEOUT_SECONDS, DUMP_POLL_SECONDS = 1.0, 0.02
-# A responsive process exits within three grace periods, and takes a few seconds to do so.
-MAX_GRACE_PERIODS, EXIT_SECONDS = 3, 15.0
+# A responsive process exits within four grace periods, and takes a few seconds to do so.
+MAX_GRACE_PERIODS, EXIT_SECONDS = 4, 15.0
 
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 
@@ -26,13 +27,20 @@ def kill_if_hung(slot: ProcessSlot) -> None:
     board, process, now = slot.board, slot.process, time.monotonic()
     if board is None or process is None or slot.hangs or process.poll() is not None:
         return
+    # If the supervisor was suspended, so probably was the process, which needs time to catch up.
+    if now - slot.checked_at > CHECK_SECONDS + watchdog.UNRESPONSIVE_SECONDS / 4:
+        slot.watched_since = now
+    slot.checked_at = now
+    if now - slot.watched_since <= watchdog.UNRESPONSIVE_SECONDS:
+        return
     active = [entry for entry in board.read_all() if entry.activity is not Activity.RAN]
     is_silent = now - board.pulsed_at > watchdog.UNRESPONSIVE_SECONDS
     patience = 0 if is_silent else MAX_GRACE_PERIODS * watchdog.GRACE_SECONDS + EXIT_SECONDS
     overdue: defaultdict[tuple[int, float], list[Entry]] = defaultdict(list)
     for entry in active:
         # The watchdog doesn't time preparation.
-        if now > entry.deadline + (0 if entry.activity is Activity.PREPARING else patience):
+        seconds = now - max(entry.deadline, slot.watched_since)
+        if seconds > (0 if entry.activity is Activity.PREPARING else patience):
             overdue[entry.thread, entry.started_at].append(entry)
     # Read again, in case a slot was being written.
     if not overdue or not set(board.read_all()).issuperset(next(iter(overdue.values()))):
@@ -43,9 +51,16 @@ def kill_if_hung(slot: ProcessSlot) -> None:
     for (thread, _), entries in overdue.items():
         queue, frames = slot.options.queues[entries[0].queue], _parse_stack(dump, thread)
         error = timeouts.describe(entries, frames)
-        timeouts.report(error, queue, entries[0], frames, "killed its unresponsive process")
-        # Another handler may have held the GIL and kept this one from running.
-        is_cause = len(active) == 1 or entries[0].deadline < board.pulsed_at
+        next_step = "killed its unresponsive process"
+        log_thread.call(partial(timeouts.report, error, queue, entries[0], frames, next_step))
+        evidence = blame.Evidence(
+            blame.TIMEOUT,
+            is_sole_message=entries[0].activity is Activity.RUNNING,
+            # Another call may hold the GIL. Without a dump, the process was suspended.
+            is_held_up=len(active) > 1 or not dump,
+            is_isolated=slot.options.is_isolated,
+        )
+        is_cause = blame.judge(evidence) is blame.Verdict.TIMED_OUT
         hangs += [(entry, error, is_cause) for entry in entries]
     slot.hangs = hangs
 

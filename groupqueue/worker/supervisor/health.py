@@ -68,8 +68,13 @@ def _liveness_error(slot: ProcessSlot) -> str:
 
 
 def _readiness_error(slot: ProcessSlot) -> str:
+    if slot.options.is_isolated:
+        return ""
     if slot.restart_at is not None:
         return "restarting after a crash"
+    unimported = slot.status.get("unimported", slot.unimported)
+    if unimported and not slot.is_replaced:
+        return f"could not import {', '.join(unimported)}"
     is_new = (
         "hindrance" not in slot.status
         and time.monotonic() - slot.started_at < REPORT_TIMEOUT_SECONDS

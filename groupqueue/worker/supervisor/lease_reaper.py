@@ -1,66 +1,64 @@
-"""Clean up after crashed worker processes.
+"""End the work and the leases that a worker process has left behind.
 
-Their groups can then be claimed immediately instead of after the visibility timeout.
+A crash, a timeout and a forced shutdown all end here, in the same order: kill the subprocesses, end
+the SQL statements, and only then release the groups. Those can then be claimed immediately instead
+of after the visibility timeout.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import threading
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.display_names import split_label
 from groupqueue.core.inspection.running_calls import RunningCall, encode_report
-from groupqueue.exceptions import GroupQueueError, HandlerTimeout
+from groupqueue.exceptions import GroupQueueError
 from groupqueue.transport.connections import new_transport
-from groupqueue.worker import subprocesses, timeouts
+from groupqueue.transport.redis import RedisTransport
+from groupqueue.worker import blame, subprocesses, timeouts
 from groupqueue.worker.background_threads import ThreadGroup
 from groupqueue.worker.board import Activity, Entry
+from groupqueue.worker.execution import session_termination
+from groupqueue.worker.interruptions import ForcedExit, Interruption, build_lease
 from groupqueue.worker.logs import MAX_LOGGED_INTERRUPTIONS, describe_shard
 from groupqueue.worker.supervisor.process_slot import ProcessSlot
 
 log = logging.getLogger("groupqueue.worker")
 
+# If the work hasn't ended after this long, its leases are renewed.
+RENEW_AFTER_SECONDS = 0.1
+
 
 class Reaper:
-    """Cleans up after crashed worker processes without blocking the supervisor."""
+    """Cleans up after worker processes without blocking the supervisor."""
 
     def __init__(self, queues: Sequence[str]) -> None:
         self._queues = queues
         self._threads = ThreadGroup()
 
     def reap(self, slot: ProcessSlot) -> None:
-        """Kill a dead process's subprocesses, then end its leases using one thread per shard."""
-        worker_id, board = slot.status["worker_id"], slot.board
-        subprocesses.kill_tagged(slot.status.get("tag", ()))
-        # A process from before an upgrade doesn't use the board, so all of its leases count.
-        entries = board.read_all() if board is not None and board.pulsed_at else None
-        self._log_running(worker_id, entries or ())
+        """Clean up after a dead process, using one thread per shard, and close its board."""
+        process = _DeadProcess(slot)
+        self._log_running(process.worker_id, process.crashed)
         # The process only lists the queues that have more shards than their SHARDS setting.
         shards = slot.status.get("shards", {})
         for index, queue in enumerate(self._queues):
-            report = calls.worker.NO_REPORT if entries is None else _build_report(entries, index)
             for shard in range(shards.get(queue) or conf.get_config(queue).shards.setting):
-                own = [
-                    entry for entry in entries or () if (entry.queue, entry.shard) == (index, shard)
-                ]
-                hangs = [hang for hang in slot.hangs if hang[0] in own]
-                started = None if entries is None else [entry.token for entry in own]
-                key, name = (queue, shard, worker_id), f"groupqueue-reaper-{queue}-{shard}"
-                reap = partial(
-                    _reap_shard,
-                    *key,
-                    started,
-                    hangs,
-                    report=calls.worker.NO_REPORT if shard else report,
-                )
+                key, name = (queue, shard, process.worker_id), f"groupqueue-reaper-{queue}-{shard}"
                 try:
-                    self._threads.start(key, reap, name=name)
+                    self._threads.start(key, partial(process.end_leases, index, shard), name=name)
                 except RuntimeError as error:  # The thread limit has been reached.
-                    _log_failure(queue, shard, worker_id, error)
+                    _log_failure(*key, error)
+        try:
+            self._threads.start(process, process.end_work, name="groupqueue-reaper")
+        except RuntimeError:
+            process.end_work()
 
     def wait(self, seconds: float) -> None:
         """Wait up to `seconds` for pending cleanups to finish."""
@@ -85,6 +83,135 @@ class Reaper:
             )
 
 
+class _DeadProcess:
+    def __init__(self, slot: ProcessSlot) -> None:
+        self.worker_id: str = slot.status["worker_id"]
+        self._options, self._hangs, self._board = slot.options, slot.hangs, slot.board
+        self._tag = slot.status.get("tag", ())
+        self._has_work_ended = threading.Event()
+        self._entries = slot.board.read_all() if slot.board else []
+        self._is_forced = "exit" in slot.status
+        self._exit: ForcedExit | None = None
+        """None if the process had no board, in which case all of its leases count as crashes."""
+        if self._is_forced:
+            self._exit = ForcedExit.from_report(slot.status["exit"])
+        elif slot.board and slot.board.pulsed_at:
+            self._exit = _infer_exit(self._entries, [entry for entry, *_ in slot.hangs])
+        crashed = set(self._exit.crashed if self._exit else ())
+        self.crashed = [entry for entry in self._entries if _identify(entry) in crashed]
+
+    def end_work(self) -> None:
+        """End the subprocesses, and then the SQL statements, since subprocesses may send more."""
+        try:
+            subprocesses.kill_tagged(self._tag)
+            if self._board:
+                terminator = session_termination.SessionTerminator(self._board, self.worker_id)
+                self._board.close()
+                terminator.wait()
+        finally:
+            self._has_work_ended.set()
+
+    def end_leases(self, index: int, shard: int) -> None:
+        """End the leases on one shard once the work has ended, and unregister the worker.
+
+        Requests still in transit have no effect: their settlements refer to ended leases, and their
+        claims are rejected.
+        """
+        queue = self._options.queues[index]
+        config = conf.get_config(queue)
+        prefix = config.shards.prefix(shard)
+        crashed, interrupted, is_timeout = self._exit or ((), (), False)
+        tokens = [token for *source, token in crashed if source == [index, shard]]
+        has_report = self._exit and not shard
+        report = _build_report(self.crashed, index) if has_report else calls.worker.NO_REPORT
+        try:
+            with contextlib.closing(new_transport(queue, fail_fast=True)) as transport:
+                self._wait_for_work(transport, config, index, shard)
+                for entry, timeout, is_cause in self._hangs:
+                    if (entry.queue, entry.shard) == (index, shard):
+                        record = timeouts.record(prefix, entry, timeout, is_cause=is_cause)
+                        transport.perform(record)
+                released = 0
+                for lease in interrupted:
+                    if (lease.queue, lease.shard) == (index, shard):
+                        if is_timeout and not lease.done:
+                            lease = _count_interruption(transport, prefix, lease)  # noqa: PLW2901
+                        call = lease.settle(prefix, self.worker_id, config.rates)
+                        released += transport.perform(call).settled[0].word == "ok"
+                released += transport.recover(
+                    self.worker_id,
+                    0,
+                    calls.worker.ALL_FETCHES,
+                    is_dead=True,
+                    prefix=prefix,
+                    started=tokens if self._exit else None,
+                    rates=config.rates,
+                )
+                transport.perform(
+                    calls.worker.depart(prefix, self.worker_id, is_lost=True, report=report)
+                )
+        except (GroupQueueError, OSError) as error:
+            _log_failure(queue, shard, self.worker_id, error)
+            return
+        if released:
+            log.log(
+                logging.WARNING if self._is_forced else logging.INFO,
+                "Recovered %s in %s from %s worker %s",
+                "1 group" if released == 1 else f"{released} groups",
+                describe_shard(queue, shard),
+                "interrupted" if self._is_forced else "dead",
+                self.worker_id,
+                extra={
+                    **(
+                        {"action": "handed_back"} if self._is_forced else {"action": "leases_ended"}
+                    ),
+                    "queue": queue,
+                    "shard": shard,
+                    "leases": released,
+                },
+            )
+
+    def _wait_for_work(
+        self, transport: RedisTransport, config: conf.QueueConfig, index: int, shard: int
+    ) -> None:
+        own = [entry for entry in self._entries if (entry.queue, entry.shard) == (index, shard)]
+        if own and not self._has_work_ended.wait(RENEW_AFTER_SECONDS):
+            seconds = subprocesses.KILL_TIMEOUT_SECONDS + session_termination.TIMEOUT_SECONDS
+            seconds += self._options.visibility_for(config)
+            leases = [build_lease(entry.key, entry.token) for entry in own]
+            transport.renew(leases, seconds, prefix=config.shards.prefix(shard))
+        self._has_work_ended.wait()
+
+
+def _count_interruption(
+    transport: RedisTransport, prefix: str, lease: Interruption
+) -> Interruption:
+    """Count an interruption, unless there is other evidence. Return the lease to release."""
+    call = partial(
+        calls.worker.blame, prefix, lease.key.encode("latin-1"), lease.token, lease.ids[0]
+    )
+    stage = transport.perform(call()).stage
+    if stage and not blame.count_interruptions(stage):
+        return lease
+    transport.perform(call(f"{blame.INTERRUPTED}{blame.count_interruptions(stage) + 1}"))
+    return lease._replace(is_alone=False)  # Otherwise the release would delete the count.
+
+
+def _identify(entry: Entry) -> tuple[int, int, int]:
+    return entry.queue, entry.shard, entry.token
+
+
+def _infer_exit(entries: Sequence[Entry], overdue: Sequence[Entry]) -> ForcedExit:
+    """Describe a process that crashed, or that was killed because of its `overdue` calls."""
+    crashed = list(map(_identify, overdue or entries))
+    interrupted = [
+        Interruption(*_identify(entry), [entry.message_id], entry.key.decode("latin-1"))
+        for entry in (entries if overdue else ())
+        if _identify(entry) not in crashed
+    ]
+    return ForcedExit(crashed, interrupted, bool(overdue))
+
+
 def _build_report(entries: Sequence[Entry], queue_index: int) -> tuple[int, str]:
     """Return the number of calls that a dead process was running for a queue, and their report.
 
@@ -107,52 +234,6 @@ def _build_report(entries: Sequence[Entry], queue_index: int) -> tuple[int, str]
         for (started_at, _, label), names in sorted(groups.items())
     )
     return len(groups), encode_report(running, is_final=True)
-
-
-def _reap_shard(
-    queue: str,
-    shard: int,
-    worker_id: str,
-    started: Collection[int] | None,
-    hangs: Sequence[tuple[Entry, HandlerTimeout, bool]],
-    *,
-    report: tuple[int, str],
-) -> None:
-    """End a dead worker's leases on one shard, and unregister the worker.
-
-    Only the leases whose tokens are in `started` count as crashes. Requests still in transit have
-    no effect: their settlements refer to ended leases, and their claims are rejected.
-    """
-    config = conf.get_config(queue)
-    prefix = config.shards.prefix(shard)
-    try:
-        transport = new_transport(queue, fail_fast=True)
-        try:
-            for entry, timeout, is_cause in hangs:
-                transport.perform(timeouts.record(prefix, entry, timeout, is_cause=is_cause))
-            expired = transport.recover(
-                worker_id,
-                0,
-                calls.worker.ALL_FETCHES,
-                is_dead=True,
-                prefix=prefix,
-                started=started,
-                rates=config.rates,
-            )
-            transport.perform(calls.worker.depart(prefix, worker_id, is_lost=True, report=report))
-        finally:
-            transport.close()
-    except (GroupQueueError, OSError) as error:
-        _log_failure(queue, shard, worker_id, error)
-        return
-    if expired:
-        log.info(
-            "Recovered %s in %s from dead worker %s",
-            "1 group" if expired == 1 else f"{expired} groups",
-            describe_shard(queue, shard),
-            worker_id,
-            extra={"action": "leases_ended", "queue": queue, "shard": shard, "leases": expired},
-        )
 
 
 def _log_failure(queue: str, shard: int, worker_id: str, error: Exception) -> None:

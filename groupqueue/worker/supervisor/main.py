@@ -17,7 +17,8 @@ from dataclasses import dataclass, replace
 
 from groupqueue import integrations
 from groupqueue.handlers import registered
-from groupqueue.worker import child
+from groupqueue.periodic import DIFFERING_HINT, describe_schedules
+from groupqueue.worker import child, log_thread, subprocesses
 from groupqueue.worker.board import Board
 from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_TIMEOUT, FINAL_STOP_REASONS
 from groupqueue.worker.logs import describe_stop_reason
@@ -25,6 +26,7 @@ from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.os_signals import handle_signals
 from groupqueue.worker.supervisor import hang_detection, prometheus_multiprocess
 from groupqueue.worker.supervisor.health import Health
+from groupqueue.worker.supervisor.isolation import Isolation
 from groupqueue.worker.supervisor.lease_reaper import Reaper
 from groupqueue.worker.supervisor.original_command_line import (
     EntryPoint,
@@ -41,9 +43,9 @@ HEALTHY_SECONDS = 10.0
 # A process that repeatedly exits during startup is unlikely to ever start.
 MAX_FAILED_STARTS = 5
 BASE_RESTART_SECONDS, MAX_RESTART_SECONDS = 0.1, 10.0
-# Extra time after --shutdown-timeout for a child to release its leases.
+# Extra time after --shutdown-timeout for a process to exit and the reaper to clean up after it.
 EXIT_GRACE_SECONDS = 10.0
-# How long the supervisor waits for the reaper before exiting.
+# How long the supervisor still waits for the reaper once that time has passed.
 REAPER_TIMEOUT_SECONDS = 1.0
 READ_SIZE_BYTES = 65536
 
@@ -72,7 +74,7 @@ class Supervisor:
 
         Each worker process runs `entry_point`, or only `django.setup()` if `entry_point` is None.
         """
-        self._options = options
+        self._options = options = replace(options, schedules=describe_schedules(options.queues))
         self._entry_point = entry_point
         self._slots = [
             ProcessSlot(number, self._get_process_options(number))
@@ -80,6 +82,7 @@ class Supervisor:
         ]
         self.health = Health(self._slots)
         self._recycler = Recycler(self._slots, start=self._start, send=self._send)
+        self._isolation = Isolation(self._slots, options, self._start)
         self._summary = Summary()
         self._reaper = Reaper(options.queues)
         self._commands_sent: list[str] = []
@@ -87,6 +90,7 @@ class Supervisor:
         """The monotonic time at which to kill processes that haven't stopped."""
         self._reconnect_warnings: set[tuple[str, str]] = set()
         self._mismatched_topics: set[str] = set()
+        self._mismatched_schedules: set[str] = set()
         self._signals_seen = 0
         self._has_code_changed = False
         self._started_at = 0.0
@@ -104,7 +108,10 @@ class Supervisor:
         `announce` is called once the signal handlers are installed.
         """
         self._started_at = time.monotonic()
-        with handle_signals(self._on_signal, wakeup_fd=self._wakeup_write_fd):
+        with (
+            handle_signals(self._on_signal, wakeup_fd=self._wakeup_write_fd),
+            log_thread.divert_records(is_supervisor=True),
+        ):
             try:
                 announce()
                 for slot in self._slots:
@@ -117,11 +124,16 @@ class Supervisor:
                     for slot in self._slots:
                         hang_detection.kill_if_hung(slot)
                         self._check_process(slot)
+                    subprocesses.reap_orphans([s.process.pid for s in self._slots if s.process])
                     if not self._commands_sent:
                         self._recycler.step()
+                        self._isolation.step()
             finally:
                 self._stop_all()
-                self._reaper.wait(REAPER_TIMEOUT_SECONDS)
+                seconds = EXIT_GRACE_SECONDS
+                if self._commands_sent:
+                    seconds = min(seconds, max(0, (self._kill_at or 0) - time.monotonic()))
+                self._reaper.wait(seconds + REAPER_TIMEOUT_SECONDS)
         self._summary.seconds = time.monotonic() - self._started_at
         # A stop signal takes precedence over a reload.
         self._summary.should_reload = self._has_code_changed and not self._signals_seen
@@ -205,6 +217,7 @@ class Supervisor:
             "report_to": report_to,
             "board": slot.board.fd,
             "program": None,
+            "schedules": slot.options.schedules,
         }
         if program := slot.entry_point:
             startup["program"] = {
@@ -263,10 +276,14 @@ class Supervisor:
                     fields = json.loads(line)
                     if "work" in fields:
                         self.health.add_metrics(*fields["work"])
+                    elif "quarantined" in fields:
+                        self._isolation.requests += fields["quarantined"]
                     elif "initial_bytes" in fields:
                         self._recycler.warn_about_initial_memory(fields["initial_bytes"])
                     elif "topics" in fields:
                         self._compare_handlers(set(fields["topics"]))
+                    elif "schedule" in fields:
+                        self._warn_about_schedule(*fields["schedule"])
                     elif "reconnects" in fields:
                         self._warn_about_reconnects(*fields["reconnects"])
                     else:
@@ -284,6 +301,15 @@ class Supervisor:
                 else "Worker process did not load the handler for topic %r; import the handler's"
                 " module in an app's handlers.py",
                 topic,
+                extra={"action": "handlers_differ", "topic": topic},
+            )
+
+    def _warn_about_schedule(self, topic: str, text: str) -> None:
+        if topic not in self._mismatched_schedules:
+            self._mismatched_schedules.add(topic)
+            log.warning(
+                "Schedule %r differs among this worker's processes: %s, and %s. %s",
+                *(topic, self._options.schedules[topic], text, DIFFERING_HINT),
                 extra={"action": "handlers_differ", "topic": topic},
             )
 
@@ -357,7 +383,8 @@ class Supervisor:
 
     def _schedule_restart(self, slot: ProcessSlot, code: int) -> None:
         uptime_seconds = time.monotonic() - slot.started_at
-        if uptime_seconds >= HEALTHY_SECONDS or code == EXIT_TIMEOUT or slot.hangs:
+        is_expected = slot.options.is_isolated and "started" in slot.status
+        if uptime_seconds >= HEALTHY_SECONDS or code == EXIT_TIMEOUT or slot.hangs or is_expected:
             slot.consecutive_crashes = 0
         slot.consecutive_crashes += 1
         if slot.consecutive_failed_starts > MAX_FAILED_STARTS:
@@ -375,12 +402,16 @@ class Supervisor:
         _report_death("Worker process died (%s); restarting it", cause, extra=fields)
 
     def _handle_permanent_failure(self, slot: ProcessSlot, code: int) -> None:
+        slot.is_done = True
+        if slot.options.is_isolated:  # The other processes keep working, and ask for it again.
+            text, fields = _describe_exit(slot, code), {"action": "start_failed", "exit_code": code}
+            _report_death("Could not start the isolation process (%s)", text, extra=fields)
+            return
         _report_death(
             "Worker process failed permanently (%s); shutting down",
             _describe_exit(slot, code),
             extra={"action": "process_given_up", "exit_code": code},
         )
-        slot.is_done = True
         self._summary.has_permanent_failure = True
         if not self._commands_sent:
             self.broadcast("drain")
@@ -397,9 +428,9 @@ class Supervisor:
         exited_cleanly = (
             slot.process is not None and slot.process.returncode == 0 and "reason" in slot.status
         )
-        if not exited_cleanly and "worker_id" in slot.status:
+        if "exit" in slot.status or (not exited_cleanly and "worker_id" in slot.status):
             self._reaper.reap(slot)
-        if slot.board is not None:
+        elif slot.board is not None:
             slot.board.close()
         if slot.process is not None:
             prometheus_multiprocess.clean_up_process(slot.process.pid)
@@ -448,7 +479,7 @@ def _start_child(
                 subprocess.Popen(
                     [sys.executable, *flags, child.__file__],
                     stdin=subprocess.PIPE,
-                    pass_fds=(write_fd, board.fd),
+                    pass_fds={write_fd, board.fd} - {-1},
                     cwd=directory,
                     env=get_startup_environment(),
                 )
@@ -482,7 +513,7 @@ def _interpreter_flags() -> Sequence[str]:
 
 def _report_death(message: str, *args: object, extra: Mapping[str, object]) -> None:
     # This comes first because it loads the integration, which drops the log record's own event.
-    integrations.report_process_death(message, args, extra)
+    log_thread.call(lambda: integrations.report_process_death(message, args, extra))
     log.error(message, *args, extra=extra, stacklevel=2)
 
 
@@ -490,6 +521,7 @@ def _describe_exit(slot: ProcessSlot, code: int) -> str:
     if slot.hangs:
         return "killed because a handler timed out"
     if code < 0:
-        return f"signal {signal.Signals(-code).name}"
+        # Most real-time signals have no name.
+        return f"signal {signal.Signals(-code).name if -code in [*signal.Signals] else -code}"
     reason = slot.status.get("reason")
     return f"exit code {code}, {describe_stop_reason(reason)}" if reason else f"exit code {code}"

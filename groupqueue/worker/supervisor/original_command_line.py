@@ -34,8 +34,8 @@ class EntryPoint:
         return f"python -{self.kind} {self.target}" if self.kind else self.target
 
 
-def find_entry_point(command: str) -> EntryPoint | None:
-    """Return the entry point if the management command appears on the command line.
+def find_entry_point(command: str = "") -> EntryPoint | None:
+    """Return the entry point if the management command, if given, appears on the command line.
 
     Return None if the command was called from code, because running that code again may have side
     effects.
@@ -43,7 +43,7 @@ def find_entry_point(command: str) -> EntryPoint | None:
     if threading.current_thread() is not threading.main_thread():
         return None
     interpreter_options, kind, target, arguments = _parse_command_line(sys.orig_argv[1:])
-    if kind == "c" or command not in arguments:
+    if kind == "c" or (command and command not in arguments):
         return None
     directory = _starting_directory(None if kind else target)
     if not kind:

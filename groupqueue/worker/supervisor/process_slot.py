@@ -31,6 +31,9 @@ class ProcessSlot:
     """The latest value of each field that the process has reported."""
     reported_at: float = 0.0
     """The monotonic time of the last report."""
+    checked_at: float = 0.0
+    watched_since: float = 0.0
+    """The monotonic time since which the board has been checked without a pause."""
     started_at: float = 0.0
     consecutive_crashes: int = 0
     consecutive_failed_starts: int = 0
@@ -44,3 +47,7 @@ class ProcessSlot:
     """Whether a slot has been created for the replacement process."""
     is_replacement: bool = False
     """Whether the process was started to replace a recycled process."""
+    unimported: Sequence[str] = ()
+    """The modules with handlers that the last process to start here could not import."""
+    import_retries: int = 0
+    """How many times in a row a process has been replaced to import them again."""

@@ -1,13 +1,16 @@
-"""Replace worker processes that have reached a message or memory limit, one at a time."""
+"""Replace worker processes that have reached a limit or lack handlers, one at a time."""
 
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable
 
 from groupqueue.worker.supervisor.process_slot import ProcessSlot
 
 log = logging.getLogger("groupqueue.worker")
+
+BASE_IMPORT_RETRY_SECONDS, MAX_IMPORT_RETRY_SECONDS = 2.0, 60.0
 
 
 class Recycler:
@@ -35,6 +38,7 @@ class Recycler:
         """
         self._slots[:] = [slot for slot in self._slots if not (slot.is_retiring and slot.is_done)]
         for slot in list(self._slots):
+            _schedule_import_retry(slot)
             if slot.process is None or slot.is_retiring or "recycle" not in slot.status:
                 continue
             # Without this limit, slow handlers could accumulate any number of processes.
@@ -59,8 +63,11 @@ class Recycler:
         """Start the replacement for a draining process, unless it has already been started."""
         if not slot.is_replaced:
             slot.is_replaced = True
-            self._slots.append(ProcessSlot(slot.number, slot.options, is_replacement=True))
-            self._start(self._slots[-1])
+            new = ProcessSlot(slot.number, slot.options, is_replacement=True)
+            new.unimported = slot.unimported
+            new.import_retries = slot.import_retries + 1 if slot.unimported else 0
+            self._slots.append(new)
+            self._start(new)
 
     def warn_about_initial_memory(self, used_bytes: int) -> None:
         """Warn once that the memory limit is ignored because a new process already exceeds it."""
@@ -85,6 +92,16 @@ class Recycler:
         # With --burst or --max-messages, the remaining work is only known after the process exits.
         if not slot.options.burst and slot.options.max_messages is None:
             self.replace(slot)
+
+
+def _schedule_import_retry(slot: ProcessSlot) -> None:
+    """Retry failed imports in a new process, because a module may not be able to run twice."""
+    if "started" in slot.status:
+        slot.unimported = slot.status.get("unimported", ())
+        delay = BASE_IMPORT_RETRY_SECONDS * 2.0 ** min(slot.import_retries, 60)
+        retry_at = time.monotonic() + min(delay, MAX_IMPORT_RETRY_SECONDS)
+        if slot.unimported and time.monotonic() >= slot.status.setdefault("retry_at", retry_at):
+            slot.status.setdefault("recycle", f"could not import {', '.join(slot.unimported)}")
 
 
 def _is_being_replaced(slot: ProcessSlot) -> bool:

@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 import uuid
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from itertools import count
 from pathlib import Path
@@ -14,12 +15,17 @@ import pytest
 
 django.setup()
 
+from django.conf import settings  # noqa: E402
 from django.core.management import call_command  # noqa: E402
+from django.db import transaction  # noqa: E402
+from django.test import override_settings  # noqa: E402
 from mysite.celery import forward_receipt  # noqa: E402
 from shop import bank, handlers, orders, tasks  # noqa: E402
 from shop.models import Export, SavedResult, Schedule  # noqa: E402
 
 from groupqueue import get_queue  # noqa: E402
+from groupqueue.exceptions import ServerUnavailable  # noqa: E402
+from groupqueue.tasks import compat  # noqa: E402
 from support.servers import wait_until  # noqa: E402
 
 LOG, FINISHED = Path("worker.log"), Path("finished.jsonl")
@@ -92,10 +98,35 @@ def test_only_declared_retries_happen(task, order_id, attempts):
     assert (result.status, result.attempts) == ("FAILED", attempts)
 
 
+def test_last_attempt_can_give_up():
+    result = finish(tasks.await_payment.enqueue("unpaid"))
+
+    assert (result.return_value, result.attempts) == ("gave up", 4)
+
+
+def test_result_is_found_without_its_task():
+    result = finish(orders.pay(17))
+
+    assert compat.task_backends["default"].get_result(result.id).args == [17]
+    with pytest.raises(compat.TaskResultDoesNotExist):
+        compat.task_backends["default"].get_result("0" * 32)
+
+
+def test_unavailable_server(tmp_path):
+    queue = settings.GROUPQUEUE["default"] | {"CONNECTION": f"unix://{tmp_path}/missing"}
+    expected = nullcontext() if queue["OUTBOX"] else pytest.raises(ServerUnavailable)
+
+    with override_settings(GROUPQUEUE={"default": queue}), expected, transaction.atomic():
+        export = Export.objects.create()
+        tasks.ship.enqueue("unavailable")
+
+    assert Export.objects.filter(pk=export.pk).exists()
+
+
 def test_failure_hook_is_called():
     finish(tasks.charge.enqueue("declined"))
 
-    wait(lambda: "Charge ['declined'] failed with builtins.ValueError" in LOG.read_text())
+    wait(lambda: "Charge ['declined'] failed with ValueError()" in LOG.read_text())
 
 
 def test_result_is_saved():
@@ -138,6 +169,7 @@ def test_delayed_and_waiting_tasks_are_revoked():
     assert finish(kept).status == "SUCCESSFUL"
     assert queue.scheduled().total == 0
     assert finish(delayed).status == "FAILED"
+    assert SavedResult.objects.get(pk=delayed.id).status == "READY"
     assert ([2], {}) not in get_calls("send_receipt")
 
 
@@ -147,6 +179,8 @@ def test_chain_stops_at_a_failure(order_id, status):
 
     assert (collected.status, shipped.status) == (status, status)
     assert shipped.attempts == (status == "SUCCESSFUL")
+    if status == "FAILED":
+        assert SavedResult.objects.get(pk=shipped.id).status == "READY"
 
 
 @pytest.mark.parametrize(("order_ids", "amounts"), [([], []), ([1, 2, 3], [100, 200, 300])])
@@ -158,9 +192,9 @@ def test_chord_callback_gets_all_results(order_ids, amounts):
 
 def test_schedule_in_code():
     wait(lambda: get_queue().snapshot().workers)
-    call_command("group_queues", "schedule", "--run", "digest.weekly")
+    call_command("group_queues", "schedule", "--run", "shop.tasks.send_digest")
 
-    wait(lambda: ([], {"days": 7}) in get_calls("send_digest"))
+    wait(lambda: ([], {}) in get_calls("send_digest"))
 
 
 def test_schedules_in_database():
@@ -175,7 +209,7 @@ def test_schedules_in_database():
     create("early", last_run_at=datetime.now(UTC) + timedelta(days=1))
     due = create("due")
 
-    call_command("group_queues", "schedule", "--run", "schedules.check")
+    call_command("group_queues", "schedule", "--run", "shop.tasks.enqueue_due_tasks")
 
     wait(lambda: ([], {"order_id": "due"}) in get_calls("send_receipt"))
     assert Schedule.objects.filter(last_run_at=long_ago).count() == 3

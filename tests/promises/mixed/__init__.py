@@ -1,1 +1,1 @@
-"""An app that `test_mixed_releases.py` runs with both commit 1a460bf0 and the current code."""
+"""An app that `test_mixed_releases.py` runs with earlier releases and the current code."""

@@ -1,10 +1,14 @@
-"""Publish numbered messages to the groups in the `counters` table until stdin is closed."""
+"""Publish numbered messages to the groups in the `counters` table until stdin is closed.
+
+The group "idle" only gets one message, and only a relay sends those of the group "relayed".
+"""
 
 from __future__ import annotations
 
 import itertools
 import select
 import sys
+from collections.abc import Iterator
 
 import django
 from django.conf import settings
@@ -12,22 +16,30 @@ from django.db import connection, transaction
 
 from groupqueue import publish
 
-GROUPS = ("first", "second", "paused", "relayed")
 PAUSE_SECONDS = 0.03
 
 
 def publish_next(group: str, *, leave_in_outbox: bool) -> None:
     """Publish a group's next number. The row lock makes the numbers follow the commit order."""
     with transaction.atomic(), connection.cursor() as cursor:
-        cursor.execute("UPDATE counters SET n = n + 1 WHERE name = %s RETURNING n", [group])
-        publish("mixed.record", [cursor.fetchone()[0], settings.RELEASE], group=group)
+        cursor.execute("UPDATE counters SET n = n + 1 WHERE name = %s RETURNING topic, n", [group])
+        topic, number = cursor.fetchone()
+        publish(topic, [number, settings.RELEASE], group=group)
         if leave_in_outbox:  # As if the process had died after the commit.
             connection.run_on_commit.clear()
 
 
+def cycle_groups() -> Iterator[str]:
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT name FROM counters ORDER BY name")
+        groups = [name for (name,) in cursor.fetchall()]
+    yield from groups
+    yield from itertools.cycle(group for group in groups if group != "idle")
+
+
 if __name__ == "__main__":
     django.setup()
-    for number, group in enumerate(itertools.cycle(GROUPS)):
+    for number, group in enumerate(cycle_groups()):
         if select.select([sys.stdin], [], [], PAUSE_SECONDS)[0]:
             break
         publish_next(group, leave_in_outbox=group == "relayed" or number % 7 == 0)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+from pathlib import Path
 
+import groupqueue
 from groupqueue.conf import KEYS
 
-RELEASE = "new" if "DURABLE" in KEYS else "old"
+# An old release is imported from outside this checkout.
+RELEASE = "new" if Path(groupqueue.__file__).parents[1] == Path(__file__).parents[3] else "old"
 
 SECRET_KEY = "insecure-test-key"
 INSTALLED_APPS = ["groupqueue", "groupqueue.outbox", "tests.promises.mixed"]
@@ -18,6 +21,6 @@ GROUPQUEUE = {
         "OUTBOX": True,
         # No lease may expire on a slow machine, because that would repeat a message.
         "VISIBILITY_TIMEOUT": 600,
-        **({"DURABLE": True} if RELEASE == "new" else {}),
+        **({"DURABLE": True, "RELAY_INTERVAL": 0.1} if "DURABLE" in KEYS else {}),
     }
 }

@@ -206,7 +206,6 @@ async def test_evidence_is_deleted_only_once_the_message_is_cleared(shard: Shard
     deleting = {
         "isolated ack": lambda lease: transport.ack(alone(lease)),
         "isolated retry": lambda lease: transport.nack(alone(lease)),
-        "late isolated ack": lambda lease: settle_late(alone(lease)),
         "release": lambda _: shard.perform(calls.operations.release, "group"),
         "live worker": lambda _: transport.recover("worker", 0),
         "unstarted": lambda _: transport.recover("worker", 0, is_dead=True, started=()),
@@ -218,7 +217,7 @@ async def test_evidence_is_deleted_only_once_the_message_is_cleared(shard: Shard
         "release settlement": lambda lease: transport.settle(Settlement.release(lease)),
         "crash": lambda lease: transport.settle(Settlement.crash(lease, 0, "hung")),
         "late ack": settle_late,
-        "another token": lambda lease: settle_late(alone(lease)._replace(token=1)),
+        "late isolated ack": lambda lease: settle_late(alone(lease)),
         "release of another lease": release_next_lease,
         "dead worker": lambda _: transport.recover("worker", 0, is_dead=True),
     }
@@ -273,3 +272,68 @@ async def test_integrity_check_knows_the_evidence(shard: Shard):
 def test_invalid_stage_is_rejected(stage: str):
     with pytest.raises(InvalidArgument, match="stage"):
         calls.worker.blame("prefix", b"group", 1, "id", stage)
+
+
+# Quarantine
+
+
+async def quarantine(shard: Shard, *leases: Lease) -> None:
+    for lease in leases:
+        await shard.transport.settle(Settlement.release(lease, 600)._replace(note="quarantine"))
+
+
+async def claim_suspects(shard: Shard, min_tier: int = 0) -> list[str]:
+    options = {"visibility_ms": 60_000, "preference": calls.worker.Preference(min_tier)}
+    reply = await shard.perform(calls.worker.turn, "isolated", [], 9, is_isolated=True, **options)
+    return [lease.id for lease in reply.leases]
+
+
+async def test_isolated_claim_takes_only_suspects_that_are_still_waiting(shard: Shard):
+    groups = ("waiting", "paused", "purged", "leased")
+    for group in groups:
+        await shard.publish(group, b"0")
+    leases = {lease.group: lease for lease in (await shard.turn()).leases}
+    await quarantine(shard, *leases.values())
+    await shard.perform(calls.operations.pause, "paused", "why")
+    await shard.perform(calls.operations.purge, ["purged"])
+    shard.make_due("leased", 0)
+    await shard.claim()
+    await shard.publish("purged", b"1")
+
+    assert await claim_suspects(shard, min_tier=1) == []
+    assert await claim_suspects(shard) == [leases["waiting"].id]
+
+    assert "quarantine" not in shard.names()
+    audit(shard)
+
+
+async def test_suspects_of_lower_tiers_do_not_hide_a_later_one(shard: Shard):
+    await shard.publish_many([(f"low-{n}", b"0", 0) for n in range(100)])
+    await quarantine(shard, *(await shard.turn(want=100)).leases)
+    [urgent] = await shard.publish("urgent", b"0", priority=1)
+    await quarantine(shard, await shard.claim())
+    shard.redis.zincrby(shard.named("quarantine"), 1, f"{urgent}urgent")  # Break a tie.
+
+    assert await claim_suspects(shard, min_tier=1) == [urgent]
+    assert shard.redis.zcard(shard.named("quarantine")) == 100
+
+
+async def test_quarantined_message_keeps_its_slot_in_a_concurrent_group(shard: Shard):
+    await send(shard, *(concurrent("group", width=2) for _ in range(3)))
+    first, _ = (await shard.turn()).leases
+
+    await quarantine(shard, first)
+
+    assert (await shard.turn()).leases == []
+    assert not (await shard.follow(audit_queue(shard.prefix, limit=9))).faults
+    assert await claim_suspects(shard) == [first.id]
+
+
+async def test_quarantine_of_the_wrong_type_is_replaced(shard: Shard):
+    lease = await lease_batch(shard, 1)
+    shard.redis.set(shard.named("quarantine"), "foreign")
+    assert await claim_suspects(shard) == []
+
+    await quarantine(shard, lease)
+
+    assert await claim_suspects(shard) == [lease.id]

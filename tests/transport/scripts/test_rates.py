@@ -251,7 +251,7 @@ async def test_rate_override_does_not_change_the_group_state(shard: Shard):
 
             after = shard.dump(without="wake")
             changed = {name for name in before | after if before.get(name) != after.get(name)}
-            assert changed == {shard.named("rates"), shard.named("paused")}
+            assert changed == set(map(shard.named, ("meta", "paused", "rates")))
             if state.startswith("leased"):
                 await shard.perform(calls.operations.release, "group")
             await shard.perform(calls.operations.resume, "group")
@@ -300,12 +300,12 @@ async def test_cleared_override_leaves_no_keys(shard: Shard):
     for group in ("", "group", "unknown"):
         await set_rate(shard, "1/m", group)
     # Changing a rate wakes an idle worker.
-    assert shard.names() == {"paused", "rates", "wake"}
+    assert shard.names() == {"meta", "paused", "rates", "wake"}
 
     for group in ("", "group", "unknown"):
         await set_rate(shard, "", group)
 
-    assert shard.names() == {"wake"}
+    assert shard.names() == {"meta", "wake"}
 
 
 # Batches ---------------------------------------------------------------------------------

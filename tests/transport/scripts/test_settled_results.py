@@ -88,6 +88,39 @@ async def test_result_of_any_leased_message_is_stored_with_any_outcome(shard: Sh
             assert 0 < shard.redis.pttl(shard.named(f"result:{task.id}")) <= KEPT_MS
 
 
+async def test_settlement_stores_the_results_of_several_tasks(shard: Shard):
+    await shard.publish("group", b"0", b"1", b"2")
+    [lease] = (await shard.turn(batch=3)).leases
+    tasks = [lease, *map(lease.of, lease.rest)]
+    *others, last = (TaskSuccess(task, b"a value", KEPT_MS) for task in tasks)
+    result = last._replace(others=tuple(others))
+
+    await shard.turn(Settlement.ack(lease, 3)._replace(result=result))
+
+    assert [read_record(shard, task) for task in tasks] == list(map(get_expected_record, tasks))
+
+
+async def test_progress_is_recorded_once_and_only_during_the_lease(shard: Shard):
+    await shard.publish("group", b"0", b"1", b"2")
+    [lease] = (await shard.turn(batch=3)).leases
+    second, third = map(lease.of, lease.rest)
+
+    async def record(*results: tuple[Lease, bytes]) -> bool:
+        tasks = [TaskSuccess(task, detail, KEPT_MS) for task, detail in results]
+        return await shard.perform(calls.tasks.progress, lease, tasks)
+
+    assert await record((lease, b"a value"), (second, b""))
+    assert (await shard.perform(calls.tasks.result, second.id)).state == "RUNNING"
+    assert await record((second, b"a value"))
+    assert await record((lease, b"a value"), (second, b""))  # A late retry of the first call.
+    await shard.turn(Settlement.ack(lease, 2), want=0)
+    assert not await record((third, b""))
+
+    for task in (lease, second):
+        assert read_record(shard, task) == get_expected_record(task)
+    assert read_record(shard, third) == []
+
+
 async def test_result_in_a_concurrent_group_names_the_group(shard: Shard):
     await send(shard, concurrent("group"))
     lease = await shard.claim()

@@ -49,6 +49,19 @@ async def test_unclaimed_groups_get_their_exact_scores_back(shard: Shard):
     assert stat(shard, "released") == 6
 
 
+async def test_group_released_to_the_front_stays_ahead_of_later_groups(shard: Shard):
+    await publish_groups(shard, "ab")
+    first, second = (await shard.turn(want=2)).leases
+    await publish_groups(shard, "c")
+
+    await shard.turn(Settlement.release(first), Settlement.release_to_front(second), want=0)
+
+    leases = (await shard.turn(want=3)).leases
+    assert [lease.deliveries for lease in leases] == [1, 1, 1]
+    assert leases[0].group == second.group
+    audit(shard)
+
+
 async def test_places_are_only_returned_on_request(shard: Shard):
     await publish_groups(shard, "ab")
 
@@ -155,7 +168,7 @@ async def test_subgroup_is_refunded_to_the_rate_override_of_its_parent(shard: Sh
     assert get_rate_usage(shard, "group") == (0, 0)
 
 
-async def test_places_and_refunds_need_no_commands_without_rates(sync_shard: Shard):
+async def test_places_and_refunds_need_no_writes_without_rates(sync_shard: Shard):
     shard, counts = sync_shard, []
     for is_enabled in (False, False, True):
         shard.redis.flushdb()
@@ -163,6 +176,7 @@ async def test_places_and_refunds_need_no_commands_without_rates(sync_shard: Sha
         settlement = Settlement.release(await shard.claim())._replace(unused=int(is_enabled))
         counts.append(await shard.count(shard.turn(settlement, with_places=is_enabled)))
 
+    counts[2]["cmdstat_mget"] -= 1  # A worker's fetch also looks for interrupted messages.
     assert counts[2] == counts[1]  # The first run may have had to load the script.
 
 

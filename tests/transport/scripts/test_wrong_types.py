@@ -214,6 +214,17 @@ async def _start(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(calls.operations.start(shard.prefix, operation="p"))
 
 
+async def _pause_topic(shard: Shard) -> Operation:
+    call = calls.operations.pause_topic(shard.prefix, "t", "", "", operation="p")
+    return lambda: shard.transport.perform(call)
+
+
+async def _resume_topic(shard: Shard) -> Operation:
+    await shard.transport.perform(calls.operations.pause_topic(shard.prefix, "t", "", ""))
+    call = calls.operations.resume_topic(shard.prefix, "t", operation="p")
+    return lambda: shard.transport.perform(call)
+
+
 async def _rate(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(
         calls.operations.rate(shard.prefix, "second", "6000000 1")
@@ -406,6 +417,12 @@ async def _advance(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(call)
 
 
+async def _progress(shard: Shard) -> Operation:
+    lease, _ = await _two_leases(shard)
+    call = calls.tasks.progress(shard.prefix, lease, [TaskSuccess(lease, b"value", 9000)])
+    return lambda: shard.transport.perform(call)
+
+
 async def _record(shard: Shard) -> Operation:
     call = calls.tasks.record_published(shard.prefix, "0" * 32, "second", b"body", kept_ms=9000)
     return lambda: shard.transport.perform(call)
@@ -542,6 +559,8 @@ CASES = {
     "fetch with flags": Case("turn", _fetch_with_flags, ("rates", "doomed", "wide")),
     "stop": Case("stop", _stop, ("publisher:p",)),
     "start": Case("start", _start, ("publisher:p",)),
+    "pause_topic": Case("pause_topic", _pause_topic, ("publisher:p",)),
+    "resume_topic": Case("resume_topic", _resume_topic, ("publisher:p",)),
     "rate": Case("rate", _rate),
     "trim": Case("trim", _trim),
     "ack": Case("ack", _ack, ("q:second", "lock:second")),
@@ -583,6 +602,7 @@ CASES = {
     "note": Case("note", _note, ("publisher:p",)),
     "actions": Case("actions", _actions),
     "record": Case("record", _record, ("result:" + "0" * 32,)),
+    "progress": Case("progress", _progress, ("holders", "lock:first", "q:first")),
     "result": Case("result", _result, ("result:" + "0" * 32,)),
     "heartbeat": Case("heartbeat", _heartbeat, ("worker:w",)),
     "layout": Case("layout", _layout, ("layout",)),
@@ -644,7 +664,8 @@ def digest(shard: Shard) -> bytes:
 def test_all_scripts_are_covered():
     resharding = {"lagging", "leavers", "pack", "unpack"}  # in tests/shards
     resharding |= {"clear_retired", "move_status", "replicated", "seal"}
-    durable = {"changes", "mark", "restore"}  # in tests/durable
+    # in tests/durable
+    durable = {"changes", "forget_lost", "mark", "read_controls", "restore", "write_controls"}
     durable |= {"check_kept", "drop_kept", "finish_kept", "scan_kept", "scan_stored"}
     assert {case.script for case in CASES.values()} | resharding | durable == set(scripts.names())
 

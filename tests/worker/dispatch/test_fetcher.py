@@ -109,6 +109,7 @@ def queue_calls(client: FakeClient, count: int) -> list[HandlerCall]:
     for _ in range(count):
         held = client.add_lease()
         assert table.take_claimed() == [held]
+        table.prepare(held, None)
         table.hold(held)
         calls.append(HandlerCall(handler, [held], [Mock(task_result=None)]))
     table.enqueue(calls)

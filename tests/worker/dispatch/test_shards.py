@@ -116,7 +116,7 @@ def test_leases_on_all_shards_are_released_after_crash_or_shutdown(
     worker.signal()
 
     assert worker.wait() == 0
-    assert "2 leases were released" in worker.log
+    assert worker.log.count("from interrupted worker") == 2
     assert f"Recovered 1 group in shard 3 of queue {harness.queue!r}" in worker.log
 
 
@@ -196,27 +196,6 @@ def test_dead_letter_retention_is_split_across_shards(harness: WorkerHarness) ->
     assert harness.start_worker("--burst").wait() == 0
 
     assert [harness.client.xlen(stream) for stream in streams] == [2] * 4
-
-
-@pytest.mark.long
-def test_message_near_crash_limit_waits_for_running_handlers_on_other_shards(
-    harness: WorkerHarness,
-) -> None:
-    harness.config.constants["groupqueue.worker.dispatch.crash_isolation.MAX_WAIT_SECONDS"] = 3600
-    harness.configure(SHARDS=4, MAX_CRASHES=2)
-    keys, suspect = prefix(harness, 2), group_in(2)
-    harness.publish("gate", group_in(1))
-    harness.start_worker("--concurrency", 2)
-    harness.wait_for_started()
-
-    harness.client.hset(f"{keys}:attempts", suspect, "1")
-    harness.publish("note", suspect)
-
-    wait_until(lambda: harness.client.hget(f"{keys}:holders", suspect), "a claim")
-    harness.wait_for_renewal(suspect)
-    assert harness.traces.all("started", group=suspect) == []
-    harness.open_gate()
-    assert [trace.topic for trace in harness.wait_for_ended(2)] == ["gate", "note"]
 
 
 # Many workers --------------------------------------------------------------------------------

@@ -372,6 +372,24 @@ def test_failed_batch_is_split_during_process_recycling_but_not_after_sigterm(re
     assert remaining("abcde") == expected
 
 
+@pytest.mark.parametrize("others", ["", "b"])
+def test_group_that_is_released_and_claimed_again_is_in_the_batch_once(drain, monkeypatch, others):
+    calls, add, released = declare(), cross_group_batching.CrossGroupBatcher.add, []
+
+    def add_and_release(batcher, held):
+        add(batcher, held)
+        if not released:
+            released.append(get_queue().release("a"))
+
+    monkeypatch.setattr(cross_group_batching.CrossGroupBatcher, "add", add_and_release)
+    send(["a1", "a2", *others])
+
+    drain()
+
+    assert all(len(set(call.split())) == len(call.split()) for call in calls)
+    assert set(" ".join(calls).split()) == {"a1", "a2", *others}
+
+
 def test_run_until_empty_releases_leases_when_it_raises():
     calls = declare(fail_on("c", ValueError()))
     send("abcde")

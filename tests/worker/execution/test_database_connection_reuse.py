@@ -11,7 +11,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection, connections
 
-from groupqueue.worker.execution.database_connection_reuse import (
+from groupqueue.database.connection_reuse import (
     REPORT_AFTER_CONNECTIONS,
     ReconnectDetector,
     set_conn_max_age,

@@ -17,9 +17,9 @@ from django.utils import timezone
 
 from groupqueue import handler, publish
 from groupqueue.core.transient_errors import is_outage
-from groupqueue.outbox import queries
+from groupqueue.database import pending_migrations
+from groupqueue.outbox import sql as statements
 from groupqueue.testing import run_until_empty
-from groupqueue.worker.execution import pending_migrations
 from support.servers import wait_until
 from tests.outbox.test_inbox import SERVERS, database  # noqa: F401 - a fixture
 from tests.table_rows import row
@@ -61,7 +61,7 @@ PERMANENT = {
 
 
 def execute(sql: str) -> None:
-    queries.execute("default", sql, [])
+    statements.execute("default", sql, [])
 
 
 def test_known_permanent_errors_are_not_transient() -> None:
@@ -103,7 +103,7 @@ def finish_migrating(
     monkeypatch.setattr(pending_migrations, "MAX_WAIT_SECONDS", 60)
     settings.MIGRATION_MODULES = dict.fromkeys(("admin", "auth", "contenttypes", "sessions"))
     settings.MIGRATION_MODULES["groupqueue"] = None
-    recorder, name = MigrationRecorder(connection), ("groupqueue_outbox", "0003_kept_messages")
+    recorder, name = MigrationRecorder(connection), ("groupqueue_outbox", "0005_waiting_indexes")
     recorder.record_unapplied(*name)
     return lambda: recorder.record_applied(*name)
 
@@ -144,7 +144,7 @@ def test_missing_column_is_transient_until_migrate_ends(
     assert is_retried(is_async=is_async)
     assert is_retried(is_async=is_async, after_error=finish_migrating)
     assert not is_retried(is_async=is_async)
-    assert caplog.text.count("groupqueue_outbox.0003_kept_messages") == 1
+    assert caplog.text.count("groupqueue_outbox.0005_waiting_indexes") == 1
 
 
 @pytest.mark.parametrize("database", [SQLite], indirect=True)
@@ -179,3 +179,21 @@ def test_missing_column_is_permanent_without_pending_migrations(
     assert not is_retried(is_async=is_async)
     records.delete()
     assert not is_retried(is_async=is_async)  # The result is cached.
+
+
+class ExcludingRouter:
+    def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool:
+        return False
+
+
+@pytest.mark.parametrize("database", [SQLite], indirect=True)
+@pytest.mark.parametrize("is_replica", [False, True])
+@pytest.mark.usefixtures("finish_migrating")
+def test_database_that_a_router_excludes_only_waits_for_migrations_if_it_is_a_replica(
+    settings: Any, *, is_replica: bool
+) -> None:
+    settings.DATABASE_ROUTERS = [ExcludingRouter()]
+    if not is_replica:
+        execute("DROP TABLE django_migrations")
+
+    assert is_retried() is is_replica

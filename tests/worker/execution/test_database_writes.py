@@ -15,11 +15,13 @@ from tests import settings as suite
 from tests.worker.databases import (
     Database,
     MariaDB,
+    MySQL,
     PostgreSQL,
     SQLite,
     as_default,
     migrate_outbox,
     requires_mariadb,
+    requires_mysql,
     requires_postgresql,
 )
 from tests.worker.harness import WorkerHarness
@@ -27,11 +29,12 @@ from tests.worker.harness import WorkerHarness
 POSTGRESQL = pytest.param("postgresql", marks=[requires_postgresql, pytest.mark.long])
 POOL = pytest.param("pool", marks=[requires_postgresql, pytest.mark.long])
 MARIADB = pytest.param("mariadb", marks=[requires_mariadb, pytest.mark.long])
+MYSQL = pytest.param("mysql", marks=[requires_mysql, pytest.mark.long])
 
 
 @pytest.fixture
 def database(kind: str, tmp_path, django_db_setup, django_db_blocker) -> Iterator[Database]:
-    server = MariaDB if kind == "mariadb" else PostgreSQL
+    server = {"mariadb": MariaDB, "mysql": MySQL}.get(kind, PostgreSQL)
     database = SQLite(tmp_path) if kind == "sqlite" else server()
     with django_db_blocker.unblock(), as_default(database):
         migrate_outbox()
@@ -53,7 +56,7 @@ def options(kind: str, database: Database, harness: WorkerHarness) -> dict[str, 
     return options
 
 
-@pytest.mark.parametrize("kind", [POSTGRESQL, POOL, MARIADB])
+@pytest.mark.parametrize("kind", [POSTGRESQL, POOL, MARIADB, MYSQL])
 def test_first_retry_after_a_database_failover_uses_the_new_primary(
     database, options, harness: WorkerHarness
 ) -> None:
@@ -93,7 +96,7 @@ def test_mysql_error_1290_is_a_read_only_error_only_if_its_message_says_so() -> 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL, POOL, MARIADB])
+@pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL, POOL, MARIADB, MYSQL])
 def test_handler_fails_if_it_leaves_uncommitted_work_when_autocommit_is_off(
     kind, database, options, harness: WorkerHarness
 ) -> None:
@@ -110,7 +113,7 @@ def test_handler_fails_if_it_leaves_uncommitted_work_when_autocommit_is_off(
         ["publish", "commit", "close", "read"],
         ["BEGIN", "publish", "COMMIT"],
     ]
-    if kind != "mariadb":
+    if kind not in ("mariadb", "mysql"):
         good.append(["UPDATE notes SET n = n", "driver_commit", "read"])
     bad = [["write"], ["write", "undone"], ["write", "close", "read", "close", "read", "commit"]]
     if kind != "sqlite":
@@ -146,7 +149,7 @@ def test_handler_fails_if_it_leaves_uncommitted_work_when_autocommit_is_off(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL, MARIADB])
+@pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL, MARIADB, MYSQL])
 def test_middleware_can_commit_when_autocommit_is_off(
     kind, database, options, harness: WorkerHarness
 ) -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import signal
 import subprocess
 import sys
+import time
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -54,10 +56,21 @@ def test_child_forked_from_c_code_settles_nothing_and_exits_on_sigterm() -> None
     assert [int(code) for code in output.split()] == [0, -signal.SIGTERM]
 
 
+@pytest.mark.parametrize("cause", ["renewal", "freeze"])
 @pytest.mark.parametrize("kind", ["sync", "async"])
-def test_message_is_released_if_handler_returns_after_lease_loss(monkeypatch, kind: str) -> None:
+def test_message_is_released_if_handler_returns_after_lease_loss(
+    monkeypatch, kind: str, cause: str
+) -> None:
     def lose_lease(delivery: Any) -> None:
-        worker.lose(held)
+        assert not delivery.lease_lost
+        if cause == "renewal":
+            worker.lose(held)
+        else:  # No other thread has run since.
+            with monkeypatch.context() as patch:
+                patch.setattr(time, "monotonic", lambda: held.expires_at)
+                assert delivery.lease_lost
+        assert delivery.lease_lost
+        assert copy.deepcopy(delivery).get_call is None
 
     async def alose_lease(delivery: Any) -> None:
         lose_lease(delivery)

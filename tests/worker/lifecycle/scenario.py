@@ -147,4 +147,5 @@ def _create_database(path: Path) -> dict[str, Any]:
     statements = [*editor.collected_sql, *map(str, editor.deferred_sql)]
     with contextlib.closing(sqlite3.connect(path)) as database:
         database.executescript(";".join([*statements, "CREATE TABLE writes (name TEXT)"]))
-    return {"ENGINE": "django.db.backends.sqlite3", "NAME": str(path), "OPTIONS": {"timeout": 60}}
+    options = {"timeout": 60, "transaction_mode": "IMMEDIATE"}
+    return {"ENGINE": "django.db.backends.sqlite3", "NAME": str(path), "OPTIONS": options}

@@ -11,6 +11,7 @@ import re
 import signal
 import subprocess
 from collections.abc import Callable, Coroutine, Iterable
+from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
 from typing import Any
 
@@ -147,6 +148,11 @@ def spawn(group: str) -> None:
     pids["daemonized"] = int(subprocess.check_output(f"{sleep} >&- 2>&- & echo $!", shell=True))
     for kind, pid in pids.items():
         traces.record("child", group=group, kind=kind, child_pid=pid)
+
+
+def share_memory(group: str) -> None:
+    """Create shared memory, which only Python's resource tracker will free."""
+    traces.record("shared_memory", group=group, name=SharedMemory(create=True, size=1).name)
 
 
 def run_program(group: str) -> None:

@@ -50,8 +50,6 @@ sentry_sdk.init(
     dsn="",
     transport=TraceTransport(),
     release="1.0",
-    default_integrations=False,
-    auto_enabling_integrations=False,
-    integrations=[LoggingIntegration()],
+    integrations=[LoggingIntegration(event_level=logging.ERROR)],
 )
 logging.getLogger("groupqueue").addHandler(TraceHandler())

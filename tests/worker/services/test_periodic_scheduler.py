@@ -67,11 +67,19 @@ def test_worker_logs_immediately_when_a_periodic_message_halts_its_group(
     worker.wait_for_logged('on_exhausted="dead_letter"')
 
 
+NO_SCHEDULER_THREAD = """
+from groupqueue.worker.background_threads import PeriodicThread
+
+run = PeriodicThread.run
+PeriodicThread.run = lambda thread: thread.name == "groupqueue-scheduler" or run(thread)
+"""
+
+
 @pytest.mark.long
 def test_scheduler_runs_at_startup_if_process_recycling_is_enabled(harness: WorkerHarness) -> None:
     harness.add_app("ticking", HANDLERS.format(every="1000d", queue=harness.queue))
     harness.configure(VISIBILITY_TIMEOUT=3600)
-    harness.config.constants["groupqueue.worker.lease_renewal.MAX_TICK_SECONDS"] = 3600
+    harness.add_app("no_scheduler_thread", NO_SCHEDULER_THREAD)
     harness.publish("note", "g")
 
     harness.start_worker("--max-messages-per-child=1")

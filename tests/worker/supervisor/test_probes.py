@@ -158,3 +158,46 @@ def test_port_in_use_is_an_error(harness: WorkerHarness) -> None:
 
     worker.wait_for_logged(f"CommandError: argument --http: 127.0.0.1:{port}: Address already in")
     assert harness.traces.all("worker_started") == []
+
+
+NEEDS_DATABASE = """
+import sys
+from groupqueue import handler
+from tests.worker.project.handlers import is_open, traces
+
+assert not hasattr(sys, "has_run"), "like a metric, this can't be registered twice"
+sys.has_run = True
+
+@handler("shop.import")
+def handle(delivery):
+    traces.record("shop.import")
+
+if not is_open("database"):
+    raise OSError("the database is starting")
+"""
+
+
+@pytest.mark.long
+def test_worker_is_not_ready_until_a_retry_has_imported_its_tasks(harness: WorkerHarness) -> None:
+    harness.config.constants["groupqueue.worker.supervisor.recycler.MAX_IMPORT_RETRY_SECONDS"] = 0.5
+    harness.add_app("shop", "").with_name("tasks.py").write_text(NEEDS_DATABASE)
+    harness.add_app("legacy", "").with_name("tasks.py").write_text("raise OSError('Celery')")
+    harness.publish("shop.import", "waiting")
+    harness.publish("note", "other")
+    worker = HttpWorker(harness)
+    worker.wait_for("/readyz", 503, "could not import shop.tasks")
+
+    def has_retried_twice() -> bool:
+        assert worker.get("/readyz") == (503, "process 1: could not import shop.tasks\n")
+        assert worker.get("/healthz").status == 200
+        return len(harness.traces.all("worker_started")) > 2
+
+    wait_until(has_retried_twice, "two retries")
+    harness.traces.wait_for("message_succeeded", group="other")
+    harness.open_gate("database")
+
+    harness.traces.wait_for("shop.import")
+    worker.wait_for("/readyz", 200)
+    worker.worker.signal()
+    assert worker.worker.wait() == 0
+    assert "0 restarts" in worker.worker.printed

@@ -30,7 +30,6 @@ sentry_sdk.init(
     dsn="",
     transport=TraceTransport(),
     release="1.0",
-    default_integrations=False,
     integrations=[LoggingIntegration(event_level={event_level})],
 )
 """

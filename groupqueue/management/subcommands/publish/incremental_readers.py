@@ -9,6 +9,7 @@ from typing import Any, TextIO
 
 from groupqueue.exceptions import InvalidArgument
 
+CODE_FENCE = re.compile(r"(```+|~~~+) ?\w*")
 _NON_SPACE = re.compile(r"[^ \t\r\n]")
 
 
@@ -72,14 +73,17 @@ class ArrayReader:
         return is_next
 
     def _peek(self) -> str:
-        """Skip whitespace, refill the buffer and return the next character, if any."""
+        """Skip whitespace and code fences, and return the next character, if any."""
         while True:
             match = _NON_SPACE.search(self._buffer, self._position)
             self._position = match.start() if match else len(self._buffer)
             is_filled = len(self._buffer) - self._position >= self._max_length
-            if is_filled or not (more := self._text.read(self._max_length)):
+            if not is_filled and (more := self._text.read(self._max_length)):
+                self._buffer, self._position = self._buffer[self._position :] + more, 0
+            elif fence := CODE_FENCE.match(self._buffer, self._position):
+                self._position = fence.end()
+            else:
                 return match[0] if match else ""
-            self._buffer, self._position = self._buffer[self._position :] + more, 0
 
 
 def _invalid_array(problem: str) -> InvalidArgument:

@@ -15,6 +15,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.management.subcommands.publish.incremental_readers import (
+    CODE_FENCE,
     ArrayReader,
     describe_limit,
     read_lines,
@@ -26,7 +27,6 @@ SAMPLE_LINES = 200
 MAX_TITLE_ROWS = 5
 NUMERIC = re.compile(r"\W*\d[\W\d]*")
 _YEAR = re.compile(r"(19|20)\d\d(-\d\d)?$")  # Years and months are plausible column names.
-_CODE_FENCE = re.compile(r"(```+|~~~+) ?\w*")
 _EXPORT_HINT = 'export the sheet as "CSV UTF-8" with File > Save As, and publish that file'
 _BINARY_FORMATS = {
     b"PK\x03\x04": "a spreadsheet workbook (such as Excel's .xlsx) or another ZIP archive;"
@@ -153,13 +153,13 @@ def read_records(
             yield from itertools.starmap(InputRecord, enumerate(ArrayReader(text, max_length), 1))
             return
         if input_format.is_object:
-            yield _read_json(1, text.read())
+            yield _read_json(1, _remove_fences(text.read()))
             return
         if not input_format.delimiter:
             for number, content in enumerate(read_lines(text, max_length), 1):
                 if len(content) > max_length:
                     yield InputRecord(number, None, describe_limit(max_length))
-                elif content.strip():
+                elif _is_content(content):
                     yield _read_json(number, content)
             return
         lines = read_lines(text, max_length)
@@ -233,7 +233,7 @@ def _is_array(text: io.TextIOWrapper, max_length: int, *, is_document: bool) -> 
     A file that consists of one line with an array is ambiguous: it could also be JSON Lines with a
     single payload. It only counts as a JSON array if `is_document` is true.
     """
-    lines = filter(str.strip, read_lines(text, max_length))
+    lines = filter(_is_content, read_lines(text, max_length))
     first = next(lines, "")
     if not first.lstrip().startswith("["):
         return False
@@ -251,7 +251,7 @@ def _is_array(text: io.TextIOWrapper, max_length: int, *, is_document: bool) -> 
 
 
 def _is_object(text: io.TextIOWrapper, max_length: int) -> bool:
-    first = next(filter(str.strip, read_lines(text, max_length)), "")
+    first = next(filter(_is_content, read_lines(text, max_length)), "")
     if len(first) > max_length or not first.lstrip().startswith("{"):
         return False
     if not _read_json(1, first).error:
@@ -259,7 +259,15 @@ def _is_object(text: io.TextIOWrapper, max_length: int) -> bool:
     content = first + text.read(max_length)
     if len(content) > max_length and first.strip() == "{":
         raise InvalidArgument(f"the JSON object is {describe_limit(max_length)}")
-    return len(content) <= max_length and not _read_json(1, content).error
+    return len(content) <= max_length and not _read_json(1, _remove_fences(content)).error
+
+
+def _is_content(line: str) -> bool:
+    return bool((stripped := line.strip()) and not CODE_FENCE.fullmatch(stripped))
+
+
+def _remove_fences(content: str) -> str:
+    return "".join(filter(_is_content, io.StringIO(content, newline="")))
 
 
 def _read_json(number: int, line: str) -> InputRecord:
@@ -309,7 +317,7 @@ def _read_rows(
         line, length = reader.line_num + 1, 0
         try:
             row = [cell.strip() for cell in next(reader)]
-            yield line, [] if len(row) == 1 and _CODE_FENCE.fullmatch(row[0]) else row, ""
+            yield line, [] if len(row) == 1 and CODE_FENCE.fullmatch(row[0]) else row, ""
         except StopIteration:
             return
         except csv.Error as error:

@@ -39,6 +39,12 @@ def find_suspicious_rows(
                 if count <= limit:
                     noun = "column" if is_table else "field"
                     warnings.append((record.line, f"{noun} {column} {text}"))
+    if sample and _is_exported_dead_letter(sample[0].payload):
+        text = (
+            "this is an export of dead letters, and each whole record becomes a payload, newest"
+            " first; use `redrive` to send the messages again"
+        )
+        warnings.append((sample[0].line, text))
     if units:
         text = "this row has text in numeric columns; it may be a row of units, not data"
         warnings.append((units.line, text))
@@ -46,6 +52,10 @@ def find_suspicious_rows(
         text = "this is the only row with fewer cells than the header; it may be truncated"
         warnings.append((short_rows[0].line, text))
     return sorted(warnings), max(0, count - limit)
+
+
+def _is_exported_dead_letter(payload: object) -> bool:
+    return isinstance(payload, Mapping) and {"entry", "message", "reason"} <= payload.keys()
 
 
 def _is_units_row(first: InputRecord, others: Sequence[InputRecord]) -> bool:

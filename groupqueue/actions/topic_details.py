@@ -1,0 +1,158 @@
+"""Collect what is known about one topic or task, for its admin page and the `topic` subcommand."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+
+from django.utils.text import capfirst
+from django.utils.translation import gettext as _
+
+from groupqueue import conf
+from groupqueue.actions.problems import describe_paused, describe_unhandled
+from groupqueue.actions.topics import describe_older_workers
+from groupqueue.core.calls import Flow
+from groupqueue.core.display_names import TASK_TOPICS
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
+from groupqueue.core.inspection.running_calls import CallReport, read_reports
+from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
+from groupqueue.core.inspection.snapshot_merging import read_snapshot
+from groupqueue.core.inspection.topic_backlog import estimate_backlog
+from groupqueue.core.inspection.topic_pauses import PausedTopic
+from groupqueue.core.inspection.trends import read_topic_minutes
+from groupqueue.core.inspection.worker_status import is_unresponsive
+from groupqueue.core.message_validation import validate_topic
+from groupqueue.core.messages import from_epoch_ms
+from groupqueue.core.operations.dead_letter_reader import (
+    DEAD_LETTERS_PER_CALL,
+    DeadLetterScan,
+    scan_newest,
+)
+from groupqueue.core.operations.error_summary import ErrorPage, read_errors
+from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.core.topic_statistics import TopicStats, decode_stats, percentile
+from groupqueue.queues import PartialQueue
+
+PERIODS = {"hour": 60, "day": 24 * 60}
+"""The length in minutes of each period that is summarized."""
+DAY_STEP_MINUTES = 15
+MAX_ERROR_KINDS = 10
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PeriodSummary:
+    """A topic's handler statistics over a period."""
+
+    handled: int
+    per_minute: float
+    failed: int
+    failure_ratio: float
+    median_seconds: float
+    p95_seconds: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TopicDetails:
+    """The state and recent activity of a topic or task."""
+
+    name: str
+    snapshot: Snapshot
+    pauses: tuple[PausedTopic, ...]
+    """The pauses that may apply: the topic's own and, for a task, those of the task topics."""
+    minutes: Mapping[int, str]
+    """Encoded statistics by minute since the epoch. Empty if shard 0 is unavailable."""
+    backlog: int
+    errors: ErrorPage
+    reports: list[tuple[WorkerView, CallReport]]
+    """The workers that are running the topic, each with only those calls."""
+    dead_letters: DeadLetterScan
+
+    def summarize(self, minutes: int) -> PeriodSummary | None:
+        """Summarize the last minutes, including the current one."""
+        if not self.minutes:
+            return None
+        stats = _sum(list(self.minutes.values())[-minutes:])
+        handled, failed = stats["handled"], stats["failed"]
+        return PeriodSummary(
+            handled=handled,
+            per_minute=handled / minutes,
+            failed=failed,
+            failure_ratio=failed / max(1, handled + failed),
+            median_seconds=percentile(stats, 0.5),
+            p95_seconds=percentile(stats, 0.95),
+        )
+
+    def get_intervals(self, count: int, step: int) -> dict[datetime.datetime, TopicStats]:
+        """Return the statistics of the last complete intervals of `step` minutes."""
+        end = max(self.minutes) // step * step
+        return {
+            from_epoch_ms(start * 60_000): _sum(
+                map(self.minutes.__getitem__, range(start, start + step))
+            )
+            for start in range(end - count * step, end, step)
+        }
+
+
+def read_topic(
+    queue: PartialQueue, name: str, *, max_calls: int, make_key: Callable[[bytes], str] = bytes.hex
+) -> Flow[TopicDetails]:
+    """Read a topic's details. The scans of errors and dead letters each make `max_calls` calls."""
+    shards, skipped, codec = queue.shards, queue.skipped, conf.get_config(queue.name).codec
+    validate_topic(name)
+    snapshot = yield from read_snapshot(shards, 1, skipped, count_halted=False)
+    minutes: Mapping[int, str] = {}
+    if 0 not in skipped:
+        length = PERIODS["day"] + DAY_STEP_MINUTES
+        minutes = yield from shards.at(0, lambda prefix: read_topic_minutes(prefix, name, length))
+    workers = tuple(worker for worker in snapshot.workers if not is_unresponsive(worker))
+    reports = []
+    for worker, report in (
+        yield from read_reports(shards, replace(snapshot, workers=workers, lost_workers=()))
+    ):
+        if calls := tuple(call for call in report.calls if name in (call.topic, call.name)):
+            reports.append((worker, CallReport(calls=calls, call_count=len(calls))))
+    estimates = yield from estimate_backlog(shards, codec, skipped)
+    backlog = [estimate for estimate in estimates if name in (estimate.topic, estimate.name)]
+    errors = yield from read_errors(
+        shards,
+        skipped,
+        HaltFilter(topic=name),
+        limit=MAX_ERROR_KINDS,
+        max_calls=max_calls,
+        make_key=make_key,
+    )
+    dead_letters = yield from scan_newest(
+        shards,
+        codec,
+        DeadLetterFilter(topic=name),
+        lambda scanned, _matches: scanned >= max_calls * DEAD_LETTERS_PER_CALL,
+        skipped=skipped,
+    )
+    names = {name, *(estimate.topic for estimate in backlog)}
+    return TopicDetails(
+        name=name,
+        snapshot=snapshot,
+        pauses=tuple(pause for pause in snapshot.paused_topics if pause.topic in names),
+        minutes=minutes,
+        backlog=sum(estimate.messages for estimate in backlog),
+        errors=errors,
+        reports=reports,
+        dead_letters=dead_letters,
+    )
+
+
+def describe_topic(details: TopicDetails) -> Iterator[str]:
+    """Yield the reasons why a topic isn't being delivered, and other caveats."""
+    snapshot = details.snapshot
+    texts = list(map(describe_paused, details.pauses))
+    texts += (describe_unhandled(item) for item in snapshot.unhandled if item.topic == details.name)
+    yield from (f"{capfirst(text)}." for text in texts)
+    if details.pauses and (warning := describe_older_workers(snapshot)):
+        yield warning
+    if details.name in TASK_TOPICS:
+        yield _("Each task has its own statistics. These cover only tasks without a recorded name.")
+
+
+def _sum(minutes: Iterable[str]) -> TopicStats:
+    return decode_stats(" ".join(minutes))

@@ -1,0 +1,69 @@
+"""Actions that pause, resume or retry a topic."""
+
+from __future__ import annotations
+
+import sys
+
+from django.utils.translation import gettext as _
+
+from groupqueue.actions import bulk
+from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.core.inspection.snapshot import Snapshot
+from groupqueue.core.inspection.topic_pauses import WORKER_FIELD
+from groupqueue.core.inspection.worker_status import is_unresponsive
+from groupqueue.core.message_validation import validate_topic
+from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.handlers import get_handler
+from groupqueue.queues import Queue
+
+
+def pause(context: ActionContext, topic: str) -> ActionResult:
+    """Pause a topic. The operator's name and reason are displayed until it is resumed."""
+    queue = context.queue
+    # Read first, so that a failure can't hide a change that has been made.
+    warnings = [describe_older_workers(queue.snapshot(limit=1)), _check_spelling(queue, topic)]
+    if not queue.pause_topic(topic, context.reason, user=context.user):
+        return make_result("paused", _("Topic %(topic)s is already paused."), topic=topic)
+    result = make_result("ok", _("Paused topic %(topic)s."), topic=topic)
+    for warning in filter(None, warnings):
+        result = result.with_warning(warning)
+    return context.record(result)
+
+
+def resume(context: ActionContext, topic: str) -> ActionResult:
+    """Resume a paused topic."""
+    if not context.queue.resume_topic(topic):
+        return make_result("not paused", _("Topic %(topic)s is not paused."), topic=topic)
+    return context.record(make_result("ok", _("Resumed topic %(topic)s."), topic=topic))
+
+
+def retry(context: ActionContext, topic: str, *, per_second: float | None = None) -> ActionResult:
+    """Submit a bulk job that ends the backoff of the groups whose message of a topic has failed."""
+    selection = HaltFilter(topic=validate_topic(topic))
+    warning = _check_spelling(context.queue, topic)
+    result = bulk.submit_job(context, "retry", selection, per_second=per_second)
+    return result.with_warning(warning) if warning else result
+
+
+def is_known(queue: Queue, topic: str) -> bool:
+    """Return whether a name belongs to a handler, a task or a recently handled message."""
+    module, _dot, name = topic.rpartition(".")
+    task = getattr(sys.modules.get(module), name, None)
+    if get_handler(topic) or getattr(task, "module_path", None) == topic:
+        return True
+    trend = queue.trend()
+    return any(summary.name == topic for summary in (*trend.topics, *trend.names))
+
+
+def describe_older_workers(snapshot: Snapshot) -> str:
+    """Return a warning if any running workers ignore the pauses of topics, or else ""."""
+    count = sum(
+        WORKER_FIELD not in worker.fields and not is_unresponsive(worker)
+        for worker in snapshot.workers
+    )
+    return _("Workers that are too old to honour a topic's pause: %s.") % count if count else ""
+
+
+def _check_spelling(queue: Queue, topic: str) -> str:
+    text = _("No handler, task or recent message has this name. Check the spelling.")
+    return "" if is_known(queue, topic) else text

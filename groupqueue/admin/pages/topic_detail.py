@@ -1,0 +1,158 @@
+"""The page of one topic or task."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from urllib.parse import quote
+
+from django.utils.formats import number_format
+from django.utils.translation import gettext as _
+
+from groupqueue.actions.topic_details import PERIODS, TopicDetails, describe_topic, read_topic
+from groupqueue.actions.topics import describe_older_workers
+from groupqueue.admin import formatting
+from groupqueue.admin.components import (
+    Block,
+    Button,
+    Column,
+    Controls,
+    DefinitionList,
+    Notice,
+    Row,
+    Table,
+    numeric,
+)
+from groupqueue.admin.formatting import Cell
+from groupqueue.admin.graphs import topic_graph
+from groupqueue.admin.group_tables import rate_field, reason_field
+from groupqueue.admin.pages.dead_letters import dead_letters_table
+from groupqueue.admin.pages.error_summary import errors_table, make_key
+from groupqueue.admin.pages.workers import call_blocks
+from groupqueue.admin.request_state import PageContext
+from groupqueue.core.operations.halted_group_search import HaltFilter
+
+MAX_CALLS = 2
+MAX_DEAD_LETTERS = 5
+
+
+def get_blocks(context: PageContext) -> list[Block]:
+    """Return a topic's state, actions, activity, errors, running calls and dead letters."""
+    name, queue = context.params["topic"], context.queue
+    details = queue.run(read_topic(queue, name, max_calls=MAX_CALLS, make_key=make_key))
+    blocks: list[Block] = [Notice(text=text) for text in describe_topic(details)]
+    blocks.append(
+        DefinitionList(id="summary", caption=_("Summary"), rows=_summary(details, context))
+    )
+    if context.permissions.act_in_bulk and not queue.skipped:
+        blocks.append(Controls(buttons=list(_buttons(details))))
+    if details.minutes:
+        blocks += (_periods_table(details), topic_graph(context, details))
+    errors = errors_table(details.errors, HaltFilter(topic=name), context)
+    if details.errors.total > len(errors.rows) or not details.errors.overview.is_complete:
+        link = Cell(_("More errors"), link=context.url("errors", topic=name))
+        errors = replace(errors, next_link=link)
+    blocks.append(errors)
+    if details.reports:
+        blocks += call_blocks(details.reports, details.snapshot, context)
+    return [*blocks, _dead_letters_table(details, context)]
+
+
+def _summary(details: TopicDetails, context: PageContext) -> list[tuple[str, Cell]]:
+    errors, dead = details.errors, details.dead_letters
+
+    def count(number: int, page: str, *, is_exact: bool, warn: bool = False) -> Cell:
+        cell = formatting.count(number, link=context.url(page, topic=details.name), warn=warn)
+        return cell if is_exact else replace(cell, text=f"{cell.text}+")
+
+    is_exact = errors.overview.is_complete
+    running = sum(len(report.calls) for _worker, report in details.reports)
+    return [
+        (_("Backlog (estimate)"), formatting.count(details.backlog)),
+        (_("Running calls"), formatting.count(running, link="#calls")),
+        (_("Retrying groups"), count(errors.retried, "errors", is_exact=is_exact)),
+        (_("Halted groups"), count(errors.halted, "errors", is_exact=is_exact, warn=True)),
+        (_("Dead letters"), count(len(dead.letters), "dead", is_exact=not dead.cursor)),
+    ]
+
+
+def _periods_table(details: TopicDetails) -> Table:
+    labels = {"hour": _("Last hour"), "day": _("Last 24 hours")}
+    headings = (
+        _("Handled"),
+        _("Handled/min"),
+        _("Failed"),
+        _("Failure rate"),
+        _("Median"),
+        _("p95"),
+    )
+    rows = [
+        Row(
+            Cell(labels[period]),
+            (
+                formatting.count(summary.handled),
+                Cell(number_format(summary.per_minute, 1, force_grouping=True), style="number"),
+                formatting.count(summary.failed, warn=True),
+                Cell(f"{number_format(100 * summary.failure_ratio, 1)}%", style="number"),
+                formatting.optional_duration(summary.median_seconds),
+                formatting.optional_duration(summary.p95_seconds),
+            ),
+        )
+        for period, minutes in PERIODS.items()
+        if (summary := details.summarize(minutes))
+    ]
+    columns = (Column(_("Period")), *map(numeric, headings))
+    return Table(id="periods", caption=_("Attempts and durations"), columns=columns, rows=rows)
+
+
+def _dead_letters_table(details: TopicDetails, context: PageContext) -> Table:
+    scan = details.dead_letters
+    table = dead_letters_table(scan.letters[:MAX_DEAD_LETTERS], context)
+    if scan.cursor:
+        note = _("Scanned the newest %(scanned)s of %(total)s dead letters.") % {
+            "scanned": formatting.format_number(scan.scanned),
+            "total": formatting.format_number(scan.total),
+        }
+        table = replace(table, note=note, empty=_("No matches among the scanned dead letters."))
+    link = Cell(_("All dead letters of this topic"), link=context.url("dead", topic=details.name))
+    return replace(table, next_link=link) if scan.letters or scan.cursor else table
+
+
+def _buttons(details: TopicDetails) -> Iterator[Button]:
+    hidden = {"topic": quote(details.name, safe=""), "back": "topic"}
+    params = {"topic": formatting.plain(details.name).text}
+    if any(pause.topic == details.name for pause in details.pauses):
+        yield Button(
+            action="resume-topic",
+            label=_("Resume topic"),
+            description=_("Resume topic %(topic)s") % params,
+            hidden=hidden,
+        )
+        return
+    confirmation = _(
+        "Groups whose first message has this topic will wait, without using attempts, until you"
+        " resume it. Its schedule is suspended too. Running handlers are not interrupted."
+    )
+    yield Button(
+        action="pause-topic",
+        label=_("Pause topic"),
+        description=_("Pause topic %(topic)s") % params,
+        confirmation=f"{confirmation} {describe_older_workers(details.snapshot)}".rstrip(),
+        fields=[reason_field()],
+        hidden=hidden,
+        is_safe=True,
+    )
+    if details.errors.retried or not details.errors.overview.is_complete:
+        yield Button(
+            action="retry-topic",
+            label=_("Retry all now"),
+            description=_("Retry all retrying groups of topic %(topic)s now") % params,
+            confirmation=_(
+                "Workers will retry these groups without waiting for their backoff, which uses an"
+                " attempt. Halted groups are not included. You can close this page while the job"
+                " runs."
+            ),
+            fields=[rate_field(), reason_field()],
+            hidden=hidden | {"back": "jobs"},
+            is_safe=True,
+        )

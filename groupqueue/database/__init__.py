@@ -1,0 +1,1 @@
+"""Manage the project's database connections, whichever feature uses them."""

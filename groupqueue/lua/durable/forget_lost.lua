@@ -1,0 +1,21 @@
+-- forget_lost: keep lost messages from being restored, so that their rows can be deleted.
+-- FLAGS allow-oom
+-- KEYS[1] prefix    routing key of the shard
+-- ARGV[1] database  string  database name
+-- ARGV[2] ids       string  up to 500 space-separated ids
+-- Reply {id, …} of the messages that the shard lacks
+-- Invariants: a restore that has already read these rows skips them; see forget_kept in durable/_kept.lua.
+--@include open_shard
+--@include read
+--@include format_int
+local database, ids = ARGV[1], ARGV[2]
+local shard = open_shard(KEYS[1], { "kept:" .. database })
+local relayed, lost = shard.prefix .. ":relayed:" .. database, {}
+read("ZCARD", relayed)
+for id in string.gmatch(ids, "%S+") do
+  if redis.call("HEXISTS", shard.prefix .. ":kept:" .. database, id) == 0 then
+    redis.call("ZADD", relayed, format_int(shard.now_ms + FORGOTTEN_TTL_MS), id)
+    lost[#lost + 1] = id
+  end
+end
+return lost

@@ -1,0 +1,30 @@
+-- pause_topic: tell workers to park the groups whose head has a topic, and suspend the topic's schedule.
+-- FLAGS allow-oom
+-- KEYS[1] prefix     routing key of the shard
+-- ARGV[1] topic      string  a topic or a task's name, without control characters
+-- ARGV[2] user       string  shown to operators; no control characters
+-- ARGV[3] reason     string  the same
+-- ARGV[4] operation  string  unique id, used to detect retries
+-- Reply {"ok"} | {"already"} | {"full"} | {"repeated"}
+-- Invariants: no group is changed, because only workers can decode a message's topic. At most 100 topics are paused,
+-- since every fetch returns their names.
+--@include open_shard
+--@include format_int
+--@include is_repeated
+--@include record_call
+--@include record_control
+--@include read_topic_pauses
+--@include find_topic_pause
+--@include add_topic_pauses
+local MAX_PAUSED_TOPICS = 100
+
+local topic, user, reason, operation = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
+local shard = open_shard(KEYS[1], { "paused", "meta" })
+if is_repeated(shard, operation, "1") then return { "repeated" } end
+if find_topic_pause(shard, topic) then return { "already" } end
+local _, count = string.gsub(read_topic_pauses(shard), "\n", "")
+if count >= MAX_PAUSED_TOPICS then return { "full" } end
+add_topic_pauses(shard, "\n" .. table.concat({ topic, format_int(shard.now_ms), user, reason }, "\t"))
+record_control(shard, "N", false)
+record_call(shard, operation, "1")
+return { "ok" }

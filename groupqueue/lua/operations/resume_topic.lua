@@ -1,0 +1,24 @@
+-- resume_topic: end the pause of a topic.
+-- FLAGS allow-oom
+-- KEYS[1] prefix     routing key of the shard
+-- ARGV[1] topic      string
+-- ARGV[2] operation  string  unique id, used to detect retries
+-- Reply {"ok"} | {"not paused"} | {"repeated"}
+-- Invariants: no group is changed. The caller, or else a worker's next heartbeat, resumes the groups with `adopt`.
+--@include open_shard
+--@include is_repeated
+--@include record_call
+--@include record_control
+--@include read_topic_pauses
+--@include write_topic_pauses
+--@include find_topic_pause
+local topic, operation = ARGV[1], ARGV[2]
+local shard = open_shard(KEYS[1], { "paused", "meta" })
+if is_repeated(shard, operation, "1") then return { "repeated" } end
+local line, offset = find_topic_pause(shard, topic)
+if not line then return { "not paused" } end
+local text = read_topic_pauses(shard)
+write_topic_pauses(shard, string.sub(text, 1, offset - 1) .. string.sub(text, offset + #line))
+record_control(shard, "N", true)
+record_call(shard, operation, "1")
+return { "ok" }

@@ -1,0 +1,106 @@
+"""Store how far a durable queue's rows have been checked, and the tokens that prove it."""
+
+# ruff: noqa: S608 - only internal names and placeholders are interpolated
+
+from __future__ import annotations
+
+import json
+import time
+from typing import NamedTuple
+
+from django.db import connections
+from django.db.models import Model
+
+from groupqueue.database.query_timeouts import query_timeout
+from groupqueue.outbox import sql
+from groupqueue.outbox.durable.rows import KeptRows
+from groupqueue.outbox.models import KeptCheckpoint, KeptMessage
+
+MAX_WRITER_POLLS, WRITER_POLL_SECONDS = 10, 0.01
+
+_TABLE, _KEPT = KeptCheckpoint._meta.db_table, KeptMessage._meta.db_table
+_WRITERS = (
+    f"ARRAY(SELECT virtualtransaction FROM pg_locks WHERE relation = '{_KEPT}'::regclass"
+    " AND mode = 'RowExclusiveLock' AND pid IS DISTINCT FROM pg_backend_pid())"
+)
+_ARE_KEYS_ORDERED = (
+    "(SELECT seqcache = 1 FROM pg_sequence"
+    f" WHERE seqrelid = pg_get_serial_sequence('{_KEPT}', 'id')::regclass)"
+)
+
+
+class Checkpoint(NamedTuple):
+    """The number of the current check of all rows, and the token of each shard by its number."""
+
+    number: int
+    tokens: dict[str, str]
+
+    @property
+    def covered(self) -> int:
+        """The key up to which rows count as checked, although their `checked` column is 0."""
+        # It is stored with the tokens, which older releases preserve when they increment `number`.
+        number, _, key = self.tokens.get("covered", "").partition(" ")
+        return int(key) if number == str(self.number) else 0
+
+    def with_covered(self, key: int) -> Checkpoint:
+        """Return a copy that covers the rows up to `key`."""
+        return self._replace(tokens=self.tokens | {"covered": f"{self.number} {key}"})
+
+
+def read(rows: KeptRows) -> Checkpoint | None:
+    """Return a queue's checkpoint, or None if no relay has run yet."""
+    query = f"SELECT number, tokens FROM {_TABLE} WHERE queue_key = %s"
+    for number, tokens in sql.select(rows.using, query, [rows.queue_key]):
+        return Checkpoint(number, json.loads(tokens))
+    return None
+
+
+def create(rows: KeptRows) -> Checkpoint:
+    """Create a queue's first checkpoint, unless another relay has just done so."""
+    with query_timeout(connections[rows.using]):
+        first = KeptCheckpoint(queue_key=rows.queue_key, number=0, tokens="{}")
+        KeptCheckpoint.objects.using(rows.using).bulk_create([first], ignore_conflicts=True)
+    return Checkpoint(0, {})
+
+
+def save(rows: KeptRows, old: Checkpoint, new: Checkpoint) -> bool:
+    """Replace the checkpoint. Return False if another relay has changed it."""
+    query = (
+        f"UPDATE {_TABLE} SET number = %s, tokens = %s"
+        " WHERE queue_key = %s AND number = %s AND tokens = %s"
+    )
+    values = new.number, json.dumps(new.tokens), rows.queue_key, old.number, json.dumps(old.tokens)
+    return sql.execute(rows.using, query, values) > 0
+
+
+def restart(rows: KeptRows) -> None:
+    """Make the relay check all rows again."""
+    query = f"UPDATE {_TABLE} SET number = number + 1 WHERE queue_key = %s"
+    sql.execute(rows.using, query, [rows.queue_key])
+
+
+def get_last_key(using: str, model: type[Model] = KeptMessage) -> int:
+    """Return the highest primary key of any queue's rows, or 0."""
+    rows = sql.select(using, _select_last_key(using, model))
+    return rows[0][0] if rows else 0
+
+
+def get_final_key(using: str) -> int:
+    """Return a key up to which no more kept rows can appear, or 0 if that is unknown.
+
+    Rows don't become visible in order of key. But a transaction locks the table before it draws a
+    key, so the lower keys are final once the transactions that hold that lock have ended.
+    """
+    if connections[using].vendor != "postgresql":
+        return 0  # The other databases update a row's `checked` column far more cheaply.
+    query = f"SELECT ({_select_last_key(using, KeptMessage)}), {_ARE_KEYS_ORDERED}, {_WRITERS}"
+    [(key, is_ordered, writers)] = sql.select(using, query)
+    for _ in range(MAX_WRITER_POLLS):
+        if writers:
+            time.sleep(WRITER_POLL_SECONDS)
+            writers = set(writers).intersection(sql.select(using, f"SELECT {_WRITERS}")[0][0])
+    return key if key and is_ordered and not writers else 0
+
+
+def _select_last_key(using: str, model: type[Model]) -> str:
+    return f"SELECT id FROM {sql.scan(using, model, sql.PRIMARY)} ORDER BY id DESC LIMIT 1"

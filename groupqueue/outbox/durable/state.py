@@ -1,0 +1,115 @@
+"""Store the facts about a durable queue that aren't messages.
+
+Each has a name, which starts with a letter for its kind, and a JSON value.
+"""
+
+# ruff: noqa: S608 - only internal names, integers and placeholders are interpolated
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+from django.db import connections, transaction
+
+from groupqueue.core.calls.common import chunked
+from groupqueue.database.query_timeouts import query_timeout
+from groupqueue.outbox import queries, sql
+from groupqueue.outbox.models import QueueState
+
+# Followed by a group. The scripts use the same letters.
+PAUSE, GROUP_RATE, DOOM = b"P", b"R", b"G"
+# Followed by a shard number.
+STOP, TOPIC_PAUSES, QUEUE_RATE, TOKEN = b"S", b"N", b"Q", b"T"
+ORIGIN, RELAYED_AT, CONFLICT_AT = b"O", b"H", b"C"
+
+GROUP_KINDS, SHARD_KINDS = (PAUSE, GROUP_RATE), (STOP, TOPIC_PAUSES, QUEUE_RATE, TOKEN)
+"""The kinds that mirror a queue's controls."""
+CONTROLS = (*GROUP_KINDS, STOP, TOPIC_PAUSES, QUEUE_RATE)
+
+_INDEX = "gq_state_name"
+
+
+def get_name(kind: bytes, subject: str | int) -> bytes:
+    """Return the name of a fact about a group or shard."""
+    return kind + str(subject).encode(errors="surrogateescape")
+
+
+def get_subject(name: bytes) -> str:
+    """Return the group that a name refers to."""
+    return name[1:].decode(errors="surrogateescape")
+
+
+def read(using: str, queue: str, names: Collection[bytes]) -> dict[bytes, Any]:
+    """Return the values of those names that exist, as of one moment."""
+    rows = sql.select(using, *select_names(using, queue, names, "name, value"))
+    return {bytes(name): json.loads(value) for name, value in rows}
+
+
+def read_pages(using: str, queue: str) -> Iterator[dict[bytes, Any]]:
+    """Yield all of a queue's names and values, a page at a time."""
+    after, queue_key, limit = 0, queries.get_digest(queue.encode()), queries.MAX_BATCH_ROWS
+    query = (
+        f"SELECT id, queue_key, name, value FROM {sql.scan(using, QueueState, sql.PRIMARY)}"
+        f" WHERE id > %s ORDER BY id LIMIT {limit:d}"
+    )
+    while after >= 0:
+        rows = sql.select(using, query, [after])
+        after = rows[-1][0] if len(rows) == limit else -1
+        yield {bytes(name): json.loads(value) for _, key, name, value in rows if key == queue_key}
+
+
+def write(using: str, queue: str, values: Mapping[bytes, Any]) -> None:
+    """Set values, and delete the names whose value is None."""
+    for names in chunked(list(values), queries.MAX_BATCH_ROWS):
+        with query_timeout(connections[using]), transaction.atomic(using=using):
+            condition, keys = _is_named(using, queue, names)
+            sql.execute(
+                using, f"{sql.delete_from(using, QueueState, _INDEX)} WHERE {condition}", keys
+            )
+            add(using, queue, {name: values[name] for name in names if values[name] is not None})
+
+
+def clear(using: str, queue: str, keep: Collection[bytes] = ()) -> None:
+    """Delete all of a queue's names, except those in `keep`."""
+    for page in read_pages(using, queue):
+        write(using, queue, {name: None for name in page if name not in keep})
+
+
+def add(using: str, queue: str, values: Mapping[bytes, Any]) -> None:
+    """Set the values of those names that don't exist yet."""
+    queue_key = queries.get_digest(queue.encode())
+    rows = [
+        QueueState(
+            queue_key=queue_key,
+            name_key=queries.get_digest(name),
+            name=name,
+            value=json.dumps(value),
+        )
+        for name, value in values.items()
+    ]
+    with query_timeout(connections[using]):
+        QueueState.objects.using(using).bulk_create(rows, ignore_conflicts=True)
+
+
+def replace(using: str, queue: str, name: bytes, old: Any, new: Any) -> bool:
+    """Change a value from `old`, which is None if it was missing. Return whether that worked."""
+    if old is None:
+        add(using, queue, {name: new})
+        return bool(read(using, queue, [name]).get(name) == new)
+    condition, keys = _is_named(using, queue, [name])
+    table = sql.scan(using, QueueState, _INDEX)
+    query = f"UPDATE {table} SET value = %s WHERE {condition} AND value = %s"
+    return sql.execute(using, query, [json.dumps(new), *keys, json.dumps(old)]) > 0
+
+
+def select_names(using: str, queue: str, names: Collection[bytes], columns: str) -> sql.Fragment:
+    """Return a query for the rows with these names."""
+    condition, values = _is_named(using, queue, names)
+    return f"SELECT {columns} FROM {sql.scan(using, QueueState, _INDEX)} WHERE {condition}", values
+
+
+def _is_named(using: str, queue: str, names: Collection[bytes]) -> sql.Fragment:
+    condition, keys = sql.is_in(using, "name_key", list(map(queries.get_digest, names)))
+    return f"{condition} AND queue_key = %s", [*keys, queries.get_digest(queue.encode())]

@@ -1,0 +1,1 @@
+"""The inbox, which records the messages that `once` handlers have committed."""

@@ -1,0 +1,251 @@
+"""Call a handler so that each message affects the database exactly once.
+
+Message ids are looked up in the inbox before the handler runs, and inserted as the last write of
+its transaction. No inbox row is locked in between, so a stuck worker does not block a redelivery.
+If two workers handle a message at the same time, the second to finish is rolled back.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any
+
+from asgiref.sync import sync_to_async
+from django.db import IntegrityError, connections
+
+from groupqueue import conf
+from groupqueue.core import calls
+from groupqueue.core.delivery import Delivery
+from groupqueue.core.inspection.explanations import decode_explanation
+from groupqueue.exceptions import Snooze, StaleLease
+from groupqueue.handlers.call import once_database
+from groupqueue.outbox.inbox import queries as inbox_queries
+from groupqueue.outbox.inbox.transaction import autocommit, handler_transaction
+from groupqueue.queues import get_queue
+
+log = logging.getLogger("groupqueue.worker")
+
+MAX_TRIES = 3
+# PostgreSQL soon ends the transaction of a dead host, but MySQL can take hours.
+SNOOZE_SECONDS = {"postgresql": 2.0, "mysql": 10.0}
+STALE_READS_HINT = (
+    "This also happens if a database proxy sends reads to a replica. Route every statement on the"
+    " groupqueue_outbox_ tables to the primary"
+)
+
+Reader = Callable[[str, list[Delivery]], inbox_queries.State]
+
+
+class _Conflict(Exception):
+    """The handler's transaction was rolled back because another worker changed the inbox."""
+
+
+def _ignore() -> None:
+    pass
+
+
+def call_once(
+    handler: Callable[[Any], object],
+    argument: Delivery | list[Delivery],
+    using: str,
+    *,
+    is_held: Callable[[], bool],
+    first_read: Reader | None = None,
+    on_commit: Callable[[], None] = _ignore,
+    on_error: Callable[[], None] = _ignore,
+    idle_seconds: float | None = None,
+) -> Any:
+    """Call a handler, skipping the messages that have already been handled.
+
+    Args:
+        handler: The function to call.
+        argument: A delivery, or the list of deliveries for a batch handler.
+        using: Alias of the database.
+        is_held: Returns whether the lease is still valid by the worker's clock.
+        first_read: The function that reads the inbox the first time. It may return a prefetched
+            state.
+        on_commit: Called as soon as all messages are known to be in the inbox, before the commit
+            hooks run.
+        on_error: Called after a rollback or a failed commit hook, before any other query can run.
+        idle_seconds: How long PostgreSQL keeps the transaction open after the inbox write, if this
+            process stops responding.
+
+    Returns:
+        The return value of the call that was committed, or None if all messages were skipped.
+
+    Raises:
+        StaleLease: If a lease has ended. Nothing is committed.
+        Snooze: If an earlier delivery's transaction is still open.
+    """
+    for read in _get_readers(first_read):
+        attempt = _attempt(argument, using, is_held, read, on_commit, on_error, idle_seconds)
+        with contextlib.suppress(_Conflict), attempt as new:
+            return handler(new) if new else None
+    raise _repeated_conflict(argument)
+
+
+async def acall_once(
+    handler: Callable[[Any], Awaitable[object]],
+    argument: Delivery | list[Delivery],
+    using: str,
+    *,
+    is_held: Callable[[], bool],
+    first_read: Reader | None = None,
+    on_commit: Callable[[], None] = _ignore,
+    on_error: Callable[[], None] = _ignore,
+    idle_seconds: float | None = None,
+) -> Any:
+    """Async version of `call_once`. The transaction runs in the same thread as the queries."""
+    for read in _get_readers(first_read):
+        attempt = _attempt(argument, using, is_held, read, on_commit, on_error, idle_seconds)
+        new = await sync_to_async(attempt.__enter__)()
+        end = sync_to_async(attempt.__exit__)
+        with contextlib.suppress(_Conflict):
+            try:
+                value = await handler(new) if new else None
+            except BaseException as error:
+                await end(type(error), error, error.__traceback__)
+                raise
+            await end(None, None, None)
+            return value
+    raise _repeated_conflict(argument)
+
+
+def _repeated_conflict(argument: Delivery | list[Delivery]) -> StaleLease:
+    error = StaleLease(_as_list(argument)[0].lease)
+    error.args = (f"the inbox changed during {MAX_TRIES} attempts. {STALE_READS_HINT}",)
+    return error
+
+
+def _get_readers(first_read: Reader | None) -> list[Reader]:
+    return [first_read or inbox_queries.read, *[inbox_queries.read] * (MAX_TRIES - 1)]
+
+
+@contextlib.contextmanager
+def _attempt(  # noqa: PLR0917
+    argument: Delivery | list[Delivery],
+    using: str,
+    is_held: Callable[[], bool],
+    read: Reader,
+    on_commit: Callable[[], None],
+    on_error: Callable[[], None],
+    idle_seconds: float | None,
+) -> Iterator[Delivery | list[Delivery] | None]:
+    """Open a transaction and yield the messages that haven't been handled yet, if any.
+
+    The same transaction records them in the inbox as handled.
+    """
+    deliveries = _as_list(argument)
+    first = deliveries[0]
+
+    def check_lease() -> None:
+        # A handler that has seen `lease_lost` may have returned with half of its work done.
+        if any(delivery.lease_lost for delivery in deliveries) or not is_held():
+            raise StaleLease(first.lease)
+
+    with autocommit(using):
+        state = read(using, deliveries)
+        if _has_committed_since(using, deliveries, state):
+            state = inbox_queries.read(using, deliveries)
+        if state.fences:
+            _check_fences(deliveries, state)
+        # A batch can contain an id twice if a publisher sent it again.
+        by_id = {delivery.id: delivery for delivery in deliveries}
+        new = [delivery for delivery in by_id.values() if delivery.id not in state.handled_ids]
+        if repeated := state.handled_ids.intersection(by_id):
+            # On a server, a single statement leaves no transaction open if this host dies.
+            is_sqlite = connections[using].vendor == "sqlite"
+            with handler_transaction(using, is_held) if is_sqlite else contextlib.nullcontext():
+                inbox_queries.refresh(using, first.queue, repeated)
+            # A failure in the rest of the batch must not count against already handled messages.
+            for delivery in deliveries:
+                if delivery.id in repeated:
+                    delivery.acknowledge()
+        if not new:
+            on_commit()
+            yield None
+            return
+        once_database.set(using)
+        is_handled = is_recorded = False
+        try:
+            with handler_transaction(using, is_held, on_commit):
+                # Pass a copy, because a batch handler may modify the list.
+                yield list(new) if isinstance(argument, list) else new[0]
+                check_lease()
+                is_handled = True
+                inbox_queries.record(using, new, state.fences, idle_seconds)
+                is_recorded = True
+                check_lease()  # The insert may have waited for another transaction.
+        except BaseException as error:
+            on_error()
+            for delivery in new:
+                delivery.take_back()
+            # A race with another worker may violate the handler's constraints before the inbox's.
+            may_conflict = isinstance(error, IntegrityError) and not is_recorded
+            if may_conflict and inbox_queries.read(using, deliveries) != state:
+                raise _Conflict from error
+            if may_conflict and is_handled:
+                text = f"the inbox rejected a write, but seems unchanged. {STALE_READS_HINT}"
+                raise IntegrityError(text) from error
+            raise
+        finally:
+            once_database.set("")
+
+
+def _has_committed_since(
+    using: str, deliveries: list[Delivery], state: inbox_queries.State
+) -> bool:
+    """Return whether an earlier delivery has committed since `state` was read.
+
+    Snooze if its transaction is still open, because the handler would only wait for its locks.
+    """
+    # An open transaction has written the first unhandled message of each of its leases.
+    heads = {
+        delivery.lease_key: delivery
+        for delivery in reversed(deliveries)
+        if delivery.deliveries > 1 and delivery.id not in state.handled_ids
+    }
+    has_committed = False
+    for delivery in heads.values():
+        if (is_recorded := inbox_queries.probe(using, delivery)) is None:
+            log.warning(
+                "Group %r is waiting for an earlier delivery's transaction in database %r to end."
+                " If that worker's host is down, terminate its database session",
+                delivery.group,
+                using,
+                extra={
+                    "action": "inbox_locked",
+                    "group": delivery.group,
+                    "queue": delivery.queue,
+                    "database": using,
+                },
+            )
+            raise Snooze(SNOOZE_SECONDS[connections[using].vendor])
+        has_committed |= is_recorded
+    return has_committed
+
+
+def _check_fences(deliveries: list[Delivery], state: inbox_queries.State) -> None:
+    """Raise StaleLease if the inbox shows that a newer lease has replaced a delivery's lease."""
+    leases = {(delivery.lease_key, delivery.fencing_token): delivery for delivery in deliveries}
+    for (place, token), delivery in leases.items():
+        fence = state.fences.get(place)
+        # A larger token usually means a later lease, but tokens also restart from the clock when
+        # Redis loses its data. Only Redis can tell the two cases apart.
+        if fence and fence.token > token and not _owns_lock(delivery):
+            raise StaleLease(delivery.lease)
+
+
+def _owns_lock(delivery: Delivery) -> bool:
+    """Ask Redis whether a delivery's lease is the current one."""
+    name = delivery.lease_key.decode(errors="surrogateescape")
+    flow = conf.get_config(delivery.queue).shards.run_for_group(
+        name, lambda prefix: calls.inspection.explain(prefix, name, decode_explanation)
+    )
+    return get_queue(delivery.queue).run(flow).group.token == delivery.fencing_token
+
+
+def _as_list(argument: Delivery | list[Delivery]) -> list[Delivery]:
+    return argument if isinstance(argument, list) else [argument]

@@ -1,0 +1,341 @@
+"""SQL queries for the inbox, which records the messages that `once` handlers have handled.
+
+The inbox has one record per message. It also has one "fence row" per group, which stores the lease
+under which the group's last transaction was committed.
+
+No write sends model signals. A project's catch-all `post_save` receiver might otherwise publish a
+new message for every message that is handled.
+"""
+
+# ruff: noqa: S608 - only table names and placeholders are interpolated
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Collection, Mapping, Sequence
+from functools import cache
+from typing import NamedTuple
+
+from django.db import IntegrityError, OperationalError, connections, transaction
+
+from groupqueue import conf
+from groupqueue.core.calls.common import chunked
+from groupqueue.core.database_errors import ErrorKind, classify
+from groupqueue.core.delivery import Delivery
+from groupqueue.core.messages import SLOT_SEPARATOR
+from groupqueue.database.query_timeouts import TIMEOUT_SECONDS, query_timeout
+from groupqueue.outbox import queries, sql
+from groupqueue.outbox.models import HandledMessages, InboxRecord
+from groupqueue.outbox.sql import to_array
+
+MAX_ROWS_PER_QUERY = 1000
+MAX_FENCE_STEP_MS = 60_000
+
+_FENCES = HandledMessages._meta.db_table
+_RECORDS = InboxRecord._meta.db_table
+_INSERT_FENCES = (
+    f"INSERT INTO {_FENCES}"
+    " (token, recorded_token, message_ids, handled_ms, queue, group_key, place)"
+)
+_INSERT_RECORDS = f"INSERT INTO {_RECORDS} (message_id, group_name, queue_key, seen_ms)"
+_ON_CONFLICT = (
+    "ON CONFLICT (queue, group_key) DO UPDATE SET token = excluded.token, recorded_token ="
+    " excluded.token, message_ids = excluded.message_ids, handled_ms = excluded.handled_ms"
+)
+
+# A condition that is always true, and makes PostgreSQL end a transaction whose client has vanished.
+# A stricter setting is kept.
+_LIMIT_IDLE_TIME = (
+    "CASE WHEN current_setting('idle_in_transaction_session_timeout')::interval"
+    " BETWEEN '1 ms' AND '{0:d} ms' THEN true"
+    " ELSE set_config('idle_in_transaction_session_timeout', '{0:d}', true) IS NOT NULL END"
+)
+_MAX_SETTING_MS = 2**31 - 1
+
+
+class Fence(NamedTuple):
+    """The values of a fence row, which records a group's last lease. See `HandledMessages`."""
+
+    token: int
+    message_ids: str
+    recorded_token: int | None
+
+
+class State(NamedTuple):
+    """The state of the inbox before a handler is called."""
+
+    fences: dict[bytes, Fence]
+    """The existing fence rows, by `Delivery.lease_key`."""
+    handled_ids: set[str]
+
+    def of(self, delivery: Delivery) -> State:
+        """Return the inbox state for a single message."""
+        places = [place for place in _possible_places(delivery) if place in self.fences]
+        fences = {place: self.fences[place] for place in places}
+        return State(fences, self.handled_ids & {delivery.id})
+
+
+class _FenceWrite(NamedTuple):
+    key: str
+    place: bytes
+    token: int
+    message_ids: str
+    expected: Fence | None
+
+
+def read(using: str, deliveries: Sequence[Delivery]) -> State:
+    """Read the inbox state for several messages from the same queue, in a single query."""
+    queue = deliveries[0].queue
+    message_ids = [delivery.id for delivery in deliveries]
+    places = {
+        queries.get_digest(place): place
+        for batch in _by_place(deliveries).values()
+        for place in _possible_places(batch[0])
+    }
+    parts = _select_fences(using, queue, places), _select_records(using, queue, message_ids)
+    rows = sql.select(using, *sql.union(using, parts))
+    fences = {places[row[0]]: Fence(*row[1:]) for row in rows if row[0]}
+    stored_ids = {message_id for row in rows for message_id in row[2].split()}
+    return State(fences, stored_ids.intersection(message_ids))
+
+
+def record(
+    using: str,
+    deliveries: Sequence[Delivery],
+    fences: Mapping[bytes, Fence],
+    idle_seconds: float | None = None,
+) -> None:
+    """Record messages as handled, in the handler's transaction.
+
+    Rows are written in key order, so that two calls with overlapping groups cannot deadlock here.
+    On PostgreSQL, the server then ends the transaction if it is idle for `idle_seconds`, so that
+    its locks don't outlive this host.
+
+    Raises:
+        IntegrityError: If another worker has recorded one of them, or has changed a fence row
+            since `fences` was read.
+    """
+    queue = deliveries[0].queue
+    writes, groups, inherited = [], {}, {}
+    for place, batch in _by_place(deliveries).items():
+        first, fence, ids = batch[0], fences.get(place), [delivery.id for delivery in batch]
+        groups.update(dict.fromkeys(ids, _group_bytes(first)))
+        if fence:
+            previous = set(fence.message_ids.split())
+            # Older workers expect the handled ids of the current lease here.
+            ids[:0] = [message_id for message_id in first.leased_ids if message_id in previous]
+            if fence.recorded_token != fence.token:
+                # An older worker wrote the row that is replaced, so its ids may have no records.
+                inherited.update(dict.fromkeys(previous, _group_bytes(first)))
+        key = queries.get_digest(place)
+        writes.append(_FenceWrite(key, place, first.fencing_token, " ".join(ids), fence))
+    for chunk in chunked(list(inherited), MAX_ROWS_PER_QUERY):
+        stored = sql.select(using, *_select_records(using, queue, chunk))
+        missing = set(chunk).difference(row[2] for row in stored)
+        groups.update({message_id: inherited[message_id] for message_id in missing})
+    arguments = using, queue, sorted(writes), sorted(groups.items())
+    is_postgresql = connections[using].vendor == "postgresql"
+    if not (
+        _write_postgresql(*arguments, idle_seconds)
+        if is_postgresql
+        else _write_portable(*arguments)
+    ):
+        raise IntegrityError("another worker handled a message in this group at the same time")
+
+
+def probe(using: str, delivery: Delivery) -> bool | None:
+    """Return whether a message has a record, or None if a transaction is still writing one.
+
+    A transaction can stay open, or finish its commit, after its client has died. A plain query
+    can't see its record, but its lock shows. The wait is brief, since many groups may be affected.
+    """
+    vendor, key = connections[using].vendor, queue_key(delivery.queue)
+    if vendor not in ("postgresql", "mysql"):
+        return False  # SQLite's transactions end with the process.
+    try:
+        if vendor == "mysql":
+            query, values = _select_records(using, delivery.queue, [delivery.id])
+            return bool(sql.select(using, f"{query} FOR UPDATE NOWAIT", values))
+        with query_timeout(connections[using]), transaction.atomic(using=using):
+            limit = _limit_idle_time(TIMEOUT_SECONDS)
+            sql.insert(using, f"SELECT set_config('lock_timeout', '100ms', true), {limit}", [])
+            values = [delivery.id, _group_bytes(delivery), key, now_ms()]
+            sql.insert(using, f"{_INSERT_RECORDS} VALUES (%s, %s, %s, %s)", values)
+            transaction.set_rollback(True, using=using)
+    except IntegrityError:  # It may also be due to the primary key.
+        return delivery.id in read(using, [delivery]).handled_ids
+    except OperationalError as error:
+        if classify(error) is ErrorKind.LOCK_TIMEOUT:
+            return None
+        raise
+    return False
+
+
+def record_superseded(using: str, delivery: Delivery, message_ids: Collection[str]) -> None:
+    """Record the messages that a delivery has replaced, so that they are skipped if they return."""
+    fields = {"queue_key": queue_key(delivery.queue), "group_name": _group_bytes(delivery)}
+    for chunk in chunked(list(message_ids), MAX_ROWS_PER_QUERY):
+        records = [InboxRecord(message_id=name, seen_ms=now_ms(), **fields) for name in chunk]
+        with query_timeout(connections[using]):
+            InboxRecord.objects.using(using).bulk_create(records, ignore_conflicts=True)
+
+
+def refresh(using: str, queue: str, message_ids: Collection[str]) -> None:
+    """Postpone the expiry of these messages' inbox records, as they may be delivered again."""
+    condition, values = sql.is_in(using, "message_id", message_ids)
+    query = f"UPDATE {sql.scan(using, InboxRecord, 'gq_inbox_message')} SET seen_ms = %s"
+    sql.execute(
+        using,
+        f"{query} WHERE queue_key = %s AND {condition}",
+        [now_ms(), queue_key(queue), *values],
+    )
+
+
+@cache
+def queue_key(queue: str) -> str:
+    """Return the value of `InboxRecord.queue_key` for a queue."""
+    return queries.get_digest(queue.encode())
+
+
+def now_ms() -> int:
+    """Return the current time as the inbox stores it."""
+    return time.time_ns() // 1_000_000
+
+
+def _get_fence_ms(queue: str) -> int:
+    """Round the time up, so that most updates of a busy group's fence row change no index."""
+    step_ms = max(1, min(MAX_FENCE_STEP_MS, round(conf.get_config(queue).inbox_retention * 10)))
+    return math.ceil(now_ms() / step_ms) * step_ms
+
+
+@cache
+def _limit_idle_time(seconds: float) -> str:
+    return _LIMIT_IDLE_TIME.format(min(math.ceil(seconds * 1000), _MAX_SETTING_MS))
+
+
+def _select_fences(using: str, queue: str, keys: Collection[str]) -> sql.Fragment:
+    query = (
+        f"SELECT group_key, token, {sql.as_text(using, 'message_ids')}, recorded_token"
+        f" FROM {sql.scan(using, HandledMessages, 'gq_handled_group')} WHERE queue = %s"
+    )
+    if connections[using].vendor != "postgresql":
+        condition, values = sql.is_in(using, "group_key", keys)
+        return f"{query} AND {condition}", [queue, *values]
+    # Given a list of keys, PostgreSQL may scan all of the queue's fence rows.
+    lookup = f"LATERAL ({query} AND group_key = key LIMIT 1) AS fence"
+    return f"SELECT fence.* FROM unnest(%s::text[]) AS input (key), {lookup}", [
+        to_array(keys),
+        queue,
+    ]
+
+
+def _select_records(using: str, queue: str, message_ids: Collection[str]) -> sql.Fragment:
+    condition, values = sql.is_in(using, "message_id", message_ids)
+    query = (
+        f"SELECT NULL, NULL, {sql.as_text(using, 'message_id')}, NULL"
+        f" FROM {sql.scan(using, InboxRecord, 'gq_inbox_message')}"
+    )
+    return f"{query} WHERE queue_key = %s AND {condition}", [queue_key(queue), *values]
+
+
+def _write_portable(
+    using: str, queue: str, writes: Sequence[_FenceWrite], records: Sequence[tuple[str, bytes]]
+) -> bool:
+    """Write fence rows and inbox records. Return False if a fence row changed after it was read."""
+    for write in writes:
+        if not sql.insert(using, *_fence_statement(using, queue, write)):
+            return False
+    common = (queue_key(queue), now_ms())
+    for chunk in chunked(records, MAX_ROWS_PER_QUERY):
+        query = f"{_INSERT_RECORDS} VALUES {', '.join(['(%s, %s, %s, %s)'] * len(chunk))}"
+        sql.insert(using, query, [value for row in chunk for value in (*row, *common)])
+    return True
+
+
+def _write_postgresql(
+    using: str,
+    queue: str,
+    writes: Sequence[_FenceWrite],
+    records: Sequence[tuple[str, bytes]],
+    idle_seconds: float | None,
+) -> bool:
+    """Like `_write_portable`, but in one statement."""
+    common = (queue_key(queue), now_ms())
+    condition = _limit_idle_time(idle_seconds) if idle_seconds else "true"
+    if len(records) == 1:  # Planning the general statement costs more than running this one.
+        fences, values = _fence_statement(using, queue, writes[0])
+        rows = f"SELECT %s, %s, %s, %s FROM fences WHERE {condition}"
+        values += [*records[0], *common]
+    else:
+        fences, values = _upsert_statement(queue, writes)
+        rows = (
+            "SELECT id, decode(name, 'hex'), %s, %s"
+            " FROM unnest(%s::text[], %s::text[]) AS input (id, name)"
+            f" WHERE (SELECT {condition}) AND (SELECT count(*) FROM fences) = %s"
+        )
+        ids, groups = zip(*records, strict=True)
+        values += [*common, to_array(ids), to_array(map(bytes.hex, groups)), len(writes)]
+    query = f"WITH fences AS ({fences} RETURNING 1) {_INSERT_RECORDS} {rows}"
+    return sql.insert(using, query, values) > 0
+
+
+def _fence_statement(using: str, queue: str, write: _FenceWrite) -> sql.Fragment:
+    values = [write.token, write.token, write.message_ids, _get_fence_ms(queue), queue, write.key]
+    insert = f"{_INSERT_FENCES} VALUES (%s, %s, %s, %s, %s, %s, %s)"
+    if write.expected is None:
+        return insert, [*values, write.place]
+    expected = [write.expected.token, write.expected.message_ids]
+    condition = f"{_FENCES}.token = %s AND {_FENCES}.message_ids = %s"
+    if connections[using].vendor == "postgresql":  # An UPDATE would depend on the planner.
+        return f"{insert} {_ON_CONFLICT} WHERE {condition}", [*values, write.place, *expected]
+    query = (
+        f"UPDATE {sql.scan(using, HandledMessages, 'gq_handled_group')} SET token = %s,"
+        " recorded_token = %s, message_ids = %s, handled_ms = %s"
+        f" WHERE queue = %s AND group_key = %s AND {condition}"
+    )
+    return query, [*values, *expected]
+
+
+def _upsert_statement(queue: str, writes: Sequence[_FenceWrite]) -> tuple[str, list[object]]:
+    """Return a PostgreSQL statement that writes fence rows in order.
+
+    Rows that have changed since they were read are skipped.
+    """
+    keys, places, tokens, ids, _ = zip(*writes, strict=True)
+    query = (
+        f"{_INSERT_FENCES} SELECT token, token, ids, %s, %s, key, decode(place, 'hex')"
+        " FROM unnest(%s::bigint[], %s::text[], %s::text[], %s::text[])"
+        " AS input (token, ids, key, place)"
+    )
+    values = [
+        _get_fence_ms(queue),
+        queue,
+        *map(to_array, (tokens, ids, keys, map(bytes.hex, places))),
+    ]
+    expected = [f"{key} {fence.token} {fence.message_ids}" for key, *_, fence in writes if fence]
+    if expected:
+        query += (
+            f" {_ON_CONFLICT}"
+            f" WHERE concat_ws(' ', {_FENCES}.group_key, {_FENCES}.token, {_FENCES}.message_ids)"
+            " IN (SELECT unnest(%s::text[]))"
+        )
+        values.append(to_array(expected))
+    return query, values
+
+
+def _possible_places(delivery: Delivery) -> tuple[bytes, bytes]:
+    # Older workers only write fence rows, whose key depends on whether the group was concurrent.
+    group = _group_bytes(delivery)
+    return group, group + SLOT_SEPARATOR + delivery.id.encode()
+
+
+def _by_place(deliveries: Sequence[Delivery]) -> dict[bytes, list[Delivery]]:
+    batches: dict[bytes, list[Delivery]] = {}
+    for delivery in deliveries:
+        batches.setdefault(delivery.lease_key, []).append(delivery)
+    return batches
+
+
+def _group_bytes(delivery: Delivery) -> bytes:
+    return delivery.group.encode(errors="surrogateescape")

@@ -1,0 +1,171 @@
+"""List the outbox rows that are waiting to be sent.
+
+A listing also reads what its sender must know as of the same moment: the database's name and, for a
+durable queue, the groups' last kept rows and the origin of the rows.
+"""
+
+# ruff: noqa: S608 - only internal names, integers and placeholders are interpolated
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from django.db import connections
+
+from groupqueue.outbox import queries, sql
+from groupqueue.outbox.durable import state
+from groupqueue.outbox.models import DatabaseName, KeptMessage, OutgoingMessage
+from groupqueue.outbox.queries import RowInfo
+
+# These take the place of a row's size in the other parts of a listing.
+_NAME, _TAIL, _ORIGIN = -1, -2, -3
+
+
+class Tail(NamedTuple):
+    """A group's last kept row."""
+
+    key: int
+    message_id: str
+    position: int
+
+
+class Listing(NamedTuple):
+    """Pending rows in insertion order. A row is never listed without its group's earlier rows."""
+
+    rows: list[RowInfo]
+    tails: dict[str, Tail] | None = None
+    """By group key, if they were requested."""
+    origin: Any = None
+    """The queue's stored origin, if tails were requested and it has one."""
+
+
+def list_queue(using: str, queue: str, limit: int) -> Listing:
+    """List a queue's oldest rows."""
+    condition, values = _is_waiting(using, queue)
+    order = "id"
+    if connections[using].vendor == "postgresql":
+        # With a constant queue, the primary key would provide the order too.
+        condition, values = "queue = ANY(%s::text[]) AND refused = ''", [sql.to_array([queue])]
+        order = "queue, id"
+    table = sql.scan(using, OutgoingMessage, "gq_outgoing_queue")
+    query = f"SELECT {_get_columns(using)} FROM {table} WHERE {condition} ORDER BY {order}"
+    settings = {**sql.INDEXED, "enable_incremental_sort": "off"}
+    return _read(using, queue, (f"{query} LIMIT {limit:d}", values), None, settings)
+
+
+def list_groups(
+    using: str,
+    queue: str,
+    group_keys: Collection[str],
+    limit: int,
+    *,
+    after: int = 0,
+    with_tails: bool = False,
+) -> Listing:
+    """List the oldest rows of some groups. If `limit` is reached, whole groups may be missing."""
+    condition, values = _is_waiting(using, queue)
+    table = sql.scan(using, OutgoingMessage, "gq_outgoing_group")
+    query = f"SELECT {_get_columns(using)} FROM {table} WHERE {condition}"
+    query += f" AND id > {after:d}" * bool(after)
+    order = f"ORDER BY group_key, id LIMIT {limit:d}"
+    if connections[using].vendor == "postgresql":
+        # With a constant group, other indexes would provide the order too.
+        lookup = f"LATERAL ({query} AND group_key BETWEEN key AND key {order}) AS pending"
+        query = f"SELECT pending.* FROM unnest(%s::text[]) AS input (key), {lookup} LIMIT {limit:d}"
+        values = [sql.to_array(group_keys), *values]
+    else:
+        is_wanted, keys = sql.is_in(using, "group_key", group_keys)
+        query, values = f"{query} AND {is_wanted} {order}", [*values, *keys]
+    return _read(using, queue, (query, values), group_keys if with_tails else None)
+
+
+def list_with_tails(using: str, queue: str, entries: Sequence[RowInfo]) -> Listing:
+    """List a page of rows again, with their groups' tails."""
+    keys = [row.key for row in entries]
+    rows = queries.select_keys(using, _get_columns(using), keys, is_pending=True)
+    return _read(using, queue, rows, {row.group_key for row in entries})
+
+
+def list_group_keys(using: str, queue: str, after: str, limit: int) -> list[str]:
+    """Return the group keys of up to `limit` rows, in order, starting after the group `after`."""
+    condition, values = _is_waiting(using, queue)
+    query = (
+        f"SELECT group_key FROM {sql.scan(using, OutgoingMessage, 'gq_outgoing_group')}"
+        f" WHERE {condition} AND group_key > %s ORDER BY group_key LIMIT {limit:d}"
+    )
+    return [key for (key,) in sql.select(using, query, [*values, after])]
+
+
+def iterate_ids(using: str, queue: str, group_key: str) -> Iterator[str]:
+    """Yield the message ids of all of a group's rows."""
+    after, limit = 0, queries.MAX_BATCH_ROWS
+    while rows := list_groups(using, queue, [group_key], limit, after=after).rows:
+        yield from (row.message_id for row in rows)
+        if len(rows) < limit:
+            return
+        after = rows[-1].key
+
+
+def read_tails(using: str, queue: str, group_keys: Collection[str]) -> dict[str, Tail]:
+    """Return the tails of the groups that have kept rows, by group key."""
+    rows = sql.select(using, *sql.union(using, _select_tails(using, queue, group_keys)))
+    return {group: Tail(key, message_id, position) for key, message_id, group, _, position in rows}
+
+
+def _read(
+    using: str,
+    queue: str,
+    rows: sql.Fragment,
+    tail_keys: Collection[str] | None,
+    settings: sql.Settings = sql.INDEXED,
+) -> Listing:
+    name = f"SELECT 0, {sql.as_text(using, 'name')}, '', {_NAME}, 0"
+    parts = [rows, (f"{name} FROM {DatabaseName._meta.db_table} WHERE id = 1", [])]
+    if tail_keys is not None:
+        parts += _select_tails(using, queue, tail_keys)
+        columns = f"0, {sql.as_text(using, 'value')}, '', {_ORIGIN}, 0"
+        parts.append(state.select_names(using, queue, [state.ORIGIN], columns))
+    entries, tails, origin = [], {}, None
+    for row in map(RowInfo._make, sql.select(using, *sql.union(using, parts), settings)):
+        if row.size >= 0:
+            entries.append(row)
+        elif row.size == _TAIL:
+            tails[row.group_key] = Tail(row.key, row.message_id, row.committed_ms)
+        elif row.size == _NAME:
+            queries.note_database_name(using, row.message_id)
+        else:
+            origin = json.loads(row.message_id)
+    return Listing(sorted(entries), None if tail_keys is None else tails, origin)
+
+
+def _select_tails(using: str, queue: str, group_keys: Collection[str]) -> list[sql.Fragment]:
+    """Return queries that do one index lookup per group."""
+    vendor, queue_key = connections[using].vendor, queries.get_digest(queue.encode())
+    columns = _get_columns(using, f"{_TAIL}, place")
+    source = f"FROM {sql.scan(using, KeptMessage, 'gq_kept_previous')} WHERE queue_key = %s"
+    last = "ORDER BY previous DESC LIMIT 1"
+    if vendor == "mysql":  # It would sort the group if its key came from another table.
+        query = f"SELECT {columns} {source} AND group_key = %s {last}"
+        return [(query, [queue_key, key]) for key in group_keys]
+    if vendor == "postgresql":
+        lookup = f"LATERAL (SELECT {columns} {source} AND group_key = key {last}) AS tail"
+        query = f"SELECT tail.* FROM unnest(%s::text[]) AS input (key), {lookup}"
+        return [(query, [sql.to_array(group_keys), queue_key])]
+    lookup = f"SELECT message_id {source} AND group_key = input.value {last}"
+    query = (
+        f"SELECT {columns} FROM {sql.scan(using, KeptMessage, 'gq_kept_message')}"
+        f" WHERE message_id IN (SELECT ({lookup}) FROM json_each(%s) AS input)"
+    )
+    return [(query, [queue_key, json.dumps(list(group_keys))])]
+
+
+def _is_waiting(using: str, queue: str) -> sql.Fragment:
+    if connections[using].vendor == "mysql":  # Its default collations ignore case.
+        return "queue = %s AND refused = '' AND CAST(queue AS BINARY) = %s", [queue, queue]
+    return "queue = %s AND refused = ''", [queue]
+
+
+def _get_columns(using: str, numbers: str = "size, published_ms") -> str:
+    return f"id, {sql.as_text(using, 'message_id')}, {sql.as_text(using, 'group_key')}, {numbers}"

@@ -1,0 +1,8 @@
+"""Send outbox rows to their queue, exactly once and in order.
+
+Senders take no locks. Each reads all of a group's rows in order, so a message is never sent before
+an earlier one. The server stores each id only once (see `find_relayed` in lua/publish/_outbox.lua),
+so it is safe for several processes to send the same row, or to crash at any point.
+
+`commit` and `backlog` choose the rows to send. A *disposal* decides what then happens to them.
+"""

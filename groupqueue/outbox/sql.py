@@ -1,0 +1,172 @@
+"""Build and run SQL statements whose cost doesn't depend on the query planner's statistics.
+
+A queue's tables swing between empty and huge, so their statistics are usually wrong. Each statement
+therefore has one intended index. MySQL and SQLite are told its name. PostgreSQL has no hints, so
+table scans and sorts are disabled, and the statement is written so that no other index fits it.
+
+Raw SQL also bypasses query caches, sends no model signals and is faster to build than a QuerySet.
+"""
+
+# ruff: noqa: S608 - only internal names, integers and placeholders are interpolated
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from django.db import connections, transaction
+from django.db.models import Model
+
+from groupqueue.database.query_timeouts import query_timeout
+
+Settings = Mapping[str, str]
+"""PostgreSQL settings that apply to a single statement."""
+Fragment = tuple[str, list[Any]]
+"""SQL and its parameters."""
+
+# A disabled or misestimated step looks expensive enough to be compiled, which takes far longer.
+INDEXED: Settings = {"enable_seqscan": "off", "enable_sort": "off", "jit": "off"}
+UNFLUSHED: Settings = {**INDEXED, "synchronous_commit": "off"}
+"""For a write that a crash of the database may undo, so that the caller waits for no flush."""
+
+PRIMARY = "PRIMARY"
+
+
+def select(
+    using: str, sql: str, values: Sequence[Any] = (), settings: Settings = INDEXED
+) -> list[Any]:
+    """Run a query and return its rows."""
+    with _run(using, sql, values, settings) as cursor:
+        return list(cursor.fetchall())
+
+
+def execute(using: str, sql: str, values: Sequence[Any] = (), settings: Settings = INDEXED) -> int:
+    """Execute a statement and return its row count. Errors mark the transaction for rollback."""
+    try:
+        with _run(using, sql, values, settings) as cursor:
+            return int(cursor.rowcount)
+    except Exception:
+        with transaction.mark_for_rollback_on_error(using):
+            raise
+
+
+def insert(using: str, sql: str, values: Sequence[Any]) -> int:
+    """Like `execute`, for a statement that leaves the planner no choice."""
+    return execute(using, sql, values, {})
+
+
+def scan(using: str, model: type[Model], index: str) -> str:
+    """Return a table's name with a hint to use an index, a unique constraint or PRIMARY."""
+    table, vendor = model._meta.db_table, connections[using].vendor
+    if vendor == "postgresql":
+        return table
+    if vendor == "mysql":
+        return f"{table} FORCE INDEX ({index})"
+    if index == PRIMARY:
+        return f"{table} NOT INDEXED"
+    if any(constraint.name == index for constraint in model._meta.constraints):
+        index = f"sqlite_autoindex_{table}_1"
+    return f"{table} INDEXED BY {index}"
+
+
+def delete_from(using: str, model: type[Model], index: str) -> str:
+    """Return the start of a DELETE statement, up to its WHERE clause."""
+    target = model._meta.db_table if connections[using].vendor == "mysql" else ""
+    return f"DELETE {target} FROM {scan(using, model, index)}"
+
+
+def is_in(using: str, column: str, values: Collection[Any], kind: str = "text") -> Fragment:
+    """Return a condition that looks up each value. `kind` is the values' type in PostgreSQL."""
+    vendor = connections[using].vendor
+    if vendor == "postgresql":
+        return f"{column} = ANY(%s::{kind}[])", [to_array(values)]
+    if vendor == "sqlite":
+        return f"{column} IN (SELECT value FROM json_each(%s))", [json.dumps(list(values))]
+    return f"{column} IN {placeholders(values)}", list(values)
+
+
+def by_keys(
+    using: str, model: type[Model], keys: Collection[int], index: str
+) -> tuple[str, str, list[Any]]:
+    """Return the table, condition and parameters that look up rows by primary key.
+
+    `index` is the table's index of message ids.
+    """
+    condition, values = is_in(using, "id", keys, "bigint")
+    if connections[using].vendor != "sqlite":
+        return scan(using, model, PRIMARY), condition, values
+    # SQLite can be forced to use any index but the primary key, which it only trusts for one value.
+    lookup = f"SELECT message_id FROM {model._meta.db_table} WHERE id = input.value"
+    ids = f"SELECT ({lookup}) FROM json_each(%s) AS input"
+    return scan(using, model, index), f"message_id IN ({ids}) AND +{condition}", values * 2
+
+
+def is_after(using: str, column: str, value: int, key: int) -> str:
+    """Return a condition that continues a scan in the order of `column` and the primary key."""
+    if connections[using].vendor == "mysql":  # It doesn't use an index to compare rows.
+        return f"({column} > {value:d} OR {column} = {value:d} AND id > {key:d})"
+    return f"({column}, id) > ({value:d}, {key:d})"
+
+
+def as_text(using: str, column: str) -> str:
+    """Return a column in a form that can be combined with those of other tables in a UNION."""
+    # MySQL rejects a mix of collations.
+    return f"CAST({column} AS CHAR)" if connections[using].vendor == "mysql" else column
+
+
+def union(using: str, parts: Sequence[Fragment]) -> Fragment:
+    """Combine queries, which then see the same state of the database."""
+    template = "SELECT * FROM ({})" if connections[using].vendor == "sqlite" else "({})"
+    sql = " UNION ALL ".join(template.format(part) for part, _ in parts)
+    return sql, [value for _, values in parts for value in values]
+
+
+def placeholders(values: Collection[object]) -> str:
+    """Return a parenthesised list with a placeholder for each value."""
+    return f"({', '.join(['%s'] * len(values)) or 'NULL'})"
+
+
+def to_array(values: Iterable[str | int]) -> str:
+    """Return a PostgreSQL array literal.
+
+    If it were given a list, the driver would adapt each element separately.
+    """
+    return f"{{{json.dumps(list(values), ensure_ascii=False)[1:-1]}}}"
+
+
+@contextlib.contextmanager
+def _run(using: str, sql: str, values: Sequence[Any], settings: Settings) -> Iterator[Any]:
+    """Execute a statement, and yield the cursor that has its result."""
+    connection: Any = connections[using]
+    with query_timeout(connection), connection.cursor() as cursor:
+        if not settings or connection.vendor != "postgresql":
+            cursor.execute(sql, values)
+        elif connection.autocommit:
+            # Statements that are sent together form one transaction and take one round trip.
+            prefix = "".join(f"SET LOCAL {name} = {value}; " for name, value in settings.items())
+            if connection.features.uses_server_side_binding:  # That allows only one statement.
+                with connection.wrap_database_errors:
+                    composed = connection.ops.compose_sql(sql, values)
+                    cursor.cursor.execute(prefix + composed, prepare=False)
+            else:
+                cursor.execute(prefix + sql, values)
+            while connection.Database.__name__ == "psycopg" and cursor.nextset():
+                pass  # psycopg2 keeps only the last result.
+        else:
+            previous = _replace_settings(connection, settings)
+            cursor.execute(sql, values)  # After an error, the rollback restores the settings.
+            _replace_settings(connection, previous)
+        yield cursor
+
+
+def _replace_settings(connection: Any, settings: Settings) -> Settings:
+    """Change settings for the rest of the caller's transaction, and return their old values."""
+    columns = ", ".join(
+        f"current_setting('{name}'), set_config('{name}', '{value}', true)"
+        for name, value in settings.items()
+    )
+    with connection.wrap_database_errors, connection.connection.cursor() as cursor:
+        cursor.execute(f"SELECT {columns}")
+        return dict(zip(settings, cursor.fetchone()[::2], strict=True))

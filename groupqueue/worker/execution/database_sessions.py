@@ -1,0 +1,159 @@
+"""Record a worker process's database sessions, so that they can be ended after it has died.
+
+A server only notices a dead client once its statement has finished. An id alone doesn't identify a
+session: a proxy invents ids, and another server reuses them. So the id is recorded together with
+the session's start time on PostgreSQL, or the client's port on MySQL. If the server doesn't see
+the same values as the driver, statements carry a comment instead.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import mmap
+import os
+import re
+import secrets
+import socket
+import time
+import weakref
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from groupqueue.database.query_timeouts import query_timeout
+
+RECORD_BYTES = 512
+ADDRESS_SETTINGS = ("HOST", "PORT", "NAME", "USER")
+"""Middleware can change these settings, to point an alias at a tenant's database."""
+
+_IDENTIFY = {
+    "postgresql": "SELECT pid, extract(epoch FROM clock_timestamp() - backend_start)"
+    " FROM pg_stat_activity WHERE pid = pg_backend_pid()",
+    "mysql": "SELECT id, SUBSTRING_INDEX(host, ':', -1) FROM information_schema.processlist"
+    " WHERE id = CONNECTION_ID()",
+}
+# Drivers and proxies look for the first keyword, and optimizer hints must be the first comment.
+_STATEMENT_START = re.compile(r"(?:\s*/\*\+.*?\*/)?(?:\s*[A-Za-z]+\b(?:\s*/\*\+.*?\*/)?)?", re.S)
+
+
+class Identity(NamedTuple):
+    """A session's id, and the range that contains its monotonic start time or client port."""
+
+    id: int
+    low: float
+    high: float
+
+
+class Session(NamedTuple):
+    """The latest session of one Django connection."""
+
+    alias: str
+    address: tuple[str, ...]
+    """The values of `ADDRESS_SETTINGS`."""
+    token: str
+    """Identifies the process in statement comments."""
+    identity: Identity | None
+
+
+def read_sessions(memory: mmap.mmap, offsets: range) -> list[Session]:
+    """Return the sessions that a process has recorded."""
+    sessions = []
+    for offset in itertools.takewhile(memory.__getitem__, offsets[::RECORD_BYTES]):
+        with contextlib.suppress(ValueError, TypeError):  # The process died while writing.
+            alias, address, token, identity = json.loads(memory[offset : offset + RECORD_BYTES])
+            sessions.append(Session(alias, tuple(address), token, identity and Identity(*identity)))
+    return sessions
+
+
+class SessionRecorder:
+    """Writes a record for each Django connection to shared memory. Thread-safe."""
+
+    def __init__(self, memory: mmap.mmap, offsets: range) -> None:
+        self._memory = memory
+        self._pid = os.getpid()
+        self._token = secrets.token_hex(8)
+        self._free = list(reversed(offsets[::RECORD_BYTES]))
+        self._offsets: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+        self._reused: weakref.WeakKeyDictionary[Any, Identity | None] = weakref.WeakKeyDictionary()
+        self._is_direct: dict[tuple[str, ...], bool] = {}
+
+    def record(self, connection: Any, *, is_new: bool) -> bool:
+        """Record a connection's session. Return False if its statements need `add_comment`."""
+        if connection.vendor not in _IDENTIFY:
+            return True
+        if os.getpid() != self._pid:  # A forked child must not overwrite its parent's records.
+            return False
+        address = tuple(str(connection.settings_dict[name] or "") for name in ADDRESS_SETTINGS)
+        identity = self._identify(connection, address, is_new=is_new)
+        record = json.dumps((connection.alias, address, self._token, identity)).encode()
+        try:
+            if (offset := self._offsets.get(connection)) is None:
+                offset = self._offsets[connection] = self._free.pop()
+                weakref.finalize(connection, self._free.append, offset)
+            self._memory[offset : offset + RECORD_BYTES] = record.ljust(RECORD_BYTES)
+        except IndexError:  # There is no room.
+            return False
+        return identity is not None
+
+    def add_comment(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
+        """Run a statement with this process's comment. A database execute wrapper."""
+        if hasattr(sql, "as_string"):  # From psycopg's `sql` module.
+            sql = sql.as_string(arguments[-1]["cursor"].cursor)
+        if isinstance(sql, str) and (start := _STATEMENT_START.match(sql)):
+            # Servers only show the start of a long statement.
+            sql = f"{start[0]} /* groupqueue {self._token} */{sql[start.end() :]}"
+        return execute(sql, *arguments)
+
+    def _identify(
+        self, connection: Any, address: tuple[str, ...], *, is_new: bool
+    ) -> Identity | None:
+        """Ask the server once for each reused session, and once per address for the others."""
+        session, settings = connection.connection, connection.settings_dict
+        driver = getattr(session, "driver_connection", session)  # From a SQLAlchemy pool.
+        is_pooled = driver is not session or settings["OPTIONS"].get("pool")
+        try:
+            if is_pooled or settings["CONN_MAX_AGE"] != 0 or not is_new:
+                if driver not in self._reused:
+                    self._reused[driver] = _ask_server(connection, driver)
+                return self._reused[driver]
+            expected = _ask_driver(connection, driver)
+        except Exception:  # For example, a Unix socket has no port.
+            return None
+        if address not in self._is_direct:
+            seen = _ask_server(connection, driver)
+            self._is_direct[address] = bool(
+                seen and seen.low <= expected.high and expected.low <= seen.high
+            )
+        return expected if self._is_direct[address] else None
+
+
+def _get_id(connection: Any, driver: Any) -> int:
+    return int(driver.thread_id() if connection.vendor == "mysql" else driver.info.backend_pid)
+
+
+def _ask_driver(connection: Any, driver: Any) -> Identity:
+    if connection.vendor == "postgresql":
+        # With CONN_MAX_AGE = 0, `close_at` is the time at which Django began to connect.
+        return Identity(_get_id(connection, driver), connection.close_at, time.monotonic())
+    with socket.socket(fileno=os.dup(getattr(driver, "_sock", driver).fileno())) as duplicate:
+        port = int(duplicate.getsockname()[1])
+    return Identity(_get_id(connection, driver), port, port)
+
+
+def _ask_server(connection: Any, driver: Any) -> Identity | None:
+    """Return the identity that the server sees, unless the driver is connected to a proxy."""
+    is_postgresql = connection.vendor == "postgresql"
+    with contextlib.suppress(Exception), contextlib.ExitStack() as stack:
+        if is_postgresql and not driver.autocommit:
+            # This fails in a transaction, which an error in the query would abort.
+            driver.autocommit = True
+            stack.callback(setattr, driver, "autocommit", False)
+        with query_timeout(connection), driver.cursor() as cursor:
+            sent_at = time.monotonic()
+            cursor.execute(_IDENTIFY[connection.vendor])
+            session_id, value = map(float, cursor.fetchone())
+        low, high = (sent_at - value, time.monotonic() - value) if is_postgresql else (value, value)
+        if session_id == _get_id(connection, driver):
+            return Identity(int(session_id), low, high)
+    return None

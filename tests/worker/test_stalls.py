@@ -1,0 +1,87 @@
+"""Tests that a call isn't blamed for time during which its process could not run."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from groupqueue import handler, handlers
+from groupqueue.worker import watchdog
+from groupqueue.worker.call import HandlerCall
+from groupqueue.worker.options import WorkerOptions
+from groupqueue.worker.supervisor import hang_detection
+from groupqueue.worker.supervisor.process_slot import ProcessSlot
+from tests.worker.harness import WorkerHarness
+from tests.worker.local_worker import LocalWorker
+from tests.worker.simulation import Clock
+
+
+class Process:
+    """A running call with a timeout of 5 s, and the two components that enforce it."""
+
+    def __init__(self, queue: str, clock: Clock) -> None:
+        self.clock, worker = clock, LocalWorker(queue)
+        self.call: HandlerCall = worker.start(*worker.claim())
+        worker.table.begin(self.call)
+        self.restart, self.popen = mock.Mock(), mock.Mock(**{"poll.return_value": None})
+        self._board = worker.table.board
+        self._slot = ProcessSlot(0, WorkerOptions(queues=(queue,)), self.popen, board=self._board)
+        self._watchdog = watchdog.Watchdog(
+            worker.table,
+            mock.Mock(blocked_seconds=0),
+            restart=self.restart,
+            exit_now=mock.Mock(),
+            expire_leases=mock.Mock(),
+        )
+
+    def run(self, seconds: float, *, is_responsive: bool = True) -> None:
+        for _ in range(round(seconds / 0.1)):
+            self.clock.now += 0.1
+            hang_detection.kill_if_hung(self._slot)
+            if is_responsive:
+                self._board.pulse()
+                self._watchdog.check(self.clock.now)
+
+
+@pytest.fixture
+def process(harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch) -> Process:
+    clock = Clock()
+    for name in ("board", "lease_table", "watchdog", "supervisor.hang_detection"):
+        monkeypatch.setattr(f"groupqueue.worker.{name}.time", clock)
+    monkeypatch.setattr(hang_detection, "_request_dump", lambda *_: "a stack")
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    handler("t", timeout=5)(print)
+    harness.publish("t")
+    return Process(harness.queue, clock)
+
+
+def test_call_gets_back_the_time_for_which_the_gil_was_held(process: Process) -> None:
+    process.run(4)
+    process.run(1.5, is_responsive=False)
+
+    process.run(0.5)
+    assert process.call.timeout is None
+
+    process.run(1)
+    assert process.restart.called
+    assert not process.call.is_held_up
+
+
+def test_suspended_worker_does_not_blame_its_calls(process: Process) -> None:
+    process.run(1)
+    process.clock.now += 600
+
+    process.run(1)
+
+    assert not process.popen.kill.called
+    assert process.call.is_held_up
+
+
+def test_process_that_stays_unresponsive_after_a_suspension_is_killed(process: Process) -> None:
+    process.run(1)
+    process.clock.now += 600
+
+    process.run(3, is_responsive=False)
+
+    assert process.popen.kill.called
