@@ -150,7 +150,7 @@ def publish_call(count: int, bench: Bench) -> ScriptCall[Any]:
 def fetch_call(want: int, bench: Bench) -> ScriptCall[Any]:
     """Return a fetch call that acknowledges `want` leases and claims the same number."""
     lease = Lease("group-0000001", 1_790_000_000_000_000, f"{1:032x}", BODY, 0, 1, 0, 0, 0)
-    return calls.worker.turn(
+    return calls.worker.fetch(
         bench.transport.prefix,
         "benchmark:12345:abcd",
         [Settlement.ack(lease)] * want,

@@ -121,12 +121,12 @@ def _fill_shard(
         running = encode_running([("orders.paid", groups[number % len(groups)], 1.5)])
         fields: dict[str, str | int] = {"host": f"web-{number}", "running": running}
         heartbeat = calls.worker.heartbeat(
-            transport.prefix, f"w-{number}", fields, kept_ms=3_600_000, report=call_report
+            transport.prefix, f"w-{number}", fields, retention_ms=3_600_000, report=call_report
         )
         transport.perform(heartbeat)
         work = [(f"topic-{topic}", TopicStats({"handled": 9, 40: 9})) for topic in range(20)]
         if transport.prefix == get_queue().prefix:
-            transport.perform(calls.worker.report(transport.prefix, work))
+            transport.perform(calls.worker.report_metrics(transport.prefix, work))
 
 
 def _fill_history(transport: RedisTransport, groups: Sequence[str]) -> None:

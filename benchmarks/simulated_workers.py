@@ -125,7 +125,10 @@ class SimulatedWorker:
             else HEARTBEAT_FIELDS | self._rotation.get_peer_fields(is_idle=not self.is_busy)
         )
         call = partial(
-            calls.worker.heartbeat, worker_id=self._name, fields=fields, kept_ms=REGISTRY_TTL_MS
+            calls.worker.heartbeat,
+            worker_id=self._name,
+            fields=fields,
+            retention_ms=REGISTRY_TTL_MS,
         )
         flow = self._fleet.config.shards.at(shard, call)
         reply = calls.run_flow(flow, self._fleet.transport.perform, time.sleep)

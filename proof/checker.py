@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from groupqueue.core.messages import split_slot
+from groupqueue.core.messages import split_subgroup
 from proof.event_log import LogEvent
 from proof.history import Operation, ShardState, get_message_id
 from proof.lease_model import TrackedLease
@@ -252,7 +252,7 @@ class _RunChecker:
             matching = [
                 lease
                 for lease in leases.get((str(record.fields.get("queue", "")), token), [])
-                if split_slot(lease.group)[0] == group and message_id in lease.ids
+                if split_subgroup(lease.group)[0] == group and message_id in lease.ids
             ]
             if matching:
                 self._check_limits(record, matching[0])

@@ -114,7 +114,7 @@ def _purge(operation: Operation, *, has_costly_features: bool) -> int:  # noqa: 
 _BOUNDS: dict[str, Bound] = {
     "publish": _publish,
     "publish_with": _publish_with,
-    "turn": _turn,
+    "fetch": _turn,
     "claim": _claim,
     "extend": _extend,
     "ack": _at_most(PER_SETTLEMENT),
@@ -137,6 +137,6 @@ _BOUNDS: dict[str, Bound] = {
     "stop": _at_most(0),
     "start": _at_most(0),
     "heartbeat": _at_most(300),  # Three commands for each of up to 100 newly lost workers.
-    "depart": _at_most(0),
-    "report": _at_most(0),
+    "unregister": _at_most(0),
+    "report_metrics": _at_most(0),
 }

@@ -115,7 +115,7 @@ def get_active_workers(client: redis.Redis, prefix: str, at_us: int) -> set[byte
         workers |= {
             operation.args[0]
             for operation in operations
-            if operation.script == "turn" and operation.at_us >= at_us and not operation.error
+            if operation.script == "fetch" and operation.at_us >= at_us and not operation.error
         }
         if operations[0].at_us < at_us or len(page) < _PAGE_SIZE:
             break
@@ -187,15 +187,15 @@ def _convert_reply(value: Any) -> Any:
 
 # Decoding --------------------------------------------------------------------------------
 
-_decode_fetch_reply = calls.worker.turn("", "", [], 0, visibility_ms=1).decode
+_decode_fetch_reply = calls.worker.fetch("", "", [], 0, visibility_ms=1).decode
 _decode_claim_reply = calls.worker.claim("", "", visibility_ms=1).decode
 
 
 def decode_fetch(operation: Operation) -> FetchResult:
-    """Convert the reply of a settle or claim script to the reply format of `turn`."""
+    """Convert the reply of a settle or claim script to the reply format of `fetch`."""
     if operation.reply is None:
         return FetchResult([], [], -1)
-    if operation.script == "turn":
+    if operation.script == "fetch":
         return _decode_fetch_reply(operation.reply)
     if operation.script == "claim":
         lease = _decode_claim_reply(operation.reply)
@@ -227,7 +227,7 @@ def _settlement_rows(operation: Operation) -> Iterator[tuple[str, bytes, int, st
         is_ack = operation.script == "ack"
         value = b"" if is_ack else args[3]
         yield "ack" if is_ack else "retry", args[0], int(args[1]), _id(args[2]), int(is_ack), value
-    if operation.script == "turn":
+    if operation.script == "fetch":
         rest = iter(args[13:])
         for _ in range(int(args[11])):
             header, group, token, message_id = islice(rest, 4)

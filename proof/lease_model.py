@@ -6,7 +6,7 @@ import math
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from groupqueue.core.messages import Lease, split_slot
+from groupqueue.core.messages import Lease, split_subgroup
 from proof.history import Effect, Operation, Settlement
 from proof.violations import Findings, format_group
 
@@ -101,7 +101,7 @@ class Leases:
         report, number, at_us = self._findings.report, operation.number, operation.at_us
         token, options = int(effect.arguments[0]), effect.arguments[1:]
         duration_ms = int(options[options.index(b"PX") + 1]) if b"PX" in options else math.inf
-        is_fetch = operation.script == "turn"
+        is_fetch = operation.script == "fetch"
         requested_ms = (
             int(operation.args[2 if is_fetch else 1])
             if is_fetch or operation.script == "claim"
@@ -187,7 +187,7 @@ class Leases:
         return held
 
     def _acquire_slot(self, group: bytes, operation: Operation) -> None:
-        parent, _ = split_slot(group)
+        parent, _ = split_subgroup(group)
         in_flight = self._in_flight[parent]
         in_flight.add(group)
         active_count = sum(self.get_active(key, operation.at_us) is not None for key in in_flight)
@@ -200,7 +200,7 @@ class Leases:
             self._findings.report("I4", text, operation.number)
 
     def _release_slot(self, group: bytes) -> None:
-        parent, slot = split_slot(group)
+        parent, slot = split_subgroup(group)
         if not slot:
             return
         in_flight = self._in_flight[parent]
@@ -247,9 +247,9 @@ class LeaseEndRule:
 
     def __call__(self, held: TrackedLease) -> bool:
         operation, args = self._operation, self._operation.args
-        parent, _ = split_slot(held.group)
+        parent, _ = split_subgroup(held.group)
         match operation.script:
-            case "turn" | "claim" | "ack" | "nack":
+            case "fetch" | "claim" | "ack" | "nack":
                 # A claim may end the lease that it created only if all its messages had expired.
                 return held.number == operation.number or held.group in self._settled
             case "recover":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from groupqueue.core.messages import split_element, split_slot
+from groupqueue.core.messages import split_element, split_subgroup
 from proof import history
 from proof.history import Operation, SentMessage, get_message_id
 from proof.lease_model import Leases
@@ -96,7 +96,7 @@ class TransitionChecker:
             states.dead_letters[dead_letter.entry] = message_id
             if message_id not in removed or removed[message_id].element != dead_letter.element:
                 self._report("I1", f"message {message_id} was dead-lettered but not removed")
-            elif dead_letter.group != split_slot(removed[message_id].group)[0]:
+            elif dead_letter.group != split_subgroup(removed[message_id].group)[0]:
                 text = (
                     f"message {message_id} of {format_group(removed[message_id].group)}"
                     " was dead-lettered under"
@@ -184,7 +184,7 @@ class TransitionChecker:
 
     def _check_added(self, move: Move, redriven: dict[str, bytes]) -> None:
         """Check a message that was added to a list because it was published, due or redriven."""
-        message_id, (group, _) = move.id, split_slot(move.group)
+        message_id, (group, _) = move.id, split_subgroup(move.group)
         tracked = self.states.messages.get(message_id)
         if message_id in self.sent:
             self._check_stored(self.sent[message_id], move.group, move.element)
@@ -218,9 +218,9 @@ class TransitionChecker:
 
     def _check_moved(self, source: Move, joined: Move) -> None:
         """Check that a message was moved only by a redrive or into a concurrent group's slot."""
-        parent, slot = split_slot(joined.group)
+        parent, slot = split_subgroup(joined.group)
         is_start = parent == source.group and slot.decode(errors="replace") == source.id
-        if is_start and self.script in ("turn", "claim"):
+        if is_start and self.script in ("fetch", "claim"):
             self._check_started(source, joined.group)
         elif self.script != "redrive" or source.group != joined.group:
             text = f"{self.script} moved message {source.id} of {format_group(source.group)}"
@@ -249,21 +249,21 @@ class TransitionChecker:
             self._report("I1", text, count="lost")
         if move.id not in self.ended and move.was_head:
             self.states.leases.counts.pop(move.group, None)
-        self._set_state(move.id, split_slot(move.group)[0], state or LOST)
+        self._set_state(move.id, split_subgroup(move.group)[0], state or LOST)
 
     def _get_removal_state(self, move: Move) -> str | None:
         """Return the new state of a message that was removed without a settlement.
 
         Return None if the message was lost.
         """
-        parent, _ = split_slot(move.group)
+        parent, _ = split_subgroup(move.group)
         held = self.states.leases.get_active(move.group, self.at_us)
         is_leased = held is not None and held.number != self.number and move.id in held.ids
         if self.script == "purge":  # A purge also deletes leased messages.
             return "purged" if {parent, move.group} & set(self.args[1:]) else None
         if is_leased:
             return None
-        if self.script in ("turn", "claim"):
+        if self.script in ("fetch", "claim"):
             return self._get_state_after_fetch(move, parent)
         target = {"skip": (1, DEAD), "cancel": (0, "cancelled")}.get(self.script)
         if target is None or self.operation.status != b"ok":
@@ -325,7 +325,7 @@ class TransitionChecker:
             self._order_redriven()
             return
         for move in joins:
-            is_new = split_slot(move.group)[1] or move.id in self.changes.unscheduled
+            is_new = split_subgroup(move.group)[1] or move.id in self.changes.unscheduled
             if is_new and self.states.is_waiting(move.id):
                 order.put_last(move.group, move.id)
         # Published messages must follow promoted ones, in the order in which they were sent.

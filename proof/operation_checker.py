@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from groupqueue.core.messages import Lease, split_element, split_slot
+from groupqueue.core.messages import Lease, split_element, split_subgroup
 from proof import history
 from proof.command_limits import get_command_limit
 from proof.history import Operation, Settlement
@@ -163,7 +163,7 @@ class _Step:
 
     def _expect_dead_letters(self, group: bytes, done: int) -> None:
         """Record that the group's remaining messages must also be dead-lettered."""
-        parent, slot = split_slot(group)
+        parent, slot = split_subgroup(group)
         waiting = self.states.lists.ids(parent, len(self.states.lists.groups.get(parent, ())))
         self.states.pending_dead_letters[parent] = set(waiting if slot else waiting[done:])
 
@@ -238,7 +238,7 @@ class _Step:
     def _check_abandoned(self) -> None:
         """Check that a fetch claims nothing if it arrives after its worker has given up on it."""
         upto, at_us = self.checker.abandoned_fetches.get(self.args[0], (0, 0))
-        number = int(self.args[1]) if self.script == "turn" else 0
+        number = int(self.args[1]) if self.script == "fetch" else 0
         if 0 < number <= upto and self.at_us - at_us < CALL_RETENTION_US:
             self._report(
                 "I8", f"fetch {number} of {self.args[0]!r} leased groups after it was abandoned"
@@ -266,7 +266,7 @@ class _Step:
             counter = "redelivered" if tracked.deliveries else "delivered"
             self.checker.findings.counts[counter] += 1
             tracked.deliveries += 1
-        for key in {group, split_slot(group)[0], b""}:
+        for key in {group, split_subgroup(group)[0], b""}:
             if reasons := self.checker.holds.get(key):
                 self._report(
                     "I7", f"{format_group(group)} was leased while {' and '.join(sorted(reasons))}"
@@ -321,12 +321,12 @@ class _Step:
     def _resume(self, parent: bytes) -> None:
         """Resume a group and its slots, and reset the delivery counts of its halted messages."""
         holds = self.checker.holds
-        for group in [key for key in holds if parent in (key, split_slot(key)[0])]:
+        for group in [key for key in holds if parent in (key, split_subgroup(key)[0])]:
             if "halted" in holds.pop(group):
                 self.leases.counts.pop(group, None)
 
     def _purge(self, purged: set[bytes]) -> None:
-        self._end_halts(lambda group: bool({group, split_slot(group)[0]} & purged))
+        self._end_halts(lambda group: bool({group, split_subgroup(group)[0]} & purged))
         for group in purged:
             self.states.pending_dead_letters.pop(group, None)
 
@@ -346,7 +346,7 @@ def _enables_costly_feature(operation: Operation) -> bool:
     """Return whether an operation enables a feature that makes later scripts run more commands."""
     if operation.script in ("rate", "redrive"):
         return True
-    if operation.script == "turn":
+    if operation.script == "fetch":
         has_rates = operation.args[9] or operation.args[10]
         settlements = history.settlements(operation)
         return bool(has_rates) or any(

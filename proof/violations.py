@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from groupqueue.core.messages import split_slot
+from groupqueue.core.messages import split_subgroup
 
 MAX_PER_INVARIANT = 50
 """The maximum number of violations to list for each invariant.
@@ -42,6 +42,6 @@ class Findings:
 
 def format_group(group: bytes) -> str:
     """Format a group's key for a violation message."""
-    parent, slot = split_slot(group)
+    parent, slot = split_subgroup(group)
     name = repr(parent.decode(errors="backslashreplace"))
     return f"group {name}, message {slot.decode(errors='replace')}" if slot else f"group {name}"

@@ -102,7 +102,9 @@ def test_dashboard_and_alerts_only_use_exported_metrics(client: Client, settings
     configure(settings, OUTBOX=True, SHARDS=2)
     publish("note", {}, group="g", on_commit=False)
     transport = get_transport()
-    transport.perform(calls.worker.report(transport.prefix, [("note", TopicStats(handled=1))]))
+    transport.perform(
+        calls.worker.report_metrics(transport.prefix, [("note", TopicStats(handled=1))])
+    )
     status = {"longest": [("default", "note", 1)]}
     worker = Health([SimpleNamespace(process="runs", status=status, is_done=True)])
     worker.add_metrics("default", "note", "handled=1")
@@ -137,7 +139,7 @@ def test_metrics_report_queue_state_without_group_labels(
     transport.settle(Settlement.halt(transport.claim("worker", 60), "max_attempts"))
     transport.settle(Settlement.dead(transport.claim("worker", 60), "why"))
     stats = bin_durations([2.0]) + TopicStats(handled=1)
-    transport.perform(calls.worker.report(transport.prefix, [('no"te', stats)]))
+    transport.perform(calls.worker.report_metrics(transport.prefix, [('no"te', stats)]))
 
     text = client.get("/queues/metrics", **TOKEN).content.decode()
 

@@ -23,7 +23,7 @@ from benchmarks.peers import base_program
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.dispatch import batch_leasing, cross_group_batching, prefetch
 from groupqueue.worker.lease_table import LeaseTable
-from groupqueue.worker.leases import HeldLease
+from groupqueue.worker.leases import OwnedLease
 
 HANDLER_THREADS = ("groupqueue-handler", "groupqueue-sync", "groupqueue-background", "asyncio")
 # The remaining threads, such as the lease renewer and the outbox relay, are driven by timers.
@@ -99,6 +99,6 @@ def _count_call(counter: str, *_: object) -> None:
     _totals[counter] += 1
 
 
-def _count_leases(_: LeaseTable, leases: Iterable[HeldLease]) -> None:
+def _count_leases(_: LeaseTable, leases: Iterable[OwnedLease]) -> None:
     for held in leases:
         _totals.update(leased=1 + len(held.lease.rest), settled=held.done)

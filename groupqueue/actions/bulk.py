@@ -72,12 +72,12 @@ def redrive(
     The result's data includes a cutoff: `until`, plus `upto` for a sharded queue. A filter that
     uses this cutoff excludes the messages that are dead-lettered again after the redrive.
     """
-    until, upto = context.queue.dead_letters(limit=1).until, get_shard_cutoff(context.queue)
+    until, entries = context.queue.dead_letters(limit=1).until, get_shard_cutoff(context.queue)
     cutoff = {}
     if until:
         cutoff["until"] = until.isoformat(timespec="milliseconds")
-        if upto:
-            cutoff["upto"] = upto
+        if entries:
+            cutoff["upto"] = entries
     return _process_dead_letters(
         context, "redrive", selection, cutoff, to_tail=to_tail, per_second=per_second
     )

@@ -110,14 +110,14 @@ def release(
     return context.record(result, group, count=1)
 
 
-def purge(context: ActionContext, group: str, upto: str | None = None) -> ActionResult:
+def purge(context: ActionContext, group: str, cutoff: str | None = None) -> ActionResult:
     """Delete a group's messages, optionally up to a cutoff, and warn if any messages remain."""
     # Count the outbox rows first, because purging a full group allows them to be relayed.
     backlog = get_backlog(context.queue.name, group)
     has_scheduled = _has_scheduled_messages(context.queue, group)
-    count = context.queue.purge(group, cutoff=upto)
-    kept = context.queue.peek(group, limit=1).depth if upto else 0
-    if kept and not count:
+    count = context.queue.purge(group, cutoff=cutoff)
+    remaining = context.queue.peek(group, limit=1).depth if cutoff else 0
+    if remaining and not count:
         text = _(
             "Nothing was deleted: group %(group)s has changed since you were asked to confirm. Try"
             " again. If the group is busy, pause it first."
@@ -132,9 +132,9 @@ def purge(context: ActionContext, group: str, upto: str | None = None) -> Action
     else:
         text = _("Group %(group)s has no messages waiting.")
     result = make_result("ok" if count else "empty", text, group=group, messages=count)
-    if kept:
+    if remaining:
         result = result.with_warning(
-            _("Only the messages that you confirmed were deleted. Messages kept: %d.") % kept
+            _("Only the messages that you confirmed were deleted. Messages kept: %d.") % remaining
         )
     if backlog and (backlog.waiting or backlog.trouble):
         warning = ngettext(

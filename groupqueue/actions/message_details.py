@@ -28,7 +28,7 @@ from groupqueue.core.inspection.search import MessageLocation, find_in_group, fi
 from groupqueue.core.inspection.stored_messages import Scheduled, StoredMessage, decode_body
 from groupqueue.core.message_history import History
 from groupqueue.core.message_validation import validate_group
-from groupqueue.core.messages import SLOT_SEPARATOR, from_epoch_ms
+from groupqueue.core.messages import SUBGROUP_SEPARATOR, from_epoch_ms
 from groupqueue.core.operations.dead_letter_reader import read_newest
 from groupqueue.core.task_results import TaskRecord
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, ServerUnavailable
@@ -80,7 +80,7 @@ class MessageDetails:
     message: StoredMessage | None = None
     location: MessageLocation | None = None
     explanation: Explanation | None = None
-    """The state of the group, or of the message's own slot in a concurrent group."""
+    """The state of the group, or of the message's subgroup in a concurrent group."""
     scheduled: Scheduled | None = None
     dead_letter: DeadLetter | None = None
     row: OutboxRow | None = None
@@ -284,9 +284,9 @@ class _Lookup:
         if not found.location:
             return
         if found.location.kind == "started":
-            slot = group + SLOT_SEPARATOR.decode(errors="surrogateescape") + details.id
+            subgroup = group + SUBGROUP_SEPARATOR.decode(errors="surrogateescape") + details.id
             details.explanation = yield from on_shard(
-                lambda prefix: calls.inspection.explain(prefix, slot, decode_explanation)
+                lambda prefix: calls.inspection.explain(prefix, subgroup, decode_explanation)
             )
         else:
             details.explanation = yield from explain_group(shards, group)

@@ -141,8 +141,8 @@ def discard_kept_rows(
     for using in databases:
         with translate_errors(using), autocommit(using):
             rows = KeptRows(context.queue.name, using)
-            if upto := context.queue.run(origins.find_discardable(rows, is_all=is_all)):
-                counts.append(origins.discard(rows, upto))
+            if inherited := context.queue.run(origins.find_discardable(rows, is_all=is_all)):
+                counts.append(origins.discard(rows, inherited))
     if not counts:
         text = _("The database isn't known to be a copy. To delete all rows anyway, pass --all.")
         return ActionResult("none", text, {"messages": 0})

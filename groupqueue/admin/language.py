@@ -14,7 +14,7 @@ from django.utils import translation
 from django.utils.translation import gettext, trans_real
 
 # A project that translates this string is assumed to have translated the admin.
-MARKER = "Nothing needs attention."
+SAMPLE = "Nothing needs attention."
 
 
 class PageResponse(TemplateResponse):
@@ -31,7 +31,7 @@ class PageResponse(TemplateResponse):
 def single_language() -> Iterator[None]:
     """Leave all text in English, unless the project has translated groupqueue's strings."""
     language = translation.get_language()
-    if language is None or gettext(MARKER) != MARKER:
+    if language is None or gettext(SAMPLE) != SAMPLE:
         yield
         return
     with translation.override(None):

@@ -31,17 +31,17 @@ MILLISECOND = datetime.timedelta(milliseconds=1)
 ID_LENGTH, TIMESTAMP_LENGTH = 32, 13
 HEADER_LENGTH = ID_LENGTH + 2 * TIMESTAMP_LENGTH
 
-SLOT_SEPARATOR = b"\xff"
+SUBGROUP_SEPARATOR = b"\xff"
 """Each in-progress message of a concurrent group is stored as a subgroup, whose name consists of
 the group name, this separator and the message id. The separator never occurs in valid UTF-8."""
 
 
-def split_slot(group: bytes) -> tuple[bytes, bytes]:
+def split_subgroup(group: bytes) -> tuple[bytes, bytes]:
     """Split a subgroup name into the group name and message id.
 
     An ordinary group name is returned unchanged, with an empty id.
     """
-    if group[-ID_LENGTH - 1 : -ID_LENGTH] == SLOT_SEPARATOR:
+    if group[-ID_LENGTH - 1 : -ID_LENGTH] == SUBGROUP_SEPARATOR:
         return group[: -ID_LENGTH - 1], group[-ID_LENGTH:]
     return group, b""
 
@@ -216,8 +216,8 @@ class Lease(NamedTuple):
         failing_since_ms: Server time of the first failure, or 0.
         is_alone: Whether the message is delivered on its own instead of in a batch, in order to
             find out which message crashed a worker.
-        lane: In a concurrent group, the name of the slot that the message occupies. This is the id
-            under which the message is stored. Empty for other groups.
+        lane: In a concurrent group, the id that names the message's subgroup, under which the
+            message is stored. Empty for other groups.
         outages: Number of failures caused by transient errors.
         outage_since_ms: Server time of the first transient error, or 0.
     """
@@ -240,10 +240,10 @@ class Lease(NamedTuple):
 
     @property
     def key(self) -> bytes:
-        """The name that the lease is stored under: the group, plus the slot if it has one."""
+        """The name that the lease is stored under: its subgroup, or else its group."""
         group = self.group.encode(errors="surrogateescape")
-        slot = self.lane.encode(errors="surrogateescape")
-        return group + SLOT_SEPARATOR + slot if slot else group
+        subgroup_id = self.lane.encode(errors="surrogateescape")
+        return group + SUBGROUP_SEPARATOR + subgroup_id if subgroup_id else group
 
     @property
     def crashes(self) -> int:

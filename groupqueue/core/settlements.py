@@ -26,13 +26,13 @@ class TaskSuccess(NamedTuple):
     Attributes:
         lease: The task's own message, which may be a later message of the settled lease.
         detail: The encoded return value.
-        kept_ms: How long to keep the result.
+        retention_ms: How long to keep the result.
         others: The results of other tasks in the lease, to store at the same time.
     """
 
     lease: Lease
     detail: bytes
-    kept_ms: int
+    retention_ms: int
     others: tuple[TaskSuccess, ...] = ()
 
 

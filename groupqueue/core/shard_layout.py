@@ -6,7 +6,7 @@ import hashlib
 import re
 from typing import Literal, NamedTuple, cast
 
-from groupqueue.core.messages import split_slot
+from groupqueue.core.messages import split_subgroup
 from groupqueue.exceptions import GroupQueueError, ServerUnsupported, WrongShards
 
 MAX_SHARDS = 256
@@ -81,7 +81,7 @@ def shard_hash(name: str) -> int:
     An ungrouped message uses its id as the group name, and the id's last 16 bits are used directly.
     See `colocate_id()`.
     """
-    group = split_slot(name.encode(errors="surrogateescape"))[0]
+    group = split_subgroup(name.encode(errors="surrogateescape"))[0]
     if _MESSAGE_ID.fullmatch(group):
         return int(group[-4:], 16)
     return int.from_bytes(hashlib.sha1(group, usedforsecurity=False).digest()[-2:])

@@ -247,7 +247,7 @@ class Shards:
         is_usable = is_newer and self.setting in (reported_layout.shards, reported_layout.former)
         call = _unconfirmed(calls.sharding.layout(self.prefix(0), reported, if_unused=initial))
         try:
-            layout = yield dataclasses.replace(call, patient=not is_usable)
+            layout = yield dataclasses.replace(call, fail_fast=is_usable)
         except ServerUnavailable:
             if not is_usable:
                 raise

@@ -12,7 +12,7 @@ Unrecorded = Literal["", "start", "crash"]
 """A placeholder for an unrecorded attempt: the current attempt, or a first attempt that crashed."""
 
 MAX_ENTRIES = 100
-"""The number of events that the `record` script keeps."""
+"""The number of events that the `record_task` script keeps."""
 
 
 class TaskEvent(NamedTuple):

@@ -68,7 +68,7 @@ def _bin_midpoint(index: int) -> float:
 
 
 def encode_stats(stats: TopicStats) -> str:
-    """Encode statistics for the `report` script."""
+    """Encode statistics for the `report_metrics` script."""
     return " ".join(f"{name}={count}" for name, count in stats.items())
 
 

@@ -69,8 +69,8 @@ class SentryMiddleware:
         baggage = (message.headers or {}).get("baggage")
         if isinstance(baggage, str):
             # Keep third-party baggage, but drop stale Sentry items left in reused headers.
-            kept = [item for item in baggage.split(",") if not item.strip().startswith("sentry-")]
-            headers["baggage"] = ",".join(filter(None, [*kept, headers.get("baggage")]))
+            others = [item for item in baggage.split(",") if not item.strip().startswith("sentry-")]
+            headers["baggage"] = ",".join(filter(None, [*others, headers.get("baggage")]))
         return headers
 
     @contextlib.contextmanager

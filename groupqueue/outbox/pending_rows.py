@@ -76,8 +76,8 @@ def list_groups(
         query = f"SELECT pending.* FROM unnest(%s::text[]) AS input (key), {lookup} LIMIT {limit:d}"
         values = [sql.to_array(group_keys), *values]
     else:
-        is_wanted, keys = sql.is_in(using, "group_key", group_keys)
-        query, values = f"{query} AND {is_wanted} {order}", [*values, *keys]
+        matches, keys = sql.is_in(using, "group_key", group_keys)
+        query, values = f"{query} AND {matches} {order}", [*values, *keys]
     return _read(using, queue, (query, values), group_keys if with_tails else None)
 
 

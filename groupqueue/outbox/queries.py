@@ -357,6 +357,6 @@ def _mysql_join(keys: Sequence[int]) -> str:
 
     With an IN clause, MySQL would scan a small table and block on uncommitted rows.
     """
-    wanted = " UNION ALL SELECT ".join(["%s AS id", *["%s"] * (len(keys) - 1)])
+    listed = " UNION ALL SELECT ".join(["%s AS id", *["%s"] * (len(keys) - 1)])
     table = f"{_TABLE} AS message FORCE INDEX (PRIMARY)"
-    return f"(SELECT {wanted}) AS wanted STRAIGHT_JOIN {table} ON message.id = wanted.id"
+    return f"(SELECT {listed}) AS listed STRAIGHT_JOIN {table} ON message.id = listed.id"

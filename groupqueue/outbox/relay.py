@@ -226,7 +226,7 @@ class TableRelay:
         must_send = is_leader or self._has_database_failed or not leader_only
         if not (must_send or self._has_unattended_shard(transport)):
             # The role may come back, so only forget the kept rows once they have been deleted.
-            if self._progress.unconfirmed.markers:
+            if self._progress.unconfirmed.call_ids:
                 with autocommit(self._using):
                     self._progress.unconfirmed.release_probes(self._using, self._shards.layout)
             return

@@ -94,8 +94,10 @@ class Attempt:
         if self.stores_result or self.has_finish_receivers:
             self._detail = self._encode(returned)
         if self.stores_result:
-            kept_ms = self._options.get_retention_ms(is_finished=True)
-            self._delivery.task_result = TaskSuccess(self._delivery.lease, self._detail, kept_ms)
+            retention_ms = self._options.get_retention_ms(is_finished=True)
+            self._delivery.task_result = TaskSuccess(
+                self._delivery.lease, self._detail, retention_ms
+            )
 
     def must_record_success(self) -> bool:
         """Return whether the result has to be stored before the message is settled.
@@ -170,17 +172,17 @@ class Attempt:
             self._record_locally(state, detail)
             return
         lease = self._delivery.lease
-        kept_ms = self._options.get_retention_ms(is_finished=state in ("FAILED", "SUCCESSFUL"))
+        retention_ms = self._options.get_retention_ms(is_finished=state in ("FAILED", "SUCCESSFUL"))
         # After a success, only the receivers of `task_finished` read the entries.
         read_back = state != "SUCCESSFUL" or self.has_finish_receivers
         flow = self._config.shards.run_for_group(
             lease.group,
-            lambda prefix: calls.tasks.record(
+            lambda prefix: calls.tasks.record_task(
                 prefix,
                 lease,
                 state,
                 detail,
-                kept_ms=kept_ms,
+                retention_ms=retention_ms,
                 unrecorded=unrecorded,
                 read_back=read_back,
             ),

@@ -36,7 +36,7 @@ R = TypeVar("R")
 Group = str | Callable[..., str | None]
 
 CONFIGURED = ""
-"""A marker for group names read from a message. The task's current group rule applies."""
+"""A placeholder for group names read from a message. The task's current group rule applies."""
 _CELERY_METHODS = {
     "delay": ".enqueue(*args, **kwargs)",
     "apply_async": ".using(run_after=…, queue_name=…).enqueue(*args, **kwargs)",

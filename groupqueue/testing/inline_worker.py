@@ -42,7 +42,7 @@ from groupqueue.worker.execution.context_variables import fresh_context
 from groupqueue.worker.execution.database_connections import watch_query
 from groupqueue.worker.execution.middleware import get_middleware
 from groupqueue.worker.lease_table import LeaseTable
-from groupqueue.worker.leases import HeldLease, Source
+from groupqueue.worker.leases import OwnedLease, Source
 from groupqueue.worker.message_history import encode_history
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 
@@ -217,8 +217,8 @@ class _InlineWorker:
                 self._step()
         except BaseException:
             with table.closing() as settlements:
-                for held, settlement in settlements.items():
-                    self._send(held, settlement)
+                for owned, settlement in settlements.items():
+                    self._send(owned, settlement)
             raise
         return True
 
@@ -231,8 +231,8 @@ class _InlineWorker:
             table.begin(call)
             # As in a worker, context variables set by the handler don't leak.
             table.finish(call, fresh_context().run(_handle, call))
-        finished = [held for source in self._sources for held in source.finished]
-        for failure in [failure for held in finished if (failure := self._settle(held))]:
+        finished = [owned for source in self._sources for owned in source.finished]
+        for failure in [failure for owned in finished if (failure := self._settle(owned))]:
             if self._raise_errors and not isinstance(failure.error, Retry | Reject | Snooze):
                 failure.error.add_note(
                     f"run_until_empty() was handling topic {failure.topic!r} in group"
@@ -276,7 +276,7 @@ class _InlineWorker:
     def _claim_from(self, source: Source) -> bool:
         preference = self._shares.preference(1)
         while True:
-            fetch = calls.worker.turn(
+            fetch = calls.worker.fetch(
                 source.prefix,
                 WORKER_ID,
                 [],
@@ -296,48 +296,48 @@ class _InlineWorker:
         self._shares.charge(preference, len(reply.rows))
         return bool(reply.rows)
 
-    def _send(self, held: HeldLease, settlement: Settlement) -> Settled:
-        fetch = calls.worker.turn(
-            held.source.prefix,
+    def _send(self, owned: OwnedLease, settlement: Settlement) -> Settled:
+        fetch = calls.worker.fetch(
+            owned.source.prefix,
             WORKER_ID,
             [settlement],
             0,
             visibility_ms=1,
             rates=self._config.rates,
-            history=encode_history(self._config.history, [held], [settlement]),
+            history=encode_history(self._config.history, [owned], [settlement]),
         )
         return self._transport.perform(fetch).settled[0]
 
-    def _settle(self, held: HeldLease) -> Failure | None:
+    def _settle(self, owned: OwnedLease) -> Failure | None:
         """Settle a lease and record its outcome."""
-        settlement, error = cast(Settlement, held.settlement), held.error
-        self._table.remove([held])
-        settled = self._send(held, settlement)
-        report_settlement(self._table, held, settled)
+        settlement, error = cast(Settlement, owned.settlement), owned.error
+        self._table.remove([owned])
+        settled = self._send(owned, settlement)
+        report_settlement(self._table, owned, settled)
         if settled.word == "ok":
             self._processed += settlement.done
             if PAUSE_MARK in settlement.note:
-                self._unhandled.add(held.lease.key)
+                self._unhandled.add(owned.lease.key)
             has_error = error is not None or settlement.error
             is_given_back = settlement.outcome == "release" and not has_error
             if settlement.outcome == "ack" or settlement.is_split or is_given_back:
                 return None
-        failure = _build_failure(held, settlement, settled, error)
+        failure = _build_failure(owned, settlement, settled, error)
         self._failures.append(failure)
         if failure.outcome == "release":
-            self._unhandled.add(held.lease.key)
+            self._unhandled.add(owned.lease.key)
         return failure
 
 
 def _build_failure(
-    held: HeldLease, settlement: Settlement, settled: Settled, error: BaseException | None
+    owned: OwnedLease, settlement: Settlement, settled: Settled, error: BaseException | None
 ) -> Failure:
     # If the lease was lost, the whole batch is discarded, so report its first message.
-    delivery = held.deliveries[0] if held.deliveries and settled.word != "ok" else held.delivery
+    delivery = owned.deliveries[0] if owned.deliveries and settled.word != "ok" else owned.delivery
     topic = "" if delivery is None else delivery.topic
     outcome = "retry" if settlement.outcome == "crash" else settlement.outcome
     if error is None and settled.word != "ok":
-        error = StaleLease(held.lease, settled.word)
+        error = StaleLease(owned.lease, settled.word)
     elif error is None and outcome == "release":
         error = HandlerError(
             f"no handler for topic {topic!r}: declare it with @handler in the handlers.py of an"
@@ -347,10 +347,10 @@ def _build_failure(
         error = GroupQueueError(settlement.error)
     is_parked = settled.word == "ok" and outcome in ("retry", "release")
     return Failure(
-        message_id=held.lease.id if delivery is None else delivery.id,
-        group=held.lease.group,
+        message_id=owned.lease.id if delivery is None else delivery.id,
+        group=owned.lease.group,
         topic=topic,
-        attempt=held.lease.failures + 1 if delivery is None else delivery.attempt,
+        attempt=owned.lease.failures + 1 if delivery is None else delivery.attempt,
         error=error,
         outcome="lost" if settled.word != "ok" or outcome == "ack" else outcome,
         parked_seconds=int(settlement.value) / 1000 if is_parked else None,

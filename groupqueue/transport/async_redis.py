@@ -219,7 +219,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         started_at = time.monotonic()
         try:
             async with asyncio.timeout(seconds):
-                return await self.perform(replace(call, patient=False))
+                return await self.perform(replace(call, fail_fast=True))
         except TimeoutError as error:
             address = self.node_of(call.prefix)
             if self.cluster and address:

@@ -207,7 +207,7 @@ class Transport(ABC, Generic[N]):
             should_reject = outage.trial_shards.setdefault(self.prefix, call.prefix) != call.prefix
         else:
             should_reject = (
-                not call.patient or 0 < self._failover_timeout_seconds <= outage.waited_seconds
+                call.fail_fast or 0 < self._failover_timeout_seconds <= outage.waited_seconds
             )
         if should_reject:
             raise CommandNotExecuted(
@@ -219,16 +219,16 @@ class Transport(ABC, Generic[N]):
 
     def _confirmation(self, call: ScriptCall[Any]) -> Confirmation | None:
         if call.replicas:
-            replicas, patient = call.replicas, True
+            replicas, fail_fast = call.replicas, False
         elif self.confirm and call.confirmed:
-            replicas, patient = self.confirm, not self._fail_fast and call.patient
+            replicas, fail_fast = self.confirm, self._fail_fast or call.fail_fast
         else:
             return None
         return Confirmation(
             call,
             replicas,
             lambda: (self._health, self.node_of(call.prefix), replicas),
-            patient=patient,
+            fail_fast=fail_fast,
         )
 
     def _retry_flow(
@@ -238,16 +238,16 @@ class Transport(ABC, Generic[N]):
         outage = self._health.record_wait(self.node_of(call.prefix), started_at)
         delays: Iterable[float] = ()
         limit_seconds = math.inf
-        if not self._fail_fast and call.patient and self._failover_timeout_seconds:
+        if not (self._fail_fast or call.fail_fast) and self._failover_timeout_seconds:
             limit_seconds = self._failover_timeout_seconds
             delays = backoff_until(started_at + limit_seconds)
         elif (
             not self._fail_fast
             and call.repeatable
-            and (call.patient or not is_timeout(error.__cause__))
+            and not (call.fail_fast and is_timeout(error.__cause__))
         ):
             delays = delays_within(RETRY_DELAYS_SECONDS, RETRY_WINDOW_SECONDS)
-            if not call.patient and outage.waited_seconds >= BRIEF_OUTAGE_SECONDS:
+            if call.fail_fast and outage.waited_seconds >= BRIEF_OUTAGE_SECONDS:
                 delays = (0.0,)
         return retry_call(call, error, self._limit_delays(call.prefix, delays, limit_seconds))
 
@@ -370,11 +370,13 @@ class Transport(ABC, Generic[N]):
         argument_validation.check_list(settlements, Settlement, "settlements")
         validate_integer("max_groups", max_groups, 0)
         options["visibility_ms"] = to_milliseconds(visibility, "visibility", positive=True)
-        result: FetchResult = yield calls.worker.turn(
+        result: FetchResult = yield calls.worker.fetch(
             self.prefix, worker_id, settlements, max_groups, **options
         )
         while result.is_joining:
-            next_result = yield calls.worker.turn(self.prefix, worker_id, [], max_groups, **options)
+            next_result = yield calls.worker.fetch(
+                self.prefix, worker_id, [], max_groups, **options
+            )
             result = next_result._replace(settled=result.settled)
         return result
 
@@ -388,7 +390,7 @@ class Transport(ABC, Generic[N]):
         """Poll for a due group in `min_tier` or above, without consuming wake-up signals."""
         argument_validation.check_timeout(timeout_seconds)
         deadline = time.monotonic() + min(timeout_seconds, MAX_WAIT_SECONDS)
-        poll = calls.worker.turn(
+        poll = calls.worker.fetch(
             prefix or self.prefix,
             "",
             [],

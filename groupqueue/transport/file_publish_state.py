@@ -1,4 +1,4 @@
-"""Look up dedup keys, and store the checkpoints that `publish --file` uses.
+"""Look up dedup keys, and store the bookmarks that `publish --file` uses.
 
 These functions raise ServerUnavailable if Redis cannot be reached.
 """
@@ -16,7 +16,7 @@ from groupqueue.core.messages import Outgoing
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.error_translation import DRIVER_ERRORS, translate_error
 
-# A checkpoint is stored as a dedup key, with zeros in place of the message id.
+# A bookmark is stored as a dedup key, with zeros in place of the message id.
 _NO_MESSAGE = "0" * 32
 
 
@@ -34,8 +34,8 @@ def count_duplicates(queue: str, messages: Sequence[Outgoing]) -> int:
     return sum(len(_get_values(queue, keys, shard)) for shard, keys in names.items())
 
 
-def save_checkpoint(queue: str, name: str, text: str, *, seconds: float) -> None:
-    """Store a checkpoint that expires after `seconds`."""
+def save_bookmark(queue: str, name: str, text: str, *, seconds: float) -> None:
+    """Store a bookmark that expires after `seconds`."""
     transport, ttl_ms = get_transport(queue), max(1, round(seconds * 1000))
     try:
         client = transport.client_of(transport.prefix)
@@ -44,8 +44,8 @@ def save_checkpoint(queue: str, name: str, text: str, *, seconds: float) -> None
         raise translate_error(error) from error
 
 
-def get_checkpoints(queue: str, names: Sequence[str]) -> list[str]:
-    """Return the checkpoints stored under any of these names."""
+def get_bookmarks(queue: str, names: Sequence[str]) -> list[str]:
+    """Return the bookmarks stored under any of these names."""
     return [value.decode().removeprefix(_NO_MESSAGE) for value in _get_values(queue, names)]
 
 

@@ -74,7 +74,7 @@ class FailedNodes:
         if reason := self._errors.get(node()):
             raise ServerUnavailable(reason)
         try:
-            return transport.perform(replace(call, patient=False) if cluster else call)
+            return transport.perform(replace(call, fail_fast=True) if cluster else call)
         except ServerUnavailable as error:
             if not _is_slot_migration(error):
                 self._errors[node()] = str(error)

@@ -34,7 +34,7 @@ class Evidence(NamedTuple):
     stage: str = ""
     is_sole_message: bool = True
     """Whether the call that timed out was handling this message and no other."""
-    is_held_up: bool = False
+    is_delayed: bool = False
     """Whether something else in the process may have kept that call from running."""
     is_isolated: bool = False
     """Whether that call ran in the isolation process."""
@@ -52,7 +52,7 @@ def judge(evidence: Evidence) -> Verdict:  # noqa: PLR0911 - a decision table
     """Return the verdict on a message. Before decoding, RUN means that it is safe to decode."""
     stage, crashes, limit = evidence.stage, evidence.crashes, evidence.limit
     if stage == TIMEOUT:
-        had_time = evidence.is_isolated or not evidence.is_held_up
+        had_time = evidence.is_isolated or not evidence.is_delayed
         return Verdict.TIMED_OUT if evidence.is_sole_message and had_time else Verdict.RUN
     is_starved = count_interruptions(stage) >= MAX_INTERRUPTIONS
     if (highest := evidence.highest_limit) is not None:

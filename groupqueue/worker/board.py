@@ -1,7 +1,7 @@
 """Shared memory in which a worker process shows its leases to the supervisor.
 
 The supervisor can read the board while the process is stuck holding the GIL, and after it has died.
-Each lease has a fixed-size slot, so an update is a single write without a system call.
+Each lease has a fixed-size entry, so an update is a single write without a system call.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ DUMP_SIGNAL = signal.SIGVTALRM
 """Makes a process append the stacks of its threads to the board's file."""
 MAX_DUMP_BYTES = 1 << 20
 
-_HEADER = struct.Struct("dQ")  # The last pulse, and the number of slots that have been used.
+_HEADER = struct.Struct("dQ")  # The last pulse, and the number of entries that have been used.
 # Token, queue, shard, message id and key, followed by the fields of `_STATUS`.
 _IDENTITY = "QHH32sH562s"
 # Start time, deadline, thread, label and activity. The activity is written last.
 _STATUS = struct.Struct("=ddQ256pB")
-_SLOT = struct.Struct(f"={_IDENTITY}{_STATUS.format[1:]}")
-_SLOT_BYTES = 1024
-_STATUS_OFFSET, _ACTIVITY_OFFSET = _SLOT.size - _STATUS.size, _SLOT.size - 1
+_ENTRY = struct.Struct(f"={_IDENTITY}{_STATUS.format[1:]}")
+_ENTRY_BYTES = 1024
+_STATUS_OFFSET, _ACTIVITY_OFFSET = _ENTRY.size - _STATUS.size, _ENTRY.size - 1
 _SESSION_BYTES = 512 * 1024
-_MIN_BYTES, _MAX_BYTES = 1 << 20, 1 << 26  # Unused slots take no memory.
+_MIN_BYTES, _MAX_BYTES = 1 << 20, 1 << 26  # Unused entries take no memory.
 # A sandbox may lack or deny memfd_create(), and a container may have no writable /tmp.
 _FILE_OPENERS: tuple[Callable[[], IO[bytes]], ...] = (
     lambda: open(os.memfd_create("groupqueue-board"), "r+b"),  # noqa: SIM115
@@ -79,14 +79,14 @@ class Board:
         self.fd = fd
         size = _MAX_BYTES if fd < 0 else min(os.fstat(fd).st_size, _MAX_BYTES)
         self._memory = mmap.mmap(fd, size)
-        self.capacity = (size - _SESSION_BYTES) // _SLOT_BYTES - 1
+        self.capacity = (size - _SESSION_BYTES) // _ENTRY_BYTES - 1
         """The number of leases that the process can hold."""
         self.sessions = self._memory, range(len(self._memory))[-_SESSION_BYTES:]
         """The memory and the offsets that are reserved for records of database sessions."""
         self._free: list[int] = []
         self._used = 0
-        self.write = partial(_SLOT.pack_into, self._memory)
-        """Takes a slot and the fields of `Entry`, with the length of the key before the key."""
+        self.write = partial(_ENTRY.pack_into, self._memory)
+        """Takes an offset and the fields of `Entry`, with the length of the key before the key."""
 
     @classmethod
     def create(cls) -> Board:
@@ -120,28 +120,34 @@ class Board:
         struct.pack_into("d", self._memory, 0, time.monotonic())
 
     def allocate(self) -> int:
-        """Reserve a slot and return its offset."""
+        """Reserve an entry and return its offset."""
         if self._free:
             return self._free.pop()
         self._used += 1
         struct.pack_into("Q", self._memory, 8, self._used)
-        return self._used * _SLOT_BYTES
+        return self._used * _ENTRY_BYTES
 
-    def free(self, slot: int) -> None:
-        """Clear a slot for reuse."""
-        self._memory[slot + _ACTIVITY_OFFSET] = 0
-        self._free.append(slot)
+    def free(self, offset: int) -> None:
+        """Clear an entry for reuse."""
+        self._memory[offset + _ACTIVITY_OFFSET] = 0
+        self._free.append(offset)
 
     def write_status(  # noqa: PLR0917
-        self, slot: int, started_at: float, deadline: float, thread: int, label: str, activity: int
+        self,
+        offset: int,
+        started_at: float,
+        deadline: float,
+        thread: int,
+        label: str,
+        activity: int,
     ) -> None:
         """Write the fields from `started_at` onwards."""
-        offset, name = slot + _STATUS_OFFSET, label.encode("utf-8", "replace")
-        _STATUS.pack_into(self._memory, offset, started_at, deadline, thread, name, activity)
+        start, name = offset + _STATUS_OFFSET, label.encode("utf-8", "replace")
+        _STATUS.pack_into(self._memory, start, started_at, deadline, thread, name, activity)
 
-    def write_activity(self, slot: int, activity: int) -> None:
+    def write_activity(self, offset: int, activity: int) -> None:
         """Write only the activity."""
-        self._memory[slot + _ACTIVITY_OFFSET] = activity
+        self._memory[offset + _ACTIVITY_OFFSET] = activity
 
     # In either process ----------------------------------------------------------------------
 
@@ -150,8 +156,8 @@ class Board:
         """The monotonic time of the last pulse, or 0 if the process hasn't used the board."""
         return float(_HEADER.unpack_from(self._memory)[0])
 
-    def read(self, slot: int) -> Entry:
-        """Return the contents of a slot."""
+    def read(self, offset: int) -> Entry:
+        """Return the entry at an offset."""
         (
             token,
             queue,
@@ -164,7 +170,7 @@ class Board:
             thread,
             label,
             activity,
-        ) = _SLOT.unpack_from(self._memory, slot)
+        ) = _ENTRY.unpack_from(self._memory, offset)
         return Entry(
             token,
             queue,
@@ -172,7 +178,7 @@ class Board:
             message_id.rstrip(b"\0").decode(errors="surrogateescape"),
             key[:size],
             started_at,
-            deadline or math.inf,  # A slot is zeroed while it is being written.
+            deadline or math.inf,  # An entry is zeroed while it is being written.
             thread,
             label.decode(errors="replace"),
             Activity(activity),
@@ -181,8 +187,10 @@ class Board:
     def read_all(self) -> list[Entry]:
         """Return all leases except the unstarted ones."""
         used = _HEADER.unpack_from(self._memory)[1]
-        slots = range(_SLOT_BYTES, (1 + used) * _SLOT_BYTES, _SLOT_BYTES)
-        entries = (self.read(slot) for slot in slots if self._memory[slot + _ACTIVITY_OFFSET])
+        offsets = range(_ENTRY_BYTES, (1 + used) * _ENTRY_BYTES, _ENTRY_BYTES)
+        entries = (
+            self.read(offset) for offset in offsets if self._memory[offset + _ACTIVITY_OFFSET]
+        )
         return [entry for entry in entries if entry.activity]
 
     def read_dump(self) -> str:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.settlements import Settlement
-from groupqueue.worker.leases import RUNNING, HeldLease
+from groupqueue.worker.leases import RUNNING, OwnedLease
 
 if TYPE_CHECKING:
     from groupqueue.exceptions import HandlerTimeout
@@ -49,7 +49,7 @@ class HandlerCall:
     _valid_until = 0.0
 
     def __init__(
-        self, handler: Handler[Any], leases: Sequence[HeldLease], deliveries: Sequence[Delivery]
+        self, handler: Handler[Any], leases: Sequence[OwnedLease], deliveries: Sequence[Delivery]
     ) -> None:
         self.handler = handler
         self.leases = leases
@@ -57,8 +57,8 @@ class HandlerCall:
         self.queue = leases[0].source.queue
         self.is_split = False
         """Whether the call repeats part of a failed cross-group batch."""
-        self.slot_at = 0.0
-        """The monotonic time at which the call, or the first call of its lease, got a slot."""
+        self.admitted_at = 0.0
+        """The monotonic time at which the call, or the first call of its lease, was admitted."""
         self.started_at = 0.0
         """The monotonic time at which the call began, or 0."""
         self.deadline = math.inf
@@ -66,7 +66,7 @@ class HandlerCall:
         """The identifier of the thread that runs the handler."""
         self.timeout: HandlerTimeout | None = None
         """Set by the watchdog when the deadline passes. The call may still succeed."""
-        self.is_held_up = False
+        self.is_delayed = False
         """Whether the event loop or the whole process was blocked for too long to make up for."""
         self.is_committed = False
         """Whether `once` has recorded all of the call's messages in the inbox."""
@@ -77,31 +77,31 @@ class HandlerCall:
         self.scope: Scope | None = None
         """The scope of the tasks that the handler has started."""
         self.queued: Iterable[HandlerCall] = ()
-        """A live view of the calls that are waiting for a slot."""
+        """A live view of the calls that are waiting to be admitted."""
         self.inbox: State | None = None
         """The inbox state, if another call has read it in advance."""
         self.is_inbox_requested = False
 
     @classmethod
-    def of(cls, leases: Sequence[HeldLease]) -> HandlerCall:
+    def of(cls, leases: Sequence[OwnedLease]) -> HandlerCall:
         """Return the first call for prepared leases that have the same handler."""
         handler = leases[0].handler
         if handler is None:
             raise RuntimeError("a lease must be prepared before its handler is called")
-        return cls(handler, leases, [delivery for held in leases for delivery in held.deliveries])
+        return cls(handler, leases, [delivery for owned in leases for delivery in owned.deliveries])
 
     @property
     def is_lost(self) -> bool:
         """Whether any lease has been lost. If so, the handler may have returned early."""
-        for held in self.leases:
-            if held.is_lost:
+        for owned in self.leases:
+            if owned.is_lost:
                 return True
         return self._has_expired
 
     @property
     def expires_at(self) -> float:
         """The earliest time at which one of the leases expires."""
-        return min(held.expires_at for held in self.leases)
+        return min(owned.expires_at for owned in self.leases)
 
     def check_leases(self) -> None:
         """Mark the messages of expired leases as lost. After a freeze, no other thread has yet."""
@@ -109,19 +109,19 @@ class HandlerCall:
         # A forked child doesn't see renewals.
         if now < self._valid_until or os.getpid() != self.leases[0].source.pid:
             return
-        for held in self.leases:
-            if now >= held.expires_at and held.state is RUNNING:
+        for owned in self.leases:
+            if now >= owned.expires_at and owned.state is RUNNING:
                 self._has_expired = True  # Even if a renewal is about to succeed.
-                for delivery in held.deliveries:
+                for delivery in owned.deliveries:
                     delivery.mark_lost()
         self._valid_until = min(
-            (held.expires_at for held in self.leases if held.expires_at > now), default=math.inf
+            (owned.expires_at for owned in self.leases if owned.expires_at > now), default=math.inf
         )
 
     def may_start(self, *, is_stopping: bool) -> bool:
-        """Return whether the leases were valid when the call got its slot, and it should run."""
-        for held in self.leases:
-            if held.is_lost or self.slot_at >= held.expires_at:
+        """Return whether the leases were valid when the call was admitted, and it should run."""
+        for owned in self.leases:
+            if owned.is_lost or self.admitted_at >= owned.expires_at:
                 return False
         return self.is_split or not is_stopping
 
@@ -142,8 +142,8 @@ class HandlerCall:
     def get_acknowledged(self) -> list[Delivery]:
         """Return the messages that a batch handler acknowledged, up to each group's first gap."""
         acknowledged: list[Delivery] = []
-        for held in self.leases if self.handler.batch is not None else ():
-            for delivery in held.deliveries[held.done :]:
+        for owned in self.leases if self.handler.batch is not None else ():
+            for delivery in owned.deliveries[owned.done :]:
                 if not delivery.is_acknowledged:
                     break
                 acknowledged.append(delivery)

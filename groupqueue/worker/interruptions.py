@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from groupqueue.core import calls
-from groupqueue.core.messages import HEADER_LENGTH, Lease, Leased, split_slot
+from groupqueue.core.messages import HEADER_LENGTH, Lease, Leased, split_subgroup
 from groupqueue.core.rate_limits import Rates
 from groupqueue.core.settlements import Settlement, TaskSuccess
 
@@ -45,12 +45,12 @@ class Interruption(NamedTuple):
         result = None
         if self.result:
             result, *others = (
-                TaskSuccess(lease._replace(id=task_id), detail.encode("latin-1"), kept_ms)
-                for task_id, detail, kept_ms in (self.result, *self.other_results)
+                TaskSuccess(lease._replace(id=task_id), detail.encode("latin-1"), retention_ms)
+                for task_id, detail, retention_ms in (self.result, *self.other_results)
             )
             result = result._replace(others=tuple(others))
         settlement = Settlement.ack(lease, self.done) if self.done else Settlement.release(lease)
-        return calls.worker.turn(
+        return calls.worker.fetch(
             prefix,
             worker_id,
             [settlement._replace(unused=self.unused, result=result)],
@@ -80,5 +80,5 @@ class ForcedExit(NamedTuple):
 
 def build_lease(key: bytes, token: int) -> Lease:
     """Return a lease that has only the fields that identify it."""
-    group, lane = (part.decode(errors="surrogateescape") for part in split_slot(key))
+    group, lane = (part.decode(errors="surrogateescape") for part in split_subgroup(key))
     return Lease(group, token, "", b"", 0, 1, 0, 0, 0, lane=lane)

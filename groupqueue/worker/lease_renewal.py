@@ -18,7 +18,7 @@ from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.background_threads import PeriodicThread, ShardThreads
 from groupqueue.worker.lease_table import LeaseTable
-from groupqueue.worker.leases import FINISHED, HeldLease, Source
+from groupqueue.worker.leases import FINISHED, OwnedLease, Source
 from groupqueue.worker.logs import OutageLogger, describe_shard
 from groupqueue.worker.message_history import encode_history
 
@@ -57,16 +57,19 @@ class LeaseRenewer(PeriodicThread):
 
     def _renew_due(self) -> None:
         now = time.monotonic()
-        due: dict[Source, list[HeldLease]] = {}
-        for held in self._table.all():
-            if not held.is_lost and held.expires_at - now <= held.source.visibility_seconds * 2 / 3:
-                due.setdefault(held.source, []).append(held)
+        due: dict[Source, list[OwnedLease]] = {}
+        for owned in self._table.all():
+            if (
+                not owned.is_lost
+                and owned.expires_at - now <= owned.source.visibility_seconds * 2 / 3
+            ):
+                due.setdefault(owned.source, []).append(owned)
         for source, leases in due.items():
             self._renewals.run(source.queue.name, source.shard, partial(self._renew, leases))
 
-    def _renew(self, due: list[HeldLease]) -> None:
+    def _renew(self, due: list[OwnedLease]) -> None:
         source, requested_at = due[0].source, time.monotonic()
-        transport, leases = self._transports[source.queue.name], [held.lease for held in due]
+        transport, leases = self._transports[source.queue.name], [owned.lease for owned in due]
         outage = self._outages[source.queue.name, source.shard]
         try:
             ended = transport.renew(leases, source.visibility_seconds, prefix=source.prefix)
@@ -80,7 +83,7 @@ class LeaseRenewer(PeriodicThread):
         tokens = {lease.token for lease in ended}
         self._table.renew((h for h in due if h.lease.token not in tokens), requested_at)
         # A finished lease may just have been settled. The fetch reply shows if it was lost.
-        lost = [held for held in due if held.lease.token in tokens and held.state < FINISHED]
+        lost = [owned for owned in due if owned.lease.token in tokens and owned.state < FINISHED]
         mark_lost(self._table, lost, self._send_signal)
 
 
@@ -89,16 +92,16 @@ def expire_leases(table: LeaseTable, send_signal: Callable[..., None]) -> float:
 
     The renewer can't do this, because it may be waiting for Redis when a lease expires.
     """
-    now, leases = time.monotonic(), [held for held in table.all() if not held.is_lost]
-    mark_lost(table, (held for held in leases if now >= held.expires_at), send_signal)
-    return min((held.expires_at for held in leases if not held.is_lost), default=math.inf)
+    now, leases = time.monotonic(), [owned for owned in table.all() if not owned.is_lost]
+    mark_lost(table, (owned for owned in leases if now >= owned.expires_at), send_signal)
+    return min((owned.expires_at for owned in leases if not owned.is_lost), default=math.inf)
 
 
 def mark_lost(
-    table: LeaseTable, leases: Iterable[HeldLease], send_signal: Callable[..., None] = signals.send
+    table: LeaseTable, leases: Iterable[OwnedLease], send_signal: Callable[..., None] = signals.send
 ) -> None:
     """Mark leases as lost and send lease_lost once for each delivery."""
-    deliveries = [delivery for held in leases for delivery in table.lose(held)]
+    deliveries = [delivery for owned in leases for delivery in table.lose(owned)]
     for delivery in deliveries:
         send_signal(signals.lease_lost, get_handler(delivery.topic), delivery=delivery)
 
@@ -107,7 +110,7 @@ def release_all(
     worker_id: str,
     transports: Mapping[str, RedisTransport],
     sources: Iterable[Source],
-    settlements: Mapping[HeldLease, Settlement],
+    settlements: Mapping[OwnedLease, Settlement],
     records: Sequence[tuple[Source, calls.ScriptCall[calls.worker.Blame]]] = (),
 ) -> None:
     """Send a process's last settlements.
@@ -118,11 +121,11 @@ def release_all(
 
     def release(source: Source) -> None:
         config, transport = source.queue, transports[source.queue.name]
-        leases = [held for held in settlements if held.source is source]
+        leases = [owned for owned in settlements if owned.source is source]
         for chunk in calls.common.chunked(leases, calls.worker.MAX_LEASES_PER_CALL):
-            last = [settlements[held] for held in chunk]
+            last = [settlements[owned] for owned in chunk]
             history = encode_history(config.history, chunk, last)
-            call = calls.worker.turn(
+            call = calls.worker.fetch(
                 source.prefix,
                 worker_id,
                 last,

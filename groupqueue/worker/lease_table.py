@@ -33,7 +33,7 @@ from groupqueue.worker.leases import (
     RUNNING,
     SETTLED,
     WAITING,
-    HeldLease,
+    OwnedLease,
     Source,
 )
 
@@ -61,10 +61,10 @@ class LeaseTable:
     """
 
     def __init__(
-        self, *, slots: int = 1, max_messages: int | None = None, board: Board | None = None
+        self, *, concurrency: int = 1, max_messages: int | None = None, board: Board | None = None
     ) -> None:
-        """Initialise a table that allows `slots` calls to run at once."""
-        self.slots = slots
+        """Initialise a table that allows `concurrency` calls to run at once."""
+        self.concurrency = concurrency
         self.board = board or Board()
         self.unplanned = 0
         """The number of leases that the planner hasn't taken yet."""
@@ -72,7 +72,7 @@ class LeaseTable:
         """The source of those leases, if there are any."""
         self.queued: deque[HandlerCall] = deque()
         self.running: dict[HandlerCall, None] = {}
-        self.splits: deque[list[HeldLease]] = deque()
+        self.splits: deque[list[OwnedLease]] = deque()
         """The leases of failed cross-group batches, for the planner to divide."""
         self.last_started_at = 0.0
         self.processed = self.failed = 0
@@ -80,8 +80,8 @@ class LeaseTable:
         """The number of messages that were finished or that raised an error."""
         self.charged = 0
         """The number of messages in finished leases that count towards --max-messages."""
-        self._leases: dict[int, HeldLease] = {}
-        self._claimed: list[HeldLease] = []
+        self._leases: dict[int, OwnedLease] = {}
+        self._claimed: list[OwnedLease] = []
         self._undecoded: list[Claims] = []
         self._max_messages = max_messages
         self._is_closed = False
@@ -93,21 +93,21 @@ class LeaseTable:
         with self._lock:
             return len(self._leases) - len(self._claimed) + self.unplanned
 
-    def all(self) -> list[HeldLease]:
+    def all(self) -> list[OwnedLease]:
         """Return the leases in claim order."""
         with self._lock:
             self._decode()
             return list(self._leases.values())
 
     @property
-    def claimed(self) -> list[HeldLease]:
+    def claimed(self) -> list[OwnedLease]:
         """The leases that the planner hasn't taken yet."""
         with self._lock:
             self._decode()
             return self._claimed
 
     @property
-    def slots_used(self) -> int:
+    def load(self) -> int:
         """The number of calls that are running or prefetched, counting each unplanned lease."""
         with self._lock:
             return self.unplanned + len(self.queued) + len(self.running)
@@ -118,7 +118,7 @@ class LeaseTable:
         if self._max_messages is None:
             return None
         with self._lock:
-            unfinished = (held for held in self.all() if held.state < FINISHED)
+            unfinished = (owned for owned in self.all() if owned.state < FINISHED)
             return (
                 self._max_messages - self.charged - sum(1 + len(h.lease.rest) for h in unfinished)
             )
@@ -135,9 +135,9 @@ class LeaseTable:
             acknowledged = set(call.get_acknowledged())
             messages += [
                 (delivery, now - call.started_at)
-                for held in call.leases
-                if call.started_at and source in (None, held.source)
-                for delivery in held.deliveries[held.done :]
+                for owned in call.leases
+                if call.started_at and source in (None, owned.source)
+                for delivery in owned.deliveries[owned.done :]
                 if delivery not in acknowledged
             ]
         return sorted(messages, key=lambda item: item[1], reverse=True)
@@ -153,17 +153,17 @@ class LeaseTable:
             source = self.claimed_from = claims.source
             source.last_token = max(source.last_token, decode_token(claims.rows[-1]))
 
-    def take_claimed(self) -> list[HeldLease]:
+    def take_claimed(self) -> list[OwnedLease]:
         """Return the new leases, for the planner."""
         with self._lock:
             self._decode()
             claimed, self._claimed, self.unplanned, self.claimed_from = self._claimed, [], 0, None
         return claimed
 
-    def prepare(self, held: HeldLease, timeout_seconds: float | None, label: str = "") -> None:
+    def prepare(self, owned: OwnedLease, timeout_seconds: float | None, label: str = "") -> None:
         """Record that code which may crash or hang is about to run for a lease."""
-        held.move(PREPARING)
-        source, lease = held.source, held.lease
+        owned.move(PREPARING)
+        source, lease = owned.source, owned.lease
         key = lease.key if lease.lane else lease.group.encode("utf-8", "surrogateescape")
         started_at, deadline = 0.0, math.inf
         if timeout_seconds:
@@ -171,7 +171,7 @@ class LeaseTable:
             started_at = time.monotonic()
             deadline = started_at + max(timeout_seconds, source.visibility_seconds)
         self.board.write(
-            held.slot,
+            owned.offset,
             lease.token,
             source.queue_index,
             source.shard,
@@ -185,31 +185,31 @@ class LeaseTable:
             _PREPARING,
         )
 
-    def hold(self, held: HeldLease) -> None:
+    def mark_waiting(self, owned: OwnedLease) -> None:
         """Record that a lease is waiting in the planner."""
-        held.move(WAITING)
-        self.board.write_activity(held.slot, _RAN if held.started else _UNSTARTED)
+        owned.move(WAITING)
+        self.board.write_activity(owned.offset, _RAN if owned.started else _UNSTARTED)
 
     def enqueue(self, calls: Iterable[HandlerCall]) -> None:
-        """Queue calls for the next free slots."""
+        """Queue calls until they can be admitted."""
         for call in calls:
-            for held in call.leases:
-                held.move(QUEUED)
+            for owned in call.leases:
+                owned.move(QUEUED)
             call.queued = self.queued
             self.queued.append(call)
 
     def resolve(
-        self, held: HeldLease, settlement: Settlement, error: BaseException | None = None
+        self, owned: OwnedLease, settlement: Settlement, error: BaseException | None = None
     ) -> None:
         """Finish a lease without calling its handler."""
         with self._lock:
-            self._finish(held, settlement, error)
+            self._finish(owned, settlement, error)
 
-    def give_back(self, leases: Iterable[HeldLease]) -> None:
+    def give_back(self, leases: Iterable[OwnedLease]) -> None:
         """Finish waiting leases so that they cost no attempt, rate allowance or place in line."""
         with self._lock:
-            for held in leases:
-                self._finish(held, Settlement.unclaim(held.lease, held.place), is_charged=False)
+            for owned in leases:
+                self._finish(owned, Settlement.unclaim(owned.lease, owned.place), is_charged=False)
 
     def give_back_queued(self, *, keep_splits: bool) -> None:
         """Give back the leases of the queued calls."""
@@ -217,34 +217,34 @@ class LeaseTable:
             calls = [call for call in self.queued if not (keep_splits and call.is_split)]
             for call in calls:
                 self.queued.remove(call)
-        self.give_back(held for call in calls for held in call.leases)
+        self.give_back(owned for call in calls for owned in call.leases)
 
-    def remove(self, leases: Iterable[HeldLease]) -> None:
+    def remove(self, leases: Iterable[OwnedLease]) -> None:
         """Remove leases that have ended in Redis."""
         with self._lock:
-            for held in leases:
-                if held.state is FINISHED:
-                    held.source.finished.remove(held)
-                held.move(SETTLED)
-                del self._leases[held.slot]
-                self.board.free(held.slot)
+            for owned in leases:
+                if owned.state is FINISHED:
+                    owned.source.finished.remove(owned)
+                owned.move(SETTLED)
+                del self._leases[owned.offset]
+                self.board.free(owned.offset)
 
     # Calls ----------------------------------------------------------------------------------
 
     def start_next(self) -> HandlerCall | None:
-        """Assign a free slot to the oldest queued call, and return that call."""
+        """Admit the oldest queued call, if the concurrency allows it, and return that call."""
         with self._lock:
-            if not self.queued or len(self.running) == self.slots or self._is_closed:
+            if not self.queued or len(self.running) == self.concurrency or self._is_closed:
                 return None
             call = self.queued.popleft()
-            for held in call.leases:
-                held.move(RUNNING)
+            for owned in call.leases:
+                owned.move(RUNNING)
             self.running[call] = None
-            call.slot_at = self.last_started_at = time.monotonic()
+            call.admitted_at = self.last_started_at = time.monotonic()
             return call
 
     def withdraw(self, call: HandlerCall) -> None:
-        """Give back the leases of a call that has a slot but must not begin."""
+        """Give back the leases of a call that was admitted but must not begin."""
         self.give_back(call.leases)
         with self._lock:
             del self.running[call]
@@ -256,95 +256,99 @@ class LeaseTable:
         handler, leases = call.handler, call.leases
         if seconds := handler.timeout_for(call.queue):
             call.deadline = now + seconds
-        for held in leases:
-            held.started = len(held.deliveries)
-            activity = _RUNNING if held.started == len(leases) == 1 else _RUNNING_OTHERS
-            self.board.write_status(held.slot, now, call.deadline, thread, handler.label, activity)
+        for owned in leases:
+            owned.started = len(owned.deliveries)
+            activity = _RUNNING if owned.started == len(leases) == 1 else _RUNNING_OTHERS
+            self.board.write_status(
+                owned.offset, now, call.deadline, thread, handler.label, activity
+            )
 
     def finish(self, call: HandlerCall, result: CallResult) -> None:
-        """Apply the result of a call to its leases, and free its slot."""
+        """Apply the result of a call to its leases, and stop counting it as running."""
         finished, _, settlement, error = result
         with self._lock:
             del self.running[call]
             if len(call.leases) > 1:
                 self._finish_shared(call, result)
                 return
-            held = call.leases[0]
-            _record_progress(held, call, result, len(finished), settlement)
+            owned = call.leases[0]
+            _record_progress(owned, call, result, len(finished), settlement)
             if settlement is None:
-                settlement = Settlement.ack(held.lease, held.done)
+                settlement = Settlement.ack(owned.lease, owned.done)
             else:
-                settlement = settlement._replace(lease=held.lease, done=held.done)
+                settlement = settlement._replace(lease=owned.lease, done=owned.done)
                 _record_failure(call, result)
             if call.deliveries[0].task_result is not None:
                 settlement = _add_task_result(settlement, call)
-            self._finish(held, settlement, error)
+            self._finish(owned, settlement, error)
 
     def advance(self, call: HandlerCall, result: CallResult) -> None:
-        """Apply a successful result, but keep the slot while the next messages are prepared.
+        """Apply a successful result, but count the call as running while preparing the next one.
 
         The caller must then call `proceed`.
         """
-        held = call.leases[0]
+        owned = call.leases[0]
         with self._lock:
-            _record_progress(held, call, result, len(result.finished), None)
+            _record_progress(owned, call, result, len(result.finished), None)
             call.deadline, call.timeout = math.inf, None
-            held.move(PREPARING)
+            owned.move(PREPARING)
         if seconds := call.handler.timeout_for(call.queue):
-            self.prepare(held, seconds)
+            self.prepare(owned, seconds)
         else:
-            self.board.write_activity(held.slot, _PREPARING)
+            self.board.write_activity(owned.offset, _PREPARING)
 
     def proceed(self, call: HandlerCall, following: HandlerCall | None) -> HandlerCall | None:
-        """Pass a slot to the lease's next call and return it, or finish the lease."""
-        held = call.leases[0]
+        """Replace a call with its lease's next call and return that, or finish the lease."""
+        owned = call.leases[0]
         with self._lock:
             del self.running[call]
-            if following is None or held.is_lost or self._is_closed:
-                self._finish(held, Settlement.ack(held.lease, held.done))
+            if following is None or owned.is_lost or self._is_closed:
+                self._finish(owned, Settlement.ack(owned.lease, owned.done))
                 return None
-            held.move(RUNNING)
-            self.board.write_activity(held.slot, _RAN)
-            held.handler, following.slot_at = following.handler, call.slot_at
-            held.deliveries += following.deliveries
+            owned.move(RUNNING)
+            self.board.write_activity(owned.offset, _RAN)
+            owned.handler, following.admitted_at = following.handler, call.admitted_at
+            owned.deliveries += following.deliveries
             self.running[following] = None
             return following
 
     # Renewal and exit -----------------------------------------------------------------------
 
-    def renew(self, leases: Iterable[HeldLease], requested_at: float) -> None:
+    def renew(self, leases: Iterable[OwnedLease], requested_at: float) -> None:
         """Record a successful renewal."""
-        for held in leases:
-            held.expires_at = requested_at + held.source.visibility_seconds
+        for owned in leases:
+            owned.expires_at = requested_at + owned.source.visibility_seconds
 
-    def lose(self, held: HeldLease) -> list[Delivery]:
+    def lose(self, owned: OwnedLease) -> list[Delivery]:
         """Mark a lease as lost and return its messages, unless that has been done before."""
         with self._lock:
-            deliveries = [] if held.is_lost else list(held.deliveries)
-            held.is_lost = True
+            deliveries = [] if owned.is_lost else list(owned.deliveries)
+            owned.is_lost = True
         for delivery in deliveries:
             delivery.mark_lost()
         return deliveries
 
     @contextlib.contextmanager
-    def closing(self, *, has_manual_commits: bool = False) -> Iterator[dict[HeldLease, Settlement]]:
+    def closing(
+        self, *, has_manual_commits: bool = False
+    ) -> Iterator[dict[OwnedLease, Settlement]]:
         """Abandon all calls and lose all leases, because the process is about to exit.
 
         Yield a settlement for each lease that was still valid. No call ends within the block.
         """
         with self._lock:
             self._is_closed = True
-            calls = {held: call for call in self.running for held in call.leases}
+            calls = {owned: call for call in self.running for owned in call.leases}
             for call in self.running:
                 call.is_abandoned = True
                 call.awaits_commit |= has_manual_commits
             settlements = {
-                held: held.settlement or _release_unfinished(held, calls.get(held))
-                for held in self.all()
-                if not held.is_lost
+                owned: owned.settlement or _release_unfinished(owned, calls.get(owned))
+                for owned in self.all()
+                if not owned.is_lost
             }
-            for held in self.all():
-                self.lose(held)
+            for owned in self.all():
+                self.lose(owned)
             yield settlements
 
     def _decode(self) -> None:
@@ -352,46 +356,46 @@ class LeaseTable:
             source, rows, places, expires_at, lease_size, preferred = self._undecoded.pop(0)
             for index, (row, place) in enumerate(zip(rows, places, strict=True)):
                 size = MAX_BATCH if len(row) > 6 and is_last_message(row) else lease_size
-                lease, slot = decode_lease(row), self.board.allocate()
-                held = self._leases[slot] = HeldLease(
-                    source, lease, place, expires_at, size, slot, [], index < preferred
+                lease, offset = decode_lease(row), self.board.allocate()
+                owned = self._leases[offset] = OwnedLease(
+                    source, lease, place, expires_at, size, offset, [], index < preferred
                 )
                 if row[3] != b"0":
-                    held.was_interrupted = was_interrupted(row)
-                self._claimed.append(held)
+                    owned.was_interrupted = was_interrupted(row)
+                self._claimed.append(owned)
 
     def _finish_shared(self, call: HandlerCall, result: CallResult) -> None:
         _record_failure(call, result)
         finished, split = set(result.finished), []
-        for held in call.leases:
-            count = len(finished.intersection(held.deliveries))
+        for owned in call.leases:
+            count = len(finished.intersection(owned.deliveries))
             if count or result.settlement is None:
-                _record_progress(held, call, result, count, None)
-                self._finish(held, Settlement.ack(held.lease, count))  # The rest is released.
-            elif held.is_lost:
-                self._finish(held, Settlement.release(held.lease))
+                _record_progress(owned, call, result, count, None)
+                self._finish(owned, Settlement.ack(owned.lease, count))  # The rest is released.
+            elif owned.is_lost:
+                self._finish(owned, Settlement.release(owned.lease))
             elif result.is_split:
-                self.hold(held)
-                split.append(held)
+                self.mark_waiting(owned)
+                split.append(owned)
             else:
-                self._finish(held, result.settlement._replace(lease=held.lease, done=0))
+                self._finish(owned, result.settlement._replace(lease=owned.lease, done=0))
         if split:
             self.splits.append(split)
 
     def _finish(
         self,
-        held: HeldLease,
+        owned: OwnedLease,
         settlement: Settlement,
         error: BaseException | None = None,
         *,
         is_charged: bool = True,
     ) -> None:
-        held.move(FINISHED)
-        self.board.write_activity(held.slot, _RAN if held.started else _UNSTARTED)
-        if held.lease.rest or not held.started:
-            settlement = _add_finished_results(_add_unused(settlement, held), held)
-        held.settlement, held.error = settlement, error
-        held.source.finished.append(held)
+        owned.move(FINISHED)
+        self.board.write_activity(owned.offset, _RAN if owned.started else _UNSTARTED)
+        if owned.lease.rest or not owned.started:
+            settlement = _add_finished_results(_add_unused(settlement, owned), owned)
+        owned.settlement, owned.error = settlement, error
+        owned.source.finished.append(owned)
         outcome, done = settlement.outcome, settlement.done
         self.processed += done
         if outcome == "ack":
@@ -411,14 +415,14 @@ def _record_failure(call: HandlerCall, result: CallResult) -> None:
 
 
 def _record_progress(
-    held: HeldLease, call: HandlerCall, result: CallResult, count: int, rest: Settlement | None
+    owned: OwnedLease, call: HandlerCall, result: CallResult, count: int, rest: Settlement | None
 ) -> None:
     if count:
-        held.done += count
-        held.source.metrics.handled[call.handler.label].extend([result.seconds] * count)
+        owned.done += count
+        owned.source.metrics.handled[call.handler.label].extend([result.seconds] * count)
     if call.queue.history:
-        held.timings = held.timings or []
-        held.timings += [(call.handler.label, result.seconds)] * (count + (rest is not None))
+        owned.timings = owned.timings or []
+        owned.timings += [(call.handler.label, result.seconds)] * (count + (rest is not None))
 
 
 def _add_task_result(settlement: Settlement, call: HandlerCall) -> Settlement:
@@ -429,9 +433,9 @@ def _add_task_result(settlement: Settlement, call: HandlerCall) -> Settlement:
     return settlement
 
 
-def _add_finished_results(settlement: Settlement, held: HeldLease) -> Settlement:
+def _add_finished_results(settlement: Settlement, owned: OwnedLease) -> Settlement:
     """Add the unstored results of all tasks that the settlement acknowledges."""
-    results = [delivery.task_result for delivery in held.deliveries[: settlement.done]]
+    results = [delivery.task_result for delivery in owned.deliveries[: settlement.done]]
     unstored = [result for result in results if result and result is not settlement.result]
     if not unstored:
         return settlement
@@ -439,28 +443,28 @@ def _add_finished_results(settlement: Settlement, held: HeldLease) -> Settlement
     return settlement._replace(result=result._replace(others=tuple(unstored)))
 
 
-def _add_unused(settlement: Settlement, held: HeldLease) -> Settlement:
+def _add_unused(settlement: Settlement, owned: OwnedLease) -> Settlement:
     """Return the rate allowance of the messages that never ran."""
     if not settlement.lease.id:  # It isn't known which messages the lease still covers.
         return settlement
-    ran = max(held.started, settlement.outcome != "release")
-    unused = 1 + len(held.lease.rest) - ran
+    ran = max(owned.started, settlement.outcome != "release")
+    unused = 1 + len(owned.lease.rest) - ran
     return settlement._replace(unused=unused) if unused > 0 else settlement
 
 
-def _release_unfinished(held: HeldLease, call: HandlerCall | None) -> Settlement:
-    done = held.done
+def _release_unfinished(owned: OwnedLease, call: HandlerCall | None) -> Settlement:
+    done = owned.done
     if call and call.is_committed and call.timeout:  # Running it again would only hang again.
-        done = held.started
+        done = owned.started
     elif call and not call.awaits_commit:
-        done += len(set(call.get_acknowledged()).intersection(held.deliveries))
-    lease = held.lease
+        done += len(set(call.get_acknowledged()).intersection(owned.deliveries))
+    lease = owned.lease
     settlement = Settlement.ack(lease, done) if done else Settlement.release(lease)
-    if not held.started:
-        settlement = Settlement.unclaim(lease, held.place)
-    settlement = _add_unused(settlement, held)
+    if not owned.started:
+        settlement = Settlement.unclaim(lease, owned.place)
+    settlement = _add_unused(settlement, owned)
     if call and call.is_committed:
         settlement = _add_task_result(settlement, call)
     elif not done:  # The planner may be waiting for the reply to a call that replaced the head.
         settlement = settlement._replace(lease=lease._replace(id=""))
-    return _add_finished_results(settlement, held)
+    return _add_finished_results(settlement, owned)

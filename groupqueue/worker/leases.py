@@ -29,7 +29,7 @@ class State(enum.IntEnum):
     WAITING = 2
     """The planner holds it, for example to fill a batch."""
     QUEUED = 3
-    """Its call is waiting for one of the --concurrency slots."""
+    """Its call will be admitted once fewer than --concurrency calls are running."""
     RUNNING = 4
     FINISHED = 5
     """It has a settlement that Redis hasn't confirmed yet."""
@@ -68,7 +68,7 @@ class Source:
     """The highest token received."""
     paused_topics: Sequence[str] = ()
     """The topics and task names that were paused at the last claim."""
-    finished: list[HeldLease] = field(default_factory=list)
+    finished: list[OwnedLease] = field(default_factory=list)
     """The leases to settle, oldest first."""
     pid: int = field(default_factory=os.getpid)
     """The process that holds the leases. A handler may return in a forked one."""
@@ -85,8 +85,8 @@ class Source:
 
 
 @dataclass(slots=True, eq=False)
-class HeldLease:
-    """A lease that this process holds.
+class OwnedLease:
+    """A lease that this process owns.
 
     Preparing a lease sets `lease`, `handler`, `batch_size`, `deliveries` and `superseded_ids`. Only
     the table changes the other fields.
@@ -100,8 +100,8 @@ class HeldLease:
     """The monotonic time at which the lease expires unless it is renewed."""
     claim_size: int
     """The number of messages requested, or the maximum if the group had no more."""
-    slot: int
-    """The lease's position on the board."""
+    offset: int
+    """The offset of the lease's entry on the board."""
     deliveries: list[Delivery]
     """The messages that have been decoded so far, in order."""
     was_preferred: bool = False

@@ -6,12 +6,12 @@ from collections.abc import Iterable
 
 from groupqueue.core.message_history import HistoryLimits, encode_entry
 from groupqueue.core.settlements import Settlement
-from groupqueue.worker.leases import HeldLease
+from groupqueue.worker.leases import OwnedLease
 
 
 def encode_history(
     limits: HistoryLimits | None,
-    finished: Iterable[HeldLease] = (),
+    finished: Iterable[OwnedLease] = (),
     settlements: Iterable[Settlement] = (),
 ) -> bytes:
     """Return the `history` argument of `calls.turn`, which is empty if HISTORY is off."""
@@ -21,12 +21,12 @@ def encode_history(
     return b"\xfb".join((limits.argument.encode(), *entries, b""))
 
 
-def _encode_entries(held: HeldLease, settlement: Settlement) -> bytes:
-    lease, done, timings = settlement.lease, settlement.done, held.timings
+def _encode_entries(owned: OwnedLease, settlement: Settlement) -> bytes:
+    lease, done, timings = settlement.lease, settlement.done, owned.timings
     if timings and done == 1 and settlement.outcome == "ack":  # The hot path.
         return encode_entry(lease.group, lease.id, b"handled", lease.deliveries, timings[0])
     timings = timings or []
-    untimed = (held.handler.label if held.handler else "", None)
+    untimed = (owned.handler.label if owned.handler else "", None)
     return b"".join(
         encode_entry(
             lease.group,

@@ -89,11 +89,11 @@ class ClaimShares:
         # Start with just enough credit for the first claim. Later claims make up the difference.
         self._credit = 1.0 - self._share if self._share > 0 else 0.0
 
-    def preference(self, want: int) -> Preference:
-        """Return the priority settings for a fetch that claims up to `want` groups."""
+    def preference(self, max_groups: int) -> Preference:
+        """Return the priority settings for a fetch that claims up to `max_groups` groups."""
         # The epsilon stops floating-point error from rounding a whole claim down.
-        earned = int(self._credit + want * self._share + 1e-9)
-        return Preference(self.min_priority, min(max(earned, 0), want), self._threshold)
+        earned = int(self._credit + max_groups * self._share + 1e-9)
+        return Preference(self.min_priority, min(max(earned, 0), max_groups), self._threshold)
 
     def charge(self, preference: Preference, claimed: int) -> None:
         """Record a fetch's claims, so that later fetches give high-priority groups their share."""

@@ -102,7 +102,7 @@ class WorkerProcess:
         self._started_at = int(time.time())
         configs = [conf.get_config(queue) for queue in options.queues]
         self._table = LeaseTable(
-            slots=options.concurrency, max_messages=options.max_messages, board=board
+            concurrency=options.concurrency, max_messages=options.max_messages, board=board
         )
         sources = [
             Source(
@@ -298,12 +298,12 @@ class WorkerProcess:
             yield
         except BaseException:
             log.exception("Dispatcher crashed", extra={"action": "pump_failed"})
-            self._shutdown.abort("pump failed", lambda held: held.state is PREPARING)
+            self._shutdown.abort("pump failed", lambda owned: owned.state is PREPARING)
 
     def _on_loop_ended(self) -> NoReturn:
         """Exit after a handler has stopped the event loop. Any async call may have done so."""
         self._shutdown.abort(
-            "event loop ended", lambda held: bool(held.handler and held.handler.is_async)
+            "event loop ended", lambda owned: bool(owned.handler and owned.handler.is_async)
         )
 
     def _deregister(self) -> None:

@@ -29,7 +29,7 @@ from groupqueue.worker.execution.session_termination import SessionTerminator
 from groupqueue.worker.exit_codes import EXIT_INTERNAL_ERROR, EXIT_TIMEOUT, RECYCLING
 from groupqueue.worker.interruptions import ForcedExit, Interruption
 from groupqueue.worker.lease_renewal import release_all
-from groupqueue.worker.leases import PREPARING, HeldLease
+from groupqueue.worker.leases import PREPARING, OwnedLease
 from groupqueue.worker.logs import log_interrupted
 from groupqueue.worker.message_history import encode_history
 from groupqueue.worker.options import WorkerOptions
@@ -106,7 +106,7 @@ class Shutdown:
         self.exit_code, self._is_restarting = self.exit_code or EXIT_TIMEOUT, True
         self.drain("handler overdue", seconds=seconds)
 
-    def abort(self, reason: str, has_crashed: Callable[[HeldLease], bool]) -> NoReturn:
+    def abort(self, reason: str, has_crashed: Callable[[OwnedLease], bool]) -> NoReturn:
         """Exit after a fatal error, which may have been caused by the leases that `has_crashed`."""
         self.exit_code = self.exit_code or EXIT_INTERNAL_ERROR
         try:
@@ -124,7 +124,7 @@ class Shutdown:
             self._report_stopped()
         self._signal_thread.flush()  # The shutdown timeout limits this.
 
-    def force(self, has_crashed: Callable[[HeldLease], bool] = lambda _: False) -> NoReturn:
+    def force(self, has_crashed: Callable[[OwnedLease], bool] = lambda _: False) -> NoReturn:
         """Exit within `MAX_EXIT_SECONDS`, whatever the handlers and the servers do."""
         thread = ServiceThread("groupqueue-exit", partial(self._exit, has_crashed))
         try:
@@ -140,7 +140,7 @@ class Shutdown:
         timer.daemon = True
         timer.start()
 
-    def _exit(self, has_crashed: Callable[[HeldLease], bool]) -> None:
+    def _exit(self, has_crashed: Callable[[OwnedLease], bool]) -> None:
         self._exit_lock.acquire()
         try:
             self._dispatcher.close(FINAL_FETCH_SECONDS)
@@ -173,7 +173,7 @@ class Shutdown:
             evidence = blame.Evidence(
                 blame.TIMEOUT,
                 is_sole_message=len(call.deliveries) == 1 and call.deliveries[0].is_head,
-                is_held_up=call.is_held_up or self._dispatcher.pool.loop.is_blocked_for(call),
+                is_delayed=call.is_delayed or self._dispatcher.pool.loop.is_blocked_for(call),
                 is_isolated=call.leases[0].source.is_isolated,
             )
             if blame.judge(evidence) is blame.Verdict.TIMED_OUT:
@@ -192,40 +192,43 @@ class Shutdown:
         return causes
 
     def _leave_leases(
-        self, has_crashed: Callable[[HeldLease], bool], causes: Sequence[HandlerCall]
+        self, has_crashed: Callable[[OwnedLease], bool], causes: Sequence[HandlerCall]
     ) -> None:
         """Settle the finished leases, and leave the others to the supervisor."""
         table = self._table
         running = [(item, seconds, item.lease_lost) for item, seconds in table.get_running()]
         with table.closing(has_manual_commits=has_manual_commits()) as settlements:
-            finished = {held: held.settlement for held in settlements if held.settlement}
+            finished = {owned: owned.settlement for owned in settlements if owned.settlement}
             timed_out = {
-                held: timeouts.record(
-                    held.source.prefix, table.board.read(held.slot), error, is_cause=call in causes
+                owned: timeouts.record(
+                    owned.source.prefix,
+                    table.board.read(owned.offset),
+                    error,
+                    is_cause=call in causes,
                 )
                 for call in table.running
                 if (error := call.timeout) and not call.is_committed
-                for held in call.leases
+                for owned in call.leases
             }
-            started = [held for held in table.all() if held.started or held.state is PREPARING]
+            started = [owned for owned in table.all() if owned.started or owned.state is PREPARING]
             crashed = [
-                held
-                for held in started
-                if held not in finished
-                if held in timed_out or held not in settlements or has_crashed(held)
+                owned
+                for owned in started
+                if owned not in finished
+                if owned in timed_out or owned not in settlements or has_crashed(owned)
             ]
             # Finished leases are listed too, in case their settlements don't arrive.
             interrupted = [
-                _describe(held, settlements[held]) for held in started if held not in crashed
+                _describe(owned, settlements[owned]) for owned in started if owned not in crashed
             ]
         leases = [(h.source.queue_index, h.source.shard, h.lease.token) for h in crashed]
         self._report({"exit": ForcedExit(leases, interrupted, self._is_restarting)})
-        left_out = {item for held in crashed if held in settlements for item in held.deliveries}
+        left_out = {item for owned in crashed if owned in settlements for item in owned.deliveries}
         if not self.is_orphaned:
             log_thread.call(partial(log_interrupted, [r for r in running if r[0] not in left_out]))
         rotations = self._dispatcher.rotations.values()
         sources = [client.source for rotation in rotations for client in rotation.clients]
-        records = [(held.source, record) for held, record in timed_out.items()]
+        records = [(owned.source, record) for owned, record in timed_out.items()]
         release_all(self._worker_id, self._transports, sources, finished, records)
 
     def _report_stopped(self) -> None:
@@ -243,11 +246,13 @@ class Shutdown:
         )
 
 
-def _describe(held: HeldLease, settlement: Settlement) -> Interruption:
-    source, lease, result = held.source, held.lease, settlement.result
-    history = encode_history(source.queue.history, [held], [Settlement.ack(lease, settlement.done)])
+def _describe(owned: OwnedLease, settlement: Settlement) -> Interruption:
+    source, lease, result = owned.source, owned.lease, settlement.result
+    history = encode_history(
+        source.queue.history, [owned], [Settlement.ack(lease, settlement.done)]
+    )
     results = [
-        (item.lease.id, item.detail.decode("latin-1"), item.kept_ms)
+        (item.lease.id, item.detail.decode("latin-1"), item.retention_ms)
         for item in ((result, *result.others) if result else ())
     ]
     return Interruption(

@@ -13,7 +13,7 @@ from types import FrameType
 from groupqueue import integrations
 from groupqueue.core import calls
 from groupqueue.core.display_names import split_label
-from groupqueue.core.messages import split_slot
+from groupqueue.core.messages import split_subgroup
 from groupqueue.core.settlements import format_details
 from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import HandlerTimeout
@@ -120,4 +120,4 @@ def summarize_frames(frames: Iterable[tuple[FrameType, int]]) -> list[FrameSumma
 
 def get_group(entry: Entry) -> str:
     """Return the name of a lease's group."""
-    return split_slot(entry.key)[0].decode(errors="surrogateescape")
+    return split_subgroup(entry.key)[0].decode(errors="surrogateescape")

@@ -109,13 +109,13 @@ class Watchdog(PeriodicThread):
         for call in list(self._table.running) if seconds > MIN_STALL_SECONDS else ():
             if call.started_at:
                 call.stalled_seconds += min(seconds, now - call.started_at)
-                call.is_held_up |= call.stalled_seconds > GRACE_SECONDS
+                call.is_delayed |= call.stalled_seconds > GRACE_SECONDS
 
     def _is_loop_stuck(self, now: float) -> bool:
         """Return whether a call has waited for the loop as long as it could have run in it."""
         waited = self._loop.blocked_seconds - 2 * GRACE_SECONDS
         return waited > 0 and any(
-            min(waited, now - call.slot_at) > (call.handler.timeout_for(call.queue) or math.inf)
+            min(waited, now - call.admitted_at) > (call.handler.timeout_for(call.queue) or math.inf)
             for call in list(self._table.running)
             if call.handler.is_async and not call.started_at
         )
@@ -133,9 +133,9 @@ class Watchdog(PeriodicThread):
         else:
             frames = timeouts.get_thread_stack(call.thread)
             next_step = "restarting the process after giving the other handlers time to finish"
-        entries = [self._table.board.read(held.slot) for held in call.leases]
+        entries = [self._table.board.read(owned.offset) for owned in call.leases]
         entries[0] = entries[0]._replace(message_id=call.deliveries[0].id)
-        if call in self._table.running:  # Otherwise the slots may already show other leases.
+        if call in self._table.running:  # Otherwise the entries may already show other leases.
             call.timeout = error = timeouts.describe(entries, frames)
             queue = call.queue.name
             log_thread.call(partial(timeouts.report, error, queue, entries[0], frames, next_step))

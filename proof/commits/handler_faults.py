@@ -66,13 +66,13 @@ def _after_commit(fault: HandlerFault, delivery: Delivery, count: Callable[[], N
 def _release(delivery: Delivery, count: Callable[[], None]) -> None:
     """Release the lease so that the running handler races with the redelivery."""
     record_disruption("release", token=delivery.fencing_token)
-    if get_queue(patient=False).release(delivery.group, delivery.fencing_token):
+    if get_queue(fail_fast=True).release(delivery.group, delivery.fencing_token):
         count()
 
 
 def _return_on_lease_lost(delivery: Delivery, count: Callable[[], None]) -> None:
     """Simulate a handler that returns early after losing its lease, as the docs recommend."""
-    queue = get_queue(patient=False)
+    queue = get_queue(fail_fast=True)
     # Pause the group, or the redelivery could commit first and invalidate this handler's token.
     queue.pause(delivery.group)
     record_disruption("release", token=delivery.fencing_token)

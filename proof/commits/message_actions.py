@@ -33,7 +33,7 @@ class MessageOperator(threading.Thread):
         super().__init__(name="message-actions", daemon=True)
         self.is_acting = threading.Event()
         """Set while an action is in progress."""
-        self._queue = get_queue(patient=False)
+        self._queue = get_queue(fail_fast=True)
         self._stopping = threading.Event()
 
     @record_crash()

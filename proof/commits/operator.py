@@ -48,7 +48,7 @@ class Operator:
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        self._queue = get_queue(patient=False)
+        self._queue = get_queue(fail_fast=True)
 
     def run(self, stop_signal: StopSignal) -> None:
         """Perform random operator actions until SIGTERM is received."""

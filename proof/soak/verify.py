@@ -192,7 +192,7 @@ def _read_handler_faults(folder: Path) -> set[str]:
 def _is_empty(transport: RedisTransport) -> bool:
     # Read the schedule first, so that a message promoted between the two reads isn't missed.
     scheduled = transport.perform(
-        calls.scheduling.agenda(transport.prefix, 0, 1, agenda_decoder(JSONCodec()))
+        calls.scheduling.list_scheduled(transport.prefix, 0, 1, agenda_decoder(JSONCodec()))
     )
     snapshot = _snapshot(transport)
     return not (sum(tier.groups + tier.messages for tier in snapshot.tiers) or scheduled.total)

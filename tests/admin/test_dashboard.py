@@ -216,7 +216,7 @@ def test_worker_list_flags_stale_heartbeat(
         "failed": 3,
     }
     for worker in ("web-1:a", "web-1:b"):
-        shard.perform(calls.worker.heartbeat(shard.prefix, worker, fields, kept_ms=600_000))
+        shard.perform(calls.worker.heartbeat(shard.prefix, worker, fields, retention_ms=600_000))
     default_client.zincrby(f"{shard.prefix}:workers", -60_000, "web-1:b")
 
     rows = {
@@ -237,7 +237,9 @@ def test_worker_list_flags_stale_heartbeat(
 
 
 def test_worker_with_missing_fields_is_listed(viewer: Client, shard: RedisTransport) -> None:
-    shard.perform(calls.worker.heartbeat(shard.prefix, "w", {"processed": "many"}, kept_ms=60_000))
+    shard.perform(
+        calls.worker.heartbeat(shard.prefix, "w", {"processed": "many"}, retention_ms=60_000)
+    )
 
     (row,) = get_page(viewer, admin_url("workers")).tables["workers"]
 
@@ -297,7 +299,7 @@ def test_untrusted_text_is_escaped(manager: Client, shard: RedisTransport) -> No
 
 def test_worker_fields_are_escaped(viewer: Client, shard: RedisTransport) -> None:
     fields: dict[str, str | int] = {"host": HOSTILE, "state": "<b>", "processed": "<i>"}
-    shard.perform(calls.worker.heartbeat(shard.prefix, HOSTILE, fields, kept_ms=60_000))
+    shard.perform(calls.worker.heartbeat(shard.prefix, HOSTILE, fields, retention_ms=60_000))
 
     page = get_page(viewer, admin_url("workers"))
 
@@ -343,7 +345,7 @@ def test_approximate_lease_count_is_flagged(
 def test_tasks_are_counted_once(viewer: Client, shard: RedisTransport, page_url: str) -> None:
     def report(name: str, handled: int) -> dict[str, str]:
         work = [(to_label("tasks", name), TopicStats({"handled": handled, 40: handled}))]
-        shard.perform(calls.worker.report(shard.prefix, work))
+        shard.perform(calls.worker.report_metrics(shard.prefix, work))
         rows = get_page(viewer, page_url).tables["topics"]
         return {row["Topic"].text: row["Handled"].text for row in rows}
 

@@ -33,7 +33,7 @@ def test_loss_is_shown_everywhere(
     assert run_cli("stats", "--json").document["data_lost_at"] is None
     assert TEXT not in viewer.get(admin_url("now")).text + run_cli("stats").stdout
 
-    detected_ms = shard.perform(calls.worker.depart(prefix, "worker", evidence="5 0 9 5"))
+    detected_ms = shard.perform(calls.worker.unregister(prefix, "worker", evidence="5 0 9 5"))
 
     doctor = run_cli("doctor", "--json")
     [finding] = doctor.document["queues"][0]["server"]

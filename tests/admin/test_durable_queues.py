@@ -66,7 +66,7 @@ def test_restored_messages_are_reported(viewer: Client, default_client: redis.Re
     assert run_cli("doctor").code == 0
 
     get_queue().perform(
-        calls.worker.depart(get_queue().shards.prefix(0), "worker", evidence="5 0 99 5")
+        calls.worker.unregister(get_queue().shards.prefix(0), "worker", evidence="5 0 99 5")
     )
 
     [finding] = run_cli("doctor", "default", "--json").document["queues"][0]["server"]

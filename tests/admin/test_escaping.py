@@ -79,7 +79,9 @@ def populate(shard: RedisTransport, client: redis.Redis, marker: str) -> None:
     get_queue().pause(f"paused {marker}", marker)
     names = ("name", "host", "pid", "queues", "concurrency", "state", "processed", "failed")
     fields: dict[str, str | int] = {**dict.fromkeys(names, marker), marker: marker}
-    shard.perform(calls.worker.heartbeat(shard.prefix, f"worker {marker}", fields, kept_ms=60_000))
+    shard.perform(
+        calls.worker.heartbeat(shard.prefix, f"worker {marker}", fields, retention_ms=60_000)
+    )
     client.hincrby(f"{shard.prefix}:stats", marker, 5)
     get_queue().stop(marker)
 

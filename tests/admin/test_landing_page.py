@@ -45,7 +45,9 @@ def test_idle_queues_need_no_attention(viewer: Client, two_queues: None, page_ur
 def test_killed_worker_is_flagged_and_not_counted(
     viewer: Client, busy_shard: RedisTransport, default_client: redis.Redis, page_url: str
 ) -> None:
-    busy_shard.perform(calls.worker.heartbeat(busy_shard.prefix, "w", {"pid": 7}, kept_ms=600_000))
+    busy_shard.perform(
+        calls.worker.heartbeat(busy_shard.prefix, "w", {"pid": 7}, retention_ms=600_000)
+    )
     default_client.zincrby(f"{busy_shard.prefix}:workers", -51_000, "w")
 
     page = get_page(viewer, page_url)
@@ -63,7 +65,7 @@ def test_admin_and_doctor_list_the_same_problems(
     # Dead letters don't fail a check that passed before they were listed.
     assert run_cli("doctor", "--fail-level=warning").code == 0
     fields = {"running": encode_running([("stock.sync", "<b>partner", 45 * 60)])}
-    shard.perform(calls.worker.heartbeat(shard.prefix, "w", fields, kept_ms=600_000))
+    shard.perform(calls.worker.heartbeat(shard.prefix, "w", fields, retention_ms=600_000))
 
     [report] = run_cli("doctor", "--json").document["queues"]
     page = get_page(viewer, admin_url(name))

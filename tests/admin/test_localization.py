@@ -49,7 +49,7 @@ def test_untranslated_page_is_english_but_keeps_its_urls(
 def test_project_can_translate_the_pages(
     viewer: Client, busy_shard: RedisTransport, german: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(language, "MARKER", "View")  # A string that has a translation.
+    monkeypatch.setattr(language, "SAMPLE", "View")  # A string that has a translation.
 
     assert "Ansehen" in get_page(viewer, admin_url("now")).texts["problems"]
 

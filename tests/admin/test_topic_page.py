@@ -80,7 +80,7 @@ def incident(helper: QueueHelper) -> None:
     report = (2, encode_report(running))
     helper.queue.perform(
         calls.worker.heartbeat(
-            helper.queue.prefix, "old", {"pid": 1}, kept_ms=60_000, report=report
+            helper.queue.prefix, "old", {"pid": 1}, retention_ms=60_000, report=report
         )
     )
 

@@ -23,7 +23,9 @@ from tests.management.conftest import run_cli
 def test_killed_worker_is_not_shown_as_working(
     viewer: Client, shard: RedisTransport, default_client: redis.Redis
 ) -> None:
-    shard.perform(calls.worker.heartbeat(shard.prefix, "w", {"state": "working"}, kept_ms=600_000))
+    shard.perform(
+        calls.worker.heartbeat(shard.prefix, "w", {"state": "working"}, retention_ms=600_000)
+    )
     default_client.zincrby(f"{shard.prefix}:workers", -51_000, "w")
     output = io.StringIO()
 
@@ -38,7 +40,7 @@ def test_killed_worker_is_not_shown_as_working(
 def beat(shard: RedisTransport, worker: str, prefix: str = "") -> calls.worker.Heartbeat:
     fields = {"state": "working", "host": "web-1"}
     return shard.perform(
-        calls.worker.heartbeat(prefix or shard.prefix, worker, fields, kept_ms=60_000)
+        calls.worker.heartbeat(prefix or shard.prefix, worker, fields, retention_ms=60_000)
     )
 
 
@@ -56,7 +58,7 @@ def test_lost_worker_stays_listed_but_is_not_counted(
 ) -> None:
     beat(shard, "killed")
     if removed_by == "supervisor":
-        shard.perform(calls.worker.depart(shard.prefix, "killed", is_lost=True))
+        shard.perform(calls.worker.unregister(shard.prefix, "killed", is_lost=True))
     elif removed_by == "worker":
         silence(shard, "killed", 61)
     else:
@@ -92,7 +94,7 @@ def test_worker_is_no_longer_listed_as_lost_after_a_new_heartbeat(shard: RedisTr
 
     beat(shard, "frozen")
     assert get_lost_ids() == []
-    shard.perform(calls.worker.depart(shard.prefix, "frozen"))
+    shard.perform(calls.worker.unregister(shard.prefix, "frozen"))
     assert get_lost_ids() == []
 
 
@@ -104,7 +106,7 @@ def test_number_of_recorded_lost_workers_is_limited(shard: RedisTransport) -> No
 
     for number in range(105):
         beat(shard, f"w{number:03}")
-        shard.perform(calls.worker.depart(shard.prefix, f"w{number:03}", is_lost=True))
+        shard.perform(calls.worker.unregister(shard.prefix, f"w{number:03}", is_lost=True))
 
     assert get_lost_ids() == [f"w{number:03}" for number in range(104, 4, -1)]
 
@@ -134,7 +136,9 @@ def make_call(*groups: str, seconds: float = 1, frames: int = 0) -> RunningCall:
 def report(shard: RedisTransport, worker: str, *running: RunningCall) -> None:
     encoded = (len(running), encode_report(running))
     shard.perform(
-        calls.worker.heartbeat(shard.prefix, worker, {"pid": 1}, kept_ms=60_000, report=encoded)
+        calls.worker.heartbeat(
+            shard.prefix, worker, {"pid": 1}, retention_ms=60_000, report=encoded
+        )
     )
 
 
@@ -164,7 +168,7 @@ def test_calls_are_listed_with_their_stacks(viewer: Client, shard: RedisTranspor
 def test_lost_worker_names_its_groups(viewer: Client, shard: RedisTransport, release: str) -> None:
     if release == "older":
         fields = {"running": encode_running([("note", name, 1) for name in ("g-one", "g-two")])}
-        shard.perform(calls.worker.heartbeat(shard.prefix, "killed", fields, kept_ms=60_000))
+        shard.perform(calls.worker.heartbeat(shard.prefix, "killed", fields, retention_ms=60_000))
     else:
         report(shard, "killed", make_call("g-one", "g-two"))
     silence(shard, "killed", 61)
@@ -219,7 +223,9 @@ def test_malformed_report_is_ignored(viewer: Client, shard: RedisTransport) -> N
     row = '{"stacks": [], "final": 0, "calls": [["t", ["g"], 1, 1, %s, %s, 0]]}'
     for text in ("", "[", "7", "{}", row % ("NaN", "null"), row % (1, 0), row % ('"1"', "null")):
         shard.perform(
-            calls.worker.heartbeat(shard.prefix, "w", {"pid": 1}, kept_ms=9999, report=(1, text))
+            calls.worker.heartbeat(
+                shard.prefix, "w", {"pid": 1}, retention_ms=9999, report=(1, text)
+            )
         )
 
         assert not get_page(viewer, admin_url("workers")).tables.get("calls")

@@ -45,15 +45,17 @@ def populate() -> None:
     client.zincrby(f"{prefix}:ready:0", -HOUR_MS, client.zrange(f"{prefix}:ready:0", 0, 0)[0])
     running = encode_running([("stock.sync", "partner-7", 2700)])
     for worker in ("busy", "frozen", "killed"):
-        queue.perform(calls.worker.heartbeat(prefix, worker, {"running": running}, kept_ms=HOUR_MS))
-    queue.perform(calls.worker.depart(prefix, "killed", is_lost=True, evidence="5 0 9 5"))
+        queue.perform(
+            calls.worker.heartbeat(prefix, worker, {"running": running}, retention_ms=HOUR_MS)
+        )
+    queue.perform(calls.worker.unregister(prefix, "killed", is_lost=True, evidence="5 0 9 5"))
     client.zadd(f"{prefix}:workers", {"busy": now_ms + HOUR_MS, "frozen": now_ms - 30_000})
     client.set(f"{prefix}:fence", (now_ms + HOUR_MS) * 1000)
     queue.set_rate("100/s")
     queue.stop("database upgrade")
     stats = TopicStats({"handled": 12_000, "failed": 130, 52: 12_000})
     topics = [(f"shop.tasks.send_order_confirmation_{number}", stats) for number in range(60)]
-    queue.perform(calls.worker.report(prefix, topics))
+    queue.perform(calls.worker.report_metrics(prefix, topics))
     for age in range(1, 60):
         counts = {"published": 20_000 if age == 30 else 300, "acked": 250 + age * 37 % 90}
         client.hset(f"{prefix}:stats:{now_ms // 60_000 - age}", mapping=counts | {"retried": age})

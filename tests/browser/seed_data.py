@@ -91,9 +91,9 @@ def _fill_remaining_pages() -> None:
     )
     report = (1, encode_report([call]))
     queue.perform(
-        calls.worker.heartbeat(queue.prefix, "killed", fields, kept_ms=60_000, report=report)
+        calls.worker.heartbeat(queue.prefix, "killed", fields, retention_ms=60_000, report=report)
     )
-    queue.perform(calls.worker.depart(queue.prefix, "killed", is_lost=True))
+    queue.perform(calls.worker.unregister(queue.prefix, "killed", is_lost=True))
 
 
 if __name__ == "__main__":

@@ -58,7 +58,7 @@ def test_only_idempotent_script_calls_are_marked_as_repeatable():
         (calls.worker.recover("p", "w", after_token=0), True),
         # Retrying a claim would lease a second group and leave the first lease unused.
         (calls.worker.claim("p", "w", visibility_ms=1), False),
-        (calls.worker.turn("p", "w", [], 1, visibility_ms=1), False),
+        (calls.worker.fetch("p", "w", [], 1, visibility_ms=1), False),
     ]:
         assert call.repeatable is repeatable
 
@@ -77,17 +77,17 @@ def test_script_calls_reject_out_of_range_counts():
 
     for settled, want in [(0, -1), (0, 401), (401, 0)]:
         with row(settled, want), pytest.raises(InvalidArgument, match="400"):
-            calls.worker.turn("p", "w", [Settlement.ack(LEASE)] * settled, want, visibility_ms=1)
+            calls.worker.fetch("p", "w", [Settlement.ack(LEASE)] * settled, want, visibility_ms=1)
 
     for batch in [0, -1, MAX_BATCH + 1]:
         with row(batch), pytest.raises(InvalidArgument, match=r"batch .*1 to 1000"):
-            calls.worker.turn("p", "w", [], 1, visibility_ms=1, batch=batch)
+            calls.worker.fetch("p", "w", [], 1, visibility_ms=1, batch=batch)
 
     for maximum, build in [
         (100, lambda count: calls.operations.purge("p", ["group"] * count)),
         (100, lambda count: calls.dead_letters.redrive("p", [ENTRY] * count)),
         (500, lambda count: calls.dead_letters.drop("p", [ENTRY] * count)),
-        (500, lambda count: calls.scheduling.agenda("p", 0, count, len)),
+        (500, lambda count: calls.scheduling.list_scheduled("p", 0, count, len)),
         (500, lambda count: calls.inspection.peek("p", "group", 0, count, len)),
         (
             500,
@@ -113,12 +113,12 @@ def test_script_calls_stay_within_the_argument_limit_of_managed_redis():
     for call in (
         calls.publish.publish("p", envelopes(MAX_MESSAGES_PER_CALL), publisher="me", sequence=1),
         calls.publish.publish("p", with_options, publisher="me", sequence=1, max_group_depth=1),
-        calls.worker.turn("p", "w", retries, 1, visibility_ms=1),
+        calls.worker.fetch("p", "w", retries, 1, visibility_ms=1),
         calls.worker.renew("p", [LEASE] * MAX_LEASES_PER_CALL, visibility_ms=1),
         calls.operations.purge("p", names[:MAX_PURGED_PER_CALL]),
         calls.dead_letters.redrive("p", names[:MAX_REDRIVEN_PER_CALL]),
         calls.dead_letters.drop("p", names[:MAX_DROPPED_PER_CALL]),
-        calls.integrity.audit("p", "list", names[:MAX_AUDITED_PER_CALL]),
+        calls.integrity.check_integrity("p", "list", names[:MAX_AUDITED_PER_CALL]),
     ):
         # The four extra arguments are EVALSHA, the SHA, the key count and the key.
         assert 4 + len(call.arguments) <= 3999, call.script
@@ -133,7 +133,7 @@ def test_out_of_range_tier_preference_is_rejected():
         Preference(preferred=-1),
     ]:
         with row(preference), pytest.raises(InvalidArgument):
-            calls.worker.turn("p", "w", [], 1, visibility_ms=1, preference=preference)
+            calls.worker.fetch("p", "w", [], 1, visibility_ms=1, preference=preference)
 
 
 def test_to_milliseconds_converts_seconds_and_rejects_invalid_values():
@@ -198,7 +198,7 @@ def test_settlement_encodes_number_of_handled_messages_and_batch_size():
         Settlement.dead(LEASE._replace(rest=(Leased(b"1" * 58),)), "why", done=2),
     ]:
         with row(settlement), pytest.raises(InvalidArgument, match="'done' must be"):
-            calls.worker.turn("p", "w", [settlement], 0, visibility_ms=1)
+            calls.worker.fetch("p", "w", [settlement], 0, visibility_ms=1)
 
 
 def test_errors_are_truncated_and_sanitized():
@@ -253,14 +253,14 @@ def test_decode_simple_replies():
     assert calls.operations.resume("p", "g").decode([b"ok", b"halted"]) is True
     assert calls.operations.resume("p", "g").decode([b"not paused"]) is False
     assert calls.dead_letters.skip("p", "g", "id").decode([b"leased"]) == "leased"
-    heartbeat = calls.worker.heartbeat("p", "w", {"pid": 1}, kept_ms=1)
+    heartbeat = calls.worker.heartbeat("p", "w", {"pid": 1}, retention_ms=1)
     reply = heartbeat.decode([b"ok", b"1", 4, 2, 0, [b"job"], b"5 0 9", 7])
     assert reply == (1, 4, 2, 0, ["job"], 1, (), (), "5 0 9", 7)
-    assert calls.worker.depart("p", "w").decode([b"ok", 7]) == 7
+    assert calls.worker.unregister("p", "w").decode([b"ok", 7]) == 7
 
 
 def test_decode_fetch_reply():
-    call = calls.worker.turn("p", "w", [], 1, visibility_ms=1)
+    call = calls.worker.fetch("p", "w", [], 1, visibility_ms=1)
 
     result = call.decode(
         [

@@ -40,7 +40,7 @@ def _run_all_scripts(transport: RedisTransport) -> None:
     lease = transport.claim("worker", 30)
     assert lease is not None
     transport.renew([lease], 30)
-    transport.perform(calls.tasks.record(prefix, lease, "RUNNING", kept_ms=1000))
+    transport.perform(calls.tasks.record_task(prefix, lease, "RUNNING", retention_ms=1000))
     assert transport.perform(calls.tasks.result(prefix, lease.id))
     transport.nack(lease)
     for _ in range(2):
@@ -62,10 +62,10 @@ def _run_all_scripts(transport: RedisTransport) -> None:
     later = EnvelopeOptions(due="+60000", hold=True, dedup_key="key", dedup_ms=1000)
     scheduled = Envelope("0" * 32, "f", 0, b"payload", later)
     transport.publish_envelopes([scheduled, scheduled._replace(options=None)])
-    transport.perform(calls.scheduling.agenda(prefix, 0, 10, lambda reply: reply))
+    transport.perform(calls.scheduling.list_scheduled(prefix, 0, 10, lambda reply: reply))
     transport.perform(calls.scheduling.reschedule(prefix, scheduled.id, "+70000"))
     transport.perform(calls.scheduling.cancel(prefix, scheduled.id))
-    transport.perform(calls.worker.heartbeat(prefix, "worker", {"pid": 1}, kept_ms=1000))
+    transport.perform(calls.worker.heartbeat(prefix, "worker", {"pid": 1}, retention_ms=1000))
     transport.perform(calls.inspection.inspect(prefix, 10, lambda reply: reply))
     transport.perform(calls.inspection.errors(prefix, "0", 10, lambda reply: reply))
     transport.perform(
@@ -78,7 +78,7 @@ def _run_all_scripts(transport: RedisTransport) -> None:
             calls.inspection.locate(prefix, source, "0", 10, message_id="0", since_ms=0)
         )
     transport.perform(calls.inspection.running(prefix, ["worker"], max_bytes=99))
-    transport.perform(calls.worker.depart(prefix, "worker"))
+    transport.perform(calls.worker.unregister(prefix, "worker"))
     transport.wait_for_wakeup(0.01)
 
 
@@ -108,7 +108,7 @@ def _run_integrity_scripts(transport: RedisTransport) -> None:
     for source in ("own", "keys", "prio", "ready:0", "scheduled", "dead"):
         transport.perform(calls.integrity.survey(prefix, source))
     for kind in ("group", "list", "message", "letter", "queue"):
-        transport.perform(calls.integrity.audit(prefix, kind, ["0-1"]))
+        transport.perform(calls.integrity.check_integrity(prefix, kind, ["0-1"]))
     for kind in ("group", "message", "key", "queue"):
         transport.perform(calls.integrity.repair(prefix, kind, ["d"]))
     assert not doctor.check_transport(transport)
@@ -138,13 +138,13 @@ def _run_operator_scripts(transport: RedisTransport) -> None:
             calls.inspection.scan_messages(prefix, source, 9, calls.inspection.ScanPosition())
         )
     transport.perform(calls.inspection.sample(prefix, 20, list))
-    transport.perform(calls.history.watch(prefix, [("d", "0" * 32)]))
-    transport.perform(calls.inspection.follow(prefix, [("d", "0" * 32)], list))
+    transport.perform(calls.history.open_receipts(prefix, [("d", "0" * 32)]))
+    transport.perform(calls.inspection.message_status(prefix, [("d", "0" * 32)], list))
     assert transport.perform(calls.operations.release(prefix, "d"))
     assert transport.perform(calls.operations.purge(prefix, ["d"])).messages == 1
-    transport.perform(calls.operations.note(prefix, {"verb": "purge", "target": "d"}))
-    transport.perform(calls.operations.submit(prefix, "id", "to do"))
-    transport.perform(calls.operations.advance(prefix, "id", "w", messages=[("d", "1")]))
+    transport.perform(calls.operations.log_action(prefix, {"verb": "purge", "target": "d"}))
+    transport.perform(calls.operations.submit_job(prefix, "id", "to do"))
+    transport.perform(calls.operations.update_job(prefix, "id", "w", messages=[("d", "1")]))
     transport.perform(calls.operations.jobs(prefix, "id", "0", list))
     transport.perform(calls.operations.stop_job(prefix, "id"))
-    transport.perform(calls.operations.actions(prefix, "d", "+", 9, list))
+    transport.perform(calls.operations.audit_log(prefix, "d", "+", 9, list))

@@ -66,7 +66,7 @@ class Scenario:
             return "Leased"
         seconds, _ = self.client.time()
         due = self.client.zscore(self.keys.named("scheduled"), self.message) or 0
-        return "Held" if due > seconds * 1000 else "Waiting"
+        return "Holding" if due > seconds * 1000 else "Waiting"
 
 
 Step = Callable[[Scenario], object]
@@ -78,7 +78,7 @@ STATES: list[tuple[str, list[Step]]] = [
     ("New", []),
     ("Scheduled", [lambda s: s.publish(SCHEDULED)]),
     ("Scheduled", [lambda s: s.publish(SCHEDULED), Scenario.advance_time]),
-    ("Held", [lambda s: s.publish(HELD)]),
+    ("Holding", [lambda s: s.publish(HELD)]),
     ("Waiting", [lambda s: s.publish(EXPIRING)]),
     ("Waiting", [lambda s: s.publish(EXPIRING), Scenario.advance_time]),
 ]
@@ -89,8 +89,8 @@ OPERATIONS: list[tuple[str, Step]] = [
     ("publish_with", lambda s: s.publish(EXPIRING)),
     ("publish_with", lambda s: s.publish_another(EXPIRING)),
     ("publish", lambda s: s.publish_another(None)),
-    ("turn", lambda s: s.transport.fetch("worker", [], 1, visibility=30)),
-    ("turn", lambda s: s.transport.fetch("worker", [], 0, visibility=30)),
+    ("fetch", lambda s: s.transport.fetch("worker", [], 1, visibility=30)),
+    ("fetch", lambda s: s.transport.fetch("worker", [], 0, visibility=30)),
     ("claim", lambda s: s.transport.claim("worker", 30)),
     ("cancel", lambda s: s.perform(calls.scheduling.cancel(s.keys.prefix, s.message))),
     (

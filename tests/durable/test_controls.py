@@ -253,7 +253,7 @@ def test_controls_that_are_lost_between_two_shards_are_restored(
     assert default_client.hkeys(rates) == [MOVING.encode()]
 
 
-@pytest.mark.parametrize("until", ["leavers", "seal", ""])
+@pytest.mark.parametrize("until", ["mark_migrating", "seal", ""])
 def test_controls_that_are_removed_during_resharding_stay_removed(
     configure, snapshots, default_client, until
 ) -> None:

@@ -66,7 +66,7 @@ class ShardedQueue:
             self.queue.shards.at(
                 shard,
                 lambda prefix: calls.worker.heartbeat(
-                    prefix, worker, {"pid": 1, **fields}, kept_ms=60_000
+                    prefix, worker, {"pid": 1, **fields}, retention_ms=60_000
                 ),
             )
         )

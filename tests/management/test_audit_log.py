@@ -59,7 +59,7 @@ def test_log_is_filtered_by_group_and_trimmed(helper: QueueHelper) -> None:
     helper.queue.log_action(unusual)
     for number in range(1500):
         helper.transport.perform(
-            calls.operations.note(helper.queue.prefix, {"target": str(number)})
+            calls.operations.log_action(helper.queue.prefix, {"target": str(number)})
         )
 
     [entry] = helper.queue.audit_log(group=unusual.target)
@@ -139,7 +139,7 @@ def test_audit_log_counts_each_change_of_a_bulk_job_once(
     if failure:
         with pytest.raises(failure):
             execute_job(helper, job_id, "anna", pause=fail_halfway)
-        helper.transport.perform(calls.worker.depart(helper.queue.prefix, "anna"))
+        helper.transport.perform(calls.worker.unregister(helper.queue.prefix, "anna"))
     assert execute_job(helper, job_id, "bert", pause=acknowledge).state == "done"
 
     assert sum(entry.count or 0 for entry in helper.queue.audit_log()) == 5

@@ -29,7 +29,7 @@ DROP = BulkJob(kind="drop", filter=ALL_DEAD_LETTERS)
 
 def send_heartbeat(helper: QueueHelper, worker: str) -> list[str]:
     """Send a heartbeat and return the ids of the jobs offered to the worker."""
-    call = calls.worker.heartbeat(helper.queue.prefix, worker, {"pid": 1}, kept_ms=60_000)
+    call = calls.worker.heartbeat(helper.queue.prefix, worker, {"pid": 1}, retention_ms=60_000)
     return list(helper.transport.perform(call).jobs)
 
 
@@ -159,7 +159,7 @@ def test_job_is_taken_over_after_worker_dies(helper: QueueHelper) -> None:
     assert send_heartbeat(helper, "bert") == []
     # Worker "anna" still owns the job.
     assert execute_job(helper, job_id, "bert").state == "running"
-    helper.transport.perform(calls.worker.depart(helper.queue.prefix, "anna"))
+    helper.transport.perform(calls.worker.unregister(helper.queue.prefix, "anna"))
     assert send_heartbeat(helper, "bert") == [job_id]
 
     def pause(_: float) -> None:

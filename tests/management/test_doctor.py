@@ -150,7 +150,7 @@ def test_topic_that_only_fails_is_a_notice(helper: QueueHelper) -> None:
         "django.tasks\x1fshop.mail": (0, 5),
     }
     stats = [(name, TopicStats(failed=bad, handled=good)) for name, (bad, good) in counts.items()]
-    queue.perform(calls.worker.report(queue.prefix, stats))
+    queue.perform(calls.worker.report_metrics(queue.prefix, stats))
     queue.pause_topic("paused")
 
     problems = find_problems(queue, queue.snapshot(), None)

@@ -92,7 +92,7 @@ def test_stats_json_output(helper: QueueHelper) -> None:
     populate(helper)
     helper.dead_letter("dead")
     fields = {"host": "a", "pid": 3, "running": encode_running([("note", "leased", 1.5)])}
-    heartbeat = calls.worker.heartbeat(helper.queue.prefix, "worker-7", fields, kept_ms=60_000)
+    heartbeat = calls.worker.heartbeat(helper.queue.prefix, "worker-7", fields, retention_ms=60_000)
     helper.transport.perform(heartbeat)
 
     result = run_cli("stats", "--json")
@@ -377,7 +377,7 @@ def test_explain_shows_state_and_reason(helper: QueueHelper) -> None:
 def test_explain_shows_lease_holder(helper: QueueHelper) -> None:
     populate(helper)
     heartbeat = calls.worker.heartbeat(
-        helper.queue.prefix, "worker-7", {"host": "a", "pid": 3}, kept_ms=60_000
+        helper.queue.prefix, "worker-7", {"host": "a", "pid": 3}, retention_ms=60_000
     )
     helper.transport.perform(heartbeat)
 
@@ -424,7 +424,7 @@ def send_heartbeat(helper: QueueHelper, worker: str, *running: tuple[str, str, f
     # Heartbeats have millisecond precision, so the order within a millisecond is unknown.
     wait_for_next_ms(helper.client)
     helper.transport.perform(
-        calls.worker.heartbeat(helper.queue.prefix, worker, fields, kept_ms=600_000)
+        calls.worker.heartbeat(helper.queue.prefix, worker, fields, retention_ms=600_000)
     )
     wait_for_next_ms(helper.client)
 

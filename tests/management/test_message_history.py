@@ -185,7 +185,7 @@ def test_history_records_each_accepted_acknowledgement_once(helper: QueueHelper)
 
     for _ in range(2):  # Simulate a retry after a lost reply.
         helper.queue.perform(
-            calls.worker.turn(config.prefix, "w", acks, 0, visibility_ms=1, history=history)
+            calls.worker.fetch(config.prefix, "w", acks, 0, visibility_ms=1, history=history)
         )
 
     recorded = sorted(entry.key[1].decode() for entry in split_pages(stored_pages(helper)))

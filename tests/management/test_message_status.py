@@ -139,7 +139,7 @@ def test_status_of_redriven_batch_survives_resharding(helper: QueueHelper, setti
     reshard(2)
     prefix = queue.shards.prefix(1)
     [lease] = queue.perform(
-        calls.worker.turn(prefix, "w", [], 1, visibility_ms=60_000, batch=3)
+        calls.worker.fetch(prefix, "w", [], 1, visibility_ms=60_000, batch=3)
     ).leases
     queue.perform(calls.worker.settle(prefix, Settlement.ack(lease, 2)))
     queue.purge(group)

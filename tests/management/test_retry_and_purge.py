@@ -68,7 +68,9 @@ def test_purge_keeps_messages_published_after_cutoff(
     helper: QueueHelper, later: int, width: int | None
 ) -> None:
     publish_many([Outgoing("note", "old", group="g", width=width)] * 5, on_commit=False)
-    call = calls.operations.purge_upto(helper.queue.prefix, "g", helper.queue.explain("g").cutoff)
+    call = calls.operations.purge_to_cutoff(
+        helper.queue.prefix, "g", helper.queue.explain("g").cutoff
+    )
     helper.transport.ack(helper.claim())
     helper.claim()
     publish_many([Outgoing("note", n, group="g") for n in range(later)], on_commit=False)

@@ -72,7 +72,7 @@ def test_totals_are_summed_and_workers_deduplicated(sharded: ShardedQueue) -> No
         sharded.send_heartbeat("anna", shard)
     sharded.send_heartbeat("ben", 1)
     work = [("note", TopicStats({"handled": 2, 40: 2}))]
-    queue.run(queue.shards.each(lambda prefix: calls.worker.report(prefix, work)))
+    queue.run(queue.shards.each(lambda prefix: calls.worker.report_metrics(prefix, work)))
 
     snapshot, trend = queue.snapshot(limit=2), queue.trend()
 

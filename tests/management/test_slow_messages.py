@@ -21,7 +21,7 @@ def snooze(helper: QueueHelper, *, hours_ago: int = 0, delay: int = 0) -> None:
 
 def beat(helper: QueueHelper, *running: tuple[str, str, float]) -> calls.worker.Heartbeat:
     fields = {"running": encode_running(running)}
-    call = calls.worker.heartbeat(helper.queue.prefix, "worker-1", fields, kept_ms=60_000)
+    call = calls.worker.heartbeat(helper.queue.prefix, "worker-1", fields, retention_ms=60_000)
     return helper.transport.perform(call)
 
 

@@ -202,7 +202,7 @@ def store_hostile_data(helper: QueueHelper) -> None:
     helper.claim(HOSTILE)
     names = ("name", "host", "pid", "state", "processed", "failed", HOSTILE)
     fields: dict[str, str | int] = dict.fromkeys(names, HOSTILE)
-    heartbeat = calls.worker.heartbeat(helper.queue.prefix, HOSTILE, fields, kept_ms=60_000)
+    heartbeat = calls.worker.heartbeat(helper.queue.prefix, HOSTILE, fields, retention_ms=60_000)
     helper.transport.perform(heartbeat)
     helper.client.hincrby(f"{helper.queue.prefix}:stats", HOSTILE, 5)
     helper.client.set(f"{helper.queue.prefix}:lock:astray{HOSTILE}", 1)

@@ -38,7 +38,9 @@ def record(*topics: str, **options: Any) -> list[tuple[Any, int]]:
 
 
 def send_heartbeat(worker: str = "worker", **fields: Any) -> calls.worker.Heartbeat:
-    call = calls.worker.heartbeat(get_queue().prefix, worker, {"pid": 1, **fields}, kept_ms=60_000)
+    call = calls.worker.heartbeat(
+        get_queue().prefix, worker, {"pid": 1, **fields}, retention_ms=60_000
+    )
     return get_queue().perform(call)
 
 

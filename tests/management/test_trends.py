@@ -21,7 +21,7 @@ def now_minute(helper: QueueHelper) -> int:
 def report(helper: QueueHelper, topic: str, *seconds: float, **counts: int) -> None:
     """Report handler durations and counts as a worker would."""
     stats = bin_durations(seconds) + TopicStats(counts)
-    helper.transport.perform(calls.worker.report(helper.queue.prefix, [(topic, stats)]))
+    helper.transport.perform(calls.worker.report_metrics(helper.queue.prefix, [(topic, stats)]))
 
 
 def test_trend_counts_published_finished_and_failed_messages_per_minute(
@@ -78,7 +78,7 @@ def test_trend_reports_counts_and_duration_percentiles_per_topic(helper: QueueHe
 def test_excess_topics_are_aggregated(helper: QueueHelper) -> None:
     for start in (0, 100):
         work = [(f"topic-{number}", TopicStats(handled=1)) for number in range(start, start + 100)]
-        helper.transport.perform(calls.worker.report(helper.queue.prefix, work))
+        helper.transport.perform(calls.worker.report_metrics(helper.queue.prefix, work))
 
     topics = helper.queue.trend(minutes=2).topics
 

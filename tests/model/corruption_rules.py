@@ -1,7 +1,7 @@
 """Steps that corrupt Redis data and check that it is repaired without losing messages.
 
-Each step introduces one fault. Either the next claim corrects it, or `audit` reports it and
-`repair` fixes it. The shard must then match the model again.
+Each step introduces one fault. Either the next claim corrects it, or `check_integrity` reports it
+and `repair` fixes it. The shard must then match the model again.
 """
 
 from __future__ import annotations
@@ -427,13 +427,17 @@ class CorruptionRules(WorkerRules):
         return self._key(f"ready:{group.tier}")
 
     def _assert_detected(self, kind: str, name: str, code: str) -> None:
-        """Assert that `audit` reports a fault that cannot be repaired automatically."""
-        faults = self.transport.perform(calls.integrity.audit(self.prefix, kind, [name])).faults
+        """Assert that `check_integrity` reports a fault that cannot be repaired automatically."""
+        faults = self.transport.perform(
+            calls.integrity.check_integrity(self.prefix, kind, [name])
+        ).faults
         assert code in [fault.code for fault in faults], f"{name!r}: {faults}"
 
     def _assert_repaired(self, kind: str, name: str, *codes: str) -> None:
-        """Assert that `audit` reports exactly these faults and that `repair` fixes them."""
-        faults = self.transport.perform(calls.integrity.audit(self.prefix, kind, [name])).faults
+        """Assert that `check_integrity` reports exactly these faults, and `repair` fixes them."""
+        faults = self.transport.perform(
+            calls.integrity.check_integrity(self.prefix, kind, [name])
+        ).faults
         # A subgroup with a wrong score may also have an inconsistent slot state.
         actual = [fault.code for fault in faults if fault.code != "no-place" or "no-place" in codes]
         assert actual == [*codes], f"{name!r}: {faults}"
@@ -442,5 +446,7 @@ class CorruptionRules(WorkerRules):
         assert repaired_codes == [fault.code for fault in faults], (
             f"found {faults} but repaired {repaired}"
         )
-        remaining = self.transport.perform(calls.integrity.audit(self.prefix, kind, [name])).faults
+        remaining = self.transport.perform(
+            calls.integrity.check_integrity(self.prefix, kind, [name])
+        ).faults
         assert remaining == [], f"faults remain after the repair: {remaining}"

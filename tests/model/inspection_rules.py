@@ -19,21 +19,9 @@ from tests.model.state import Group
 T = TypeVar("T")
 
 INSPECTIONS = (
-    *("peek", "explain", "follow", "agenda", "letters", "actions", "jobs", "held", "survey"),
-    *(
-        "inspect",
-        "audit",
-        "repair",
-        "errors",
-        "trend",
-        "find",
-        "rank",
-        "scan_ids",
-        "scan_messages",
-        "lookup",
-        "sample",
-        "running",
-    ),
+    *("peek", "explain", "message_status", "list_scheduled", "letters", "audit_log", "jobs"),
+    *("held", "survey", "inspect", "integrity", "repair", "errors", "trend", "find", "rank"),
+    *("scan_ids", "scan_messages", "lookup", "sample", "running"),
 )
 
 
@@ -111,7 +99,7 @@ class InspectionRules(BaseRules):
         counts = (model.widths.get(name, 0), in_flight, len(subgroups), halted)
         assert tuple(actual[key] for key in ("width", "in_flight", "started", "halted")) == counts
 
-    def _check_follow(self, name: str, _: int) -> None:
+    def _check_message_status(self, name: str, _: int) -> None:
         model = self.model
         expected = [
             (message.id, self._get_expected_status(group, position))
@@ -128,8 +116,12 @@ class InspectionRules(BaseRules):
         ]
         expected.append(("0" * 32, "gone"))
         messages = [(name, message_id) for message_id, _ in expected]
-        assert self.transport.perform(calls.history.watch(self.prefix, messages)) == len(messages)
-        rows = self.transport.perform(calls.inspection.follow(self.prefix, messages, _raw_reply))
+        assert self.transport.perform(calls.history.open_receipts(self.prefix, messages)) == len(
+            messages
+        )
+        rows = self.transport.perform(
+            calls.inspection.message_status(self.prefix, messages, _raw_reply)
+        )
         for (status, _), (message_id, expected_status) in zip(rows, expected, strict=True):
             # If a dead letter has a receipt, the receipt must report the same outcome.
             is_dead = any(letter.message.id == message_id for letter in model.dead)
@@ -138,7 +130,7 @@ class InspectionRules(BaseRules):
             )
 
     def _get_expected_status(self, group: Group, position: int) -> str:
-        """Return the status that `follow` should report for the message at `position`."""
+        """Return the status that `message_status` should report for the message at `position`."""
         if group.lease and position < group.lease.size:
             return "trying"
         suspension = self.model.suspensions.get(group.key)
@@ -152,10 +144,10 @@ class InspectionRules(BaseRules):
             else "waiting"
         )
 
-    def _check_agenda(self, _: str, page_size: int) -> None:
+    def _check_list_scheduled(self, _: str, page_size: int) -> None:
         due_times, ids = self.model.due_times, list[str]()
         for start in range(0, len(due_times) + 1, page_size):
-            call = calls.scheduling.agenda(self.prefix, start, page_size, _raw_reply)
+            call = calls.scheduling.list_scheduled(self.prefix, start, page_size, _raw_reply)
             total, rows = self.transport.perform(call)
             assert total == len(due_times)
             for message_id, due, record in rows:
@@ -185,11 +177,11 @@ class InspectionRules(BaseRules):
                 ids += [to_text(entry) for entry, _ in rows]
             assert ids == (entries[::-1] if newest_first else entries)
 
-    def _check_actions(self, name: str, page_size: int) -> None:
+    def _check_audit_log(self, name: str, page_size: int) -> None:
         for target, expected in (("", self.model.log), (name, [name] * self.model.log.count(name))):
             targets, start = list[str](), "+"
             while start:
-                call = calls.operations.actions(self.prefix, target, start, page_size, _raw_reply)
+                call = calls.operations.audit_log(self.prefix, target, start, page_size, _raw_reply)
                 next_cursor, rows = self.transport.perform(call)
                 targets += [
                     to_text(calls.common.pairs_to_dict(fields)["target"]) for _, fields in rows
@@ -338,7 +330,7 @@ class InspectionRules(BaseRules):
             bool(self.model.suspensions),
         )
 
-    def _check_audit(self, _: str, page_size: int) -> None:
+    def _check_integrity(self, _: str, page_size: int) -> None:
         report = self._run_flow(audit_queue(self.prefix, limit=1000))
         assert report.faults == (), f"the audit found faults: {report.faults}"
         assert (report.is_complete, report.groups) == (True, len(self.model.groups))

@@ -134,7 +134,7 @@ class OperatorRules(BaseRules):
         expected = self.model.purge([name])[1] if self.model.depth(name) else 0
         assert (
             self._perform(
-                calls.operations.purge_upto(self.prefix, name, cutoff), lose_reply=lose_reply
+                calls.operations.purge_to_cutoff(self.prefix, name, cutoff), lose_reply=lose_reply
             )
             == expected
         )
@@ -154,7 +154,7 @@ class OperatorRules(BaseRules):
         self.model.log.append(self._pick_group(target_index))
         fields = {"verb": "pause", "target": self.model.log[-1]}
         self._assert_applied_once(
-            calls.operations.note(self.prefix, fields), True, lose_reply=lose_reply
+            calls.operations.log_action(self.prefix, fields), True, lose_reply=lose_reply
         )
 
     def _submit_job(self, _: int, __: int, *, lose_reply: bool) -> None:
@@ -162,7 +162,7 @@ class OperatorRules(BaseRules):
         self.model.jobs[job_id] = Job()
         assert (
             self._perform(
-                calls.operations.submit(self.prefix, job_id, "to do"), lose_reply=lose_reply
+                calls.operations.submit_job(self.prefix, job_id, "to do"), lose_reply=lose_reply
             )
             is True
         )
@@ -172,7 +172,7 @@ class OperatorRules(BaseRules):
         job_id = pick(sorted(self.model.jobs), target_index)
         worker, state = pick((*WORKERS, *WORKERS, ""), variant), pick(JOB_STATES, variant // 5)
         messages = {f"{variant}": self._pick_group(target_index)} if worker else {}
-        call = calls.operations.advance(
+        call = calls.operations.update_job(
             self.prefix,
             job_id,
             worker,

@@ -50,7 +50,7 @@ DURABLE_SCRIPTS = {
     "write_controls",
 }
 SHARDING_SCRIPTS = {
-    *("layout", "lagging", "leavers", "pack", "unpack"),
+    *("layout", "lagging", "mark_migrating", "pack", "unpack"),
     *("seal", "replicated", "move_status", "clear_retired", "move_history"),
 }
 """Scripts that tests/shards covers instead, because the model has only one shard."""

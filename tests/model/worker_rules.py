@@ -92,7 +92,7 @@ class WorkerRules(BaseRules):
         )
         if network == "late":
             self._recover(worker, last_token, number)
-        call = calls.worker.turn(
+        call = calls.worker.fetch(
             self.prefix,
             worker,
             to_settle,
@@ -255,7 +255,7 @@ class WorkerRules(BaseRules):
             # The retry finds no lease and cannot determine whether the first call ended it.
             expected = [("unknown", 0)]
         assert [self._get_status(lambda: self._perform(call, lose_reply=lose_reply))] == expected
-        for _ in range(1 + lose_reply if call.script == "turn" else 0):
+        for _ in range(1 + lose_reply if call.script == "fetch" else 0):
             self.model.promote()
 
     @staticmethod
@@ -376,14 +376,16 @@ class WorkerRules(BaseRules):
     def _heartbeat(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
         """Send a heartbeat, then exercise the task result and metrics scripts."""
         worker, fields = pick(WORKERS, target_index), {"serves": str(variant)}
-        call = calls.worker.heartbeat(self.prefix, worker, fields, kept_ms=DAY_MS)
+        call = calls.worker.heartbeat(self.prefix, worker, fields, retention_ms=DAY_MS)
         # Vary the schema version. The shard must keep the version of its first worker.
         version = calls.worker.SCHEMA_VERSION + (variant % 3 == 2)
         call = replace(call, arguments=[*call.arguments[:2], version, *call.arguments[3:]])
         worker_count = self.model.heartbeat(worker, fields, version)
         heartbeat = self._perform(call, lose_reply=lose_reply)
         assert (heartbeat.schema, heartbeat.workers) == (self.model.version, worker_count)
-        record = calls.tasks.record_published(self.prefix, new_id(), worker, b"", kept_ms=DAY_MS)
+        record = calls.tasks.record_published(
+            self.prefix, new_id(), worker, b"", retention_ms=DAY_MS
+        )
         self.transport.perform(record)
         ended = Lease(worker, 1, new_id(), b"", 0, 1, 0, 0, 0)
         progress = calls.tasks.progress(self.prefix, ended, [TaskSuccess(ended, b"", DAY_MS)])
@@ -392,7 +394,7 @@ class WorkerRules(BaseRules):
             self.transport.perform(calls.tasks.result(self.prefix, record.arguments[0])) is not None
         )
         self.transport.perform(
-            calls.worker.report(self.prefix, [("poison", TopicStats(handled=1))])
+            calls.worker.report_metrics(self.prefix, [("poison", TopicStats(handled=1))])
         )
         assert sorted(heartbeat.jobs) == sorted(self.model.get_unclaimed_jobs())
 
@@ -406,7 +408,7 @@ class WorkerRules(BaseRules):
 
     def _depart(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
         worker = pick(WORKERS, target_index)
-        call = calls.worker.depart(self.prefix, worker)
+        call = calls.worker.unregister(self.prefix, worker)
         self.model.depart(worker)
         assert self._perform(call, lose_reply=lose_reply) == 0
 

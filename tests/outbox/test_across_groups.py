@@ -47,7 +47,7 @@ def publish_round(first: int) -> None:
 
 def claim_all() -> LocalWorker:
     """Return a worker that has claimed and prepared the first message of each group."""
-    worker = LocalWorker(slots=2)
+    worker = LocalWorker(concurrency=2)
     for held in worker.claim(9):
         worker.prepare(held)
     return worker

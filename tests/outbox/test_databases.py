@@ -132,7 +132,7 @@ def test_concurrent_async_handlers_use_separate_transactions(
     get_queue().pause("added")
     threads: list[int] = []
     results: SimpleQueue[tuple[HandlerCall, CallResult]] = SimpleQueue()
-    worker = LocalWorker(slots=2)
+    worker = LocalWorker(concurrency=2)
     loop = EventLoop(
         on_begin=worker.table.begin,
         on_result=lambda call, result: results.put((call, result)),

@@ -41,7 +41,7 @@ def claim(batch: int = 1) -> LocalWorker:
 
 def work(worker: LocalWorker) -> str:
     """Run the handler and return the outcome, without settling the lease."""
-    worker.table.enqueue([worker.prepare(worker.held)])
+    worker.table.enqueue([worker.prepare(worker.owned)])
     worker.run_next()
     [outcome] = worker.outcomes
     assert outcome is not None
@@ -129,13 +129,13 @@ def test_writes_of_a_worker_that_lost_its_lease_are_not_committed(
 
 
 def test_expired_lease_rolls_back_transaction() -> None:
-    declare(lambda _: setattr(stale.held, "expires_at", 0.0))
+    declare(lambda _: setattr(stale.owned, "expires_at", 0.0))
     publish("add", "a", group="group")
     stale = claim()
 
     assert work(stale) == "retry"
 
-    assert isinstance(stale.held.error, StaleLease)
+    assert isinstance(stale.owned.error, StaleLease)
     assert names() == []
 
 
@@ -192,5 +192,5 @@ def test_sqlite_write_lock_is_acquired_before_handler(
 
     with contextlib.closing(other), contextlib.closing(connection):
         other.execute("BEGIN IMMEDIATE")
-        exactly_once.call_once(write, deliveries[0], "default", is_held=release_lock)
+        exactly_once.call_once(write, deliveries[0], "default", has_lease=release_lock)
         assert names() == ["written"]

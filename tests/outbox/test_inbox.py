@@ -193,12 +193,12 @@ def test_failed_batch_retries_only_messages_that_were_not_already_handled() -> N
     worker = claim(batch=2)
 
     assert work(worker) == "retry"
-    assert [delivery.id for delivery in worker.held.deliveries[worker.held.done :]] == [second]
+    assert [delivery.id for delivery in worker.owned.deliveries[worker.owned.done :]] == [second]
     assert effects() == [1]
 
 
 def test_transaction_rolls_back_if_handler_returns_after_lease_loss() -> None:
-    declare(lambda: worker.lose(worker.held))
+    declare(lambda: worker.lose(worker.owned))
     publish("add", 1, group="group")
     worker = claim()
 
@@ -231,7 +231,7 @@ def test_stale_worker_cannot_commit_after_a_later_message_was_handled() -> None:
 
     work(stale)
 
-    assert isinstance(stale.held.error, StaleLease)
+    assert isinstance(stale.owned.error, StaleLease)
     assert effects() == [2]
 
 
@@ -322,6 +322,6 @@ def test_error_from_a_handler_closing_its_database_connection_is_not_transient()
     worker = claim()
 
     assert work(worker) == "retry"
-    assert isinstance(worker.held.error, TransactionManagementError)
-    assert not worker.source.queue.policy.is_outage(worker.held.error)
+    assert isinstance(worker.owned.error, TransactionManagementError)
+    assert not worker.source.queue.policy.is_outage(worker.owned.error)
     assert effects() == []

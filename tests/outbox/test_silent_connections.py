@@ -146,7 +146,7 @@ def test_silent_inbox_query_is_a_transient_error(proxy: Proxy, query: str) -> No
             stack.enter_context(silence(proxy))
         assert work(local) == "retry"
 
-    assert local.held.settlement.note == "outage"
+    assert local.owned.settlement.note == "outage"
 
 
 @on_servers
@@ -262,7 +262,7 @@ def test_postgresql_ends_the_transaction_of_a_dead_host(
         assert work(dead) == "retry"
     get_queue().release("group")
 
-    assert dead.held.settlement.note == "outage"
+    assert dead.owned.settlement.note == "outage"
     assert run_until_empty(advance_parked=True).processed == batch
     assert effects() == list(range(batch))
 
@@ -301,7 +301,7 @@ def test_redelivery_is_snoozed_while_an_earlier_transaction_is_open(
     publish("add", 2, group="other")
     with transaction.atomic():
         statements.execute("default", "INSERT INTO notes VALUES (1)", [])
-        inbox_queries.record("default", dead.prepare(dead.held).deliveries, {})
+        inbox_queries.record("default", dead.prepare(dead.owned).deliveries, {})
         get_transport().fetch("worker", [Settlement.crash(dead.lease, 0, "")], 0, visibility=1)
         assert in_thread(run_others) == (1, ["release"])
         transaction.set_rollback(not commits)

@@ -47,8 +47,8 @@ def test_error_names_stale_reads(
         patch.setattr(statements, "select", select_from_replica)
         assert work(worker) == "retry"
 
-    assert error.__name__ in worker.held.settlement.error
-    assert "replica" in worker.held.settlement.error
+    assert error.__name__ in worker.owned.settlement.error
+    assert "replica" in worker.owned.settlement.error
     assert effects() == list(range(10))
 
 
@@ -61,4 +61,4 @@ def test_integrity_error_of_the_handler_is_unchanged() -> None:
     worker = claim()
 
     assert work(worker) == "retry"
-    assert worker.held.settlement.error.endswith("duplicate order")
+    assert worker.owned.settlement.error.endswith("duplicate order")

@@ -145,7 +145,7 @@ class History:
 
 
 def turn(*settlement: Any) -> tuple[Any, ...]:
-    """Return the arguments of a `turn` call with an optional settlement and no claims."""
+    """Return the arguments of a `fetch` call with an optional settlement and no claims."""
     details = [""] if len(settlement) > 4 else []
     started = int(bool(settlement))
     return ("anna", 0, 30_000, 0, 0, 1, 0, 0, -1, "", "", started, 0, *settlement, *details)

@@ -86,14 +86,14 @@ def dead() -> History:
     history = leased()
     popped = ("LPOP", "q:g", element(A))
     effects = (popped, dead_letter(A, reason="why"), UNLOCKED)
-    history.add("turn", turn("dead", "g", 7, A, "why", ""), [["ok", 0], [], -1], *effects)
+    history.add("fetch", turn("dead", "g", 7, A, "why", ""), [["ok", 0], [], -1], *effects)
     return history.publish(B, C, sequence=2).claim(B, 8)
 
 
 def halted() -> History:
     """Return a history in which a group halts after a message exhausts its attempts."""
     args = turn("halt", "g", 7, A, "max_attempts", "boom")
-    return leased().add("turn", args, [["ok", 1], [], -1], UNLOCKED)
+    return leased().add("fetch", args, [["ok", 1], [], -1], UNLOCKED)
 
 
 def skipped() -> History:
@@ -211,7 +211,7 @@ def test_checker_detects_lost_or_corrupted_messages():
     assert_violation(
         "I1 dead-lettered but not removed",
         leased().add(
-            "turn",
+            "fetch",
             turn("dead", "g", 7, A, "why", ""),
             [["ok", 0], [], -1],
             dead_letter(A),
@@ -269,10 +269,10 @@ def test_checker_detects_lost_or_corrupted_messages():
     )
     assert_violation("I1 missing from the schedule", History().schedule(A, HEADER + element(A)))
     assert_violation(
-        "I1 turn lost scheduled message",
+        "I1 fetch lost scheduled message",
         History()
         .schedule(A, HEADER + element(A))
-        .add("turn", turn(), [[], [], -1], ("HDEL", "scheduled:data", 1, A)),
+        .add("fetch", turn(), [[], [], -1], ("HDEL", "scheduled:data", 1, A)),
     )
     assert_violation(
         "I1 changed while scheduled",
@@ -413,7 +413,7 @@ def test_checker_detects_overlapping_leases_and_stale_tokens():
     assert_violation(
         "I4+I5 a rejected settlement",
         leased_again().add(
-            "turn", turn("retry", "g", 7, A, 0, ""), [["stale", 0], [], -1], UNLOCKED
+            "fetch", turn("retry", "g", 7, A, 0, ""), [["stale", 0], [], -1], UNLOCKED
         ),
         left=[A],
     )
@@ -448,7 +448,7 @@ def test_only_crashes_and_started_leases_of_a_dead_worker_stay_counted():
         return leased().add("recover", ("anna", 0, 0, "0", 1, started, "", ""), ["0", 1], UNLOCKED)
 
     def settle(*settlement: object) -> History:
-        return leased().add("turn", turn(*settlement), [["ok", 1], [], -1], UNLOCKED)
+        return leased().add("fetch", turn(*settlement), [["ok", 1], [], -1], UNLOCKED)
 
     for history, deliveries in (
         (recover("all"), 2),

@@ -120,7 +120,7 @@ def test_redrive_job_with_default_options_is_stored_in_the_old_format() -> None:
     queue = get_queue()
     queue.run(
         queue.shards.at(
-            0, lambda prefix: calls.operations.submit(prefix, "old", json.dumps(stored))
+            0, lambda prefix: calls.operations.submit_job(prefix, "old", json.dumps(stored))
         )
     )
 

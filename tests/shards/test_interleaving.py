@@ -80,9 +80,9 @@ class Simulation:
             yield from self.fetch(prefix, 3)
 
     def fetch(self, prefix: str, want: int) -> Flow[None]:
-        leases = (yield calls.worker.turn(prefix, "w", [], want, visibility_ms=HOUR_MS)).leases
+        leases = (yield calls.worker.fetch(prefix, "w", [], want, visibility_ms=HOUR_MS)).leases
         settlements = [self._handle(lease) for lease in leases]
-        result = yield calls.worker.turn(prefix, "w", settlements, 0, visibility_ms=1)
+        result = yield calls.worker.fetch(prefix, "w", settlements, 0, visibility_ms=1)
         assert all(settled.word == "ok" for settled in result.settled)
         self.leased -= {lease.key for lease in leases}
 

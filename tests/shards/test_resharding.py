@@ -62,7 +62,7 @@ def test_resharding_waits_for_outdated_workers(
     publish("t", 1, group=MIGRATING)
     for fields in ({}, {"shards": 1}):
         get_transport().perform(
-            calls.worker.heartbeat(FIRST, "w", {"pid": 1, **fields}, kept_ms=60_000)
+            calls.worker.heartbeat(FIRST, "w", {"pid": 1, **fields}, retention_ms=60_000)
         )
         reshard(2, until="pause")
         assert default_client.llen(f"{FIRST}:q:{MIGRATING}") == 1
@@ -195,12 +195,12 @@ def test_resharding_restarts_its_scan_if_the_server_has_changed(
     default_client: redis.Redis,
 ) -> None:
     publish("t", 1, group=MIGRATING)
-    reshard(2, until="leavers")
+    reshard(2, until="mark_migrating")
     server = default_client.info("server")["run_id"]
     for run_id, remaining in ((server, "dead keys"), ("0ff", "prio paused rates dead keys")):
         default_client.hset(f"{FIRST}:move", "listed", f"{run_id} 0 rates dead keys")
 
-        reshard(2, until="leavers")
+        reshard(2, until="mark_migrating")
 
         assert (
             default_client.hget(f"{FIRST}:move", "following").decode() == f"{server} 0 {remaining}"
@@ -347,7 +347,7 @@ def test_new_process_discovers_shard_layout_while_shard_zero_is_unavailable() ->
     assert calls.run_flow(flow, perform, print).layout.phase == "moved"
 
 
-@pytest.mark.parametrize("until", ["layout", "leavers", "seal", "pause"])
+@pytest.mark.parametrize("until", ["layout", "mark_migrating", "seal", "pause"])
 def test_result_stored_by_a_settlement_migrates_with_its_group(
     default_client: redis.Redis, until: str
 ) -> None:

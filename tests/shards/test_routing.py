@@ -84,7 +84,7 @@ def test_queue_rate_is_divided_between_shards() -> None:
 
     for prefix in get_queue().shards.prefixes:
         result = get_transport().perform(
-            calls.worker.turn(prefix, "w", [], 40, visibility_ms=60_000)
+            calls.worker.fetch(prefix, "w", [], 40, visibility_ms=60_000)
         )
         assert (len(result.leases), round(result.wait_ms / 3_600_000)) == (2, 4)
 

@@ -84,7 +84,7 @@ def test_topic_totals_are_correct_with_many_task_names() -> None:
     transport = get_transport("default")
     labels = [to_label("django.tasks", f"job{number}") for number in range(150)] + ["orders.paid"]
     for chunk in calls.common.chunked([(label, TopicStats(handled=1)) for label in labels], 100):
-        transport.perform(calls.worker.report(transport.prefix, chunk))
+        transport.perform(calls.worker.report_metrics(transport.prefix, chunk))
 
     trend = get_queue().trend()
 
@@ -98,7 +98,9 @@ def test_metrics_include_topic_and_task_name() -> None:
     health, transport = Health([]), get_transport("default")
     for label in ("plain", to_label("django.tasks", "shop.job")):
         health.add_metrics("default", label, "handled=1")
-        transport.perform(calls.worker.report(transport.prefix, [(label, TopicStats(handled=1))]))
+        transport.perform(
+            calls.worker.report_metrics(transport.prefix, [(label, TopicStats(handled=1))])
+        )
 
     text = prometheus.worker_metrics(health)
     text += prometheus.queue_metrics({"default": prometheus.read(get_queue())})

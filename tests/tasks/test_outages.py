@@ -21,7 +21,7 @@ Interrupt = Callable[[str, Iterable[bool]], None]
 @pytest.fixture
 def interrupt(monkeypatch: pytest.MonkeyPatch) -> Interrupt:
     """Return a function that injects failures into the calls that record a task's state."""
-    record = calls.tasks.record
+    record = calls.tasks.record_task
 
     def interrupt(failing_state: str, failures: Iterable[bool]) -> None:
         remaining = iter(failures)
@@ -31,7 +31,7 @@ def interrupt(monkeypatch: pytest.MonkeyPatch) -> Interrupt:
                 raise ServerUnavailable("Connection refused")
             return record(prefix, lease, state, *args, **kwargs)
 
-        monkeypatch.setattr(calls.tasks, "record", record_or_fail)
+        monkeypatch.setattr(calls.tasks, "record_task", record_or_fail)
 
     return interrupt
 

@@ -10,7 +10,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.stored_messages import ScheduledPage, agenda_decoder
-from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, split_slot
+from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, split_subgroup
 from tests.transport.shards import Shard, until
 
 SOON_MS = 60_000
@@ -127,7 +127,7 @@ async def agenda(shard: Shard, start: int = 0, limit: int = 100) -> ScheduledPag
     """List the scheduled messages."""
     decode = agenda_decoder(JSONCodec())
     return await shard.transport.perform(
-        calls.scheduling.agenda(shard.prefix, start, limit, decode)
+        calls.scheduling.list_scheduled(shard.prefix, start, limit, decode)
     )
 
 
@@ -196,14 +196,17 @@ def audit(shard: Shard, dump: KeyDump | None = None) -> None:
 
 def _audit_concurrent_groups(dump: KeyDump, groups: set[bytes], locked: set[bytes]) -> None:
     """Assert that every subgroup has a slot, and that no concurrent group is empty."""
-    started, widths = {group for group in groups if split_slot(group)[1]}, set(dump.read("wide"))
+    started, widths = (
+        {group for group in groups if split_subgroup(group)[1]},
+        set(dump.read("wide")),
+    )
     all_slots: dict[bytes, float] = {}
     for group, slots in dump.named("places:").items():
         assert group in widths
         all_slots |= slots
     assert set(all_slots) == started
     assert all(all_slots[group] == 1 for group in started & locked), "leased without a slot"
-    assert widths <= {split_slot(group)[0] for group in groups}
+    assert widths <= {split_subgroup(group)[0] for group in groups}
     flags = dump.read("paused").get(b"", b"").split()
     assert (b"wide" in flags) == bool(widths)
 

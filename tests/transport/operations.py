@@ -176,13 +176,13 @@ async def _progress(shard: Shard) -> Operation:
 
 
 async def _record(shard: Shard) -> Operation:
-    call = calls.tasks.record(shard.prefix, await _leased(shard), "RUNNING", kept_ms=9000)
+    call = calls.tasks.record_task(shard.prefix, await _leased(shard), "RUNNING", retention_ms=9000)
     return lambda shard: shard.transport.perform(call)
 
 
 async def _advance(shard: Shard) -> Operation:
-    await shard.transport.perform(calls.operations.submit(shard.prefix, "id", "to do"))
-    call = calls.operations.advance(
+    await shard.transport.perform(calls.operations.submit_job(shard.prefix, "id", "to do"))
+    call = calls.operations.update_job(
         shard.prefix, "id", "w", state="running", messages=[("group", "1")]
     )
     return lambda shard: shard.transport.perform(call)
@@ -225,7 +225,9 @@ OPERATIONS: dict[str, Prepare] = {
     ),
     "cancel": _cancel,
     "reschedule": _reschedule,
-    "agenda": _script_call(lambda prefix: calls.scheduling.agenda(prefix, 0, 20, len)),
+    "list_scheduled": _script_call(
+        lambda prefix: calls.scheduling.list_scheduled(prefix, 0, 20, len)
+    ),
     "claim": _simple(lambda shard: shard.transport.claim("worker", 30)),
     "ack": _ack,
     "nack": _nack,
@@ -236,7 +238,7 @@ OPERATIONS: dict[str, Prepare] = {
     "open_windows": _open_windows,
     "sweep_windows": _sweep_windows,
     "renew": _renew,
-    "turn": _turn,
+    "fetch": _turn,
     "fetch with a task result": _fetch_task_result,
     "fetch with a batch": _fetch_batch,
     "fetch that dead-letters a group": _fetch_dead_letter_group,
@@ -265,8 +267,8 @@ OPERATIONS: dict[str, Prepare] = {
     "edit": _script_call(
         lambda prefix: calls.operations.edit(prefix, "group", "0" * 32, b"1", b"2")
     ),
-    "purge_upto": _script_call(
-        lambda prefix: calls.operations.purge_upto(prefix, "group", "0:0:0:0:0")
+    "purge_to_cutoff": _script_call(
+        lambda prefix: calls.operations.purge_to_cutoff(prefix, "group", "0:0:0:0:0")
     ),
     "purge": _script_call(lambda prefix: calls.operations.purge(prefix, ["group", "unknown"])),
     "explain": _script_call(
@@ -292,26 +294,30 @@ OPERATIONS: dict[str, Prepare] = {
     "move_history": _script_call(
         lambda prefix: calls.history.move_history(prefix, b"9 60000 1", [(1, b"0")])
     ),
-    "watch": _script_call(lambda prefix: calls.history.watch(prefix, [("group", "0" * 32)])),
-    "follow": _script_call(
-        lambda prefix: calls.inspection.follow(prefix, [("group", "0" * 32)], len)
+    "open_receipts": _script_call(
+        lambda prefix: calls.history.open_receipts(prefix, [("group", "0" * 32)])
     ),
-    "submit": _script_call(lambda prefix: calls.operations.submit(prefix, "id", "to do")),
+    "message_status": _script_call(
+        lambda prefix: calls.inspection.message_status(prefix, [("group", "0" * 32)], len)
+    ),
+    "submit_job": _script_call(lambda prefix: calls.operations.submit_job(prefix, "id", "to do")),
     "jobs": _script_call(lambda prefix: calls.operations.jobs(prefix, "", "0", len)),
-    "advance": _advance,
-    "note": _script_call(lambda prefix: calls.operations.note(prefix, {"verb": "pause"})),
-    "actions": _script_call(lambda prefix: calls.operations.actions(prefix, "", "+", 20, len)),
-    "record": _record,
+    "update_job": _advance,
+    "log_action": _script_call(
+        lambda prefix: calls.operations.log_action(prefix, {"verb": "pause"})
+    ),
+    "audit_log": _script_call(lambda prefix: calls.operations.audit_log(prefix, "", "+", 20, len)),
+    "record_task": _record,
     "progress": _progress,
     "result": _script_call(lambda prefix: calls.tasks.result(prefix, "0" * 32)),
     "heartbeat": _script_call(
-        lambda prefix: calls.worker.heartbeat(prefix, "worker", {"pid": 1}, kept_ms=9000)
+        lambda prefix: calls.worker.heartbeat(prefix, "worker", {"pid": 1}, retention_ms=9000)
     ),
     "layout": _script_call(lambda prefix: calls.sharding.layout(prefix, "1 1")),
     "running": _script_call(lambda prefix: calls.inspection.running(prefix, ["w"], max_bytes=99)),
-    "depart": _script_call(lambda prefix: calls.worker.depart(prefix, "worker")),
-    "report": _script_call(
-        lambda prefix: calls.worker.report(prefix, [("topic", TopicStats(handled=1))])
+    "unregister": _script_call(lambda prefix: calls.worker.unregister(prefix, "worker")),
+    "report_metrics": _script_call(
+        lambda prefix: calls.worker.report_metrics(prefix, [("topic", TopicStats(handled=1))])
     ),
     "trend": _script_call(lambda prefix: calls.inspection.trend(prefix, 60, 0, len)),
     "held": _script_call(lambda prefix: calls.inspection.held(prefix, "0", 20, decode_held_groups)),
@@ -319,6 +325,8 @@ OPERATIONS: dict[str, Prepare] = {
         lambda prefix: calls.inspection.inspect(prefix, 20, snapshot_decoder(20))
     ),
     "survey": _script_call(lambda prefix: calls.integrity.survey(prefix, "keys")),
-    "audit": _script_call(lambda prefix: calls.integrity.audit(prefix, "list", ["group"])),
+    "check_integrity": _script_call(
+        lambda prefix: calls.integrity.check_integrity(prefix, "list", ["group"])
+    ),
     "repair": _script_call(lambda prefix: calls.integrity.repair(prefix, "group", ["group"])),
 }

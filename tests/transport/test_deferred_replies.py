@@ -30,7 +30,7 @@ def transport(server: Server, queue_prefix: str) -> Iterator[RedisTransport]:
 
 def begin(transport: RedisTransport, want: int = 1) -> Callable[[], list[str]]:
     """Send a fetch request and return a function that reads the claimed groups from the reply."""
-    call = calls.worker.turn(transport.prefix, "worker", [], want, visibility_ms=3_600_000)
+    call = calls.worker.fetch(transport.prefix, "worker", [], want, visibility_ms=3_600_000)
     get_reply = transport.begin(call)
     return lambda: [lease.group for lease in get_reply().leases]
 
@@ -64,7 +64,7 @@ def test_unread_reply_does_not_affect_later_calls(transport: RedisTransport):
 
 def test_leases_can_be_decoded_later(transport: RedisTransport):
     transport.publish("a", b"body", priority=3)
-    call = calls.worker.turn(
+    call = calls.worker.fetch(
         transport.prefix, "worker", [], 1, visibility_ms=60_000, decode_leases=False
     )
 

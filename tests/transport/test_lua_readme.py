@@ -102,7 +102,7 @@ async def test_key_types_match_server(sync_shard: Shard):
     await shard.transport.settle(Settlement.snooze(lease, 0))
     shard.redis.zincrby(shard.named("snoozed"), -3_600_000, lease.id + lease.group)
     await shard.transport.perform(
-        calls.worker.heartbeat(shard.prefix, "w", {"pid": 1}, kept_ms=60_000)
+        calls.worker.heartbeat(shard.prefix, "w", {"pid": 1}, retention_ms=60_000)
     )
     [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases
     await shard.transport.settle(Settlement.release(lease)._replace(note="quarantine"))
@@ -114,9 +114,11 @@ async def test_key_types_match_server(sync_shard: Shard):
     record_key_types()
     [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases
     await shard.transport.settle(Settlement.halt(lease, "why"))
-    call = calls.worker.heartbeat(shard.prefix, "w", {"pid": 1}, kept_ms=60_000, report=(0, "{}"))
+    call = calls.worker.heartbeat(
+        shard.prefix, "w", {"pid": 1}, retention_ms=60_000, report=(0, "{}")
+    )
     await shard.transport.perform(call)
-    await shard.transport.perform(calls.worker.depart(shard.prefix, "w", is_lost=True))
+    await shard.transport.perform(calls.worker.unregister(shard.prefix, "w", is_lost=True))
     shard.redis.incrby(shard.named("fence"), 3_600_000_000)  # the clock goes back by an hour
     await shard.turn(visibility=30)
     record_key_types()

@@ -133,9 +133,13 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"id": "an id", "due": "+60000"},
         [],
     ),
-    "agenda": (calls.scheduling.agenda("prefix", 40, 20, len), {"from": 40, "limit": 20}, []),
-    "turn": (
-        calls.worker.turn(
+    "list_scheduled": (
+        calls.scheduling.list_scheduled("prefix", 40, 20, len),
+        {"from": 40, "limit": 20},
+        [],
+    ),
+    "fetch": (
+        calls.worker.fetch(
             "prefix",
             "worker-1",
             [
@@ -351,8 +355,8 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"group": "g", "id": "an id", "old_body": b"old", "new_body": b"new", "operation": "once"},
         [],
     ),
-    "purge_upto": (
-        calls.operations.purge_upto("prefix", "g", "1:2:3:4:5", operation="once"),
+    "purge_to_cutoff": (
+        calls.operations.purge_to_cutoff("prefix", "g", "1:2:3:4:5", operation="once"),
         {"group": "g", "cutoff": "1:2:3:4:5", "operation": "once"},
         [],
     ),
@@ -417,13 +421,15 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"limits": b"9 9 1"},
         [{"score": "", "page": b"old"}, {"score": 7, "page": b"new"}],
     ),
-    "watch": (
-        calls.history.watch("prefix", [("group-1", "an id"), ("group-2", "another")]),
+    "open_receipts": (
+        calls.history.open_receipts("prefix", [("group-1", "an id"), ("group-2", "another")]),
         {"count": 2},
         [{"group": "group-1", "id": "an id"}, {"group": "group-2", "id": "another"}],
     ),
-    "follow": (
-        calls.inspection.follow("prefix", [("group-1", "an id"), ("group-2", "another")], len),
+    "message_status": (
+        calls.inspection.message_status(
+            "prefix", [("group-1", "an id"), ("group-2", "another")], len
+        ),
         {"count": 2},
         [{"group": "group-1", "id": "an id"}, {"group": "group-2", "id": "another"}],
     ),
@@ -446,8 +452,8 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"source": "groups", "count": 2},
         [{"group": "group-1", "cursor": "64"}, {"group": "group-2", "cursor": ""}],
     ),
-    "submit": (
-        calls.operations.submit("prefix", "a job", "to do"),
+    "submit_job": (
+        calls.operations.submit_job("prefix", "a job", "to do"),
         {"job": "a job", "request": "to do", "cutoff": ""},
         [],
     ),
@@ -456,8 +462,8 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"job": "a job", "cursor": "17"},
         [],
     ),
-    "advance": (
-        calls.operations.advance(
+    "update_job": (
+        calls.operations.update_job(
             "prefix",
             "a job",
             "worker-1",
@@ -475,19 +481,19 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         },
         [{"id": "an id", "group": "group-1"}, {"id": "another", "group": "group-2"}],
     ),
-    "note": (
-        calls.operations.note("prefix", {"verb": "pause", "who": "me"}, operation="once"),
+    "log_action": (
+        calls.operations.log_action("prefix", {"verb": "pause", "who": "me"}, operation="once"),
         {"operation": "once"},
         [{"name": "verb", "value": "pause"}, {"name": "who", "value": "me"}],
     ),
-    "actions": (
-        calls.operations.actions("prefix", "group-1", "(7-0", 100, len),
+    "audit_log": (
+        calls.operations.audit_log("prefix", "group-1", "(7-0", 100, len),
         {"target": "group-1", "from": "(7-0", "limit": 100, "digest": "6f0a4c7e01"},
         [],
     ),
     "redrive": (
         calls.dead_letters.redrive("prefix", ["7-0", "8-0", "9-0"], to_tail=True),
-        {"place": "tail", "count": 3},
+        {"position": "tail", "count": 3},
         [{"entry": entry} for entry in ("7-0", "8-0", "9-0")],
     ),
     "drop": (
@@ -495,8 +501,8 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"count": 2},
         [{"entry": "7-0"}, {"entry": "8-0"}],
     ),
-    "record": (
-        calls.tasks.record("prefix", LEASES[1], "FAILED", b"boom", kept_ms=9000),
+    "record_task": (
+        calls.tasks.record_task("prefix", LEASES[1], "FAILED", b"boom", retention_ms=9000),
         {
             "id": LEASES[1].id,
             "group": "group-1",
@@ -529,7 +535,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             "prefix",
             "worker-1",
             {"pid": 7, "host": "here"},
-            kept_ms=9000,
+            retention_ms=9000,
             evidence="0",
             report=(3, "x"),
         ),
@@ -550,7 +556,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [],
     ),
     "lagging": (calls.sharding.lagging("prefix", 4), {"shards": 4}, []),
-    "leavers": (calls.sharding.leavers("prefix", "42"), {"cursor": "42"}, []),
+    "mark_migrating": (calls.sharding.mark_migrating("prefix", "42"), {"cursor": "42"}, []),
     "seal": (calls.sharding.seal("prefix", commit=True), {"commit": 1}, []),
     "replicated": (calls.sharding.replicated("prefix", [0, 2]), {"shards": "0 2", "clear": 0}, []),
     "move_status": (calls.sharding.move_status("prefix", "42"), {"cursor": "42"}, []),
@@ -641,13 +647,15 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"max_bytes": 99, "count": 2},
         [{"id": "a"}, {"id": "b"}],
     ),
-    "depart": (
-        calls.worker.depart("prefix", "worker-1", is_lost=True, evidence="5 0 9", report=(3, "x")),
+    "unregister": (
+        calls.worker.unregister(
+            "prefix", "worker-1", is_lost=True, evidence="5 0 9", report=(3, "x")
+        ),
         {"worker": "worker-1", "is_lost": 1, "evidence": "5 0 9", "calls": 3, "report": "x"},
         [],
     ),
-    "report": (
-        calls.worker.report(
+    "report_metrics": (
+        calls.worker.report_metrics(
             "prefix", [("a", TopicStats({"handled": 2, 31: 1})), ("b", TopicStats(failed=1))]
         ),
         {"count": 2},
@@ -697,8 +705,8 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"source": "prio", "cursor": "42", "limit": 50},
         [],
     ),
-    "audit": (
-        calls.integrity.audit("prefix", "list", ["group-1", "group-2"]),
+    "check_integrity": (
+        calls.integrity.check_integrity("prefix", "list", ["group-1", "group-2"]),
         {"kind": "list", "count": 2},
         [{"name": "group-1"}, {"name": "group-2"}],
     ),
@@ -746,7 +754,17 @@ def test_only_scripts_that_add_messages_are_rejected_when_redis_is_out_of_memory
     flags = {name: lua_files.header(name).flags for name in SCRIPTS}
     denied = {"publish", "publish_with", "redrive", "restore", "tick", "unpack"}
     read_only = {
-        *("actions", "agenda", "audit", "describe", "errors", "explain", "find", "follow", "held"),
+        *(
+            "audit_log",
+            "list_scheduled",
+            "check_integrity",
+            "describe",
+            "errors",
+            "explain",
+            "find",
+            "message_status",
+            "held",
+        ),
         *(
             "inspect",
             "jobs",
@@ -797,7 +815,7 @@ def test_scripts_use_only_commands_with_bounded_cost():
     assert not senders.keys() & {"KEYS", "SSCAN", "SMEMBERS", "HKEYS", "HVALS"}
     assert senders["SCAN"] | senders["ZSCAN"] <= {
         "clear_retired",
-        "leavers",
+        "mark_migrating",
         "locate",
         "survey",
         "set_tier",
@@ -805,7 +823,7 @@ def test_scripts_use_only_commands_with_bounded_cost():
     }
     # LRANGE always has an explicit end index.
     ranges = {
-        "purge_upto",
+        "purge_to_cutoff",
         "cancel",
         "locate",
         "pack",
@@ -825,12 +843,12 @@ def test_scripts_use_only_commands_with_bounded_cost():
         "scan_messages",
         "scan_kept",
         *("adopt", "errors", "find", "held", "inspect", "jobs", "locate", "purge", "rank"),
-        *("leavers", "lookup", "move_status", "recover", "survey", "trend"),
-        *("@count_messages", "@get_unhandled_topics", "@may_adopt", "@prune_checkpoints"),
+        *("mark_migrating", "lookup", "move_status", "recover", "survey", "trend"),
+        *("@count_messages", "@get_unhandled_topics", "@may_adopt", "@prune_watermarks"),
     }
     # read_hash is only used for the small counter hashes.
     assert senders["HGETALL"] <= {
-        *("report", "inspect", "explain", "trend", "@read_hash", "@get_counter_total"),
+        *("report_metrics", "inspect", "explain", "trend", "@read_hash", "@get_counter_total"),
     }
 
 
@@ -852,7 +870,7 @@ def test_only_expected_lua_code_modifies_locks():
         # Ending a lease, and deleting a whole group.
         ("DEL", "@end_leases"),
         ("DEL", "@clear_group_state"),
-        ("DEL", "purge_upto"),
+        ("DEL", "purge_to_cutoff"),
         # Repairing a lock that has no expiry or an invalid token.
         ("PEXPIRE", "@repair_group"),
         ("DEL", "@repair_group"),
@@ -989,4 +1007,4 @@ def test_every_script_that_changes_stored_messages_is_an_action_or_is_run_by_wor
     actions = {name for name, (call, _, _) in CALLS.items() if call.action is not None}
 
     assert actions <= changing
-    assert changing - actions == {"ack", "claim", "nack", "supersede", "trim", "turn", "unpack"}
+    assert changing - actions == {"ack", "claim", "nack", "supersede", "trim", "fetch", "unpack"}

@@ -14,7 +14,7 @@ from groupqueue.worker.dispatch.shard_client import ShardClient
 from groupqueue.worker.execution.preparation import finish_call, prepare
 from groupqueue.worker.lease_renewal import mark_lost
 from groupqueue.worker.lease_table import Claims, LeaseTable
-from groupqueue.worker.leases import HeldLease, Source
+from groupqueue.worker.leases import OwnedLease, Source
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 
 LEASE_SECONDS = 3600
@@ -23,25 +23,27 @@ LEASE_SECONDS = 3600
 class LocalWorker:
     """A worker's lease table without its dispatcher. Nothing is renewed or settled implicitly."""
 
-    def __init__(self, queue: str = "default", *, slots: int = 1, batch: int | None = None) -> None:
-        self.table = LeaseTable(slots=slots)
+    def __init__(
+        self, queue: str = "default", *, concurrency: int = 1, batch: int | None = None
+    ) -> None:
+        self.table = LeaseTable(concurrency=concurrency)
         self.source = Source(get_config(queue), 0, LEASE_SECONDS, max_batch=batch)
 
     @property
-    def held(self) -> HeldLease:
+    def owned(self) -> OwnedLease:
         """The only lease in the table."""
-        [held] = self.table.all()
-        return held
+        [owned] = self.table.all()
+        return owned
 
     @property
     def lease(self) -> Lease:
         """The only lease in the table, as Redis returned it."""
-        return self.held.lease
+        return self.owned.lease
 
     @property
     def outcomes(self) -> list[str | None]:
         """The outcome of each lease in claim order, or None for those that aren't finished."""
-        return [held.settlement and held.settlement.outcome for held in self.table.all()]
+        return [owned.settlement and owned.settlement.outcome for owned in self.table.all()]
 
     def create_client(self) -> ShardClient:
         """Return a client that settles and claims this worker's leases."""
@@ -50,15 +52,15 @@ class LocalWorker:
         transport = get_transport(config.name)
         return ShardClient(self.source, transport, self.table, worker_id="worker", shares=shares)
 
-    def add(self, lease: Lease, place: bytes = b"0") -> HeldLease:
+    def add(self, lease: Lease, place: bytes = b"0") -> OwnedLease:
         """Add a lease as if it had just been claimed and passed to the planner."""
         row = [b"", lease.token, 1, b"0", b"0", b""]
         self.table.add(Claims(self.source, [row], [place], time.monotonic() + LEASE_SECONDS, 1))
-        [held] = self.table.take_claimed()
-        held.lease = lease
-        return held
+        [owned] = self.table.take_claimed()
+        owned.lease = lease
+        return owned
 
-    def claim(self, groups: int = 1) -> list[HeldLease]:
+    def claim(self, groups: int = 1) -> list[OwnedLease]:
         """Claim up to `groups` leases."""
         reply = get_transport(self.source.queue.name).fetch(
             "worker",
@@ -70,14 +72,14 @@ class LocalWorker:
         )
         return list(map(self.add, reply.leases, reply.places))
 
-    def prepare(self, held: HeldLease) -> HandlerCall:
+    def prepare(self, owned: OwnedLease) -> HandlerCall:
         """Decode a lease's messages and return its first call."""
-        assert prepare(self.table, held)
-        return HandlerCall.of([held])
+        assert prepare(self.table, owned)
+        return HandlerCall.of([owned])
 
-    def start(self, held: HeldLease) -> HandlerCall:
+    def start(self, owned: OwnedLease) -> HandlerCall:
         """Prepare a lease and give its call a slot."""
-        call = self.prepare(held)
+        call = self.prepare(owned)
         self.table.enqueue([call])
         assert self.table.start_next() is call
         return call
@@ -96,6 +98,6 @@ class LocalWorker:
         while call:
             call = self.run_call(call)
 
-    def lose(self, *leases: HeldLease) -> None:
+    def lose(self, *leases: OwnedLease) -> None:
         """Mark leases as lost, as the renewer does."""
         mark_lost(self.table, leases)

@@ -28,7 +28,7 @@ from groupqueue.worker.execution import executor
 from groupqueue.worker.execution.preparation import finish_call
 from groupqueue.worker.lease_renewal import mark_lost, release_all
 from groupqueue.worker.lease_table import LeaseTable
-from groupqueue.worker.leases import FINISHED, PREPARING, HeldLease, Source
+from groupqueue.worker.leases import FINISHED, PREPARING, OwnedLease, Source
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from tests.worker.simulation_checks import Message, Oracle, check_table
 
@@ -151,13 +151,13 @@ class Simulation:
                 if self.client.zscore(f"{prefix}:ready:0", group) <= now_ms:
                     self.oracle.expire(prefix, group.decode())
 
-    def expire_lease(self, held: HeldLease | None = None) -> None:
+    def expire_lease(self, owned: OwnedLease | None = None) -> None:
         """End a lease in Redis, without its holder noticing."""
-        held = held or self.random.choice(self.current.table.all())
-        if self.oracle.is_valid(held):
-            prefix, now_ms = held.source.prefix, int(self.client.get(CLOCK_KEY)) / 1000
-            self.oracle.expire(prefix, held.lease.group)
-            self.client.zadd(f"{prefix}:ready:0", {held.lease.group: now_ms})
+        owned = owned or self.random.choice(self.current.table.all())
+        if self.oracle.is_valid(owned):
+            prefix, now_ms = owned.source.prefix, int(self.client.get(CLOCK_KEY)) / 1000
+            self.oracle.expire(prefix, owned.lease.group)
+            self.client.zadd(f"{prefix}:ready:0", {owned.lease.group: now_ms})
 
     # The project's code ---------------------------------------------------------------------
 
@@ -230,12 +230,12 @@ class Process:
 
     def __init__(self, simulation: Simulation, worker_id: str, *, is_isolated: bool) -> None:
         self.worker_id, self.is_isolated = worker_id, is_isolated
-        self.leases: list[HeldLease] = []
+        self.leases: list[OwnedLease] = []
         """Every lease that the process has held."""
         self._simulation, self._oracle = simulation, simulation.oracle
         self._random = rng = simulation.random
         self.table = LeaseTable(
-            slots=1 if is_isolated else rng.choice([1, 2, 4]),
+            concurrency=1 if is_isolated else rng.choice([1, 2, 4]),
             max_messages=rng.choice([None, None, None, 7]),
         )
         self.planner = Planner(
@@ -272,7 +272,8 @@ class Process:
     def get_handler_steps(self) -> dict[Callable[[], None], float]:
         table, begun = self.table, sum(bool(call.started_at) for call in self.table.running)
         return {
-            self.start_call: (10 if len(table.running) < table.slots else 1) * bool(table.queued),
+            self.start_call: (10 if len(table.running) < table.concurrency else 1)
+            * bool(table.queued),
             self.begin_call: 10 if begun < len(table.running) else 0,
             self.acknowledge: 1 if begun else 0,
             self.finish_call: 7 if begun else 0,
@@ -287,8 +288,8 @@ class Process:
     def plan(self) -> None:
         if self.table.claimed:
             client = self._clients[self.table.claimed[0].source.shard]
-            for held in self.table.claimed if self.is_isolated else ():
-                self._oracle.record_suspect(held)
+            for owned in self.table.claimed if self.is_isolated else ():
+                self._oracle.record_suspect(owned)
             client.run(self.planner.plan(client.extender))
             self._queue_calls()
 
@@ -328,7 +329,7 @@ class Process:
             return 0
         if self.is_isolated and any(c.source.finished for c in self._clients if c.is_connected):
             return 0
-        return self.table.clamp(self.table.slots + self._spare - self.table.slots_used)
+        return self.table.clamp(self.table.concurrency + self._spare - self.table.load)
 
     def _get_due_clients(self) -> list[ShardClient]:
         now, groups = self._simulation.clock.now, self._get_groups_wanted()
@@ -420,11 +421,11 @@ class Process:
             source = client.source
             due = [h for h in self.table.all() if h.source is source and not h.is_lost]
             ended = due and self._simulation.transport.renew(
-                [held.lease for held in due], VISIBILITY_SECONDS, prefix=source.prefix
+                [owned.lease for owned in due], VISIBILITY_SECONDS, prefix=source.prefix
             )
-            lost = [held for held in due if held.lease in ended]
+            lost = [owned for owned in due if owned.lease in ended]
             self.table.renew(set(due).difference(lost), self._simulation.clock.now)
-            mark_lost(self.table, [held for held in lost if held.state < FINISHED])
+            mark_lost(self.table, [owned for owned in lost if owned.state < FINISHED])
 
     def give_up_lease(self) -> None:
         """Lose a lease that Redis still holds, as when the replies to its renewals are lost."""
@@ -434,25 +435,25 @@ class Process:
         """Exit at once, as after a timeout or a second signal. The supervisor then cleans up."""
         table, transport = self.table, self._simulation.transport
         sources = [client.source for client in self._clients]
-        stuck = [held for call in table.running if call.timeout for held in call.leases]
+        stuck = [owned for call in table.running if call.timeout for owned in call.leases]
         with self._oracle.ending(table.all()) as ending, table.closing() as settlements:
             assert table.start_next() is None
-            finished = {held: held.settlement for held in settlements if held.settlement}
+            finished = {owned: owned.settlement for owned in settlements if owned.settlement}
             ending.settlements = {
-                held: settlement
-                for held, settlement in settlements.items()
-                if held in finished or (held.started and held not in stuck)
+                owned: settlement
+                for owned, settlement in settlements.items()
+                if owned in finished or (owned.started and owned not in stuck)
             }
             records = []
-            for held in stuck:
-                entry = table.board.read(held.slot)
+            for owned in stuck:
+                entry = table.board.read(owned.offset)
                 record = partial(timeouts.record, is_cause=entry.activity is Activity.RUNNING)
-                records.append((held.source, record(held.source.prefix, entry, HandlerTimeout())))
+                records.append((owned.source, record(owned.source.prefix, entry, HandlerTimeout())))
             release_all(self.worker_id, {"default": transport}, sources, finished, records)
-            for held, settlement in ending.settlements.items():
-                interruption = shutdown._describe(held, settlement)
-                rates = held.source.queue.rates
-                transport.perform(interruption.settle(held.source.prefix, self.worker_id, rates))
+            for owned, settlement in ending.settlements.items():
+                interruption = shutdown._describe(owned, settlement)
+                rates = owned.source.queue.rates
+                transport.perform(interruption.settle(owned.source.prefix, self.worker_id, rates))
         self.kill()
 
     def kill(self, *, is_poison: bool = False) -> None:
@@ -461,12 +462,12 @@ class Process:
         simulation.trace.append(f"{self.worker_id} died")
         oracle.check_settlements(leases)
         entries = self.table.board.read_all()
-        started = [held for held in leases if held in oracle.begun or held.state is PREPARING]
-        unstarted = [held for held in leases if held not in started and oracle.is_valid(held)]
-        for held in filter(oracle.is_valid, started):
+        started = [owned for owned in leases if owned in oracle.begun or owned.state is PREPARING]
+        unstarted = [owned for owned in leases if owned not in started and oracle.is_valid(owned)]
+        for owned in filter(oracle.is_valid, started):
             # Another message may only run beside a suspect that can't be settled during an outage.
-            token = 0 if is_poison and held.state is not FINISHED else held.lease.token
-            oracle.record_crash(held.source.prefix, held.lease.group, token)
+            token = 0 if is_poison and owned.state is not FINISHED else owned.lease.token
+            oracle.record_crash(owned.source.prefix, owned.lease.group, token)
         for shard, prefix in enumerate(simulation.prefixes):
             tokens = [entry.token for entry in entries if entry.shard == shard]
             simulation.transport.recover(
@@ -477,15 +478,15 @@ class Process:
                 prefix=prefix,
                 started=tokens,
             )
-        for held in unstarted:
-            oracle.check_uncharged(held)
+        for owned in unstarted:
+            oracle.check_uncharged(owned)
         raise ProcessEnded
 
     def lose_host(self) -> None:
         """Die together with the supervisor, so that the leases have to expire."""
         if self._random.random() < 0.8:  # Otherwise the groups are blocked for most of the run.
-            for held in self.table.all():
-                self._simulation.expire_lease(held)
+            for owned in self.table.all():
+                self._simulation.expire_lease(owned)
         raise ProcessEnded
 
     # The transport of the shard clients -----------------------------------------------------
@@ -493,18 +494,18 @@ class Process:
     def begin(self, call: calls.ScriptCall[Any]) -> Callable[[], Any]:
         """Run a script, unless the request is lost. Return a function that waits for the reply."""
         simulation, reply = self._simulation, None
-        is_lost = simulation.is_fault(0.015 if call.script == "turn" else 0.05)
+        is_lost = simulation.is_fault(0.015 if call.script == "fetch" else 0.05)
         if not is_lost or self._random.random() < 0.7:
             reply = simulation.transport.perform(call)
         simulation.trace.append(f"    {call.script}{' (lost)' if is_lost else ''}")
-        if call.script == "turn":
+        if call.script == "fetch":
             self._oracle.record_fetch(reply)
 
         def get_reply() -> Any:
             weights = self.get_handler_steps()
             if any(weights.values()) and self._random.random() < 0.3:
                 simulation.choose(weights)
-            if simulation.is_fault(0.002 if call.script == "turn" else 0.015):
+            if simulation.is_fault(0.002 if call.script == "fetch" else 0.015):
                 self._random.choice([self.kill, self.lose_host, self.close])()
             if is_lost:
                 raise ServerUnavailable("simulated network failure")

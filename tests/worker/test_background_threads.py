@@ -21,7 +21,7 @@ from groupqueue.worker.background_threads import ShardThreads, ThreadGroup
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.services import bulk_jobs
 from groupqueue.worker.supervisor import lease_reaper
-from groupqueue.worker.supervisor.process_slot import ProcessSlot
+from groupqueue.worker.supervisor.child_process import ChildProcess
 from tests.worker.harness import WorkerHarness
 
 no_threads = mock.patch.object(threading.Thread, "start", mock.Mock(side_effect=RuntimeError))
@@ -100,9 +100,9 @@ def test_shard_call_runs_inline_if_thread_cannot_start(harness: WorkerHarness) -
     function.assert_called_once_with()
 
 
-def dead_process(worker_id: str, **status: object) -> ProcessSlot:
+def dead_process(worker_id: str, **status: object) -> ChildProcess:
     options = WorkerOptions(queues=("default",))
-    return ProcessSlot(0, options, status={"worker_id": worker_id, **status})
+    return ChildProcess(0, options, status={"worker_id": worker_id, **status})
 
 
 def test_reaper_logs_thread_start_failure_for_each_shard(caplog: pytest.LogCaptureFixture) -> None:

@@ -33,8 +33,8 @@ TABLE = [
     (Evidence("interrupted-2", limit=3, highest_limit=3), [ISOLATE] * 5),
     # Timeouts.
     (Evidence("timeout"), [TIMED_OUT] * 5),
-    (Evidence("timeout", is_held_up=True), [RUN] * 5),
-    (Evidence("timeout", is_held_up=True, is_isolated=True), [TIMED_OUT] * 5),
+    (Evidence("timeout", is_delayed=True), [RUN] * 5),
+    (Evidence("timeout", is_delayed=True, is_isolated=True), [TIMED_OUT] * 5),
     (Evidence("timeout", is_sole_message=False, is_isolated=True), [RUN] * 5),
 ]
 

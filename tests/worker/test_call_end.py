@@ -439,7 +439,7 @@ def test_result_travels_with_the_settlement(
     results = [
         task.using(queue_name=harness.queue).enqueue(n) for n, task in enumerate([charge, ship])
     ]
-    monkeypatch.delattr(calls.tasks, "record")
+    monkeypatch.delattr(calls.tasks, "record_task")
 
     drain_queue(harness.queue)
 

@@ -16,7 +16,7 @@ from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch import cross_group_batching
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.prefetch import Prefetch
-from groupqueue.worker.leases import HeldLease
+from groupqueue.worker.leases import OwnedLease
 from tests.fuzz.inline_worker import drain_queue, run_dispatcher
 from tests.worker.harness import WorkerHarness
 from tests.worker.lifecycle.scenario import APP, Scenario, requires_tasks
@@ -53,10 +53,10 @@ class GiveBackSpy:
     def install(self, dispatcher: Dispatcher) -> None:
         self.dispatcher, give_back = dispatcher, dispatcher.table.give_back
 
-        def record(leases: Iterable[HeldLease]) -> None:
+        def record(leases: Iterable[OwnedLease]) -> None:
             leases = list(leases)
             give_back(leases)
-            self.groups += [held.lease.group for held in leases]
+            self.groups += [owned.lease.group for owned in leases]
 
         dispatcher.table.give_back = record  # type: ignore[method-assign]
 
@@ -231,7 +231,7 @@ def test_only_messages_that_kill_the_process_are_halted(harness: WorkerHarness) 
         lambda snapshot: not (snapshot.waiting or snapshot.leased or snapshot.parked),
         "all groups to be empty or halted",
     )
-    assert {view.group: view.held_reason for view in snapshot.held} == {
+    assert {view.group: view.held_reason for view in snapshot.owned} == {
         "bad-1": "poison",
         "bad-2": "poison",
     }

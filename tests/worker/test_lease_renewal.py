@@ -226,7 +226,7 @@ def begin_late(transport, call):
 
     def late_reply():
         reply = get_reply()
-        if call.script == "turn" and reply.rows and not traces.all("claimed"):
+        if call.script == "fetch" and reply.rows and not traces.all("claimed"):
             traces.record("claimed", token=calls.worker.decode_token(reply.rows[0]))
             time.sleep(call.arguments[2] / 1000)  # as long as the lease lasts
         return reply

@@ -33,7 +33,7 @@ from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
 from groupqueue.worker.dispatch.planner import Planner
 from groupqueue.worker.execution import failures
 from groupqueue.worker.lease_table import Claims, LeaseTable
-from groupqueue.worker.leases import TRANSITIONS, HeldLease, Source, State
+from groupqueue.worker.leases import TRANSITIONS, OwnedLease, Source, State
 from support.servers import Server
 from tests.worker.simulation import CLOCK_KEY, HANDLER_OPTIONS, Broken, Clock, Simulation
 
@@ -62,13 +62,13 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 @pytest.fixture
 def transitions(monkeypatch: pytest.MonkeyPatch) -> set[tuple[State, State]]:
     """The transitions that any lease has made."""
-    seen, move = set(), HeldLease.move
+    seen, move = set(), OwnedLease.move
 
-    def record(held: HeldLease, state: State) -> None:
-        seen.add((held.state, state))
-        move(held, state)
+    def record(owned: OwnedLease, state: State) -> None:
+        seen.add((owned.state, state))
+        move(owned, state)
 
-    monkeypatch.setattr(HeldLease, "move", record)
+    monkeypatch.setattr(OwnedLease, "move", record)
     return seen
 
 
@@ -154,7 +154,7 @@ def test_forced_exit_during_coalescing_releases_the_new_head(
     ids = [edited.publish(number, group="g", on_commit=False) for number in range(2)]
     table, transport = LeaseTable(), get_transport("default")
     source = Source(conf.get_config("default"), 0, 600)
-    fetch = calls.worker.turn(
+    fetch = calls.worker.fetch(
         source.prefix, "first", [], 1, visibility_ms=600_000, decode_leases=False
     )
     table.add(Claims(source, transport.perform(fetch).rows, [b"1"], math.inf, 1))

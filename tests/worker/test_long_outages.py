@@ -63,12 +63,12 @@ def test_no_processes_are_started_after_shutdown_signal(
 
 def test_restart_backoff_is_capped() -> None:
     supervisor = Supervisor(OPTIONS)
-    slot = supervisor._slots[0]
+    child = supervisor._children[0]
 
     for _ in range(ATTEMPTS):
-        slot.consecutive_failed_starts = 0
-        slot.started_at = time.monotonic()
-        supervisor._schedule_restart(slot, 1)
+        child.consecutive_failed_starts = 0
+        child.started_at = time.monotonic()
+        supervisor._schedule_restart(child, 1)
 
-    assert slot.restart_at is not None
-    assert slot.restart_at <= time.monotonic() + MAX_RESTART_SECONDS
+    assert child.restart_at is not None
+    assert child.restart_at <= time.monotonic() + MAX_RESTART_SECONDS

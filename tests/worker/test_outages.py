@@ -226,7 +226,7 @@ def test_worker_survives_failover_to_replica_without_cached_scripts(
     replicating = ["--replicaof", f"127.0.0.1 {own_server.port}"]
     replica = start_server(own_server.kind, tmp_path / "replica", extra_args=replicating)
     client = redis.Redis.from_url(replica.url, retry=None)
-    turn_sha = scripts.load("turn").sha
+    turn_sha = scripts.load("fetch").sha
     try:
         with Proxy(own_server.port) as proxy:
             own_harness.publish("gate", n=0)

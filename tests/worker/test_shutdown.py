@@ -308,7 +308,7 @@ def begin_slow(transport, call):
     def slow_reply():
         # Delay the reply.
         reply = get_reply()
-        if call.script == "turn" and any(row[0] == b"slow" for row in reply.rows):
+        if call.script == "fetch" and any(row[0] == b"slow" for row in reply.rows):
             traces.record("claimed")
             wait_until(lambda: is_open("claim"), "the gate")
         return reply

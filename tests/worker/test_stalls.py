@@ -11,7 +11,7 @@ from groupqueue.worker import watchdog
 from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.supervisor import hang_detection
-from groupqueue.worker.supervisor.process_slot import ProcessSlot
+from groupqueue.worker.supervisor.child_process import ChildProcess
 from tests.worker.harness import WorkerHarness
 from tests.worker.local_worker import LocalWorker
 from tests.worker.simulation import Clock
@@ -26,7 +26,7 @@ class Process:
         worker.table.begin(self.call)
         self.restart, self.popen = mock.Mock(), mock.Mock(**{"poll.return_value": None})
         self._board = worker.table.board
-        self._slot = ProcessSlot(0, WorkerOptions(queues=(queue,)), self.popen, board=self._board)
+        self._child = ChildProcess(0, WorkerOptions(queues=(queue,)), self.popen, board=self._board)
         self._watchdog = watchdog.Watchdog(
             worker.table,
             mock.Mock(blocked_seconds=0),
@@ -38,7 +38,7 @@ class Process:
     def run(self, seconds: float, *, is_responsive: bool = True) -> None:
         for _ in range(round(seconds / 0.1)):
             self.clock.now += 0.1
-            hang_detection.kill_if_hung(self._slot)
+            hang_detection.kill_if_hung(self._child)
             if is_responsive:
                 self._board.pulse()
                 self._watchdog.check(self.clock.now)
@@ -65,7 +65,7 @@ def test_call_gets_back_the_time_for_which_the_gil_was_held(process: Process) ->
 
     process.run(1)
     assert process.restart.called
-    assert not process.call.is_held_up
+    assert not process.call.is_delayed
 
 
 def test_suspended_worker_does_not_blame_its_calls(process: Process) -> None:
@@ -75,7 +75,7 @@ def test_suspended_worker_does_not_blame_its_calls(process: Process) -> None:
     process.run(1)
 
     assert not process.popen.kill.called
-    assert process.call.is_held_up
+    assert process.call.is_delayed
 
 
 def test_process_that_stays_unresponsive_after_a_suspension_is_killed(process: Process) -> None:

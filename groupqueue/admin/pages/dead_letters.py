@@ -52,16 +52,16 @@ def get_blocks(context: PageContext) -> list[Block]:
     except InvalidArgument as error:
         return [*blocks, Notice(text=printable(str(error)), style="error")]
     queue, params = context.queue, get_filter_params(context.params)
-    cursor, upto = context.params.get("cursor", ""), None
+    cursor, cutoff = context.params.get("cursor", ""), None
     # Bulk actions need all shards, and exclude messages that are dead-lettered from now on.
     with contextlib.suppress(ServerUnavailable):
-        upto = queue.newest_entries()
+        cutoff = queue.newest_entries()
     min_scanned = MIN_SCANNED if params and not cursor else 0
     scan = queue.run(
         scan_newest(
             queue.shards,
             conf.get_config(queue.name).codec,
-            replace(selection, cutoff=upto),
+            replace(selection, cutoff=cutoff),
             lambda scanned, matches: (
                 scanned >= (min_scanned if matches > PAGE_SIZE else MAX_SCANNED)
             ),
@@ -73,8 +73,8 @@ def get_blocks(context: PageContext) -> list[Block]:
     count = count if params else scan.total
     table = _page_table(scan, count, context)
     buttons = []
-    if table.rows and context.permissions.act_in_bulk and upto and not queue.skipped:
-        buttons = job_buttons(params | {"upto": upto}, count)
+    if table.rows and context.permissions.act_in_bulk and cutoff and not queue.skipped:
+        buttons = job_buttons(params | {"upto": cutoff}, count)
         actions = [("redrive", _("Redrive selected")), ("drop", _("Delete selected"))]
         table = replace(table, selection_actions=actions)
     if count != 0 and not queue.skipped:

@@ -43,7 +43,7 @@ from groupqueue.core.inspection.explanations import Explanation, decode_explanat
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.inspection.stored_messages import MessagePage
-from groupqueue.core.messages import SLOT_SEPARATOR
+from groupqueue.core.messages import SUBGROUP_SEPARATOR
 from groupqueue.core.operations.groups import count_purgeable
 from groupqueue.core.text_formatting import printable, truncate
 from groupqueue.exceptions import ServerUnavailable
@@ -123,7 +123,7 @@ def _explain_halted_message(explanation: Explanation, context: PageContext) -> E
     if not (explanation.group.halted and explanation.halted_id):
         return None
     group, queue = context.params["group"], context.queue
-    subgroup = group + SLOT_SEPARATOR.decode(errors="surrogateescape") + explanation.halted_id
+    subgroup = group + SUBGROUP_SEPARATOR.decode(errors="surrogateescape") + explanation.halted_id
     return queue.run(
         queue.shards.run_for_group(
             group, lambda prefix: calls.inspection.explain(prefix, subgroup, decode_explanation)

@@ -40,7 +40,7 @@ def scheduled_table(
 
 
 def _row(scheduled: Scheduled, context: PageContext) -> Row:
-    message = scheduled.message  # A held message is stored in its group.
+    message = scheduled.message  # A holding message is stored in its group.
     cells = (
         context.message_cell(scheduled.id, scheduled.group),
         context.topic_cell(message.name if message else ""),

@@ -39,8 +39,8 @@ class ScriptCall(Generic[T]):
     """Whether the call is idempotent, and so safe to retry after a lost reply."""
     route: Sequence[str | bytes] = ()
     """Routing information, passed as the names of nonexistent keys. See `core.shard_router`."""
-    patient: bool = True
-    """Whether the transport may retry the call after a timeout or during a failover."""
+    fail_fast: bool = False
+    """Whether the transport must not retry the call after a timeout or during a failover."""
     confirmed: bool = False
     """Whether CONFIRM applies. Settlements don't need it: losing one only causes a redelivery."""
     replicas: int = 0
@@ -161,7 +161,7 @@ def decode_status(reply: Reply) -> str:
 
 
 def encode_followed(messages: Sequence[tuple[str, str]]) -> list[Argument]:
-    """Encode (group, id) pairs for `follow` and `watch`."""
+    """Encode (group, id) pairs for `message_status` and `open_receipts`."""
     validate_batch_size(messages, MAX_FOLLOWED_PER_CALL, "messages")
     arguments: list[Argument] = [len(messages)]
     for group, message_id in messages:

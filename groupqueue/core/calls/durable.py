@@ -135,7 +135,7 @@ class KeptIds(NamedTuple):
 def mark(prefix: str, marker: Marker) -> ScriptCall[str]:
     """Record the next step of a sequence. Pass the result to `Marker.verify`."""
     return ScriptCall(
-        "mark", prefix, marker.advance(), decode_status, repeatable=True, patient=False
+        "mark", prefix, marker.advance(), decode_status, repeatable=True, fail_fast=True
     )
 
 
@@ -173,7 +173,7 @@ def restore(
     def decode(reply: Reply) -> tuple[str, int]:
         return reply[0].decode(), reply[1] if len(reply) > 1 else 0
 
-    return ScriptCall("restore", prefix, arguments, decode, repeatable=True, patient=False)
+    return ScriptCall("restore", prefix, arguments, decode, repeatable=True, fail_fast=True)
 
 
 def check_kept(
@@ -189,7 +189,7 @@ def check_kept(
 
     arguments = (database, required, token, " ".join(rows))
     # A retry could store the token in two states of the shard, and only describe one of them.
-    return ScriptCall("check_kept", prefix, arguments, decode, repeatable=not token, patient=False)
+    return ScriptCall("check_kept", prefix, arguments, decode, repeatable=not token, fail_fast=True)
 
 
 def changes(
@@ -198,7 +198,9 @@ def changes(
     """Remove the `applied` page of a journal, except for the `deferred` ids, and read the next."""
     first, last = (applied[0][:49], applied[-1][:49]) if applied else (b"", b"")
     arguments = (database, len(applied), first, last, " ".join(deferred), 0)
-    return ScriptCall("changes", prefix, arguments, _decode_changes, repeatable=True, patient=False)
+    return ScriptCall(
+        "changes", prefix, arguments, _decode_changes, repeatable=True, fail_fast=True
+    )
 
 
 def peek_changes(
@@ -209,7 +211,9 @@ def peek_changes(
     if previous:
         count, last = previous.start + len(previous.entries), previous.entries[-1][:49]
     arguments = (database, count, "", last, "", 1)
-    return ScriptCall("changes", prefix, arguments, _decode_changes, repeatable=True, patient=False)
+    return ScriptCall(
+        "changes", prefix, arguments, _decode_changes, repeatable=True, fail_fast=True
+    )
 
 
 def scan_kept(
@@ -225,7 +229,7 @@ def scan_kept(
         return KeptIds("ok", reply[1].decode(), messages, *reply[3:])
 
     arguments = (*marker.advance(), database, cursor, " ".join(ids))
-    return ScriptCall("scan_kept", prefix, arguments, decode, repeatable=False, patient=False)
+    return ScriptCall("scan_kept", prefix, arguments, decode, repeatable=False, fail_fast=True)
 
 
 def scan_stored(marker: Marker, scan: ScriptCall[IdPage]) -> ScriptCall[IdPage]:
@@ -251,7 +255,7 @@ def finish_kept(
     """Journal messages as finished. The status is "changed" if `version` is out of date."""
     arguments = (*marker.advance(), database, version, " ".join(ids), swept)
     return ScriptCall(
-        "finish_kept", prefix, arguments, decode_status, repeatable=True, patient=False
+        "finish_kept", prefix, arguments, decode_status, repeatable=True, fail_fast=True
     )
 
 
@@ -259,7 +263,7 @@ def drop_kept(prefix: str, database: str, ids: Iterable[str]) -> ScriptCall[int]
     """Forget ids that have no row. The result is the number of ids left."""
     arguments = (database, " ".join(ids))
     return ScriptCall(
-        "drop_kept", prefix, arguments, lambda reply: reply[0], repeatable=True, patient=False
+        "drop_kept", prefix, arguments, lambda reply: reply[0], repeatable=True, fail_fast=True
     )
 
 
@@ -270,7 +274,7 @@ def forget_lost(prefix: str, database: str, ids: Iterable[str]) -> ScriptCall[li
         return [message_id.decode() for message_id in reply]
 
     arguments = (database, " ".join(ids))
-    return ScriptCall("forget_lost", prefix, arguments, decode, repeatable=True, patient=False)
+    return ScriptCall("forget_lost", prefix, arguments, decode, repeatable=True, fail_fast=True)
 
 
 def read_controls(
@@ -287,7 +291,7 @@ def read_controls(
 
     arguments = (*(marker.advance() if marker else ("", 0)), database, token, cursor)
     return ScriptCall(
-        "read_controls", prefix, arguments, decode, repeatable=not marker, patient=False
+        "read_controls", prefix, arguments, decode, repeatable=not marker, fail_fast=True
     )
 
 
@@ -304,7 +308,7 @@ def write_controls(
     arguments = (*marker.advance(), database, controls.encode() if controls else "", saved, token)
     # A retry could store the token in a state of the shard that hasn't been read.
     return ScriptCall(
-        "write_controls", prefix, arguments, decode_status, repeatable=False, patient=False
+        "write_controls", prefix, arguments, decode_status, repeatable=False, fail_fast=True
     )
 
 

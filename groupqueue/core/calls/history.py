@@ -7,13 +7,15 @@ from collections.abc import Sequence
 from groupqueue.core.calls.common import ScriptCall, decode_count, decode_success, encode_followed
 
 
-def watch(prefix: str, messages: Sequence[tuple[str, str]]) -> ScriptCall[int]:
+def open_receipts(prefix: str, messages: Sequence[tuple[str, str]]) -> ScriptCall[int]:
     """Ask the server to record the outcomes of up to 200 messages when they finish.
 
     One call may not process all of the messages. The result is the number that it processed, and
     the caller must send the rest again.
     """
-    return ScriptCall("watch", prefix, encode_followed(messages), decode_count, repeatable=True)
+    return ScriptCall(
+        "open_receipts", prefix, encode_followed(messages), decode_count, repeatable=True
+    )
 
 
 def move_history(

@@ -55,11 +55,11 @@ def explain(
     return ScriptCall("explain", prefix, (encode_name(group), holder), decode, repeatable=True)
 
 
-def follow(
+def message_status(
     prefix: str, messages: Sequence[tuple[str, str]], decode: Callable[[Reply], T]
 ) -> ScriptCall[T]:
     """Read the status of up to 200 messages, given as (group, id) pairs."""
-    return ScriptCall("follow", prefix, encode_followed(messages), decode, repeatable=True)
+    return ScriptCall("message_status", prefix, encode_followed(messages), decode, repeatable=True)
 
 
 def inspect(

@@ -57,7 +57,7 @@ class CheckResult(NamedTuple):
 def survey(prefix: str, source: str, cursor: str = "0", limit: int = 500) -> ScriptCall[SurveyPage]:
     """Scan one page of a shard's data.
 
-    The result lists the faulty keys, and the names to pass to `audit` for further checks.
+    The result lists the faulty keys, and the names to pass to `check_integrity` for further checks.
     """
 
     def decode(reply: Reply) -> SurveyPage:
@@ -76,9 +76,9 @@ def survey(prefix: str, source: str, cursor: str = "0", limit: int = 500) -> Scr
     return ScriptCall("survey", prefix, arguments, decode, repeatable=True)
 
 
-def audit(prefix: str, kind: str, names: Sequence[str]) -> ScriptCall[CheckResult]:
+def check_integrity(prefix: str, kind: str, names: Sequence[str]) -> ScriptCall[CheckResult]:
     """Check the integrity of up to 100 named objects of one kind, such as groups or messages."""
-    return _build_check("audit", prefix, kind, names)
+    return _build_check("check_integrity", prefix, kind, names)
 
 
 def repair(prefix: str, kind: str, names: Sequence[str]) -> ScriptCall[CheckResult]:

@@ -35,9 +35,9 @@ MAX_PAUSE_TEXT_LENGTH = 500
 _PURGE_CUTOFF = re.compile(r"\d{1,20}(:\d{1,20}){4}", re.ASCII)
 
 
-def pause(prefix: str, group: str, why: str, *, operation: str = "") -> ScriptCall[bool]:
+def pause(prefix: str, group: str, reason: str, *, operation: str = "") -> ScriptCall[bool]:
     """Pause a group. The result is False if it is already paused or halted."""
-    arguments = (encode_name(group), to_single_line(why), operation or new_id())
+    arguments = (encode_name(group), to_single_line(reason), operation or new_id())
     return ScriptCall("pause", prefix, arguments, decode_success, repeatable=True)
 
 
@@ -53,9 +53,9 @@ def resume(
     return ScriptCall("resume", prefix, arguments, decode_success, repeatable=True)
 
 
-def stop(prefix: str, why: str, *, operation: str = "") -> ScriptCall[bool]:
+def stop(prefix: str, reason: str, *, operation: str = "") -> ScriptCall[bool]:
     """Stop all deliveries from a shard. The result is False if it is already stopped."""
-    arguments = (to_single_line(why), operation or new_id())
+    arguments = (to_single_line(reason), operation or new_id())
     return ScriptCall("stop", prefix, arguments, decode_success, repeatable=True)
 
 
@@ -198,21 +198,25 @@ def edit(
     )
 
 
-def purge_upto(prefix: str, group: str, cutoff: str, *, operation: str = "") -> ScriptCall[int]:
+def purge_to_cutoff(
+    prefix: str, group: str, cutoff: str, *, operation: str = ""
+) -> ScriptCall[int]:
     """Delete a group's messages up to `cutoff`. The result is the number deleted."""
     if not isinstance(cutoff, str) or not _PURGE_CUTOFF.fullmatch(cutoff):
         raise InvalidArgument(f"the cutoff must be one returned by explain(), got {cutoff!r}")
     arguments = (encode_name(group), cutoff, operation or new_id())
     action = OperatorAction(purged_groups=[group], has_cutoff=True)
-    return ScriptCall("purge_upto", prefix, arguments, decode_count, repeatable=True, action=action)
+    return ScriptCall(
+        "purge_to_cutoff", prefix, arguments, decode_count, repeatable=True, action=action
+    )
 
 
-def submit(prefix: str, job_id: str, definition: str, upto: str = "") -> ScriptCall[bool]:
+def submit_job(prefix: str, job_id: str, definition: str, cutoff: str = "") -> ScriptCall[bool]:
     """Submit a bulk job. The result is False if there are too many unfinished jobs."""
     return ScriptCall(
-        "submit",
+        "submit_job",
         prefix,
-        (job_id, definition, upto),
+        (job_id, definition, cutoff),
         lambda reply: reply[0] == b"ok",
         repeatable=True,
     )
@@ -226,7 +230,7 @@ def jobs(prefix: str, job_id: str, cursor: str, decode: Callable[[Reply], T]) ->
     return ScriptCall("jobs", prefix, (encode_name(job_id), cursor), decode, repeatable=True)
 
 
-def advance(
+def update_job(
     prefix: str,
     job_id: str,
     worker_id: str,
@@ -252,12 +256,12 @@ def advance(
     ]
     for group, message_id in messages:
         arguments += (encode_name(message_id), encode_name(group))
-    return ScriptCall("advance", prefix, arguments, decode_status, repeatable=True)
+    return ScriptCall("update_job", prefix, arguments, decode_status, repeatable=True)
 
 
 def stop_job(prefix: str, job_id: str) -> ScriptCall[bool]:
     """Stop a job. The result is False if it has already finished or doesn't exist."""
-    call = advance(prefix, job_id, "", state="stopped")
+    call = update_job(prefix, job_id, "", state="stopped")
     return ScriptCall(
         call.script,
         prefix,
@@ -267,7 +271,7 @@ def stop_job(prefix: str, job_id: str) -> ScriptCall[bool]:
     )
 
 
-def note(
+def log_action(
     prefix: str, fields: Mapping[str, str], *, groups: Collection[str] = (), operation: str = ""
 ) -> ScriptCall[bool]:
     """Append an entry to the audit log. It also appears in the log of each of `groups`."""
@@ -277,15 +281,15 @@ def note(
     if groups:
         is_listed = len(groups) <= MAX_LOGGED_GROUPS
         arguments += ("groups", " ".join(map(_digest_group, groups)) if is_listed else "*")
-    return ScriptCall("note", prefix, arguments, decode_success, repeatable=True)
+    return ScriptCall("log_action", prefix, arguments, decode_success, repeatable=True)
 
 
-def actions(
+def audit_log(
     prefix: str, target: str, start: str, limit: int, decode: Callable[[Reply], T]
 ) -> ScriptCall[T]:
     """Read a page of the audit log, newest first."""
     arguments = (truncate_for_storage(target), start, validate_limit(limit), _digest_group(target))
-    return ScriptCall("actions", prefix, arguments, decode, repeatable=True)
+    return ScriptCall("audit_log", prefix, arguments, decode, repeatable=True)
 
 
 def _validate_pausable(topic: str) -> str:

@@ -124,8 +124,8 @@ def publish_rows(
     read_ms: int,
     committed_ms: Mapping[str, int] | None = None,
     deleted: Iterable[str] = (),
-    marker: str = "",
-    required_marker: str = "",
+    call_id: str = "",
+    required_call_id: str = "",
     get_tail: Callable[[str], str] | None = None,
     arrival: str = "fair",
     max_group_depth: int = 0,
@@ -138,14 +138,14 @@ def publish_rows(
     commit time on the server's clock. Without `committed_ms`, delays and other durations are
     measured from the current time.
 
-    `marker` is stored with the messages for a minute. The call is rejected as late if the shard
-    doesn't have `required_marker`.
+    `call_id` is stored with the messages for a minute. The call is rejected as late if the shard
+    doesn't have `required_call_id`.
 
     For a durable queue, `get_tail` returns "<id>:<position>" of a group's last kept row, or "".
     """
     header = (
         " ".join((f"@{database}", *deleted)),
-        f"{read_ms} {marker} {required_marker}" if marker else read_ms,
+        f"{read_ms} {call_id} {required_call_id}" if call_id else read_ms,
         arrival,
         max_group_depth,
         len(envelopes),
@@ -174,7 +174,7 @@ def publish_rows(
         decode,
         repeatable=True,
         route=route,
-        patient=False,  # The rows are safe in the outbox, so there is no need to await a failover.
+        fail_fast=True,  # The rows are safe in the outbox, so there is no need to await a failover.
         confirmed=get_tail is None,
     )
 
@@ -211,7 +211,7 @@ def relay(
         return RelayElection(reply[0], bool(reply[1]), remembered, len(reply) > 3)
 
     arguments = (database, worker, " ".join(deleted), int(resign))
-    return ScriptCall("relay", prefix, arguments, decode, repeatable=True, patient=False)
+    return ScriptCall("relay", prefix, arguments, decode, repeatable=True, fail_fast=True)
 
 
 def withdraw(

@@ -115,10 +115,12 @@ def ticks(prefix: str, topics: Sequence[str]) -> ScriptCall[LastTicks]:
     return ScriptCall("ticks", prefix, (len(topics), *topics), decode, repeatable=True)
 
 
-def agenda(prefix: str, start: int, limit: int, decode: Callable[[Reply], T]) -> ScriptCall[T]:
+def list_scheduled(
+    prefix: str, start: int, limit: int, decode: Callable[[Reply], T]
+) -> ScriptCall[T]:
     """Read a page of scheduled messages, ordered by due time."""
     arguments = (validate_start(start), validate_limit(limit))
-    return ScriptCall("agenda", prefix, arguments, decode, repeatable=True)
+    return ScriptCall("list_scheduled", prefix, arguments, decode, repeatable=True)
 
 
 def cancel(prefix: str, message_id: str, *, operation: str = "") -> ScriptCall[str]:

@@ -81,14 +81,14 @@ class MigrationPage(NamedTuple):
     """Records that must be copied to every shard."""
 
 
-def leavers(prefix: str, cursor: str = "") -> ScriptCall[MigrationPage]:
+def mark_migrating(prefix: str, cursor: str = "") -> ScriptCall[MigrationPage]:
     """Scan a page of a shard's groups and mark those that must migrate."""
 
     def decode(reply: Reply) -> MigrationPage:
         next_cursor, token, rows = reply
         return MigrationPage(next_cursor.decode(), int(token), [tuple(row) for row in rows])
 
-    return ScriptCall("leavers", prefix, (cursor,), decode, repeatable=True)
+    return ScriptCall("mark_migrating", prefix, (cursor,), decode, repeatable=True)
 
 
 def seal(prefix: str, *, commit: bool) -> ScriptCall[bool]:

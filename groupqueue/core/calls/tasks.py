@@ -11,31 +11,31 @@ from groupqueue.core.task_results import TaskRecord, TaskState, Unrecorded, deco
 from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import InvalidArgument, StaleLease
 
-_MAX_KEPT_MS = 10**15
+_MAX_RETENTION_MS = 10**15
 
 
 def record_published(
-    prefix: str, message_id: str, group: str, body: bytes, *, kept_ms: int
+    prefix: str, message_id: str, group: str, body: bytes, *, retention_ms: int
 ) -> ScriptCall[TaskRecord]:
     """Create the record of a task in the outbox, without waiting for a failover."""
-    arguments = (message_id, group, body, kept_ms, 0, "", "", "", 1)
+    arguments = (message_id, group, body, retention_ms, 0, "", "", "", 1)
     return ScriptCall(
-        "record",
+        "record_task",
         prefix,
         arguments,
         lambda reply: decode_record(reply[1:]),
         repeatable=True,
-        patient=False,
+        fail_fast=True,
     )
 
 
-def record(
+def record_task(
     prefix: str,
     lease: Lease,
     state: TaskState,
     detail: bytes = b"",
     *,
-    kept_ms: int,
+    retention_ms: int,
     unrecorded: Unrecorded = "",
     read_back: bool = True,
 ) -> ScriptCall[TaskRecord | None]:
@@ -50,8 +50,8 @@ def record(
         return decode_record(reply[1:]) if read_back else None
 
     message = (lease.id, encode_name(lease.group), lease.payload)
-    arguments = (*message, kept_ms, lease.token, state, detail, unrecorded, int(read_back))
-    return ScriptCall("record", prefix, arguments, decode, repeatable=True)
+    arguments = (*message, retention_ms, lease.token, state, detail, unrecorded, int(read_back))
+    return ScriptCall("record_task", prefix, arguments, decode, repeatable=True)
 
 
 def progress(prefix: str, lease: Lease, results: Sequence[TaskSuccess]) -> ScriptCall[bool]:
@@ -60,7 +60,9 @@ def progress(prefix: str, lease: Lease, results: Sequence[TaskSuccess]) -> Scrip
     The result is False if the lease has ended.
     """
     arguments = (lease.key, lease.token, encode_name(lease.id), *encode_results(lease, results))
-    return ScriptCall("progress", prefix, arguments, decode_success, repeatable=True, patient=False)
+    return ScriptCall(
+        "progress", prefix, arguments, decode_success, repeatable=True, fail_fast=True
+    )
 
 
 def encode_results(
@@ -71,9 +73,11 @@ def encode_results(
     Further results are appended to `id`, because some services limit the number of arguments.
     """
     indexes = {item.id: index for index, item in enumerate(lease.rest, 1)} | {lease.id: 0}
-    for task, _, kept_ms, _ in results:
-        if not 0 <= kept_ms <= _MAX_KEPT_MS:
-            raise InvalidArgument(f"'kept_ms' must be from 0 to {_MAX_KEPT_MS}, got {kept_ms}")
+    for task, _, retention_ms, _ in results:
+        if not 0 <= retention_ms <= _MAX_RETENTION_MS:
+            raise InvalidArgument(
+                f"'retention_ms' must be from 0 to {_MAX_RETENTION_MS}, got {retention_ms}"
+            )
         if task.id not in indexes:
             raise InvalidArgument(
                 f"'result' must belong to a message of the settled lease, got {task.id}"
@@ -82,10 +86,12 @@ def encode_results(
     packed = encode_name(first.lease.id)
     if others:
         packed = _to_bytes(first.lease.id) + b"".join(
-            b"%d %d %d " % (indexes[task.id], kept_ms, len(detail)) + _to_bytes(task.id) + detail
-            for task, detail, kept_ms, _ in others
+            b"%d %d %d " % (indexes[task.id], retention_ms, len(detail))
+            + _to_bytes(task.id)
+            + detail
+            for task, detail, retention_ms, _ in others
         )
-    return first.kept_ms, indexes[first.lease.id], packed, first.detail
+    return first.retention_ms, indexes[first.lease.id], packed, first.detail
 
 
 def result(prefix: str, message_id: str) -> ScriptCall[TaskRecord | None]:

@@ -16,7 +16,7 @@ from groupqueue.core.calls.common import (
     validate_batch_size,
 )
 from groupqueue.core.calls.tasks import encode_results
-from groupqueue.core.messages import HIGHEST_TIER, Lease, Leased, split_element, split_slot
+from groupqueue.core.messages import HIGHEST_TIER, Lease, Leased, split_element, split_subgroup
 from groupqueue.core.rate_limits import MAX_DIGITS, NO_RATES, Rates
 from groupqueue.core.settlements import Settled, Settlement
 from groupqueue.core.text_formatting import truncate_for_storage
@@ -98,11 +98,11 @@ class Preference(NamedTuple):
     threshold: int = -1
 
 
-def turn(
+def fetch(
     prefix: str,
     worker_id: str,
     settlements: Sequence[Settlement],
-    want: int,
+    max_groups: int,
     *,
     visibility_ms: int,
     free_threads: int | None = None,
@@ -116,12 +116,12 @@ def turn(
     with_places: bool = False,
     is_isolated: bool = False,
 ) -> ScriptCall[FetchResult]:
-    """Settle finished deliveries and claim up to `want` groups in one round trip.
+    """Settle finished deliveries and claim up to `max_groups` groups in one round trip.
 
     `free_threads` is the number of groups that the worker can start immediately, and defaults to
-    `want`. If more groups than that are due, half of the excess is left for other workers, which
-    may be idle. Each lease covers up to `batch` messages. If `batch` is 1, pass `mark_last` to make
-    `is_last_message()` work on the results.
+    `max_groups`. If more groups than that are due, half of the excess is left for other workers,
+    which may be idle. Each lease covers up to `batch` messages. If `batch` is 1, pass `mark_last`
+    to make `is_last_message()` work on the results.
 
     `number` is the worker's sequence number for this fetch, or 0 for none. It lets `recover()`
     invalidate a delayed fetch. The limits in `rates` apply unless an operator has overridden them.
@@ -132,12 +132,12 @@ def turn(
     """
     if not 1 <= batch <= MAX_BATCH:
         raise InvalidArgument(f"batch must be from 1 to {MAX_BATCH}, got {batch}")
-    if len(settlements) > MAX_LEASES_PER_CALL or not 0 <= want <= MAX_LEASES_PER_CALL:
+    if len(settlements) > MAX_LEASES_PER_CALL or not 0 <= max_groups <= MAX_LEASES_PER_CALL:
         raise InvalidArgument(
             f"max_groups and len(settlements) must each be from 0 to {MAX_LEASES_PER_CALL}, got"
-            f" {want} and {len(settlements)}"
+            f" {max_groups} and {len(settlements)}"
         )
-    free_threads = want if free_threads is None else free_threads
+    free_threads = max_groups if free_threads is None else free_threads
     if free_threads < 0:
         raise InvalidArgument(f"free_threads must not be negative, got {free_threads}")
     min_tier, preferred, threshold = preference
@@ -150,7 +150,7 @@ def turn(
         worker_id,
         number,
         visibility_ms,
-        want,
+        max_groups,
         free_threads,
         0 if mark_last and batch == 1 else batch,
         min_tier,
@@ -165,7 +165,7 @@ def turn(
     if history:
         arguments.append(history)
     decode = _decode_fetch if decode_leases else _decode_fetch_rows
-    return ScriptCall("turn", prefix, arguments, decode, repeatable=False, affects_leases=True)
+    return ScriptCall("fetch", prefix, arguments, decode, repeatable=False, affects_leases=True)
 
 
 def settle(prefix: str, settlement: Settlement, *, rates: Rates = NO_RATES) -> ScriptCall[int]:
@@ -178,7 +178,7 @@ def settle(prefix: str, settlement: Settlement, *, rates: Rates = NO_RATES) -> S
     def decode(reply: Reply) -> int:
         return _backlog_decoder(settlement.lease)(reply[0])
 
-    call = turn(prefix, "", [settlement], 0, visibility_ms=1, rates=rates)
+    call = fetch(prefix, "", [settlement], 0, visibility_ms=1, rates=rates)
     return ScriptCall(
         call.script, prefix, call.arguments, decode, repeatable=True, affects_leases=True
     )
@@ -228,13 +228,13 @@ class Blame(NamedTuple):
     """The evidence against a group's first message, as it was before a `blame()` call.
 
     Attributes:
-        is_held: Whether the token and the message id match the group's lease.
+        has_lease: Whether the token and the message id match the group's lease.
         stage: The stage that is stored for this message, or "".
         error: The group's last error, or "".
         details: The topic and traceback of that error, in the format of `Settlement.details`.
     """
 
-    is_held: bool
+    has_lease: bool
     stage: str
     error: str
     details: str
@@ -428,7 +428,7 @@ def heartbeat(
     worker_id: str,
     fields: Mapping[str, str | int],
     *,
-    kept_ms: int,
+    retention_ms: int,
     evidence: str = "",
     report: tuple[int, str] = NO_REPORT,
 ) -> ScriptCall[Heartbeat]:
@@ -437,7 +437,7 @@ def heartbeat(
     To check for lost data, pass FIRST_EVIDENCE at first, and then the last reply's `evidence`.
     `report` is the number of running calls and their encoded list.
     """
-    arguments: list[Argument] = [worker_id, kept_ms, FIRST_SCHEMA_VERSION, evidence]
+    arguments: list[Argument] = [worker_id, retention_ms, FIRST_SCHEMA_VERSION, evidence]
     arguments += (*report, len(fields))
     for name, value in fields.items():
         arguments += (name, value)
@@ -454,16 +454,16 @@ def heartbeat(
     return ScriptCall("heartbeat", prefix, arguments, decode, repeatable=True)
 
 
-def report(prefix: str, topic_stats: Sequence[tuple[str, TopicStats]]) -> ScriptCall[None]:
+def report_metrics(prefix: str, topic_stats: Sequence[tuple[str, TopicStats]]) -> ScriptCall[None]:
     """Add a worker's per-topic statistics to the totals for the current minute."""
     validate_batch_size(topic_stats, MAX_TOPICS_PER_CALL, "topics")
     arguments: list[Argument] = [len(topic_stats)]
     for topic, stats in topic_stats:
         arguments += (encode_name(topic), encode_stats(stats))
-    return ScriptCall("report", prefix, arguments, lambda _: None, repeatable=False)
+    return ScriptCall("report_metrics", prefix, arguments, lambda _: None, repeatable=False)
 
 
-def depart(
+def unregister(
     prefix: str,
     worker_id: str,
     *,
@@ -476,7 +476,7 @@ def depart(
     The result is the same as a heartbeat's `data_lost_ms`.
     """
     arguments = (worker_id, int(is_lost), evidence, *report)
-    return ScriptCall("depart", prefix, arguments, lambda reply: int(reply[1]), repeatable=True)
+    return ScriptCall("unregister", prefix, arguments, lambda reply: int(reply[1]), repeatable=True)
 
 
 def validate_min_priority(min_priority: object) -> int:
@@ -503,7 +503,7 @@ def decode_lease(row: LeaseRow) -> Lease:
     """Decode a lease."""
     group, token, deliveries, failures, tier, element = row[:6]
     message_id, published_ms, expires_ms, body = split_element(element)
-    group, slot = split_slot(group)
+    group, subgroup_id = split_subgroup(group)
     name = group.decode("utf-8", "surrogateescape")
     head = (name, int(token), message_id, body, int(tier), deliveries, 0, published_ms, expires_ms)
     lease = tuple.__new__(Lease, head + _LEASE_DEFAULTS)
@@ -520,8 +520,8 @@ def decode_lease(row: LeaseRow) -> Lease:
             outages=outages,
             outage_since_ms=outage_since_ms,
         )
-    if slot:
-        lease = lease._replace(lane=slot.decode(errors="surrogateescape"))
+    if subgroup_id:
+        lease = lease._replace(lane=subgroup_id.decode(errors="surrogateescape"))
     if len(row) > 6 and not is_last_message(row):
         is_alone = row[6:] == [b""]
         rest = () if is_alone else tuple(map(Leased, row[6:]))
@@ -617,8 +617,8 @@ def _add_settlements(arguments: list[Argument], settlements: Sequence[Settlement
         if not 0 <= unused <= MAX_BATCH:
             raise InvalidArgument(f"'unused' must be from 0 to {MAX_BATCH}, got {unused}")
         if result:
-            kept_ms, index, *task = encode_results(lease, (result, *result.others))
-            action = f"{outcome} {span or ' '} {int(unused) or ''} {kept_ms:d} {index:d}"
+            retention_ms, index, *task = encode_results(lease, (result, *result.others))
+            action = f"{outcome} {span or ' '} {int(unused) or ''} {retention_ms:d} {index:d}"
         elif unused:
             action = f"{outcome} {span or ' '} {unused:d}"
         else:

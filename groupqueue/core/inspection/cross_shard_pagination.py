@@ -66,7 +66,7 @@ def read_scheduled(
     decode, offsets = agenda_decoder(codec), Counter[int]()
 
     def read(offset: int, count: int) -> Callable[[str], ScriptCall[ScheduledPage]]:
-        return lambda prefix: calls.scheduling.agenda(
+        return lambda prefix: calls.scheduling.list_scheduled(
             prefix, offsets[shards.number(prefix)] + offset, count, decode
         )
 

@@ -43,6 +43,6 @@ def format_cutoff(entries: Sequence[str]) -> str:
     return ",".join(with_shard(entry, shard, len(entries)) for shard, entry in enumerate(entries))
 
 
-def parse_cutoff(upto: str) -> dict[int, str]:
+def parse_cutoff(cutoff: str) -> dict[int, str]:
     """Parse the output of `format_cutoff()` into entry ids by shard."""
-    return dict(map(split_entry, upto.split(",")))
+    return dict(map(split_entry, cutoff.split(",")))

@@ -123,22 +123,22 @@ def read_outcomes(
     prefix: str, messages: Collection[tuple[str, str]]
 ) -> Flow[Mapping[tuple[str, str], str]]:
     """Return the latest outcome in a shard's history for each (group, id) pair that has one."""
-    wanted = {
+    missing = {
         (group.encode(errors="replace"), message_id.encode(errors="replace"))
         for group, message_id in messages
     }
     outcomes: dict[tuple[str, str], str] = {}
     cursor = calls.inspection.FIRST_CURSORS["history"]
-    while cursor and wanted:
+    while cursor and missing:
         # The server can filter by a single id, which is the usual case.
-        text = next(iter(wanted))[1] if len(wanted) == 1 else b""
+        text = next(iter(missing))[1] if len(missing) == 1 else b""
         page = yield calls.inspection.lookup(
             prefix, {"history": cursor}, group=text, text=text, limit=50
         )
         cursor, _, pages = page.sources["history"]
         for raw in split_pages(pages, text):
-            if raw.key in wanted and (entry := raw.decode()):
-                wanted.remove(raw.key)
+            if raw.key in missing and (entry := raw.decode()):
+                missing.remove(raw.key)
                 outcomes[entry.group, entry.id] = entry.outcome
     return outcomes
 

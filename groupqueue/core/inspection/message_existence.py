@@ -1,7 +1,7 @@
 """Determine which messages are still stored on a shard, however large their groups are.
 
 A scan takes many calls, and messages move between those calls. They normally move in one direction:
-from the schedule to the tail of their group, towards its head, into a slot if the group is
+from the schedule to the tail of their group, towards its head, into a subgroup if the group is
 concurrent, and to the dead letters. The scan visits these locations in the same order, so it cannot
 miss a message. Only redriving and resharding move messages differently, and both invalidate the
 scan.

@@ -71,7 +71,7 @@ def read_statuses(
     watched = 0
     while watched < len(messages):
         batch = messages[watched : watched + calls.common.MAX_FOLLOWED_PER_CALL]
-        watched += yield calls.history.watch(prefix, batch)
+        watched += yield calls.history.open_receipts(prefix, batch)
     statuses = dict(zip(messages, (yield from read_queued_statuses(prefix, messages)), strict=True))
     if unresolved := [message for message, status in statuses.items() if status.state == "unknown"]:
         stored = yield from find_stored(prefix, unresolved, include_dead=False)
@@ -104,7 +104,7 @@ def read_queued_statuses(
     statuses: list[MessageStatus] = []
     while len(statuses) < len(messages):
         batch = messages[len(statuses) : len(statuses) + calls.common.MAX_FOLLOWED_PER_CALL]
-        statuses += yield calls.inspection.follow(prefix, batch, _decode_statuses)
+        statuses += yield calls.inspection.message_status(prefix, batch, _decode_statuses)
     return statuses
 
 

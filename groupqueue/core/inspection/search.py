@@ -21,7 +21,7 @@ from groupqueue.core.inspection.stored_messages import (
     decode_message,
     decode_scheduled,
 )
-from groupqueue.core.messages import ID_LENGTH, split_slot
+from groupqueue.core.messages import ID_LENGTH, split_subgroup
 from groupqueue.core.shard_router import Shards
 
 LocationKind = Literal["head", "waiting", "started", "scheduled", "dead"]
@@ -308,10 +308,10 @@ def _prefix_pattern(query: str) -> bytes:
 
 
 def _decode_location(kind: bytes, name: bytes, message_id: bytes, entry: bytes) -> MessageLocation:
-    group, slot = split_slot(name)
+    group, subgroup_id = split_subgroup(name)
     state, _, ahead = kind.decode().partition(" ")
-    if state == "waiting" and (slot or ahead == "0"):
-        state = "started" if slot else "head"
+    if state == "waiting" and (subgroup_id or ahead == "0"):
+        state = "started" if subgroup_id else "head"
     return MessageLocation(
         kind=cast(LocationKind, state),
         group=decode_text(group),

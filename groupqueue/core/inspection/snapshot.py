@@ -14,7 +14,7 @@ from groupqueue.core.calls.common import pairs_to_dict
 from groupqueue.core.display_names import split_label
 from groupqueue.core.inspection.snoozes import SnoozeSummary, decode_snoozes
 from groupqueue.core.inspection.topic_pauses import PausedTopic, decode_pauses
-from groupqueue.core.messages import MAX_TIMESTAMP_MS, from_epoch_ms, split_element, split_slot
+from groupqueue.core.messages import MAX_TIMESTAMP_MS, from_epoch_ms, split_element, split_subgroup
 from groupqueue.core.rate_limits import MAX_DIGITS, format_rate
 from groupqueue.core.settlements import PAUSE_MARK
 
@@ -383,7 +383,7 @@ def decode_group(row: list[Any], now_ms: int) -> GroupView:
     """Decode a group row from a script reply."""
     fields = pairs_to_dict(row)
     width, in_flight = fields["width"], fields["in_flight"]
-    group, slot = split_slot(fields["group"])
+    group, subgroup_id = split_subgroup(fields["group"])
     due_ms = max(0.0, float(fields["due"] or b"inf"))
     held = due_ms == float("inf")
     kind, held_ms, reason = (
@@ -444,7 +444,7 @@ def decode_group(row: list[Any], now_ms: int) -> GroupView:
         in_flight=in_flight,
         started=fields["started"],
         halted=fields["halted"],
-        is_started=bool(slot),
+        is_started=bool(subgroup_id),
         paused_topic=paused_topic,
     )
 

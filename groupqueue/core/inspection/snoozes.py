@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from groupqueue.core.messages import split_slot
+from groupqueue.core.messages import split_subgroup
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,7 +33,7 @@ def decode_snoozes(reply: Sequence[Any]) -> SnoozeSummary | None:
     groups, name, longest_ms, is_complete = reply
     return SnoozeSummary(
         groups=groups,
-        longest_group=split_slot(name)[0].decode(errors="replace"),
+        longest_group=split_subgroup(name)[0].decode(errors="replace"),
         longest_seconds=longest_ms / 1000,
         is_complete=bool(is_complete),
     )

@@ -94,7 +94,7 @@ def peek_decoder(codec: Codec) -> Callable[[Any], MessagePage]:
 
 
 def agenda_decoder(codec: Codec) -> Callable[[Any], ScheduledPage]:
-    """Return a decoder for `agenda` replies."""
+    """Return a decoder for `list_scheduled` replies."""
     return lambda reply: ScheduledPage(
         reply[0], tuple(decode_scheduled(row, codec) for row in reply[1])
     )
@@ -123,7 +123,7 @@ def decode_body(message_id: str, published_ms: int, body: bytes, codec: Codec) -
 
 
 def decode_scheduled(row: list[bytes], codec: Codec) -> Scheduled:
-    """Decode a row of the `agenda` script."""
+    """Decode a row of the `list_scheduled` script."""
     message_id, due, record = row
     is_held = record.startswith(b"H")
     # A malformed record is shown as a corrupt message.

@@ -47,7 +47,7 @@ def record_action(
     fields = {stored: getattr(action, name) for name, stored in _STORED_FIELDS.items()}
     fields["count"] = "" if action.count is None else str(action.count)
     fields = {name: value for name, value in fields.items() if value}
-    return calls.operations.note(prefix, fields, groups=groups)
+    return calls.operations.log_action(prefix, fields, groups=groups)
 
 
 def read_actions(prefix: str, target: str, limit: int) -> Flow[tuple[Action, ...]]:
@@ -56,7 +56,7 @@ def read_actions(prefix: str, target: str, limit: int) -> Flow[tuple[Action, ...
     start = "+"
     while start and len(actions) < limit:
         page_size = min(limit - len(actions), calls.common.MAX_LISTED_PER_CALL)
-        page: _LogPage = yield calls.operations.actions(
+        page: _LogPage = yield calls.operations.audit_log(
             prefix, target, start, page_size, _decode_page
         )
         start = page.next_cursor

@@ -143,7 +143,7 @@ def submit_job(shards: Shards, job: BulkJob) -> calls.Flow[str]:
         if count != shards.layout.in_use:
             return ""
         job_id = new_id()
-        if not (yield calls.operations.submit(prefix, job_id, encode_job(job), cutoff)):
+        if not (yield calls.operations.submit_job(prefix, job_id, encode_job(job), cutoff)):
             raise InvalidArgument(
                 "the limit of 100 unfinished jobs has been reached; stop a job or wait for one to"
                 " finish"

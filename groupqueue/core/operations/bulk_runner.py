@@ -22,7 +22,7 @@ from groupqueue.core.inspection.message_status import (
     read_queued_statuses,
     scan_dead_letters,
 )
-from groupqueue.core.messages import SLOT_SEPARATOR, from_epoch_ms
+from groupqueue.core.messages import SUBGROUP_SEPARATOR, from_epoch_ms
 from groupqueue.core.operations.audit_log import Action, record_action
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobState, JobView, Progress, read_jobs
 from groupqueue.core.operations.bulk_planner import (
@@ -45,7 +45,7 @@ POLL_INTERVAL_SECONDS = 2.0
 MAX_POLL_INTERVAL_SECONDS = 30.0
 MAX_TRACKING_SECONDS = 3600.0
 """How long a job waits for its resumed or redriven messages to be attempted."""
-_SLOT_SEPARATOR = SLOT_SEPARATOR.decode(errors="surrogateescape")
+_SUBGROUP_SEPARATOR = SUBGROUP_SEPARATOR.decode(errors="surrogateescape")
 
 
 class _JobLost(Exception):
@@ -212,7 +212,7 @@ class _JobRunner:
     ) -> Flow[str]:
         counters = " ".join(map(str, (*self._progress, self._unlogged)))
         advance = partial(
-            calls.operations.advance,
+            calls.operations.update_job,
             job_id=self._job_id,
             worker_id=self._worker_id,
             state=state or "",
@@ -393,7 +393,7 @@ class _JobRunner:
             topic = self._definition and self._definition.filter.topic
             find = partial(find_retrying, topic=topic or "", failed_ms=failed_ms)
             found = yield from self._shards.at(self._shards.number(prefix), find)
-            names.update(name.rpartition(_SLOT_SEPARATOR)[2] for name in found)
+            names.update(name.rpartition(_SUBGROUP_SEPARATOR)[2] for name in found)
         return names
 
     def _scan_new_dead_letters(self, prefix: str) -> Flow[dict[str, MessageStatus]]:

@@ -18,7 +18,7 @@ from groupqueue.core.display_names import TASK_TOPICS, split_label
 from groupqueue.core.inspection.dead_letters import contains_text
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import GroupView, decode_group, decode_int, decode_text
-from groupqueue.core.messages import from_epoch_ms, split_slot
+from groupqueue.core.messages import from_epoch_ms, split_subgroup
 from groupqueue.core.operations.halted_group_search import ALL_HALTED, HaltFilter
 from groupqueue.core.shard_router import Shards
 
@@ -269,7 +269,7 @@ def _summarize(rows: Sequence[_Row]) -> ErrorKind:
     is_uniform = all(row[_KIND] == first[_KIND] for row in rows)
     examples: dict[bytes, bytes] = {}
     for row in rows:
-        examples.setdefault(row[_ERROR], split_slot(row[_GROUP])[0])
+        examples.setdefault(row[_ERROR], split_subgroup(row[_GROUP])[0])
         if len(examples) == MAX_SAMPLES:
             break
     samples = [

@@ -25,10 +25,10 @@ def resume_topic(prefix: str, topic: str) -> Flow[bool]:
     return was_paused
 
 
-def purge_group(prefix: str, group: str, upto: str | None = None) -> Flow[int]:
+def purge_group(prefix: str, group: str, cutoff: str | None = None) -> Flow[int]:
     """Delete a group's messages, optionally up to a cutoff, and return the number deleted."""
-    if upto is not None:
-        return int((yield calls.operations.purge_upto(prefix, group, upto)))
+    if cutoff is not None:
+        return int((yield calls.operations.purge_to_cutoff(prefix, group, cutoff)))
     deleted = 0
     while True:
         purged: calls.operations.PurgeResult = yield calls.operations.purge(prefix, [group])

@@ -21,7 +21,7 @@ from groupqueue.core.inspection.snapshot import (
     decode_held_groups,
 )
 from groupqueue.core.inspection.stored_messages import MessagePage, peek_decoder
-from groupqueue.core.messages import SLOT_SEPARATOR, Lease, split_element
+from groupqueue.core.messages import SUBGROUP_SEPARATOR, Lease, split_element
 
 GROUPS_PER_CALL = calls.inspection.MAX_GROUPS_LISTED_PER_CALL
 
@@ -104,7 +104,7 @@ def read_halted_head(prefix: str, group: str, message_id: str) -> Flow[Lease | N
 
     The message is returned as a `Lease` with a token of 0, but it isn't actually leased.
     """
-    subgroup = group + SLOT_SEPARATOR.decode(errors="surrogateescape") + message_id
+    subgroup = group + SUBGROUP_SEPARATOR.decode(errors="surrogateescape") + message_id
     now_ms, rows = yield calls.inspection.describe(prefix, [group, subgroup])
     for view in (decode_group(row, now_ms) for row in rows):
         if view.state == "halted" and view.head_id == message_id:
@@ -119,7 +119,7 @@ def read_halted_head(prefix: str, group: str, message_id: str) -> Flow[Lease | N
 
 def get_stored_name(group: GroupView) -> str:
     """Return the group or subgroup name that a halted message is stored under."""
-    separator = SLOT_SEPARATOR.decode(errors="surrogateescape")
+    separator = SUBGROUP_SEPARATOR.decode(errors="surrogateescape")
     return f"{group.group}{separator}{group.head_id}" if group.is_started else group.group
 
 

@@ -1,7 +1,7 @@
 """Audit and repair a queue's data.
 
-The `survey` script lists groups, messages and keys. `audit` checks each of them atomically, and
-`repair` also fixes the faults that it finds.
+The `survey` script lists groups, messages and keys. `check_integrity` checks each of them
+atomically, and `repair` also fixes the faults that it finds.
 """
 
 from __future__ import annotations
@@ -310,7 +310,7 @@ class _Auditor:
                 # Repair the flags first: the scripts only check stops, rate limits and concurrent
                 # groups if the corresponding flag is set.
                 yield from self._check("flags", [""])
-            # Scheduled messages come next, because held ones determine their group's due time.
+            # Scheduled messages come next, because holding ones determine their group's due time.
             for source in _MESSAGE_SOURCES:
                 yield from self._survey("message", source)
         yield from self._check_keys(check_groups=has_valid_types)
@@ -396,7 +396,7 @@ class _Auditor:
         return count
 
     def _check(self, kind: str, names: Sequence[str]) -> Flow[None]:
-        build_call = calls.integrity.repair if self._is_repair else calls.integrity.audit
+        build_call = calls.integrity.repair if self._is_repair else calls.integrity.check_integrity
         for chunk in calls.common.chunked(names, calls.integrity.MAX_AUDITED_PER_CALL):
             remaining = chunk
             while remaining:

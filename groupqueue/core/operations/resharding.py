@@ -10,8 +10,8 @@ moved    Calls go to the new shards, even from processes that still have the old
 Replicas acknowledge each step before the next, so a failover can only undo the latest step, which
 is then repeated. However, other processes can see a step before the replicas have acknowledged it.
 This matters for the two steps that reroute groups: finalizing a shard's migration list, and handing
-over a fully copied group. Before each of these steps, a marker is written and replicated. A new
-primary that finds the marker routes calls as if the step had been taken.
+over a fully copied group. Before each of these steps, an intent is written and replicated. A new
+primary that finds the intent routes calls as if the step had been taken.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ class Resharding:
             try:
                 while cursor != "0":
                     call = calls.sharding.move_status(self._shards.prefix(shard), cursor or "0")
-                    status = yield dataclasses.replace(call, patient=False)
+                    status = yield dataclasses.replace(call, fail_fast=True)
                     groups.update(status.paused)
                     cursor = status.cursor
             except GroupQueueError:
@@ -273,7 +273,7 @@ class Resharding:
                     )
                 # Wait for replicas once for all pages, unless a failover has lost some pages.
                 is_complete &= not (
-                    yield from self._call_shard(shard, calls.sharding.leavers)
+                    yield from self._call_shard(shard, calls.sharding.mark_migrating)
                 ).cursor
 
     def _list_shard(self, shard: int, shared: set[tuple[bytes, ...]]) -> Flow[int]:
@@ -281,7 +281,7 @@ class Resharding:
         self._report(f"listing the groups of shard {shard}")
         cursor = ""
         while True:
-            read_page = partial(calls.sharding.leavers, cursor=cursor)
+            read_page = partial(calls.sharding.mark_migrating, cursor=cursor)
             page = yield from self._call_shard(shard, read_page, confirm=False)
             if page.rows and shard in self._replicated:
                 # A copied dedup key or outbox id must not survive a failover that loses its
@@ -385,12 +385,12 @@ def _migrate_history(call_shard: Callable[..., Flow[Any]], source: int, shards: 
         by_shard: defaultdict[int, list[RawEntry]] = defaultdict(list)
         for entry in split_pages(pages):
             by_shard[shard_hash(entry.key[0].decode(errors="replace")) % shards].append(entry)
-        kept = by_shard.pop(source, [])
+        staying = by_shard.pop(source, [])
         if by_shard and reply.limits:
             move = partial(calls.history.move_history, limits=reply.limits)
             for target, entries in by_shard.items():
                 yield from call_shard(target, partial(move, added=_paginate(entries)))
-            yield from call_shard(source, partial(move, added=_paginate(kept), deleted=pages))
+            yield from call_shard(source, partial(move, added=_paginate(staying), deleted=pages))
 
 
 def _paginate(newest_first: list[RawEntry]) -> list[tuple[int, bytes]]:

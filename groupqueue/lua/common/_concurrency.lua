@@ -96,7 +96,7 @@ end
 --@include get_subgroup_name
 --@include try_read
 --@include is_expired
---@include is_held
+--@include is_holding
 --@include drop_expired
 --@include place_groups
 --@include handle_damaged_group
@@ -132,7 +132,7 @@ local function start_next(shard, parent, tier, width)
     return nil
   end
   local is_full = not try_read("ZCARD", slots_key) or redis.call("ZCOUNT", slots_key, "1", "1") >= width
-  if is_full or is_held(shard, element) then
+  if is_full or is_holding(shard, element) then
     place_groups(shard, { { parent, tier, format_score(shard.now + (is_full and FULL_RECHECK_MS or 0)), 1 } })
     return nil
   end
@@ -206,27 +206,27 @@ local function offer_slot(shard, parent)
   end
   shard.has_free_slot = true
   local next_group, due = waiting or parent, format_score(waiting and shard.now - 0.001 or shard.now)
-  if not waiting and shard.size.held > 0 then due = apply_hold(shard, parent, due) end
+  if not waiting and shard.size.holding > 0 then due = apply_hold(shard, parent, due) end
   redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, next_group), "XX", "LT", due, next_group)
   return waiting ~= nil
 end
 
---@define keep_slot
+--@define reserve_slot
 -- Let a subgroup that this call parks keep its slot, so that later messages can't take it.
-local function keep_slot(shard, group)
-  shard.kept_slots = shard.kept_slots or {}
-  shard.kept_slots[group] = true
+local function reserve_slot(shard, group)
+  shard.reserved_slots = shard.reserved_slots or {}
+  shard.reserved_slots[group] = true
 end
 
 --@define release_slot
 -- Release the slot of a subgroup that is no longer in flight and offer it to the next message. `remaining` is
--- 0 if the subgroup's message was removed. See also keep_slot.
+-- 0 if the subgroup's message was removed. See also reserve_slot.
 --@include try_read
 --@include get_parent_group
 --@include offer_slot
 local function release_slot(shard, group, remaining, is_halted)
   local parent = get_parent_group(group)
-  if not parent or (shard.kept_slots and shard.kept_slots[group] and not is_halted) then return end
+  if not parent or (shard.reserved_slots and shard.reserved_slots[group] and not is_halted) then return end
   local slots_key = shard.prefix .. ":places:" .. parent
   if not try_read("ZCARD", slots_key) then return end
   if remaining == 0 then

@@ -38,7 +38,7 @@ local function place_groups(shard, rows)
       if shard.size.paused > 0 and redis.call("HEXISTS", prefix .. ":paused", group) == 1 then
         due = "+inf"
         paused[group] = true
-      elseif shard.size.held > 0 then
+      elseif shard.size.holding > 0 then
         due = apply_hold(shard, group, due)
       end
       local members = ready[tier] or {}

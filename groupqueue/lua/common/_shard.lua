@@ -18,7 +18,7 @@ end
 -- Create the shard context and type-check the named keys, so that errors occur before the first write.
 -- Counters and wake-up signals need no check; see increment and wake_worker. Sets:
 --   shard.size[name]  the size of each key, or 0; for `fence`, the last token or false
---   shard.size.held   the number of messages scheduled with `hold`, if `scheduled` is named
+--   shard.size.holding  the number of messages scheduled with `hold`, if `scheduled` is named
 --   shard.flags       the queue's flags (see set_flag), if `paused` is named
 --@include read
 --@include init_shard
@@ -32,7 +32,7 @@ local SIZE_COMMANDS = { -- All other keys are hashes.
 
 local function open_shard(prefix, names)
   -- Preallocate the fields, because growing a table is slower.
-  local size = { paused = 0, held = 0, scheduled = 0, attempts = 0, failures = 0, errors = 0, holders = 0,
+  local size = { paused = 0, holding = 0, scheduled = 0, attempts = 0, failures = 0, errors = 0, holders = 0,
     fence = false, ["ready:0"] = 0, ["ready:1"] = 0, ["ready:2"] = 0, ["ready:3"] = 0, ["ready:4"] = 0 }
   local shard = init_shard(prefix)
   shard.size = size
@@ -49,10 +49,10 @@ local function open_shard(prefix, names)
     end
   end
   if size.scheduled > 0 then
-    -- Held messages have no data entry. Equal sizes therefore mean that there are none, and scripts can skip
+    -- Holding messages have no data entry. Equal sizes therefore mean that there are none, and scripts can skip
     -- checking group heads.
     local data_size = size["scheduled:data"] or read("HLEN", prefix .. ":scheduled:data")
-    if data_size ~= size.scheduled then size.held = read("HLEN", prefix .. ":scheduled:held") end
+    if data_size ~= size.scheduled then size.holding = read("HLEN", prefix .. ":scheduled:held") end
   end
   return shard
 end

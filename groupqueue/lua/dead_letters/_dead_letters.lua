@@ -43,7 +43,7 @@ local function dead_letter(shard, group, tier, reason, error_text, details)
   record_dead_letter(shard, fields)
   redis.call("LPOP", list)
   -- The message may have been published with `hold`.
-  if shard.size.held > 0 then delete_scheduled(shard, { string.sub(element, 1, ID_LENGTH) }) end
+  if shard.size.holding > 0 then delete_scheduled(shard, { string.sub(element, 1, ID_LENGTH) }) end
   return true
 end
 

@@ -1,7 +1,7 @@
 -- redrive: move dead letters back to their groups.
 -- FLAGS
 -- KEYS[1] prefix  routing key of the shard
--- ARGV[1] place   front | tail  insert before or after the waiting messages
+-- ARGV[1] position   front | tail  insert before or after the waiting messages
 -- ARGV[2] count   integer       number of dead letters, 1..100
 -- then per entry: entry
 -- Reply {dead letters redriven}; missing and invalid entries are ignored
@@ -25,7 +25,7 @@
 --@include wake_worker
 --@include watch_message
 --@include record_changes
-local place, count = ARGV[1], tonumber(ARGV[2])
+local position, count = ARGV[1], tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused", "dead",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
@@ -84,7 +84,7 @@ for index, group in ipairs(groups) do
     tier = get_tier(shard, group.name, is_new and group.tier)
     redis.call("HSET", prefix .. ":prio", group.name, tier)
   end
-  if place == "front" then
+  if position == "front" then
     prepend(group)
     decrement_doomed(shard, group.name, nil, nil, true) -- The head that caused the dead-lettering is back.
   else
@@ -93,7 +93,7 @@ for index, group in ipairs(groups) do
   if not group.is_leased then
     local is_paused = shard.size.paused > 0 and redis.call("HEXISTS", prefix .. ":paused", group.name) == 1
     local due = is_paused and "+inf" or format_score(shard.now - (#groups - index) / 1000)
-    if place == "front" and group.depth > 0 then
+    if position == "front" and group.depth > 0 then
       -- The new head does not inherit the previous head's delay.
       redis.call("ZADD", prefix .. ":ready:" .. tier, "XX", "LT", due, group.name)
     else
@@ -101,7 +101,7 @@ for index, group in ipairs(groups) do
     end
   end
   for _, element in ipairs(group.elements) do watch_message(shard, group.name, element) end
-  record_changes(shard, place == "front" and "R" or "T", group.elements, format_int(shard.now_us))
+  record_changes(shard, position == "front" and "R" or "T", group.elements, format_int(shard.now_us))
   if group.width and is_new then set_width(shard, group.name, group.width) end
   increment(prefix .. ":backlog", tier, format_int(#group.elements))
 end

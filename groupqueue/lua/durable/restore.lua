@@ -75,7 +75,7 @@ local function restore_schedule(row)
   redis.call("ZADD", prefix .. ":scheduled", row.due, row.id)
   if row.hold then
     redis.call("HSET", prefix .. ":scheduled:held", row.id, row.group)
-    shard.size.held = shard.size.held + 1
+    shard.size.holding = shard.size.holding + 1
   else
     redis.call("HSET", prefix .. ":scheduled:data", row.id,
       encode_scheduled(row.group, row.tier, row.width, row.element))
@@ -122,12 +122,12 @@ if not advance_marker(shard, marker, step) then return { "lost" } end
 if lost[1] then apply_controls(shard, controls) end
 if lost[1] and is_scheduled_due(shard) and promote_before_publish(shard) then return { "later" } end
 
-local staged = { numbers = {}, groups = {}, tiers = "", elements = {}, held = {}, widths = {} }
+local staged = { numbers = {}, groups = {}, tiers = "", elements = {}, holds = {}, widths = {} }
 for _, row in ipairs(lost) do
   if row.dead == "" and (row.hold or not row.due) then
     local is_first = not staged.numbers[row.group]
     local index = stage_message(staged, row.group, row.tier, row.element)
-    if is_first then staged.held[index] = row.due and tonumber(row.due) or nil end
+    if is_first then staged.holds[index] = row.due and tonumber(row.due) or nil end
     staged.widths[index] = row.width or staged.widths[index]
     if row.doomed_by ~= "" then
       local added = type(staged.elements[index]) == "table" and #staged.elements[index] or 1

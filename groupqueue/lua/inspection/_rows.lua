@@ -65,7 +65,7 @@ local function describe_group(shard, group, tier, due)
     error = last_error, error_kind = normalize_error(last_error), topic = string.match(details, "^%d+ ([^\n]*)") or "",
     origin = get_error_origin(last_error, details), unhandled = pause_entry or unhandled, paused = field("paused"),
     rate = has_flag(shard, "rates") and field("rates") or "", free_us = get_next_allowed_us(shard, group),
-    is_holding = shard.size.held > 0
+    is_holding = shard.size.holding > 0
       and redis.call("HEXISTS", prefix .. ":scheduled:held", string.sub(head, 1, ID_LENGTH)) or 0,
     width = width or 0, started = started or 0,
     in_flight = started and redis.call("ZCOUNT", slots_key, "1", "1") - paused_slots or 0,

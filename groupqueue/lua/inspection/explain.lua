@@ -15,7 +15,7 @@
 --   queue_free_us  when the queue's rate limit allows the next message, or ""
 --   doomed         "<messages awaiting dead-lettering> <id of the failed head>", or ""
 --   details        the time, topic and traceback of the head's last failure, or ""
---   cutoff         identifies the group's current messages for `purge_upto`
+--   cutoff         identifies the group's current messages for `purge_to_cutoff`
 --   last_token     the shard's latest fencing token, or ""
 --   halted_id      the id of a concurrent group's first halted message, or ""
 --   at_it          workers (see `inspect`) that last reported running a handler for the group. Only the first

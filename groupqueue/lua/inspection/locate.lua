@@ -13,7 +13,7 @@
 -- Reply {cursor, groups scanned, {{kind, group, id, dead-letter entry id or "", data}, …}, 1 if messages were left out}
 --   kind   scheduled | dead | waiting <messages ahead of it>
 --   group  may be a subgroup; see common/_concurrency.lua
---   data   only for the source `group`: the element of a waiting message, or the `agenda` row of a scheduled one
+--   data   only for the source `group`: a waiting message's element, or a scheduled one's `list_scheduled` row
 -- Invariants: read-only. A call stops after 4 MB.
 --@include open_shard
 --@include format_int

@@ -9,7 +9,7 @@
 -- ARGV[6] dead       string   cursor; starts at "+"
 -- ARGV[7] history    string   cursor; starts at "+inf"
 -- Reply {now_ms, time of the oldest history entry in µs or "", history limits or "", scheduled, dead, history}
---   Each source is {next cursor or "", matches omitted, {row, …}}. The rows are those of `agenda`, those of
+--   Each source is {next cursor or "", matches omitted, {row, …}}. The rows are those of `list_scheduled`, those of
 --   `letters`, and history pages that may contain a match.
 -- Invariants: read-only. Dead letters and history are read newest first.
 --@include open_shard

@@ -8,7 +8,7 @@
 -- ARGV[5] topics   0 | 1    whether to read the metrics of each topic; requires a step of 1
 -- then per label: label
 -- Reply {now_ms, backlog, {{minute, {counter, value, …}, {topic, metrics, …}}, …}, scheduled, halted}
---   Rows are oldest first. The counters are those of `stats`. See worker/report.lua for the metrics.
+--   Rows are oldest first. The counters are those of `stats`. See worker/report_metrics.lua for the metrics.
 --   `scheduled` counts messages that are not in the backlog yet, and `halted` those in halted groups.
 --   With labels, each row is only one string: the metrics of those labels.
 -- Invariants: read-only. To bound the cost, a call scans about 10,000 paused or halted groups at most.

@@ -105,7 +105,7 @@ local RULES_WITH_MESSAGES = {
     local due = state.ready_entries[1] and tonumber(state.ready_entries[1].due)
     local is_waiting = due and state.ready_entries[1].due ~= "inf" and due > shard.now_ms + TOLERANCE_MS
     return is_waiting and state.holder and not state.is_leased and not state.is_rate_limited
-      and not state.held_until and state.holder or nil
+      and not state.holds_until and state.holder or nil
   end },
   { "bad-moment", function(state, shard)
     local due = not state.is_leased and not state.paused and state.ready_entries[1] and state.ready_entries[1].due
@@ -118,9 +118,9 @@ local RULES_WITH_MESSAGES = {
     return state.paused and state.ready_entries[1] and state.ready_entries[1].due ~= "inf" and "" or nil
   end },
   { "too-early", function(state)
-    local due = state.held_until and not state.is_leased and not state.doomed and state.ready_entries[1]
+    local due = state.holds_until and not state.is_leased and not state.doomed and state.ready_entries[1]
       and state.ready_entries[1].due
-    return due and due ~= "inf" and tonumber(due) < state.held_until and format_int(state.held_until) or nil
+    return due and due ~= "inf" and tonumber(due) < state.holds_until and format_int(state.holds_until) or nil
   end },
   { "bad-width", check_width },
   { "no-place", function(state, shard)

@@ -66,7 +66,7 @@ local function read_group_state(shard, group)
   end
   local head = depth > 0 and string.sub(redis.call("LINDEX", list, 0), 1, ID_LENGTH)
   if head and redis.call("HEXISTS", prefix .. ":scheduled:held", head) == 1 then
-    state.held_until = tonumber(redis.call("ZSCORE", prefix .. ":scheduled", head) or "0")
+    state.holds_until = tonumber(redis.call("ZSCORE", prefix .. ":scheduled", head) or "0")
   end
   state.width, state.parent = field("wide"), get_parent_group(group)
   state.started = try_read("ZCARD", prefix .. ":places:" .. group) or 0
@@ -171,7 +171,7 @@ local function find_invalid_value(shard, name, family)
 end
 
 --@define is_valid_due_time
--- Return whether a score is a plausible due time for a group. A held head can be due at any time, but no
+-- Return whether a score is a plausible due time for a group. A holding head can be due at any time, but no
 -- backoff or rate limit lasts 100 years.
 --@include is_timestamp
 local MAX_PAUSE_MS = 100 * 366 * 86400000
@@ -179,7 +179,7 @@ local MAX_PAUSE_MS = 100 * 366 * 86400000
 local function is_valid_due_time(shard, state, score)
   -- retry_head steps 1 µs ahead of the first group, whose score may be 0.
   if (tonumber(score) or 0) < 0 then return tonumber(score) > -1 end
-  return is_timestamp(score, not state.held_until and shard.now_ms + MAX_PAUSE_MS or nil)
+  return is_timestamp(score, not state.holds_until and shard.now_ms + MAX_PAUSE_MS or nil)
 end
 
 --@define is_in_window

@@ -1,4 +1,4 @@
--- repair: run the checks of `audit` and atomically repair the faults they find.
+-- repair: run the checks of `check_integrity` and atomically repair the faults they find.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] kind    string   group | message (scheduled) | key | worker | queue | flags | places:<group> (its
@@ -25,7 +25,7 @@ local qualified_kind, count = ARGV[1], tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "doomed", "wide",
   "rates", "backlog", "stats", "meta", "fence", "wake", "scheduled", "scheduled:data", "scheduled:held",
   "scheduled:dedup", "workers", "dead", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-shard.size.held = shard.size["scheduled:held"] -- open_shard may report 0 if data is missing.
+shard.size.holding = shard.size["scheduled:held"] -- open_shard may report 0 if data is missing.
 reset_read_budget(shard)
 
 -- Each function returns the faults that it repaired.

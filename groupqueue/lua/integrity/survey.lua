@@ -1,4 +1,4 @@
--- survey: scan a shard for faulty keys and for names that `audit` should check, one page per call.
+-- survey: scan a shard for faulty keys and for names that `check_integrity` should check, one page per call.
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] source  string   own (keys with fixed names) | keys (all keys) | dead | the name of a hash or

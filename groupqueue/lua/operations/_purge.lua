@@ -1,7 +1,7 @@
 -- Identify and delete the messages of a group.
 
 --@define get_purge_cutoff
--- Describe a group's current messages for `purge_upto`, as a list of numbers:
+-- Describe a group's current messages for `purge_to_cutoff`, as a list of numbers:
 --   1  the length of its list
 --   2  a checksum of the last message's id
 --   3  a checksum of its first 1,000 subgroups

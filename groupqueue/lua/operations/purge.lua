@@ -5,7 +5,7 @@
 -- then per group: group
 -- Reply {non-empty groups, messages deleted}
 -- Invariants: lists are deleted with UNLINK, which does not block the server. Settling a purged message
--- returns "stale". Pauses are kept. A call scans 1,000 held messages across all groups; any other records are
+-- returns "stale". Pauses are kept. A call scans 1,000 holding messages across all groups; any other records are
 -- removed when they are due. It deletes at most 1,000 subgroups, so the caller repeats it for more.
 --@include open_shard
 --@include read
@@ -24,8 +24,8 @@ local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "h
 local prefix, groups, messages = shard.prefix, 0, 0
 for number = 1, count do read("LLEN", prefix .. ":q:" .. ARGV[number + 1]) end
 
--- Delete the scheduling records of held messages in purged groups.
-local function delete_held_records(is_purged)
+-- Delete the scheduling records of holding messages in purged groups.
+local function delete_holds(is_purged)
   local ids, cursor, scanned = {}, "0", 0
   repeat
     local page = redis.call("HSCAN", prefix .. ":scheduled:held", cursor, "COUNT", "500")
@@ -64,6 +64,6 @@ for number = 1, count do
   delete_stray_slots(group)
   if depth > 0 then groups, messages = groups + 1, messages + depth end
 end
-if shard.size.held > 0 then delete_held_records(is_purged) end
+if shard.size.holding > 0 then delete_holds(is_purged) end
 increment_stat(shard, "purged", messages)
 return { groups, messages }

@@ -14,7 +14,7 @@
 --@include get_width
 --@include get_subgroups
 --@include get_next_allowed_us
---@include is_held
+--@include is_holding
 --@include is_halted_group
 --@include retry_head
 --@include wake_worker
@@ -38,7 +38,7 @@ local function is_retryable(name)
   if not head or redis.call("EXISTS", prefix .. ":lock:" .. name) == 1 then return false end
   if is_halted_group(shard, name) then return true end
   local due_ms = tonumber(redis.call("ZSCORE", prefix .. ":ready:" .. get_tier(shard, name), name) or "")
-  if not due_ms or is_held(shard, head) then return false end
+  if not due_ms or is_holding(shard, head) then return false end
   local is_parked = due_ms > shard.now
   if is_parked and math.floor(due_ms * 1000 + 0.5) == next_allowed_us then return false end
   -- A concurrent group without an error is only parked while it waits for a slot.

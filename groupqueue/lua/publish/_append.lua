@@ -134,7 +134,7 @@ end
 --   groups       the group names, in order of their first message
 --   tiers        one digit per group, used if the group is new
 --   elements     by group index, an element or {element, …}
---   held         optional; by group index, the earliest delivery time of its first element in ms
+--   holds        optional; by group index, the earliest delivery time of its first element in ms
 --   widths       optional; by group index, the concurrency limit as a string. The caller must first
 --                type-check `wide` and all ready sets
 --   later_count  optional; how many messages the script appends afterwards, so that new groups sort before
@@ -183,7 +183,7 @@ local function push_messages(shard, staged, arrival, progress)
     end
   end
   if depths[1] then record_depth(shard, depths, DEPTH_RECORD_STEP) end
-  -- Must precede place_new_groups, or a free slot could make a group with a held head due.
+  -- Must precede place_new_groups, or a free slot could make a group with a holding head due.
   for number, width in pairs(staged.widths or {}) do set_width(shard, groups[number], width) end
   return new_groups[1] and place_new_groups(shard, staged, arrival, new_groups, added) or 0, added
 end
@@ -225,8 +225,8 @@ end
 
 -- Return the ready-set score of a new group.
 local function get_initial_score(shard, staged, arrival, entry)
-  local held_until = entry.was_empty and staged.held and staged.held[entry.number]
-  if held_until then return format_int(held_until) end
+  local holds_until = entry.was_empty and staged.holds and staged.holds[entry.number]
+  if holds_until then return format_int(holds_until) end
   -- New groups become due in the given order, 1 µs apart, ending at the current time.
   local offset_us = #staged.groups - entry.number + (staged.later_count or 0)
   return arrival == "front" and "0" or format_score(shard.now - offset_us / 1000)

@@ -3,17 +3,17 @@
 --@define find_relayed
 -- Return the outbox messages in this call that were already stored, as {[id] = true}. Return nil if the rows
 -- were read so long ago that their deduplication records may have expired, or if the shard has lost the
--- marker of an earlier call whose rows the sender skipped; see outbox/senders/unconfirmed_rows.py.
+-- id of an earlier call whose rows the sender skipped; see outbox/senders/unconfirmed_rows.py.
 -- In `relayed`, a message's score is its negated storage time in ms until its row is known to be deleted, and
 -- its expiry time afterwards; see `relay`. That is sufficient because a deleted row cannot be read again.
 --@include read
 local MAX_READ_AGE_MS = 60000
 
 local function find_relayed(shard, database, args, is_durable)
-  local read_ms, required_marker = string.match(args[2], "^(%S+) ?%S* ?(%S*)$")
+  local read_ms, required_call_id = string.match(args[2], "^(%S+) ?%S* ?(%S*)$")
   if tonumber(read_ms) < shard.now_ms - MAX_READ_AGE_MS then return nil end
   local relayed, known = shard.prefix .. ":relayed:" .. database, {}
-  if required_marker ~= "" and not read("ZSCORE", relayed, required_marker) then return nil end
+  if required_call_id ~= "" and not read("ZSCORE", relayed, required_call_id) then return nil end
   -- A crash of the database can return a kept row to the outbox. A durable send checks for that in verify_tails.
   local kept = shard.prefix .. ":kept:" .. database
   local has_kept = not is_durable and read("HLEN", kept) > 0
@@ -28,7 +28,7 @@ end
 --@define record_relayed
 -- Record this call's outbox messages as stored. `known` is the result of find_relayed. Duplicates are
 -- recorded too, because a dedup key may expire before the row is deleted. `deleted` holds the space-separated
--- ids of deleted rows; see expire_relayed. The call's marker, if any, expires like a deleted row.
+-- ids of deleted rows; see expire_relayed. The call's id, if any, expires like a deleted row.
 --@include format_int
 --@include expire_relayed
 local function record_relayed(shard, database, known, new_messages, duplicates, args, deleted)
@@ -36,10 +36,10 @@ local function record_relayed(shard, database, known, new_messages, duplicates, 
   for _, message in ipairs(new_messages) do known[message.id] = true end
   for offset = 1, #duplicates, 2 do known[args[8 + duplicates[offset] * 11]] = true end
   for id in pairs(known) do redis.call("ZADD", relayed, "NX", format_int(-shard.now_ms), id) end
-  local marker = string.match(args[2], " (%S+)")
-  if marker then
-    redis.call("ZADD", relayed, "0", marker)
-    deleted = deleted .. " " .. marker
+  local call_id = string.match(args[2], " (%S+)")
+  if call_id then
+    redis.call("ZADD", relayed, "0", call_id)
+    deleted = deleted .. " " .. call_id
   end
   expire_relayed(shard, relayed, string.gmatch(deleted, "%S+"))
 end

@@ -4,7 +4,7 @@
 -- ARGV[1] publisher  string        publisher id, used to detect retries. For the outbox: "@<database>",
 --                                  followed by the ids of deleted rows
 -- ARGV[2] sequence   integer       incremented with each call. For the outbox: the server time in ms before
---                                  the rows were read, optionally followed by a marker to store and a marker
+--                                  the rows were read, optionally followed by a call id to store and a call id
 --                                  that must exist
 -- ARGV[3] arrival    fair | front  position of a new group in its tier's ready set
 -- ARGV[4] max_depth  integer       maximum messages per group; 0 for no limit
@@ -25,7 +25,7 @@
 --   full                   {index, …} of messages whose groups are full
 --   kept                   only for a durable queue; see keep_messages in durable/_sending.lua
 -- Invariants: same as `publish`. A call stores all of its messages or none, and duplicates have no effect.
--- Only a held message can overtake due scheduled messages that are still awaiting promotion. An outbox
+-- Only a holding message can overtake due scheduled messages that are still awaiting promotion. An outbox
 -- message is stored once, however often its row is read (see find_relayed), and a rejected one does not fail
 -- the call.
 --@include expand_arguments
@@ -94,7 +94,7 @@ local function find_original(message)
 end
 
 local new_messages, duplicates, first_numbers, full, conflicts = {}, {}, {}, {}, {}
-local staged = { numbers = {}, groups = {}, tiers = "", elements = {}, held = {}, widths = {} }
+local staged = { numbers = {}, groups = {}, tiers = "", elements = {}, holds = {}, widths = {} }
 for number = 0, count - 1 do
   local message = messages[number + 1]
   local is_blocked, original_id, is_conflict = send and send.broken[message.group], nil, nil
@@ -131,7 +131,7 @@ for index, message in ipairs(new_messages) do
   if message.hold or not message.due then
     local group_index = stage_message(staged, message.group, message.tier, message.element)
     if not first_numbers[group_index] then
-      first_numbers[group_index], staged.held[group_index] = message.number, message.due
+      first_numbers[group_index], staged.holds[group_index] = message.number, message.due
     end
     if message.width ~= "" then staged.widths[group_index] = message.width end
   end

@@ -34,7 +34,7 @@ local MAX_PROMOTED, MAX_PROMOTED_BYTES = 1000, 4194304 -- About 20 ms on a slow 
 local INITIAL_PROMOTE_READ_SIZE = 16 -- Messages to read before their average size is known.
 
 -- Return a scheduled message's group, tier, element and width. Return nil if it has no data, because it is
--- held or gone. The tier is nil if the message cannot be promoted: its data is corrupt, or its group's list
+-- holding or gone. The tier is nil if the message cannot be promoted: its data is corrupt, or its group's list
 -- or `wide` has the wrong type.
 local function decode_scheduled(shard, staged, id, data)
   if not data then return nil end
@@ -137,31 +137,31 @@ local function delete_scheduled(shard, ids)
   redis.call("HDEL", shard.prefix .. ":scheduled:data", unpack(ids))
   -- Use pcall because `promote` does not type-check this key and has already written.
   redis.pcall("HDEL", shard.prefix .. ":scheduled:dedup", unpack(ids))
-  if shard.size.held > 0 then redis.call("HDEL", shard.prefix .. ":scheduled:held", unpack(ids)) end
+  if shard.size.holding > 0 then redis.call("HDEL", shard.prefix .. ":scheduled:held", unpack(ids)) end
 end
 
---@define is_held
+--@define is_holding
 -- Return whether a message was published with `hold` and is not due yet.
-local function is_held(shard, element)
+local function is_holding(shard, element)
   local id = string.sub(element, 1, ID_LENGTH)
-  if shard.size.held == 0 or redis.call("HEXISTS", shard.prefix .. ":scheduled:held", id) == 0 then
+  if shard.size.holding == 0 or redis.call("HEXISTS", shard.prefix .. ":scheduled:held", id) == 0 then
     return false
   end
   return tonumber(redis.call("ZSCORE", shard.prefix .. ":scheduled", id) or "0") > shard.now_ms
 end
 
 --@define apply_hold
--- Return `due`, or the due time of the group's held head if that is later. Holds are ignored while the group
+-- Return `due`, or the due time of the group's holding head if that is later. Holds are ignored while the group
 -- is being dead-lettered.
 --@include has_flag
 --@include try_read
 local function apply_hold(shard, group, due)
   local prefix = shard.prefix
-  if shard.size.held == 0 then return due end
+  if shard.size.holding == 0 then return due end
   local head = try_read("LINDEX", prefix .. ":q:" .. group, 0)
   local id = head and string.sub(head, 1, ID_LENGTH)
   if not id or redis.call("HEXISTS", prefix .. ":scheduled:held", id) == 0 then return due end
   if has_flag(shard, "doomed") and redis.call("HEXISTS", prefix .. ":doomed", group) == 1 then return due end
-  local held_until = redis.call("ZSCORE", prefix .. ":scheduled", id)
-  return held_until and tonumber(held_until) > tonumber(due) and held_until or due
+  local holds_until = redis.call("ZSCORE", prefix .. ":scheduled", id)
+  return holds_until and tonumber(holds_until) > tonumber(due) and holds_until or due
 end

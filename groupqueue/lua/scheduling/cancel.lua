@@ -4,7 +4,7 @@
 -- ARGV[1] id         string  the message's id
 -- ARGV[2] operation  string  unique id, used to detect retries
 -- Reply {"ok", group} | {"not scheduled"} | {"too deep", group} | {"repeated"}
--- Invariants: the dedup key is freed. A leased head is never removed. A held message is only found among the
+-- Invariants: the dedup key is freed. A leased head is never removed. A holding message is only found among the
 -- first 1,000 messages of its group.
 --@include open_shard
 --@lazy check_id_route
@@ -54,7 +54,7 @@ if data then
   return { "ok", parse_scheduled_group(data) }
 end
 
--- A held message is already in its group, and cannot be cancelled once it is due.
+-- A holding message is already in its group, and cannot be cancelled once it is due.
 local list = prefix .. ":q:" .. group
 local depth = read("LLEN", list)
 if tonumber(due) <= shard.now_ms then return { "not scheduled" } end

@@ -4,7 +4,7 @@
 -- ARGV[1] id      string  the message's id
 -- ARGV[2] due     +delay_ms | epoch_ms
 -- Reply {"ok"} | {"not scheduled"}
--- Invariants: a held message keeps its position. Leased and paused groups keep their scores.
+-- Invariants: a holding message keeps its position. Leased and paused groups keep their scores.
 --@include open_shard
 --@lazy check_id_route
 --@lazy mark_for_migration
@@ -28,7 +28,7 @@ if not previous or not exists then return { "not scheduled" } end
 
 local due = tonumber(requested_due) + (string.sub(requested_due, 1, 1) == "+" and shard.now_ms or 0)
 local depth = group and read("LLEN", prefix .. ":q:" .. group)
--- A held message is no longer scheduled once it is due or its group has been purged.
+-- A holding message is no longer scheduled once it is due or its group has been purged.
 if group and (depth == 0 or tonumber(previous) <= shard.now_ms) then return { "not scheduled" } end
 
 redis.call("ZADD", prefix .. ":scheduled", format_int(due), id)

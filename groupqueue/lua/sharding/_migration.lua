@@ -96,7 +96,7 @@ local function pack_list(shard, batch, name)
     batch.add("message", element)
     packed = packed + 1
     pack_related(shard, batch, "key", "redriven:" .. id)
-    if shard.size.held > 0 then pack_related(shard, batch, "scheduled", id, "scheduled:held") end
+    if shard.size.holding > 0 then pack_related(shard, batch, "scheduled", id, "scheduled:held") end
   end
   if packed > 0 then increment(prefix .. ":backlog", tier, format_int(-packed)) end
   if packed < depth then return false end
@@ -283,7 +283,7 @@ function unpackers.scheduled(shard, id, due, hash, stored, dedup_key)
   redis.call("ZADD", shard.prefix .. ":scheduled", due, id)
   redis.call("HSET", shard.prefix .. ":" .. hash, id, stored)
   if dedup_key ~= "" then redis.call("HSET", shard.prefix .. ":scheduled:dedup", id, dedup_key) end
-  if hash == "scheduled:held" then shard.size.held = shard.size.held + 1 end
+  if hash == "scheduled:held" then shard.size.holding = shard.size.holding + 1 end
 end
 
 function unpackers.dead(shard, _, ...)
@@ -345,7 +345,7 @@ local function get_primary_id()
 end
 
 --@define survived_failover
--- Return whether a marker was written by an earlier primary, given the primary id stored in it. Such a marker
+-- Return whether an intent was written by an earlier primary, given the primary id stored in it. Such an intent
 -- was replicated, so that primary may already have performed the next step.
 --@include get_primary_id
 local function survived_failover(writer)

@@ -10,7 +10,7 @@
 --@include classify_key
 --@include get_primary_id
 local prefix, layout, cursor = KEYS[1], ARGV[1], ARGV[2]
-local KEPT = { layout = true, meta = true, fence = true, clock = true, publisher = true }
+local PRESERVED = { layout = true, meta = true, fence = true, clock = true, publisher = true }
 local COUNTED = { prio = true, scheduled = true, dead = true }
 if read("GET", prefix .. ":layout") ~= layout then return { "" } end
 
@@ -20,7 +20,7 @@ local page = redis.call("SCAN", position, "MATCH", prefix .. ":*", "COUNT", "100
 for _, key in ipairs(page[2]) do
   local name = string.sub(key, #prefix + 2)
   local key_type, _, family = classify_key(name)
-  if key_type and not KEPT[family or name] and not COUNTED[name] then redis.call("UNLINK", key) end
+  if key_type and not PRESERVED[family or name] and not COUNTED[name] then redis.call("UNLINK", key) end
 end
 if page[1] ~= "0" then return { primary .. " " .. page[1] } end
 for name in pairs(COUNTED) do redis.call("UNLINK", prefix .. ":" .. name) end

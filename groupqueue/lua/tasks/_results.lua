@@ -1,7 +1,7 @@
 -- Read and write stored task results.
 
 --@define read_task_record
--- Return a task's record: its group, its message body and up to 100 status entries; see `record`. To tolerate a
+-- Return a task's record: its group, its message body and up to 100 status entries; see `record_task`. To tolerate a
 -- wrong type, pass try_read as `read_key`.
 --@include read
 local function read_task_record(shard, id, read_key)
@@ -30,7 +30,7 @@ end
 
 --@define write_task_record
 -- Apply a status change to a task's key and to `record`, its current contents. `change` has the arguments of the
--- `record` script as fields, and optionally `holder`, the lease's worker, and `started_ms`. Return whether a later
+-- `record_task` script as fields, and optionally `holder`, the lease's worker, and `started_ms`. Return whether a later
 -- lease has written.
 --@include format_int
 --@include format_start_entry

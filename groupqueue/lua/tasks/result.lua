@@ -2,7 +2,7 @@
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] id      string  the task's message id
--- Reply {location, lease token or "", last error of the head or "", group, body, entry, …}; see `record`
+-- Reply {location, lease token or "", last error of the head or "", group, body, entry, …}; see `record_task`
 --   location  "head", "halted" (head of a halted group), "behind", "gone" or "unknown"
 -- Invariants: read-only. At most the first 1,000 messages of the group are searched.
 --@include open_shard

@@ -266,7 +266,7 @@ end
 -- If a worker crashed while holding a batch, its messages are isolated to find the poison message: they are
 -- leased one at a time until all are acknowledged or one is dead-lettered. A single "" in place of the extra
 -- elements marks an isolated head.
--- Invariants: a redelivered head is never batched. A batch stops before an expired or held message, and is
+-- Invariants: a redelivered head is never batched. A batch stops before an expired or holding message, and is
 -- bounded by `limit` and `shard.lease_budget_bytes`.
 --@include try_read
 --@include isolate_batch
@@ -295,7 +295,7 @@ end
 -- Without a `token`, the messages are only read.
 --@include format_int
 --@include is_expired
---@include is_held
+--@include is_holding
 --@include get_batch_ttl_ms
 local INITIAL_LEASE_READ_SIZE = 16 -- Messages to read before their average size is known.
 
@@ -307,7 +307,7 @@ local function append_batch(shard, row, group, token, size, limit, visibility_ms
     local elements = redis.call("LRANGE", list, format_int(count), format_int(stop - 1))
     has_more = #elements == stop - count
     for _, element in ipairs(elements) do
-      if is_expired(shard, element) or is_held(shard, element) then
+      if is_expired(shard, element) or is_holding(shard, element) then
         has_more = false
         break
       end

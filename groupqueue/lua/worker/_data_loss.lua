@@ -1,7 +1,7 @@
 -- Detect that a shard has lost writes, and store and read the report.
 --
--- Each worker writes an increasing number, its checkpoint, to the `meta` field `checkpoint <worker>`, and sends
--- it back as part of its evidence. No other client writes that field, so a missing or smaller checkpoint proves a
+-- Each worker writes an increasing number, its watermark, to the `meta` field `checkpoint <worker>`, and sends
+-- it back as part of its evidence. No other client writes that field, so a missing or smaller watermark proves a
 -- loss, however busy the shard has been since.
 
 --@define read_data_loss
@@ -18,10 +18,10 @@ local function read_data_loss(shard)
   return tonumber(id), is_recent and tonumber(detected_ms) or 0
 end
 
---@define read_checkpoint
+--@define read_watermark
 -- Return the number at the start of a `meta` field, or 0.
 --@include is_timestamp
-local function read_checkpoint(shard, field)
+local function read_watermark(shard, field)
   local number = string.match(redis.call("HGET", shard.prefix .. ":meta", field) or "", "^%d+")
   return number and is_timestamp(number) and tonumber(number) or 0
 end
@@ -40,14 +40,14 @@ end
 -- detected, by this worker or by another one since the evidence was issued. Return 0 if there is no new loss.
 --@include format_int
 --@include read_data_loss
---@include read_checkpoint
+--@include read_watermark
 local function check_evidence(shard, worker, evidence)
   local known_id, settled = string.match(evidence, "^%d+ (%d+) %S+ (%d+)$")
   if not settled then return 0 end
   local id, detected_ms = read_data_loss(shard)
   if id > tonumber(known_id) and detected_ms > 0 then return detected_ms end
-  local stored = math.max(read_checkpoint(shard, "checkpoint " .. worker), read_checkpoint(shard, "pruned"))
-  -- Ignore the latest checkpoint: in a planned failover, it may reach the old primary after the promotion.
+  local stored = math.max(read_watermark(shard, "checkpoint " .. worker), read_watermark(shard, "pruned"))
+  -- Ignore the latest watermark: in a planned failover, it may reach the old primary after the promotion.
   if stored >= tonumber(settled) then return 0 end
   local new_id = math.max(shard.now_ms, id + 1, tonumber(known_id) + 1)
   redis.call("HSET", shard.prefix .. ":meta", "loss", format_int(new_id) .. " " .. format_int(shard.now_ms))
@@ -55,44 +55,44 @@ local function check_evidence(shard, worker, evidence)
 end
 
 --@define renew_evidence
--- Return a worker's next evidence: "<checkpoint> <id of the last loss report> <sum of the counters> <the
--- settled checkpoint>". A checkpoint is settled if it is the first, follows a loss, or a later heartbeat has found it.
--- The checkpoint only advances when the rest changes, so losing the heartbeats of an idle shard is not reported.
+-- Return a worker's next evidence: "<watermark> <id of the last loss report> <sum of the counters> <the
+-- settled watermark>". A watermark is settled if it is the first, follows a loss, or a later heartbeat has found it.
+-- The watermark only advances when the rest changes, so losing the heartbeats of an idle shard is not reported.
 --@include format_int
 --@include get_counter_total
 --@include read_data_loss
---@include read_checkpoint
---@lazy prune_checkpoints
+--@include read_watermark
+--@lazy prune_watermarks
 local function renew_evidence(shard, worker, evidence)
   local field = "checkpoint " .. worker
   local state = string.format("%d %.0f", (read_data_loss(shard)), get_counter_total(shard))
-  local stored, confirmed = read_checkpoint(shard, field), tonumber(string.match(evidence, "^%d+") or "0")
+  local stored, confirmed = read_watermark(shard, field), tonumber(string.match(evidence, "^%d+") or "0")
   local unchanged = format_int(stored) .. " " .. state
   if string.match(evidence, "^(.*) %d+$") == unchanged then return unchanged .. " " .. format_int(stored) end
-  if stored == 0 then prune_checkpoints(shard) end
-  local pruned = read_checkpoint(shard, "pruned")
-  local checkpoint = format_int(math.max(shard.now_ms, stored + 1, confirmed + 1, pruned + 1))
-  redis.call("HSET", shard.prefix .. ":meta", field, checkpoint)
+  if stored == 0 then prune_watermarks(shard) end
+  local pruned = read_watermark(shard, "pruned")
+  local watermark = format_int(math.max(shard.now_ms, stored + 1, confirmed + 1, pruned + 1))
+  redis.call("HSET", shard.prefix .. ":meta", field, watermark)
   local is_routine = stored > 0 and string.match(evidence, "^%d+ (%d+)") == string.match(state, "^%d+")
-  return checkpoint .. " " .. state .. " " .. (is_routine and format_int(math.min(stored, confirmed)) or checkpoint)
+  return watermark .. " " .. state .. " " .. (is_routine and format_int(math.min(stored, confirmed)) or watermark)
 end
 
---@define prune_checkpoints
--- Delete the checkpoints that are more than an hour old from the next page of `meta`. The `pruned` field holds the
--- highest checkpoint ever deleted and the scan cursor. That checkpoint stands in for the deleted ones, so that a
+--@define prune_watermarks
+-- Delete the watermarks that are more than an hour old from the next page of `meta`. The `pruned` field holds the
+-- highest watermark ever deleted and the scan cursor. That watermark stands in for the deleted ones, so that a
 -- worker that returns later doesn't mistake the deletion for a loss.
 --@include format_int
---@include read_checkpoint
-local function prune_checkpoints(shard)
+--@include read_watermark
+local function prune_watermarks(shard)
   local RETENTION_MS, MAX_CURSOR_DIGITS = 3600000, 18
-  local meta, highest = shard.prefix .. ":meta", read_checkpoint(shard, "pruned")
+  local meta, highest = shard.prefix .. ":meta", read_watermark(shard, "pruned")
   local cursor = string.match(redis.call("HGET", meta, "pruned") or "", " (%d+)$") or "0"
   local page = redis.call("HSCAN", meta, #cursor <= MAX_CURSOR_DIGITS and cursor or "0", "COUNT", "100")
   for index = 1, #page[2], 2 do
     local field = page[2][index]
-    local checkpoint = string.find(field, "^checkpoint ") and read_checkpoint(shard, field)
-    if checkpoint and checkpoint < shard.now_ms - RETENTION_MS then
-      highest = math.max(highest, checkpoint)
+    local watermark = string.find(field, "^checkpoint ") and read_watermark(shard, field)
+    if watermark and watermark < shard.now_ms - RETENTION_MS then
+      highest = math.max(highest, watermark)
       redis.call("HDEL", meta, field)
     end
   end

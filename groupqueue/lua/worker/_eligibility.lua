@@ -35,13 +35,13 @@ local function get_lease_limit(shard, request, group, tier)
 end
 
 --@define is_expired
--- Return whether a message has expired. Corrupt elements never expire, and held messages do not expire before
+-- Return whether a message has expired. Corrupt elements never expire, and holding messages do not expire before
 -- they are due.
---@lazy is_held
+--@lazy is_holding
 local function is_expired(shard, element)
   local expires = string.sub(element, EXPIRES_START, HEADER_LENGTH)
   if expires == NO_EXPIRY or #expires < TIMESTAMP_LENGTH or string.find(expires, "%D") then return false end
-  return tonumber(expires) <= shard.now_ms and not is_held(shard, element)
+  return tonumber(expires) <= shard.now_ms and not is_holding(shard, element)
 end
 
 --@define drop_expired
@@ -115,7 +115,7 @@ end
 -- `clock` stores "<last seen time in µs> <jump in ms> <tier> <min score> <max score>". The last three values
 -- are the scan position, and the max score is 0 once the scan is complete. Each jump is therefore corrected
 -- once, 1,000 groups per call, and a second jump is detected. The key expires when the clock catches up.
--- Invariants: paused groups are unchanged, and a held head keeps its due time.
+-- Invariants: paused groups are unchanged, and a holding head keeps its due time.
 --@include format_int
 --@include format_score
 --@include apply_hold

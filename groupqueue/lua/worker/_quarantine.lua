@@ -4,7 +4,7 @@
 
 --@define add_suspect
 -- Add the head of a group that is being parked. A subgroup keeps its slot, or later messages would always take it.
---@include keep_slot
+--@include reserve_slot
 local QUARANTINE_TTL_MS = "3600000"
 
 local function add_suspect(shard, settlement)
@@ -14,7 +14,7 @@ local function add_suspect(shard, settlement)
   if type(redis.pcall("ZCARD", key)) == "table" then redis.call("DEL", key) end
   redis.call("ZADD", key, published, string.sub(head, 1, ID_LENGTH) .. settlement.group)
   redis.call("PEXPIRE", key, QUARANTINE_TTL_MS)
-  keep_slot(shard, settlement.group)
+  reserve_slot(shard, settlement.group)
 end
 
 --@define make_suspect_picker

@@ -278,11 +278,11 @@ end
 --@include format_int
 --@include get_paused_topic
 --@include find_topic_pause
---@include keep_slot
+--@include reserve_slot
 local function park_for_pause(shard, settlement, reason, delay_ms)
   local key, group = shard.prefix .. ":unhandled", settlement.group
   if not find_topic_pause(shard, get_paused_topic(reason) or "") then return settlement.now end -- Resumed meanwhile.
-  keep_slot(shard, group)
+  reserve_slot(shard, group)
   redis.call("HSETNX", shard.prefix .. ":errors", group, "")
   shard.size.errors = math.max(shard.size.errors, 1)
   local stored = redis.pcall("HGET", key, group)

@@ -23,13 +23,13 @@ local shard = open_shard(KEYS[1], { "errors" })
 local prefix = shard.prefix
 local head = try_read("LINDEX", prefix .. ":q:" .. group, "0")
 local is_head = head and string.sub(head, 1, ID_LENGTH) == id
-local is_held = is_head and try_read("GET", prefix .. ":lock:" .. group) == token
+local has_lease = is_head and try_read("GET", prefix .. ":lock:" .. group) == token
 local stored_id, _, stored_stage = read_blame(shard, group)
 local stored_error = redis.call("HGET", prefix .. ":errors", group)
 local stored_details = stored_error and (try_read("HMGET", prefix .. ":details", group) or {})[1]
-if is_held or (is_head and error_text ~= "") then
+if has_lease or (is_head and error_text ~= "") then
   if stage ~= "" then write_blame(shard, group, id, token, stage) end
   if error_text ~= "" then record_error(shard, group, error_text, nil, details) end
 end
-return { is_held and 1 or 0, stored_id == id and stored_stage or "", stored_error or "",
+return { has_lease and 1 or 0, stored_id == id and stored_stage or "", stored_error or "",
   string.match(stored_details or "", "^%d+ (.*)$") or "" }

@@ -140,12 +140,13 @@ def find_discardable(rows: KeptRows, *, is_all: bool) -> Flow[Inherited | None]:
     return Inherited(checkpoints.get_last_key(rows.using), pending)
 
 
-def discard(rows: KeptRows, upto: Inherited) -> int:
+def discard(rows: KeptRows, inherited: Inherited) -> int:
     """Delete rows and the mirrored controls, and return the number of messages."""
     using, queue, after = rows.using, rows.config.name, (0, 0)
-    count = queries.get_queue_rows(using, queue).filter(pk__lte=upto.pending)._raw_delete(using)
+    pending = queries.get_queue_rows(using, queue).filter(pk__lte=inherited.pending)
+    count = pending._raw_delete(using)
     while page := rows.list_unchecked(MAX_KEY, after):
-        ids = [row.message_id for row in page if row.key <= upto.kept]
+        ids = [row.message_id for row in page if row.key <= inherited.kept]
         rows.delete(ids)
         count, after = count + len(ids), page[-1][:2]
     state.clear(using, queue, keep=[state.ORIGIN])

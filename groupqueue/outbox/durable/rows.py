@@ -300,10 +300,10 @@ class KeptRows:
         return sql.select(self.using, f"SELECT {columns} FROM {table} WHERE {rest}", values)
 
     def _update(self, message_ids: Collection[str], condition: str, **fields: Any) -> None:
-        is_wanted, values = sql.is_in(self.using, "message_id", message_ids)
+        matches, values = sql.is_in(self.using, "message_id", message_ids)
         query = (
             f"UPDATE {sql.scan(self.using, KeptMessage, 'gq_kept_message')}"
-            f" SET {', '.join(f'{name} = %s' for name in fields)} WHERE {is_wanted}{condition}"
+            f" SET {', '.join(f'{name} = %s' for name in fields)} WHERE {matches}{condition}"
         )
         sql.execute(self.using, query, [*fields.values(), *values])
 

@@ -51,7 +51,7 @@ def call_once(
     argument: Delivery | list[Delivery],
     using: str,
     *,
-    is_held: Callable[[], bool],
+    has_lease: Callable[[], bool],
     first_read: Reader | None = None,
     on_commit: Callable[[], None] = _ignore,
     on_error: Callable[[], None] = _ignore,
@@ -63,7 +63,7 @@ def call_once(
         handler: The function to call.
         argument: A delivery, or the list of deliveries for a batch handler.
         using: Alias of the database.
-        is_held: Returns whether the lease is still valid by the worker's clock.
+        has_lease: Returns whether the lease is still valid by the worker's clock.
         first_read: The function that reads the inbox the first time. It may return a prefetched
             state.
         on_commit: Called as soon as all messages are known to be in the inbox, before the commit
@@ -80,7 +80,7 @@ def call_once(
         Snooze: If an earlier delivery's transaction is still open.
     """
     for read in _get_readers(first_read):
-        attempt = _attempt(argument, using, is_held, read, on_commit, on_error, idle_seconds)
+        attempt = _attempt(argument, using, has_lease, read, on_commit, on_error, idle_seconds)
         with contextlib.suppress(_Conflict), attempt as new:
             return handler(new) if new else None
     raise _repeated_conflict(argument)
@@ -91,7 +91,7 @@ async def acall_once(
     argument: Delivery | list[Delivery],
     using: str,
     *,
-    is_held: Callable[[], bool],
+    has_lease: Callable[[], bool],
     first_read: Reader | None = None,
     on_commit: Callable[[], None] = _ignore,
     on_error: Callable[[], None] = _ignore,
@@ -99,7 +99,7 @@ async def acall_once(
 ) -> Any:
     """Async version of `call_once`. The transaction runs in the same thread as the queries."""
     for read in _get_readers(first_read):
-        attempt = _attempt(argument, using, is_held, read, on_commit, on_error, idle_seconds)
+        attempt = _attempt(argument, using, has_lease, read, on_commit, on_error, idle_seconds)
         new = await sync_to_async(attempt.__enter__)()
         end = sync_to_async(attempt.__exit__)
         with contextlib.suppress(_Conflict):
@@ -127,7 +127,7 @@ def _get_readers(first_read: Reader | None) -> list[Reader]:
 def _attempt(  # noqa: PLR0917
     argument: Delivery | list[Delivery],
     using: str,
-    is_held: Callable[[], bool],
+    has_lease: Callable[[], bool],
     read: Reader,
     on_commit: Callable[[], None],
     on_error: Callable[[], None],
@@ -142,7 +142,7 @@ def _attempt(  # noqa: PLR0917
 
     def check_lease() -> None:
         # A handler that has seen `lease_lost` may have returned with half of its work done.
-        if any(delivery.lease_lost for delivery in deliveries) or not is_held():
+        if any(delivery.lease_lost for delivery in deliveries) or not has_lease():
             raise StaleLease(first.lease)
 
     with autocommit(using):
@@ -157,7 +157,7 @@ def _attempt(  # noqa: PLR0917
         if repeated := state.handled_ids.intersection(by_id):
             # On a server, a single statement leaves no transaction open if this host dies.
             is_sqlite = connections[using].vendor == "sqlite"
-            with handler_transaction(using, is_held) if is_sqlite else contextlib.nullcontext():
+            with handler_transaction(using, has_lease) if is_sqlite else contextlib.nullcontext():
                 inbox_queries.refresh(using, first.queue, repeated)
             # A failure in the rest of the batch must not count against already handled messages.
             for delivery in deliveries:
@@ -170,7 +170,7 @@ def _attempt(  # noqa: PLR0917
         once_database.set(using)
         is_handled = is_recorded = False
         try:
-            with handler_transaction(using, is_held, on_commit):
+            with handler_transaction(using, has_lease, on_commit):
                 # Pass a copy, because a batch handler may modify the list.
                 yield list(new) if isinstance(argument, list) else new[0]
                 check_lease()
@@ -230,8 +230,8 @@ def _has_committed_since(
 def _check_fences(deliveries: list[Delivery], state: inbox_queries.State) -> None:
     """Raise StaleLease if the inbox shows that a newer lease has replaced a delivery's lease."""
     leases = {(delivery.lease_key, delivery.fencing_token): delivery for delivery in deliveries}
-    for (place, token), delivery in leases.items():
-        fence = state.fences.get(place)
+    for (lease_key, token), delivery in leases.items():
+        fence = state.fences.get(lease_key)
         # A larger token usually means a later lease, but tokens also restart from the clock when
         # Redis loses its data. Only Redis can tell the two cases apart.
         if fence and fence.token > token and not _owns_lock(delivery):

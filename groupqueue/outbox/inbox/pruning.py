@@ -14,7 +14,7 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.message_existence import find_stored
-from groupqueue.core.messages import split_slot
+from groupqueue.core.messages import split_subgroup
 from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import queries, sql
@@ -147,4 +147,4 @@ class InboxPruner:
 
 
 def _parse_group(name: bytes | memoryview) -> str:
-    return split_slot(bytes(name))[0].decode(errors="surrogateescape")
+    return split_subgroup(bytes(name))[0].decode(errors="surrogateescape")

@@ -23,7 +23,7 @@ from groupqueue import conf
 from groupqueue.core.calls.common import chunked
 from groupqueue.core.database_errors import ErrorKind, classify
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.messages import SLOT_SEPARATOR
+from groupqueue.core.messages import SUBGROUP_SEPARATOR
 from groupqueue.database.query_timeouts import TIMEOUT_SECONDS, query_timeout
 from groupqueue.outbox import queries, sql
 from groupqueue.outbox.models import HandledMessages, InboxRecord
@@ -71,14 +71,14 @@ class State(NamedTuple):
 
     def of(self, delivery: Delivery) -> State:
         """Return the inbox state for a single message."""
-        places = [place for place in _possible_places(delivery) if place in self.fences]
-        fences = {place: self.fences[place] for place in places}
+        keys = _possible_lease_keys(delivery)
+        fences = {key: self.fences[key] for key in keys if key in self.fences}
         return State(fences, self.handled_ids & {delivery.id})
 
 
 class _FenceWrite(NamedTuple):
     key: str
-    place: bytes
+    lease_key: bytes
     token: int
     message_ids: str
     expected: Fence | None
@@ -88,14 +88,14 @@ def read(using: str, deliveries: Sequence[Delivery]) -> State:
     """Read the inbox state for several messages from the same queue, in a single query."""
     queue = deliveries[0].queue
     message_ids = [delivery.id for delivery in deliveries]
-    places = {
-        queries.get_digest(place): place
-        for batch in _by_place(deliveries).values()
-        for place in _possible_places(batch[0])
+    lease_keys = {
+        queries.get_digest(lease_key): lease_key
+        for batch in _by_lease_key(deliveries).values()
+        for lease_key in _possible_lease_keys(batch[0])
     }
-    parts = _select_fences(using, queue, places), _select_records(using, queue, message_ids)
+    parts = _select_fences(using, queue, lease_keys), _select_records(using, queue, message_ids)
     rows = sql.select(using, *sql.union(using, parts))
-    fences = {places[row[0]]: Fence(*row[1:]) for row in rows if row[0]}
+    fences = {lease_keys[row[0]]: Fence(*row[1:]) for row in rows if row[0]}
     stored_ids = {message_id for row in rows for message_id in row[2].split()}
     return State(fences, stored_ids.intersection(message_ids))
 
@@ -118,8 +118,8 @@ def record(
     """
     queue = deliveries[0].queue
     writes, groups, inherited = [], {}, {}
-    for place, batch in _by_place(deliveries).items():
-        first, fence, ids = batch[0], fences.get(place), [delivery.id for delivery in batch]
+    for lease_key, batch in _by_lease_key(deliveries).items():
+        first, fence, ids = batch[0], fences.get(lease_key), [delivery.id for delivery in batch]
         groups.update(dict.fromkeys(ids, _group_bytes(first)))
         if fence:
             previous = set(fence.message_ids.split())
@@ -128,8 +128,8 @@ def record(
             if fence.recorded_token != fence.token:
                 # An older worker wrote the row that is replaced, so its ids may have no records.
                 inherited.update(dict.fromkeys(previous, _group_bytes(first)))
-        key = queries.get_digest(place)
-        writes.append(_FenceWrite(key, place, first.fencing_token, " ".join(ids), fence))
+        key = queries.get_digest(lease_key)
+        writes.append(_FenceWrite(key, lease_key, first.fencing_token, " ".join(ids), fence))
     for chunk in chunked(list(inherited), MAX_ROWS_PER_QUERY):
         stored = sql.select(using, *_select_records(using, queue, chunk))
         missing = set(chunk).difference(row[2] for row in stored)
@@ -284,11 +284,11 @@ def _fence_statement(using: str, queue: str, write: _FenceWrite) -> sql.Fragment
     values = [write.token, write.token, write.message_ids, _get_fence_ms(queue), queue, write.key]
     insert = f"{_INSERT_FENCES} VALUES (%s, %s, %s, %s, %s, %s, %s)"
     if write.expected is None:
-        return insert, [*values, write.place]
+        return insert, [*values, write.lease_key]
     expected = [write.expected.token, write.expected.message_ids]
     condition = f"{_FENCES}.token = %s AND {_FENCES}.message_ids = %s"
     if connections[using].vendor == "postgresql":  # An UPDATE would depend on the planner.
-        return f"{insert} {_ON_CONFLICT} WHERE {condition}", [*values, write.place, *expected]
+        return f"{insert} {_ON_CONFLICT} WHERE {condition}", [*values, write.lease_key, *expected]
     query = (
         f"UPDATE {sql.scan(using, HandledMessages, 'gq_handled_group')} SET token = %s,"
         " recorded_token = %s, message_ids = %s, handled_ms = %s"
@@ -302,7 +302,7 @@ def _upsert_statement(queue: str, writes: Sequence[_FenceWrite]) -> tuple[str, l
 
     Rows that have changed since they were read are skipped.
     """
-    keys, places, tokens, ids, _ = zip(*writes, strict=True)
+    keys, lease_keys, tokens, ids, _ = zip(*writes, strict=True)
     query = (
         f"{_INSERT_FENCES} SELECT token, token, ids, %s, %s, key, decode(place, 'hex')"
         " FROM unnest(%s::bigint[], %s::text[], %s::text[], %s::text[])"
@@ -311,7 +311,7 @@ def _upsert_statement(queue: str, writes: Sequence[_FenceWrite]) -> tuple[str, l
     values = [
         _get_fence_ms(queue),
         queue,
-        *map(to_array, (tokens, ids, keys, map(bytes.hex, places))),
+        *map(to_array, (tokens, ids, keys, map(bytes.hex, lease_keys))),
     ]
     expected = [f"{key} {fence.token} {fence.message_ids}" for key, *_, fence in writes if fence]
     if expected:
@@ -324,13 +324,13 @@ def _upsert_statement(queue: str, writes: Sequence[_FenceWrite]) -> tuple[str, l
     return query, values
 
 
-def _possible_places(delivery: Delivery) -> tuple[bytes, bytes]:
+def _possible_lease_keys(delivery: Delivery) -> tuple[bytes, bytes]:
     # Older workers only write fence rows, whose key depends on whether the group was concurrent.
     group = _group_bytes(delivery)
-    return group, group + SLOT_SEPARATOR + delivery.id.encode()
+    return group, group + SUBGROUP_SEPARATOR + delivery.id.encode()
 
 
-def _by_place(deliveries: Sequence[Delivery]) -> dict[bytes, list[Delivery]]:
+def _by_lease_key(deliveries: Sequence[Delivery]) -> dict[bytes, list[Delivery]]:
     batches: dict[bytes, list[Delivery]] = {}
     for delivery in deliveries:
         batches.setdefault(delivery.lease_key, []).append(delivery)

@@ -46,12 +46,12 @@ def autocommit(using: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def handler_transaction(
-    using: str, is_held: Callable[[], bool], on_commit: Callable[[], None] | None = None
+    using: str, has_lease: Callable[[], bool], on_commit: Callable[[], None] | None = None
 ) -> Iterator[None]:
     """Run the block in a transaction. `on_commit` runs before the block's own commit hooks.
 
-    On SQLite, first wait for the write lock, but give up if `is_held()` reports that the lease has
-    ended.
+    On SQLite, first wait for the write lock, but give up if `has_lease()` reports that the lease
+    has ended.
     """
     connection = connections[using]
     blocks = connection.atomic_blocks
@@ -63,7 +63,7 @@ def handler_transaction(
             if on_commit and not is_test:
                 connection.on_commit(on_commit)
             if connection.vendor == "sqlite":
-                _take_write_lock(connection, is_held)
+                _take_write_lock(connection, has_lease)
             try:
                 yield
             except OperationalError:
@@ -98,7 +98,7 @@ def _prevent_close(connection: BaseDatabaseWrapper) -> Iterator[None]:
         vars(connection).pop("close_if_unusable_or_obsolete", None)
 
 
-def _take_write_lock(connection: BaseDatabaseWrapper, is_held: Callable[[], bool]) -> None:
+def _take_write_lock(connection: BaseDatabaseWrapper, has_lease: Callable[[], bool]) -> None:
     """Take SQLite's write lock at the start of the transaction.
 
     Once a transaction has read data, SQLite fails with "database is locked" instead of waiting for
@@ -113,7 +113,7 @@ def _take_write_lock(connection: BaseDatabaseWrapper, is_held: Callable[[], bool
         except OperationalError as error:
             if (
                 "database is locked" not in str(error)
-                or not is_held()
+                or not has_lease()
                 or time.monotonic() > deadline
             ):
                 raise

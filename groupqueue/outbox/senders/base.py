@@ -210,10 +210,10 @@ class Sender:
             route=batch.route,
         )
         sent_at = time.monotonic()
-        result, marker = self._disposal.send(prefix, build)
+        result, call_id = self._disposal.send(prefix, build)
         if not result.is_late:
             _clock_readings[prefix] = ClockReading(result.now_ms, sent_at, time.monotonic())
-        return Reply(prefix, rows, result, committed_ms, marker)
+        return Reply(prefix, rows, result, committed_ms, call_id)
 
     def _apply(self, reply: Reply) -> Collection[str]:
         """Update the outbox after a call. Return the groups that lack earlier messages."""
@@ -236,7 +236,7 @@ class Sender:
         self._original_ids |= duplicates
         self._unsignalled += (envelope for name, envelope in sent.items() if name not in duplicates)
         self.sent += len(sent)
-        if not reply.marker:
+        if not reply.call_id:
             reported_outages.difference_update((prefix, self._queue))
         for message_id in sent:
             self._own_times.pop(message_id, None)

@@ -116,7 +116,7 @@ class CommitSender(Sender):
                         message_id=envelope.id,
                         group=envelope.group,
                         body=envelope.body,
-                        kept_ms=envelope.result_ms,
+                        retention_ms=envelope.result_ms,
                     )
                     flow = self._config.shards.run_for_group(
                         envelope.group, record, append_only=True

@@ -36,13 +36,13 @@ class ConfirmingDisposal(Disposal):
         return self._unconfirmed.ids if self._unconfirmed else ()
 
     def send(self, prefix: str, build: CallBuilder) -> tuple[RelayResult, str]:
-        """Perform a call, and return its result and, if it is unconfirmed, its marker."""
+        """Perform a call, and return its result and, if it is unconfirmed, its id."""
         unconfirmed = self._unconfirmed
-        marker, required = (
-            (new_id(), unconfirmed.markers.get(prefix, "")) if unconfirmed else ("", "")
+        call_id, required = (
+            (new_id(), unconfirmed.call_ids.get(prefix, "")) if unconfirmed else ("", "")
         )
         try:
-            result = self._transport.perform(build(marker=marker, required_marker=required))
+            result = self._transport.perform(build(call_id=call_id, required_call_id=required))
         except Unconfirmed as error:
             lagging_shards.add(prefix)
             if unconfirmed is None:
@@ -50,16 +50,16 @@ class ConfirmingDisposal(Disposal):
             result, self._error = error.result, self._error or error
         else:
             lagging_shards.discard(prefix)
-            marker = ""
+            call_id = ""
         if result.is_late and unconfirmed:
             unconfirmed.forget(prefix)
-        return result, marker
+        return result, call_id
 
     def dispose(self, reply: Reply) -> Outcome:
         """Delete the rows if the call was confirmed, or else remember them."""
-        if self._unconfirmed and reply.marker:
+        if self._unconfirmed and reply.call_id:
             ids = [row.envelope.id for row in reply.accepted]
-            self._unconfirmed.add(reply.prefix, ids, reply.marker)
+            self._unconfirmed.add(reply.prefix, ids, reply.call_id)
             return Outcome()
         # If the replicas are back, the earlier rows can be confirmed too.
         has_more = bool(self._unconfirmed and self._unconfirmed.forget(reply.prefix))

@@ -24,8 +24,8 @@ class Reply(NamedTuple):
     result: RelayResult
     committed_ms: Mapping[str, int]
     """If any message has a time-based option, the commit times on the server's clock."""
-    marker: str
-    """The call's marker, if the replicas didn't confirm it."""
+    call_id: str
+    """The call's id, if the replicas didn't confirm it."""
 
     @property
     def accepted(self) -> list[Row]:
@@ -65,7 +65,7 @@ class Disposal:
         return set()
 
     def send(self, prefix: str, build: CallBuilder) -> tuple[RelayResult, str]:  # noqa: ARG002
-        """Perform a call, and return its result and `Reply.marker`."""
+        """Perform a call, and return its result and `Reply.call_id`."""
         return self._transport.perform(build()), ""
 
     def dispose(self, reply: Reply) -> Outcome:

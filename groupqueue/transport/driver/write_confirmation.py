@@ -55,7 +55,7 @@ class Confirmation:
     """Builds the commands that confirm a call's replication, and checks their replies."""
 
     def __init__(
-        self, call: ScriptCall[Any], replicas: int, node: Callable[[], Hashable], *, patient: bool
+        self, call: ScriptCall[Any], replicas: int, node: Callable[[], Hashable], *, fail_fast: bool
     ) -> None:
         """Prepare to confirm a call.
 
@@ -64,7 +64,7 @@ class Confirmation:
         """
         self._call = call
         self._replicas = replicas
-        self._wait_ms = WAIT_MS if patient else FAIL_FAST_WAIT_MS
+        self._wait_ms = FAIL_FAST_WAIT_MS if fail_fast else WAIT_MS
         self._node = node
         # A call with an explicit replica count always uses the full timeout.
         waits = None if call.replicas else current_waits.get()

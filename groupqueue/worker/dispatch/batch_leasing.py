@@ -17,7 +17,7 @@ from groupqueue.core.messages import Lease
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.worker.execution.preparation import prepare
 from groupqueue.worker.lease_table import LeaseTable
-from groupqueue.worker.leases import WAITING, HeldLease
+from groupqueue.worker.leases import WAITING, OwnedLease
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -44,7 +44,7 @@ class LeaseExtender:
         self._read_ahead: dict[str, int] = {}
         """Lease size limits for groups whose last batch was cut short, e.g. by a topic change."""
 
-    def record_fetch(self, claimed: int, batches: Sequence[HeldLease]) -> None:
+    def record_fetch(self, claimed: int, batches: Sequence[OwnedLease]) -> None:
         """Update `claim_size` after a fetch.
 
         `claimed` is the total number of leases claimed. `batches` lists the leases that belong to
@@ -64,7 +64,7 @@ class LeaseExtender:
 
     def extend(
         self,
-        batches: Sequence[HeldLease],
+        batches: Sequence[OwnedLease],
         max_messages: int | None = None,
         max_bytes: int | None = None,
     ) -> Flow[None]:
@@ -102,7 +102,7 @@ class LeaseExtender:
         self._update_read_ahead([item for item in batches if item.state is WAITING])
 
     def _request(
-        self, items: Sequence[HeldLease], max_messages: int, max_bytes: int
+        self, items: Sequence[OwnedLease], max_messages: int, max_bytes: int
     ) -> Flow[list[Lease]]:
         source = items[0].source
         try:
@@ -125,17 +125,17 @@ class LeaseExtender:
             return [item.lease._replace(is_alone=not item.lease.rest) for item in items]
         return leases
 
-    def _is_extendable(self, item: HeldLease) -> bool:
+    def _is_extendable(self, item: OwnedLease) -> bool:
         lease = item.lease
         if item.source.max_batch or lease.lane or lease.is_alone:  # --batch also limits batches.
             return False
         # A lease that is shorter than requested already has all the available messages.
         return len(item.deliveries) == item.claim_size < self._max_size(item)
 
-    def _max_size(self, item: HeldLease) -> int:
+    def _max_size(self, item: OwnedLease) -> int:
         return min(item.batch_size, self._read_ahead.get(item.lease.group, calls.worker.MAX_BATCH))
 
-    def _update_read_ahead(self, batches: Sequence[HeldLease]) -> None:
+    def _update_read_ahead(self, batches: Sequence[OwnedLease]) -> None:
         if len(self._read_ahead) > MAX_REMEMBERED_GROUPS:
             self._read_ahead.clear()
         for item in batches:

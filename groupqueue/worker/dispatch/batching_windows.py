@@ -18,7 +18,7 @@ from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.background_threads import PeriodicThread, ShardThreads
 from groupqueue.worker.execution.preparation import is_within_window
 from groupqueue.worker.lease_table import LeaseTable
-from groupqueue.worker.leases import HeldLease
+from groupqueue.worker.leases import OwnedLease
 from groupqueue.worker.options import WorkerOptions
 
 log = logging.getLogger("groupqueue.worker")
@@ -28,21 +28,21 @@ SWEEP_SECONDS = 0.25
 MIN_SWEEP_INTERVAL_MS = 100
 
 
-def open_windows(table: LeaseTable, leases: Sequence[HeldLease]) -> Flow[None]:
+def open_windows(table: LeaseTable, leases: Sequence[OwnedLease]) -> Flow[None]:
     """Park the groups that must wait for their batching window, and remove their leases."""
-    by_handler: dict[Handler[Any], list[HeldLease]] = {}
-    for held in leases:
-        lease = held.lease
+    by_handler: dict[Handler[Any], list[OwnedLease]] = {}
+    for owned in leases:
+        lease = owned.lease
         if lease.deliveries > 1 or lease.is_alone or lease.lane:
             continue
-        if held.handler and is_within_window(held.handler, lease):
-            by_handler.setdefault(held.handler, []).append(held)
+        if owned.handler and is_within_window(owned.handler, lease):
+            by_handler.setdefault(owned.handler, []).append(owned)
     for handler, waiting in by_handler.items():
         source = waiting[0].source
         are_parked = yield calls.worker.open_windows(
             source.prefix,
             _get_window(handler, source.max_batch),
-            [held.lease for held in waiting],
+            [owned.lease for owned in waiting],
             rates=source.queue.rates,
         )
         table.remove(list(itertools.compress(waiting, are_parked)))

@@ -24,7 +24,7 @@ from groupqueue.worker.dispatch.message_coalescing import coalesce
 from groupqueue.worker.execution import failures
 from groupqueue.worker.execution.preparation import decode, load
 from groupqueue.worker.lease_table import LeaseTable
-from groupqueue.worker.leases import SETTLED, WAITING, HeldLease
+from groupqueue.worker.leases import SETTLED, WAITING, OwnedLease
 from groupqueue.worker.logs import get_log_fields
 
 log = logging.getLogger("groupqueue.worker")
@@ -39,76 +39,76 @@ class Quarantine:
         """If `ready` is given, suspects run in this process, and their calls are added to it."""
         self._table = table
         self._ready = ready
-        self._unconfirmed: list[HeldLease] = []
+        self._unconfirmed: list[OwnedLease] = []
 
     def take_confirmed(self) -> int:
         """Return how many more quarantined messages Redis has listed."""
         if count := self._unconfirmed and sum(h.state is SETTLED for h in self._unconfirmed):
-            self._unconfirmed = [held for held in self._unconfirmed if held.state is not SETTLED]
+            self._unconfirmed = [owned for owned in self._unconfirmed if owned.state is not SETTLED]
         return count or 0
 
-    def review(self, held: HeldLease) -> Flow[bool]:
+    def review(self, owned: OwnedLease) -> Flow[bool]:
         """Prepare a lease. Return False if it was finished or its call was made ready instead."""
-        stored = yield from _blame(held)
-        policy = held.source.queue.policy
+        stored = yield from _blame(owned)
+        policy = owned.source.queue.policy
         policies = [policy, *(handler.policy_for(policy) for handler in registered().values())]
         evidence = Evidence(
             stored.stage,
-            crashes=held.lease.crashes,
+            crashes=owned.lease.crashes,
             has_timed_out=timeouts.is_recorded(stored),
             limit=policy.max_crashes,
         )
         highest = max(other.max_crashes for other in policies)
         verdict = judge(evidence._replace(highest_limit=highest))
         if verdict is Verdict.POISON:
-            self._exhaust(held, None)
+            self._exhaust(owned, None)
             return False
-        if not (yield from self._enter(held, verdict, DECODE)):
+        if not (yield from self._enter(owned, verdict, DECODE)):
             return False
-        if not (handler := decode(self._table, held)):
+        if not (handler := decode(self._table, owned)):
             return False
         limit = handler.policy_for(policy).max_crashes
         verdict = judge(evidence._replace(limit=limit, is_async=handler.is_async))
         if verdict is Verdict.POISON and stored.stage == LOAD:
-            self._exhaust(held, handler)
-        elif (yield from self._enter(held, verdict, LOAD)) and load(self._table, held, handler):
+            self._exhaust(owned, handler)
+        elif (yield from self._enter(owned, verdict, LOAD)) and load(self._table, owned, handler):
             if verdict in (Verdict.POISON, Verdict.TIMED_OUT):
-                self._convict(held, stored)
+                self._convict(owned, stored)
             elif self._ready is not None and (
-                verdict is Verdict.ISOLATE or held.source.is_isolated
+                verdict is Verdict.ISOLATE or owned.source.is_isolated
             ):
                 # Coalescing decodes later messages, so a crash in that stage isn't this message's.
                 if handler.coalesce and stored.stage != COALESCE:
-                    yield from _blame(held, COALESCE)
-                    yield from coalesce(self._table, [held])
-                if held.state is WAITING:
-                    yield from _blame(held, CALL)
-                    self._ready.append(HandlerCall.of([held]))
+                    yield from _blame(owned, COALESCE)
+                    yield from coalesce(self._table, [owned])
+                if owned.state is WAITING:
+                    yield from _blame(owned, CALL)
+                    self._ready.append(HandlerCall.of([owned]))
             else:
-                if handler.coalesce and held.was_interrupted:  # The survivor inherits the count.
-                    yield from coalesce(self._table, [held])
-                    if held.state is WAITING:
-                        yield from _blame(held, stored.stage)
-                return held.state is WAITING
+                if handler.coalesce and owned.was_interrupted:  # The survivor inherits the count.
+                    yield from coalesce(self._table, [owned])
+                    if owned.state is WAITING:
+                        yield from _blame(owned, stored.stage)
+                return owned.state is WAITING
         return False
 
-    def _enter(self, held: HeldLease, verdict: Verdict, stage: str) -> Flow[bool]:
+    def _enter(self, owned: OwnedLease, verdict: Verdict, stage: str) -> Flow[bool]:
         """Return whether a lease may enter a stage, and record that if it is running alone."""
         if self._ready is None and verdict is Verdict.ISOLATE:
-            lease = held.lease._replace(is_alone=False)  # Keep the evidence.
+            lease = owned.lease._replace(is_alone=False)  # Keep the evidence.
             parked = Settlement.release(lease, PARKED_SECONDS)
-            self._table.resolve(held, parked._replace(note="quarantine"))
-            self._unconfirmed.append(held)
-            _log_quarantined(held.source.queue.name, lease.group, lease.id, lease.crashes)
+            self._table.resolve(owned, parked._replace(note="quarantine"))
+            self._unconfirmed.append(owned)
+            _log_quarantined(owned.source.queue.name, lease.group, lease.id, lease.crashes)
             return False
-        if verdict is Verdict.ISOLATE or held.source.is_isolated:
-            _clear_evidence_when_settled(held)
-            yield from _blame(held, stage)
+        if verdict is Verdict.ISOLATE or owned.source.is_isolated:
+            _clear_evidence_when_settled(owned)
+            yield from _blame(owned, stage)
         return True
 
-    def _convict(self, held: HeldLease, blame: Blame) -> None:
+    def _convict(self, owned: OwnedLease, blame: Blame) -> None:
         """Apply the policy to a prepared message that crashed or timed out, unless it committed."""
-        call, config = HandlerCall.of([held]), held.source.queue
+        call, config = HandlerCall.of([owned]), owned.source.queue
         handler = call.handler
         try:
             is_committed = _is_committed(call) if handler.once else False
@@ -116,29 +116,29 @@ class Quarantine:
             log.warning(
                 "Could not check whether a message that crashed had committed: %s",
                 error,
-                extra={"action": "recount_failed", "group": held.lease.group},
+                extra={"action": "recount_failed", "group": owned.lease.group},
             )
             is_committed = None if config.policy.is_outage(error) else False
         if is_committed is None:
             log.warning(
                 "Group %r is waiting until the database shows whether its message committed",
-                held.lease.group,
-                extra={"action": "recount_failed", "group": held.lease.group},
+                owned.lease.group,
+                extra={"action": "recount_failed", "group": owned.lease.group},
             )
-            self._table.resolve(held, Settlement.release(held.lease, PARKED_SECONDS))
+            self._table.resolve(owned, Settlement.release(owned.lease, PARKED_SECONDS))
         elif is_committed:  # Run no more of the project's code, which may crash again.
-            _clear_evidence_when_settled(held)
+            _clear_evidence_when_settled(owned)
             result = handler.get_result(call.deliveries[0]) if handler.get_result else None
-            self._table.resolve(held, Settlement.ack(held.lease)._replace(result=result))
+            self._table.resolve(owned, Settlement.ack(owned.lease)._replace(result=result))
         elif blame.stage == TIMEOUT:
-            self._report_timeout(held, handler, blame)
+            self._report_timeout(owned, handler, blame)
         else:
-            self._exhaust(held, handler)
+            self._exhaust(owned, handler)
 
-    def _report_timeout(self, held: HeldLease, handler: Handler[Any], blame: Blame) -> None:
+    def _report_timeout(self, owned: OwnedLease, handler: Handler[Any], blame: Blame) -> None:
         """Fail the earlier delivery, whose process had to exit before the call ended."""
-        _clear_evidence_when_settled(held)
-        lease, config, error = held.lease, held.source.queue, timeouts.restore(blame)
+        _clear_evidence_when_settled(owned)
+        lease, config, error = owned.lease, owned.source.queue, timeouts.restore(blame)
         settlement = failures.timeout_settlement(
             lease, handler, config.policy, lease.crashes, error
         )
@@ -146,27 +146,29 @@ class Quarantine:
         if settlement.outcome == "crash":  # It has already been counted.
             retry_seconds = failures.get_retry_seconds(settlement)
             settlement = Settlement.release(lease, retry_seconds or 0)
-        held.source.metrics.failed[handler.label].append(seconds)
+        owned.source.metrics.failed[handler.label].append(seconds)
         signals.send(
             signals.message_failed,
             handler,
-            delivery=held.delivery,
+            delivery=owned.delivery,
             error=error,
             duration_seconds=seconds,
             retry_seconds=retry_seconds,
         )
-        self._table.resolve(held, settlement, error)
+        self._table.resolve(owned, settlement, error)
 
-    def _exhaust(self, held: HeldLease, handler: Handler[Any] | None) -> None:
-        _clear_evidence_when_settled(held)
-        lease, policy = held.lease, held.source.queue.policy
+    def _exhaust(self, owned: OwnedLease, handler: Handler[Any] | None) -> None:
+        _clear_evidence_when_settled(owned)
+        lease, policy = owned.lease, owned.source.queue.policy
         text = (
             f"{lease.crashes} workers crashed, stopped responding or timed out while"
             f" {'handling' if handler else 'decoding'} this message"
         )
         policy = handler.policy_for(policy) if handler else policy
         settlement = failures.exhausted_settlement(lease, policy, "poison", text)
-        self._table.resolve(held, settlement.with_details(handler.label) if handler else settlement)
+        self._table.resolve(
+            owned, settlement.with_details(handler.label) if handler else settlement
+        )
 
 
 @lru_cache(maxsize=10_000)  # A message that is still waiting is quarantined again and again.
@@ -180,19 +182,19 @@ def _log_quarantined(queue: str, group: str, message_id: str, crashes: int) -> N
     )
 
 
-def _blame(held: HeldLease, stage: str = "") -> Flow[Blame]:
+def _blame(owned: OwnedLease, stage: str = "") -> Flow[Blame]:
     """Return the evidence against a message, and replace it if `stage` is given."""
-    lease = held.lease
+    lease = owned.lease
     blame: Blame = yield calls.worker.blame(
-        held.source.prefix, lease.key, lease.token, lease.id, stage
+        owned.source.prefix, lease.key, lease.token, lease.id, stage
     )
-    if not blame.is_held:
+    if not blame.has_lease:
         raise StaleLease(lease)
     return blame
 
 
-def _clear_evidence_when_settled(held: HeldLease) -> None:
-    held.lease = held.lease._replace(is_alone=True)
+def _clear_evidence_when_settled(owned: OwnedLease) -> None:
+    owned.lease = owned.lease._replace(is_alone=True)
 
 
 def _is_committed(call: HandlerCall) -> bool | None:

@@ -135,7 +135,7 @@ class Dispatcher:
     def has_free_thread(self) -> bool:
         """Whether a handler could start immediately."""
         is_claiming = not (self.stop_reason or self._is_isolated)
-        return is_claiming and self.table.slots_used < self.table.slots
+        return is_claiming and self.table.load < self.table.concurrency
 
     def close(self, seconds: float) -> None:
         """Prevent further fetches, waiting up to `seconds` for one in progress.
@@ -222,8 +222,8 @@ class Dispatcher:
         leases, client = self.table.claimed, self._get_client(source)
         if client.run(self._planner.plan(client.extender)):
             self.wake(client)  # The due times and rate limits of the last fetch are outdated.
-        for held in leases:
-            if held.settlement and not held.started:
+        for owned in leases:
+            if owned.settlement and not owned.started:
                 self._prefetch.record_duration(0.0)  # It took as long as an instant handler.
         self._start_ready()
         return True
@@ -286,7 +286,7 @@ class Dispatcher:
     def _fetch_due(self) -> bool:
         """Fetch from each shard that has pending work. Return whether any fetch was made."""
         has_fetched = has_claimed = False
-        for client, may_claim in self._fetcher.iterate_due(self._groups_wanted):
+        for client, may_claim in self._fetcher.iterate_due(self._groups_to_claim):
             has_fetched = True
             has_claimed |= self._fetch(client, partial(self._get_limits, may_claim=may_claim))
         if has_claimed:
@@ -317,24 +317,22 @@ class Dispatcher:
 
     def _get_limits(self, *, may_claim: bool = True) -> tuple[int, int, int | None]:
         table = self.table
-        groups = self._groups_wanted() if may_claim else 0
-        return groups, max(0, table.slots - table.slots_used), table.messages_left
+        groups = self._groups_to_claim() if may_claim else 0
+        return groups, max(0, table.concurrency - table.load), table.messages_left
 
-    def _groups_wanted(self) -> int:
+    def _groups_to_claim(self) -> int:
         if self.stop_reason or not self._planner.may_claim:
             return 0
         # A suspect must be settled first, or the next one's crash would leave evidence against it.
         if self._is_isolated and any(c.source.finished for c in self.clients if c.is_connected):
             return 0
         table = self.table
-        capacity = table.slots + self._prefetch.spare
+        capacity = table.concurrency + self._prefetch.spare
         if self._recycling:
             capacity = self._recycling.limit_capacity(capacity)
         # Claim half the capacity at a time, so that one half is fetched while the other is handled.
-        limit = max(table.slots, (capacity + 1) // 2)
-        return table.clamp(
-            min(capacity - table.slots_used, limit, calls.worker.MAX_LEASES_PER_CALL)
-        )
+        limit = max(table.concurrency, (capacity + 1) // 2)
+        return table.clamp(min(capacity - table.load, limit, calls.worker.MAX_LEASES_PER_CALL))
 
     def _next_fetch_at(self) -> float:
         """Return the time of the next fetch.
@@ -373,7 +371,7 @@ class Dispatcher:
             return
         deadlines = [now + (STALL_CHECK_SECONDS if table.queued else 1.0)]
         stop_at = math.inf if self.stop_reason else self.deadline
-        clients, has_capacity = self.clients, self._groups_wanted()
+        clients, has_capacity = self.clients, self._groups_to_claim()
         for client in clients:
             if client.is_unavailable:
                 continue

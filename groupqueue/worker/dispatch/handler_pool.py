@@ -29,7 +29,7 @@ SIGNAL_CHECK_SECONDS = 1.0
 class HandlerPool:
     """Threads for sync handlers and one event loop for async ones, all started on demand.
 
-    Sync and async handlers share the same concurrency slots. The thread that frees a slot takes the
+    Sync and async handlers share the --concurrency limit. The thread that finishes a call takes the
     next call, so consecutive handlers of the same kind need no thread switch.
     """
 
@@ -44,7 +44,7 @@ class HandlerPool:
         """Initialise the pool.
 
         Args:
-            table: Holds the calls until a slot is free.
+            table: Holds the calls until they can be admitted.
             prefetch: Is told when calls start and how long they take.
             on_finished: Called from any thread when the table has leases to settle. A thread that
                 has just run a sync call passes its source, and takes the next call afterwards.
@@ -53,14 +53,17 @@ class HandlerPool:
         self.is_stopping = False
         """Whether to give queued leases back instead of handling them."""
         self.loop = EventLoop(
-            table.slots, on_begin=table.begin, on_result=self._finish_async, on_ended=on_loop_ended
+            table.concurrency,
+            on_begin=table.begin,
+            on_result=self._finish_async,
+            on_ended=on_loop_ended,
         )
         self._table = table
         self._prefetch = prefetch
         self._on_finished = on_finished
         self._on_loop_ended = on_loop_ended
         self._queue: SimpleQueue[HandlerCall | None] = SimpleQueue()
-        """Sync calls that already have a slot. A None entry just wakes a thread."""
+        """Sync calls that have been admitted. A None entry just wakes a thread."""
         self._is_notified = False
         """Whether a thread has been notified but hasn't woken up yet."""
         self._returning = 0
@@ -80,20 +83,20 @@ class HandlerPool:
         self._queue.put(None)
 
     def start(self, calls: Sequence[HandlerCall]) -> None:
-        """Run calls as soon as slots are free."""
+        """Run calls as soon as the concurrency allows."""
         self._table.enqueue(calls)
         if any(call.handler.is_async for call in calls):
-            # Assign slots in this thread, so that a blocked event loop is detected as a stall.
-            self._fill_slots()
+            # Admit calls in this thread, so that a blocked event loop is detected as a stall.
+            self._start_calls()
         elif self._returning != threading.get_ident():
             self._notify()
 
-    def _fill_slots(self) -> None:
+    def _start_calls(self) -> None:
         while (call := self._next_sync_call()) is not None:
             self._queue.put(call)
 
     def _next_sync_call(self) -> HandlerCall | None:
-        """Start queued async calls in free slots, and return the next sync call, if any."""
+        """Admit queued calls, start the async ones, and return the next sync call, if any."""
         while self._table.queued:
             call = self._table.start_next()
             self._prefetch.wake_if_low()
@@ -140,7 +143,7 @@ class HandlerPool:
                 return following
         except BaseException as error:
             executor.log_internal_error(error)
-        self._prefetch.record_duration(time.monotonic() - call.slot_at)
+        self._prefetch.record_duration(time.monotonic() - call.admitted_at)
         return None
 
     def _finish_async(self, call: HandlerCall, result: CallResult) -> None:
@@ -148,7 +151,7 @@ class HandlerPool:
             self.loop.start(following)
         else:
             self._on_finished(None)
-            self._fill_slots()
+            self._start_calls()
 
     def _notify(self) -> None:
         """Wake a thread to run a queued call.
@@ -181,7 +184,7 @@ class HandlerPool:
     def _run_calls(self, call: HandlerCall | None) -> None:
         table, thread = self._table, threading.get_ident()
         while call is not None:
-            if not self._is_notified and table.queued and len(table.running) < table.slots:
+            if not self._is_notified and table.queued and len(table.running) < table.concurrency:
                 self._notify()
             source, call = call.leases[0].source, self._finish(call, self._run_sync(call))
             if call is None:
@@ -197,7 +200,7 @@ class HandlerPool:
         """Mark this thread as busy. If no idle thread remains, start one, up to the limit."""
         with self._lock:
             self._idle_threads -= 1
-            if self._idle_threads or self._threads == self._table.slots:
+            if self._idle_threads or self._threads == self._table.concurrency:
                 return
             try:
                 threading.Thread(

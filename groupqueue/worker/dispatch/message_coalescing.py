@@ -18,7 +18,7 @@ from groupqueue.handlers import Handler
 from groupqueue.middleware import partition_key
 from groupqueue.worker.execution.preparation import prepare, validate_payload
 from groupqueue.worker.lease_table import LeaseTable
-from groupqueue.worker.leases import WAITING, HeldLease
+from groupqueue.worker.leases import WAITING, OwnedLease
 
 # The first read is small, because the next message may already have another topic.
 FIRST_READ_SIZE, READ_GROWTH = 16, 8
@@ -26,18 +26,21 @@ FIRST_READ_SIZE, READ_GROWTH = 16, 8
 MAX_ROUNDS = 100
 
 
-def coalesce(table: LeaseTable, leases: Sequence[HeldLease]) -> Flow[None]:
+def coalesce(table: LeaseTable, leases: Sequence[OwnedLease]) -> Flow[None]:
     """Coalesce the messages of prepared leases from one shard.
 
     Leases are ignored if the handler doesn't coalesce or the group is concurrent. If a call fails,
     the heads of the groups are unknown, and the caller must release the leases.
     """
     pending = {
-        held: Survivor(held.lease._replace(rest=()), 0, FIRST_READ_SIZE, held.handler.window_ms)
-        for held in leases
-        if held.handler and held.handler.coalesce and not held.lease.lane and held.state is WAITING
+        owned: Survivor(owned.lease._replace(rest=()), 0, FIRST_READ_SIZE, owned.handler.window_ms)
+        for owned in leases
+        if owned.handler
+        and owned.handler.coalesce
+        and not owned.lease.lane
+        and owned.state is WAITING
     }
-    replaced: dict[HeldLease, tuple[str, ...]] = {}
+    replaced: dict[OwnedLease, tuple[str, ...]] = {}
     for _ in range(MAX_ROUNDS):
         if not pending:
             return
@@ -46,48 +49,50 @@ def coalesce(table: LeaseTable, leases: Sequence[HeldLease]) -> Flow[None]:
             source.prefix, list(pending.values()), rates=source.queue.rates
         )
         pending = {
-            held: next_survivor
-            for (held, survivor), reply in zip(pending.items(), replies, strict=True)
-            if (next_survivor := _apply_reply(table, held, survivor, reply, replaced))
+            owned: next_survivor
+            for (owned, survivor), reply in zip(pending.items(), replies, strict=True)
+            if (next_survivor := _apply_reply(table, owned, survivor, reply, replaced))
         }
-    for held in pending:
-        table.resolve(held, Settlement.release(held.lease))
+    for owned in pending:
+        table.resolve(owned, Settlement.release(owned.lease))
 
 
 def _apply_reply(
     table: LeaseTable,
-    held: HeldLease,
+    owned: OwnedLease,
     survivor: Survivor,
     reply: Candidates,
-    replaced: dict[HeldLease, tuple[str, ...]],
+    replaced: dict[OwnedLease, tuple[str, ...]],
 ) -> Survivor | None:
     """Update a lease from a script's reply, and return the next request to send, if any.
 
     `replaced` holds the ids of the messages that each lease's last request was to remove.
     """
-    removed_ids = replaced.pop(held, ())
+    removed_ids = replaced.pop(owned, ())
     if reply.status == "moved" and survivor.position:
-        return survivor._replace(lease=held.lease, position=0, read_limit=FIRST_READ_SIZE)
+        return survivor._replace(lease=owned.lease, position=0, read_limit=FIRST_READ_SIZE)
     if reply.status in ("moved", "stale"):
-        table.resolve(held, Settlement.release(held.lease._replace(rest=())))
+        table.resolve(owned, Settlement.release(owned.lease._replace(rest=())))
         return None
-    held.superseded_ids += removed_ids
-    if held.lease != survivor.lease:
-        held.lease = survivor.lease
-        prepare(table, held)
-    if held.state is not WAITING or held.handler is None:
+    owned.superseded_ids += removed_ids
+    if owned.lease != survivor.lease:
+        owned.lease = survivor.lease
+        prepare(table, owned)
+    if owned.state is not WAITING or owned.handler is None:
         return None
-    lease, config = held.lease, held.source.queue
-    table.prepare(held, held.handler.timeout_for(config), held.handler.label)
-    count = _count_matching(held, held.handler, reply.messages)
-    table.hold(held)
+    lease, config = owned.lease, owned.source.queue
+    table.prepare(owned, owned.handler.timeout_for(config), owned.handler.label)
+    count = _count_matching(owned, owned.handler, reply.messages)
+    table.mark_waiting(owned)
     has_more = reply.status == "more" and count == len(reply.messages)
     if not count:
         return survivor._replace(position=0) if has_more else None
     # The newer message probably crashes for the same reason, but it always gets one delivery.
-    crashes = max(0, min(lease.crashes, held.handler.policy_for(config.policy).max_crashes - 1))
-    if config.durable and held.handler.once:  # A failover could bring them back after the survivor.
-        replaced[held] = (lease.id, *(message.id for message in reply.messages[: count - 1]))
+    crashes = max(0, min(lease.crashes, owned.handler.policy_for(config.policy).max_crashes - 1))
+    if (
+        config.durable and owned.handler.once
+    ):  # A failover could bring them back after the survivor.
+        replaced[owned] = (lease.id, *(message.id for message in reply.messages[: count - 1]))
     newest = lease.of(reply.messages[count - 1])
     return survivor._replace(
         lease=newest._replace(deliveries=1 + crashes, is_alone=lease.is_alone),
@@ -98,12 +103,12 @@ def _apply_reply(
     )
 
 
-def _count_matching(held: HeldLease, handler: Handler[Any], messages: Sequence[Leased]) -> int:
+def _count_matching(owned: OwnedLease, handler: Handler[Any], messages: Sequence[Leased]) -> int:
     """Count how many messages at the start of `messages` can be coalesced with the head.
 
     Each must be valid, and must have the same topic and `partition_headers` values as the head.
     """
-    config, head = held.source.queue, held.deliveries[0]
+    config, head = owned.source.queue, owned.deliveries[0]
     partition = partition_key(config.middleware, head.headers)
     for count, message in enumerate(messages):
         try:
@@ -114,6 +119,6 @@ def _count_matching(held: HeldLease, handler: Handler[Any], messages: Sequence[L
             return count
         if partition and partition_key(config.middleware, content.headers) != partition:
             return count
-        if validate_payload(handler, Delivery(held.lease, content, config.name)):
+        if validate_payload(handler, Delivery(owned.lease, content, config.name)):
             return count
     return len(messages)

@@ -20,7 +20,7 @@ from groupqueue.worker.dispatch.cross_group_batching import CrossGroupBatcher, i
 from groupqueue.worker.dispatch.message_coalescing import coalesce
 from groupqueue.worker.execution.preparation import prepare
 from groupqueue.worker.lease_table import LeaseTable
-from groupqueue.worker.leases import FINISHED, WAITING, HeldLease
+from groupqueue.worker.leases import FINISHED, WAITING, OwnedLease
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -51,18 +51,18 @@ class Planner:
         """
         table, now = self._table, time.monotonic()
         claimed, prepared, is_plain = table.take_claimed(), [], True
-        for held in claimed:
-            if now >= held.expires_at:  # The reply came late, so the group may have a new holder.
-                table.give_back([held])
+        for owned in claimed:
+            if now >= owned.expires_at:  # The reply came late, so the group may have a new holder.
+                table.give_back([owned])
             elif (
-                (yield from self._guard(self.quarantine.review(held), [held]))
-                if (held.lease.deliveries > 1 and held.lease.crashes > 0)
-                or held.was_interrupted
-                or held.source.is_isolated
-                else prepare(table, held)
+                (yield from self._guard(self.quarantine.review(owned), [owned]))
+                if (owned.lease.deliveries > 1 and owned.lease.crashes > 0)
+                or owned.was_interrupted
+                or owned.source.is_isolated
+                else prepare(table, owned)
             ):
-                prepared.append(held)
-                if held.batch_size > 1 or (held.handler and held.handler.coalesce):
+                prepared.append(owned)
+                if owned.batch_size > 1 or (owned.handler and owned.handler.coalesce):
                     is_plain = False
         has_returned = False
         if is_plain:
@@ -70,20 +70,20 @@ class Planner:
         else:
             leased = _count_messages(prepared)
             yield from self._coalesce_or_park(prepared)
-            prepared = [held for held in prepared if held.state is WAITING]
+            prepared = [owned for owned in prepared if owned.state is WAITING]
             has_returned = _count_messages(prepared) < leased
-            batches = [held for held in prepared if held.batch_size > 1]
+            batches = [owned for owned in prepared if owned.batch_size > 1]
             yield from self._extend(extender, batches)
             extender.record_fetch(len(claimed), batches)
-        for held in prepared:
-            if held.state is not WAITING:
+        for owned in prepared:
+            if owned.state is not WAITING:
                 continue
-            if self.batcher.waiting or (not is_plain and is_mixable(held)):
-                if replaced := self.batcher.take_replaced(held):
+            if self.batcher.waiting or (not is_plain and is_mixable(owned)):
+                if replaced := self.batcher.take_replaced(owned):
                     table.give_back(replaced)
-                self.batcher.add(held)
-            elif held.handler:
-                self._ready.append(HandlerCall(held.handler, (held,), held.deliveries[:]))
+                self.batcher.add(owned)
+            elif owned.handler:
+                self._ready.append(HandlerCall(owned.handler, (owned,), owned.deliveries[:]))
         return has_returned
 
     def take_ready(self, spare: int = 0) -> list[HandlerCall]:
@@ -97,7 +97,7 @@ class Planner:
         others = [*calls, *list(table.queued), *list(table.running)]
         used, has_batch = len(others), any(len(call.leases) > 1 for call in others)
         while batcher.waiting:
-            if used >= table.slots + (0 if has_batch or batcher.is_next_mixable else spare):
+            if used >= table.concurrency + (0 if has_batch or batcher.is_next_mixable else spare):
                 break
             calls.append(batcher.take())
             used, has_batch = used + 1, has_batch or len(calls[-1].leases) > 1
@@ -111,7 +111,7 @@ class Planner:
         table = self._table
         while table.splits:
             # Decode again, because the failed call may have modified or acknowledged deliveries.
-            self.batcher.split([held for held in table.splits.popleft() if prepare(table, held)])
+            self.batcher.split([owned for owned in table.splits.popleft() if prepare(table, owned)])
         if overdue := self.batcher.take_overdue(now) if self.batcher.waiting else ():
             table.give_back(overdue)
         return bool(overdue and self.batcher.waiting)
@@ -120,28 +120,28 @@ class Planner:
         """Give back the waiting leases, optionally except for the parts of a failed batch."""
         self._table.give_back(self.batcher.take_all(keep_splits=keep_splits))
 
-    def _coalesce_or_park(self, prepared: Sequence[HeldLease]) -> Flow[None]:
+    def _coalesce_or_park(self, prepared: Sequence[OwnedLease]) -> Flow[None]:
         leases = [
-            held
-            for held in prepared
-            if held.handler and (held.handler.coalesce or held.batch_size > 1)
-            if held.handler.coalesce or held.handler.window_ms
+            owned
+            for owned in prepared
+            if owned.handler and (owned.handler.coalesce or owned.batch_size > 1)
+            if owned.handler.coalesce or owned.handler.window_ms
         ]
         if self._use_windows:
             yield from self._guard(open_windows(self._table, leases), leases)
         yield from self._guard(coalesce(self._table, leases), leases)
 
-    def _extend(self, extender: LeaseExtender, batches: list[HeldLease]) -> Flow[None]:
+    def _extend(self, extender: LeaseExtender, batches: list[OwnedLease]) -> Flow[None]:
         table, batcher = self._table, self.batcher
         if batches and batcher.queue == batches[0].source.queue.name and batcher.room > 0:
             # These leases share the remaining capacity of the cross-group batch.
-            joining = [held for held in batches if is_mixable(held)]
-            batches = [held for held in batches if not is_mixable(held)]
-            room = table.clamp(batcher.room - sum(len(held.deliveries) for held in joining))
+            joining = [owned for owned in batches if is_mixable(owned)]
+            batches = [owned for owned in batches if not is_mixable(owned)]
+            room = table.clamp(batcher.room - sum(len(owned.deliveries) for owned in joining))
             yield from extender.extend(joining, room, batcher.remaining_bytes)
         yield from extender.extend(batches, table.messages_left)
 
-    def _guard(self, flow: Flow[bool] | Flow[None], leases: Sequence[HeldLease]) -> Flow[bool]:
+    def _guard(self, flow: Flow[bool] | Flow[None], leases: Sequence[OwnedLease]) -> Flow[bool]:
         """Run a flow. If a call to Redis fails, release the leases whatever their heads now are."""
         try:
             return bool((yield from flow))
@@ -151,12 +151,12 @@ class Planner:
                 error,
                 extra={"action": "coalesce_failed", "queue": leases[0].source.queue.name},
             )
-        for held in leases:
-            if held.state < FINISHED:
-                any_head = held.lease._replace(id="")
-                self._table.resolve(held, Settlement.release(any_head, ERROR_DELAY_SECONDS))
+        for owned in leases:
+            if owned.state < FINISHED:
+                any_head = owned.lease._replace(id="")
+                self._table.resolve(owned, Settlement.release(any_head, ERROR_DELAY_SECONDS))
         return False
 
 
-def _count_messages(leases: Sequence[HeldLease]) -> int:
-    return sum(1 + len(held.lease.rest) for held in leases)
+def _count_messages(leases: Sequence[OwnedLease]) -> int:
+    return sum(1 + len(owned.lease.rest) for owned in leases)

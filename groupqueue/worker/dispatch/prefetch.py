@@ -2,8 +2,8 @@
 
 A fetch takes longer than a fast handler, so fetching one message at a time would leave the handler
 threads idle. A worker whose handlers have been fast therefore claims several groups at once. Each
-message still has its own lease and settlement. If all handler slots stay busy, the dispatcher gives
-the queued leases back.
+message still has its own lease and settlement. If the process stays at capacity, the dispatcher
+gives the queued leases back.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from groupqueue.worker.lease_table import LeaseTable
 # Prefetch only as much as can be handled in this time, based on recent handler durations.
 PREFETCH_WINDOW_SECONDS = 0.025
 MAX_PREFETCH = 63
-# Queued leases are given back once all slots have been busy for this long.
+# Queued leases are given back once the process has been at capacity for this long.
 PREFETCH_TIMEOUT_SECONDS = 0.05
 
 
 class Prefetch:
-    """Decides how many calls may be queued for the --concurrency slots."""
+    """Decides how many calls may be queued behind the running ones."""
 
     def __init__(self, table: LeaseTable, *, is_enabled: bool = True) -> None:
         self.is_enabled = is_enabled
@@ -38,14 +38,14 @@ class Prefetch:
         is_slow = self._average_seconds >= PREFETCH_WINDOW_SECONDS
         if is_slow or not self.is_enabled or self.is_stalled:
             return 0
-        per_slot = int(PREFETCH_WINDOW_SECONDS / max(self._average_seconds, 1e-6))
-        return min(MAX_PREFETCH, self._table.slots * per_slot)
+        per_thread = int(PREFETCH_WINDOW_SECONDS / max(self._average_seconds, 1e-6))
+        return min(MAX_PREFETCH, self._table.concurrency * per_thread)
 
     @property
     def is_stalled(self) -> bool:
-        """Whether all slots have been busy for longer than the prefetch timeout."""
+        """Whether the process has been at capacity for longer than the prefetch timeout."""
         table = self._table
-        is_busy = len(table.running) == table.slots
+        is_busy = len(table.running) == table.concurrency
         return is_busy and time.monotonic() - table.last_started_at >= PREFETCH_TIMEOUT_SECONDS
 
     @property
@@ -72,11 +72,11 @@ class Prefetch:
     def wake_if_low(self) -> None:
         """End `wait_until_at_most` if few enough calls are queued.
 
-        An empty queue only counts once a slot is free. Until then, the dispatcher would usually
+        An empty queue only counts once a call can start. Until then, the dispatcher would usually
         wake up just to wait for the last handler to release the GIL.
         """
         table, queued = self._table, len(self._table.queued)
-        is_low = queued <= self._low_count and (queued or len(table.running) < table.slots)
+        is_low = queued <= self._low_count and (queued or len(table.running) < table.concurrency)
         if is_low and not self._is_low.is_set():
             self._is_low.set()
 

@@ -23,7 +23,7 @@ from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
 from groupqueue.worker.dispatch.shard_assignment import ShardAssignment
 from groupqueue.worker.lease_renewal import mark_lost
 from groupqueue.worker.lease_table import Claims, LeaseTable
-from groupqueue.worker.leases import HeldLease, Source
+from groupqueue.worker.leases import OwnedLease, Source
 from groupqueue.worker.logs import OutageLogger
 from groupqueue.worker.message_history import encode_history
 from groupqueue.worker.options import ClaimShares
@@ -50,7 +50,7 @@ class PendingFetch(NamedTuple):
     groups: int
     preference: Preference
     lease_size: int
-    finished: Sequence[HeldLease]
+    finished: Sequence[OwnedLease]
     """The leases that this fetch settles."""
     requested_at: float
     get_reply: Callable[[], FetchResult]
@@ -98,7 +98,7 @@ class ShardClient:
         self._worker_id = worker_id
         self._prefix, self._visibility_ms = source.prefix, source.visibility_ms
         self._shares = shares
-        self._uncertain: set[HeldLease] = set()
+        self._uncertain: set[OwnedLease] = set()
         """Leases whose settlement was sent, but whose reply was lost."""
         self._fetch_number = 0
         self._consecutive_errors = 0
@@ -138,9 +138,9 @@ class ShardClient:
         if groups:
             self.requested_at = requested_at
         self._fetch_number += 1
-        settlements = [settlement for held in finished if (settlement := held.settlement)]
+        settlements = [settlement for owned in finished if (settlement := owned.settlement)]
         get_reply = self.transport.begin(
-            calls.worker.turn(
+            calls.worker.fetch(
                 self._prefix,
                 self._worker_id,
                 settlements,
@@ -175,11 +175,13 @@ class ShardClient:
         self._outage.record_success()
         self.is_connected, self.has_wakeup = True, False
         self._table.remove(fetch.finished)
-        for held, settled in zip(fetch.finished, reply.settled, strict=True):
-            if held.error is not None or settled.word != "ok" or not held.started:
-                report_settlement(self._table, held, settled, is_uncertain=held in self._uncertain)
-                if not held.started:
-                    self._shares.refund(was_preferred=held.was_preferred)
+        for owned, settled in zip(fetch.finished, reply.settled, strict=True):
+            if owned.error is not None or settled.word != "ok" or not owned.started:
+                report_settlement(
+                    self._table, owned, settled, is_uncertain=owned in self._uncertain
+                )
+                if not owned.started:
+                    self._shares.refund(was_preferred=owned.was_preferred)
         self._uncertain.difference_update(fetch.finished)
         add_leases(
             self._table,
@@ -282,23 +284,23 @@ def add_leases(
 
 
 def report_settlement(
-    table: LeaseTable, held: HeldLease, settled: Settled, *, is_uncertain: bool = False
+    table: LeaseTable, owned: OwnedLease, settled: Settled, *, is_uncertain: bool = False
 ) -> None:
     """Log the result of a settlement and send the matching signals."""
     # Drop the reference, because the traceback keeps the handler's local variables alive.
-    settlement, exception, held.error = held.settlement, held.error, None
-    if settlement is None or (settlement.outcome == "release" and not held.started):
+    settlement, exception, owned.error = owned.settlement, owned.error, None
+    if settlement is None or (settlement.outcome == "release" and not owned.started):
         return  # No work was done, so it doesn't matter if the lease had already ended.
-    fields = {"group": held.lease.group, "message_id": held.lease.id, "word": settled.word}
+    fields = {"group": owned.lease.group, "message_id": owned.lease.id, "word": settled.word}
     if settled.word == "ok":
         if settlement.outcome in ("dead", "dead_group", "halt"):
             signals.send(
                 signals.group_halted if settlement.outcome == "halt" else signals.message_dead,
-                held.handler,
-                delivery=held.delivery,
-                message_id=held.lease.id if held.delivery is None else held.delivery.id,
-                group=held.lease.group,
-                queue=held.source.queue.name,
+                owned.handler,
+                delivery=owned.delivery,
+                message_id=owned.lease.id if owned.delivery is None else owned.delivery.id,
+                group=owned.lease.group,
+                queue=owned.source.queue.name,
                 reason=settlement.value,
                 error=settlement.error,
                 exception=exception,
@@ -315,7 +317,7 @@ def report_settlement(
             " discarded",
             extra={"action": "stale_settlement", **fields},
         )
-        mark_lost(table, [held])
+        mark_lost(table, [owned])
 
 
 class WakeupListener(ServiceThread):

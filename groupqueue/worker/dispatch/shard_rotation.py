@@ -45,22 +45,24 @@ class Fetcher:
         """Move the first queue to the end, so that the queues share the capacity fairly."""
         self._rotations.append(self._rotations.pop(0))
 
-    def iterate_due(self, wanted: Callable[[], int]) -> Iterator[tuple[ShardClient, bool]]:
+    def iterate_due(self, count_claimable: Callable[[], int]) -> Iterator[tuple[ShardClient, bool]]:
         """Yield `(client, may_claim)` for each shard with pending work.
 
-        `wanted` returns the number of groups that the process could claim.
+        `count_claimable` returns the number of groups that the process could claim.
         """
         now = time.monotonic()
         for rotation in self._rotations:
             candidates = (
                 ((rotation.clients[0], True),)
                 if len(rotation.clients) == 1
-                else rotation.candidates(now, has_capacity=wanted() > 0)
+                else rotation.candidates(now, has_capacity=count_claimable() > 0)
             )
             for client, may_claim in candidates:
                 # If all threads are busy, a fetch that claims nothing passes the wake-up signal on.
                 is_needed = client.source.finished or client.has_wakeup
-                if (is_needed or (client.next_due <= now and wanted())) and client.is_ready(now):
+                if (
+                    is_needed or (client.next_due <= now and count_claimable())
+                ) and client.is_ready(now):
                     yield client, may_claim
                     if client.is_unavailable:
                         self.recover(rotation, client, now)

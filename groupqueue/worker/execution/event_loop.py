@@ -250,7 +250,7 @@ class _TimedCall:
     def respond(self) -> None:
         seconds = time.monotonic() - self.asked_at if self.asked_at and not self.is_blocking else 0
         self.lag, self.is_late, self.asked_at = (self.lag or 0.0) + seconds, False, None
-        self._call.is_held_up |= self.lag > MAX_LAG_SECONDS
+        self._call.is_delayed |= self.lag > MAX_LAG_SECONDS
 
     def cancel(self) -> None:
         if self.task and self._is_in_handler and not self.is_cancelled:

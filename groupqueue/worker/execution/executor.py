@@ -179,7 +179,7 @@ def _bind(call: HandlerCall, guard: Callable[[Function], Function]) -> Function:
             guard(function),
             argument,
             handler.once,
-            is_held=lambda: call.expires_at > time.monotonic(),
+            has_lease=lambda: call.expires_at > time.monotonic(),
             first_read=partial(read_inbox, call),
             on_commit=call.record_commit,
             on_error=call.record_error,

@@ -125,7 +125,7 @@ def _is_cause_known(call: HandlerCall, error: BaseException, finished: Sequence[
         evidence = blame.Evidence(
             blame.TIMEOUT,
             is_sole_message=len(call.deliveries) == 1,
-            is_held_up=call.is_held_up,
+            is_delayed=call.is_delayed,
             is_isolated=call.leases[0].source.is_isolated,
         )
         return blame.judge(evidence) is blame.Verdict.TIMED_OUT

@@ -26,9 +26,9 @@ def read_inbox(
 
     If possible, the same query also reads and caches the state of prefetched messages.
     """
-    for held in call.leases:
-        if held.superseded_ids:
-            inbox_queries.record_superseded(using, held.deliveries[0], held.superseded_ids)
+    for owned in call.leases:
+        if owned.superseded_ids:
+            inbox_queries.record_superseded(using, owned.deliveries[0], owned.superseded_ids)
     # A middleware or receiver may point the alias at a different database for each message.
     if len(call.deliveries) > 1 or call.queue.middleware or signals.message_started.receivers:
         return inbox_queries.read(using, deliveries)

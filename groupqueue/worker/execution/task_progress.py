@@ -18,20 +18,20 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.transport.connections import get_transport
 
 if TYPE_CHECKING:
-    from groupqueue.worker.leases import HeldLease
+    from groupqueue.worker.leases import OwnedLease
 
 INTERVAL_SECONDS = 0.05
 
-_tracked: set[HeldLease] = set()
+_tracked: set[OwnedLease] = set()
 _has_work = threading.Event()
 _started = threading.Lock()
 """Acquired for good by the caller that starts the thread."""
 
 
-def track(held: HeldLease) -> None:
+def track(owned: OwnedLease) -> None:
     """Record a lease's progress periodically until it has a settlement."""
-    if held not in _tracked:
-        _tracked.add(held)
+    if owned not in _tracked:
+        _tracked.add(owned)
         _has_work.set()
         if _started.acquire(blocking=False):
             try:
@@ -42,26 +42,30 @@ def track(held: HeldLease) -> None:
 
 def flush() -> None:
     """Record the progress of this process's leases now."""
-    for held in _tracked.copy():
+    for owned in _tracked.copy():
         mark_progress()
-        if held.settlement is not None or held.is_lost:
-            _tracked.discard(held)
+        if owned.settlement is not None or owned.is_lost:
+            _tracked.discard(owned)
         else:
             with contextlib.suppress(GroupQueueError):  # The settlement still carries the results.
-                _record(held)
+                _record(owned)
 
 
-def _record(held: HeldLease) -> None:
-    done = held.done
-    finished, running = held.deliveries[:done], held.deliveries[done : done + 1]
+def _record(owned: OwnedLease) -> None:
+    done = owned.done
+    finished, running = owned.deliveries[:done], owned.deliveries[done : done + 1]
     results = [result for delivery in finished if (result := delivery.task_result)]
     # Read once, because another thread may be flushing too.
-    starts = {delivery: kept_ms for delivery in running if (kept_ms := delivery.task_start_ms)}
-    results += [TaskSuccess(delivery.lease, b"", kept_ms) for delivery, kept_ms in starts.items()]
+    starts = {
+        delivery: retention_ms for delivery in running if (retention_ms := delivery.task_start_ms)
+    }
+    results += [
+        TaskSuccess(delivery.lease, b"", retention_ms) for delivery, retention_ms in starts.items()
+    ]
     if not results:
         return
-    call = calls.tasks.progress(held.source.prefix, held.lease, results)
-    if get_transport(held.source.queue.name).perform(call):
+    call = calls.tasks.progress(owned.source.prefix, owned.lease, results)
+    if get_transport(owned.source.queue.name).perform(call):
         for delivery in finished:
             delivery.task_result = None
         for delivery in starts:

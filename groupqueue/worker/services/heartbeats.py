@@ -104,7 +104,7 @@ class HeartbeatSender:
     def _send_heartbeats(self) -> None:
         """Register this worker in Redis, or refresh its registration."""
         self._next_heartbeat_at = time.monotonic() + HEARTBEAT_SECONDS
-        leased = {(held.source.queue.name, held.source.shard) for held in self._table.all()}
+        leased = {(owned.source.queue.name, owned.source.shard) for owned in self._table.all()}
         for name, rotation in self._dispatcher.rotations.items():
             previous, self._shard_counts[name] = self._shard_counts[name], len(rotation.active)
             self._report_added_shards(name)
@@ -125,7 +125,7 @@ class HeartbeatSender:
             worker_id=self._worker_id,
             fields=self._fields(name, shard),
             report=calls.worker.NO_REPORT if shard else build_report(self._table, loop, name),
-            kept_ms=REGISTRY_TTL_MS,
+            retention_ms=REGISTRY_TTL_MS,
             evidence=self._data_loss.get_evidence(name, shard),
         )
         try:
@@ -205,7 +205,7 @@ class HeartbeatSender:
         try:
             if not shard:
                 self._send_metrics(name, transport)
-            call = calls.worker.depart(shards.prefix(shard), self._worker_id, evidence=evidence)
+            call = calls.worker.unregister(shards.prefix(shard), self._worker_id, evidence=evidence)
             self._data_loss.report(name, shard, transport.perform(call))
         except GroupQueueError as error:
             self._outages[name, shard].record_failure(error)
@@ -219,4 +219,4 @@ class HeartbeatSender:
         for topic, stats in metrics:
             self._report({"work": (name, topic, encode_stats(stats))})
         for chunk in calls.common.chunked(metrics, calls.worker.MAX_TOPICS_PER_CALL):
-            transport.perform(calls.worker.report(transport.prefix, chunk))
+            transport.perform(calls.worker.report_metrics(transport.prefix, chunk))

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from groupqueue.core.topic_statistics import TopicStats, decode_stats
-from groupqueue.worker.supervisor.process_slot import ProcessSlot
+from groupqueue.worker.supervisor.child_process import ChildProcess
 
 # With the default visibility timeout, a process that is silent this long has lost its leases.
 REPORT_TIMEOUT_SECONDS = 30.0
@@ -25,8 +25,8 @@ class RunningCall(NamedTuple):
 class Health:
     """The current health of a worker. Safe to read from any thread."""
 
-    def __init__(self, slots: Sequence[ProcessSlot]) -> None:
-        self._slots = slots
+    def __init__(self, children: Sequence[ChildProcess]) -> None:
+        self._children = children
         self.metrics: defaultdict[tuple[str, str], TopicStats] = defaultdict(TopicStats)
         """Handler statistics since the worker started, by queue and topic."""
 
@@ -47,38 +47,38 @@ class Health:
 
     def longest_running(self) -> list[RunningCall]:
         """Return the longest running call of each process."""
-        statuses = [slot.status for slot in list(self._slots) if slot.process is not None]
+        statuses = [child.status for child in list(self._children) if child.process is not None]
         return [RunningCall(*call) for status in statuses for call in status.get("longest", ())]
 
-    def _collect_errors(self, check: Callable[[ProcessSlot], str]) -> list[str]:
+    def _collect_errors(self, check: Callable[[ChildProcess], str]) -> list[str]:
         return [
-            f"process {slot.number + 1}: {error}"
-            for slot in list(self._slots)
-            if not slot.is_done and (error := check(slot))
+            f"process {child.number + 1}: {error}"
+            for child in list(self._children)
+            if not child.is_done and (error := check(child))
         ]
 
 
-def _liveness_error(slot: ProcessSlot) -> str:
-    if slot.restart_at is not None or "trouble" not in slot.status:
+def _liveness_error(child: ChildProcess) -> str:
+    if child.restart_at is not None or "trouble" not in child.status:
         return ""
-    silent_seconds = time.monotonic() - slot.reported_at
+    silent_seconds = time.monotonic() - child.reported_at
     if silent_seconds > REPORT_TIMEOUT_SECONDS:
         return f"unresponsive for {silent_seconds:.0f} seconds"
-    return str(slot.status["trouble"])
+    return str(child.status["trouble"])
 
 
-def _readiness_error(slot: ProcessSlot) -> str:
-    if slot.options.is_isolated:
+def _readiness_error(child: ChildProcess) -> str:
+    if child.options.is_isolated:
         return ""
-    if slot.restart_at is not None:
+    if child.restart_at is not None:
         return "restarting after a crash"
-    unimported = slot.status.get("unimported", slot.unimported)
-    if unimported and not slot.is_replaced:
+    unimported = child.status.get("unimported", child.unimported)
+    if unimported and not child.is_replaced:
         return f"could not import {', '.join(unimported)}"
     is_new = (
-        "hindrance" not in slot.status
-        and time.monotonic() - slot.started_at < REPORT_TIMEOUT_SECONDS
+        "hindrance" not in child.status
+        and time.monotonic() - child.started_at < REPORT_TIMEOUT_SECONDS
     )
-    if slot.is_retiring or (slot.is_replacement and (is_new or not slot.started_at)):
+    if child.is_retiring or (child.is_replacement and (is_new or not child.started_at)):
         return ""  # Routine recycling must not fail the probe.
-    return _liveness_error(slot) or str(slot.status.get("hindrance", "starting"))
+    return _liveness_error(child) or str(child.status.get("hindrance", "starting"))

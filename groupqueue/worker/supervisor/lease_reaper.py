@@ -27,7 +27,7 @@ from groupqueue.worker.board import Activity, Entry
 from groupqueue.worker.execution import session_termination
 from groupqueue.worker.interruptions import ForcedExit, Interruption, build_lease
 from groupqueue.worker.logs import MAX_LOGGED_INTERRUPTIONS, describe_shard
-from groupqueue.worker.supervisor.process_slot import ProcessSlot
+from groupqueue.worker.supervisor.child_process import ChildProcess
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -42,12 +42,12 @@ class Reaper:
         self._queues = queues
         self._threads = ThreadGroup()
 
-    def reap(self, slot: ProcessSlot) -> None:
+    def reap(self, child: ChildProcess) -> None:
         """Clean up after a dead process, using one thread per shard, and close its board."""
-        process = _DeadProcess(slot)
+        process = _DeadProcess(child)
         self._log_running(process.worker_id, process.crashed)
         # The process only lists the queues that have more shards than their SHARDS setting.
-        shards = slot.status.get("shards", {})
+        shards = child.status.get("shards", {})
         for index, queue in enumerate(self._queues):
             for shard in range(shards.get(queue) or conf.get_config(queue).shards.setting):
                 key, name = (queue, shard, process.worker_id), f"groupqueue-reaper-{queue}-{shard}"
@@ -84,19 +84,19 @@ class Reaper:
 
 
 class _DeadProcess:
-    def __init__(self, slot: ProcessSlot) -> None:
-        self.worker_id: str = slot.status["worker_id"]
-        self._options, self._hangs, self._board = slot.options, slot.hangs, slot.board
-        self._tag = slot.status.get("tag", ())
+    def __init__(self, child: ChildProcess) -> None:
+        self.worker_id: str = child.status["worker_id"]
+        self._options, self._hangs, self._board = child.options, child.hangs, child.board
+        self._tag = child.status.get("tag", ())
         self._has_work_ended = threading.Event()
-        self._entries = slot.board.read_all() if slot.board else []
-        self._is_forced = "exit" in slot.status
+        self._entries = child.board.read_all() if child.board else []
+        self._is_forced = "exit" in child.status
         self._exit: ForcedExit | None = None
         """None if the process had no board, in which case all of its leases count as crashes."""
         if self._is_forced:
-            self._exit = ForcedExit.from_report(slot.status["exit"])
-        elif slot.board and slot.board.pulsed_at:
-            self._exit = _infer_exit(self._entries, [entry for entry, *_ in slot.hangs])
+            self._exit = ForcedExit.from_report(child.status["exit"])
+        elif child.board and child.board.pulsed_at:
+            self._exit = _infer_exit(self._entries, [entry for entry, *_ in child.hangs])
         crashed = set(self._exit.crashed if self._exit else ())
         self.crashed = [entry for entry in self._entries if _identify(entry) in crashed]
 
@@ -148,7 +148,7 @@ class _DeadProcess:
                     rates=config.rates,
                 )
                 transport.perform(
-                    calls.worker.depart(prefix, self.worker_id, is_lost=True, report=report)
+                    calls.worker.unregister(prefix, self.worker_id, is_lost=True, report=report)
                 )
         except (GroupQueueError, OSError) as error:
             _log_failure(queue, shard, self.worker_id, error)

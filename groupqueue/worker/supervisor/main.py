@@ -18,13 +18,15 @@ from dataclasses import dataclass, replace
 from groupqueue import integrations
 from groupqueue.handlers import registered
 from groupqueue.periodic import DIFFERING_HINT, describe_schedules
-from groupqueue.worker import child, log_thread, subprocesses
+from groupqueue.worker import child as child_main
+from groupqueue.worker import log_thread, subprocesses
 from groupqueue.worker.board import Board
 from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_TIMEOUT, FINAL_STOP_REASONS
 from groupqueue.worker.logs import describe_stop_reason
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.os_signals import handle_signals
 from groupqueue.worker.supervisor import hang_detection, prometheus_multiprocess
+from groupqueue.worker.supervisor.child_process import ChildProcess
 from groupqueue.worker.supervisor.health import Health
 from groupqueue.worker.supervisor.isolation import Isolation
 from groupqueue.worker.supervisor.lease_reaper import Reaper
@@ -33,7 +35,6 @@ from groupqueue.worker.supervisor.original_command_line import (
     get_startup_environment,
     import_path,
 )
-from groupqueue.worker.supervisor.process_slot import ProcessSlot
 from groupqueue.worker.supervisor.recycler import Recycler
 
 log = logging.getLogger("groupqueue.worker")
@@ -76,13 +77,13 @@ class Supervisor:
         """
         self._options = options = replace(options, schedules=describe_schedules(options.queues))
         self._entry_point = entry_point
-        self._slots = [
-            ProcessSlot(number, self._get_process_options(number))
+        self._children = [
+            ChildProcess(number, self._get_process_options(number))
             for number in range(options.processes)
         ]
-        self.health = Health(self._slots)
-        self._recycler = Recycler(self._slots, start=self._start, send=self._send)
-        self._isolation = Isolation(self._slots, options, self._start)
+        self.health = Health(self._children)
+        self._recycler = Recycler(self._children, start=self._start, send=self._send)
+        self._isolation = Isolation(self._children, options, self._start)
         self._summary = Summary()
         self._reaper = Reaper(options.queues)
         self._commands_sent: list[str] = []
@@ -114,17 +115,17 @@ class Supervisor:
         ):
             try:
                 announce()
-                for slot in self._slots:
+                for child in self._children:
                     self._process_signals()
-                    self._start(slot)
-                while not all(slot.is_done for slot in self._slots):
+                    self._start(child)
+                while not all(child.is_done for child in self._children):
                     self._wait()
                     self._process_signals()
                     self._kill_after_deadline()
-                    for slot in self._slots:
-                        hang_detection.kill_if_hung(slot)
-                        self._check_process(slot)
-                    subprocesses.reap_orphans([s.process.pid for s in self._slots if s.process])
+                    for child in self._children:
+                        hang_detection.kill_if_hung(child)
+                        self._check_process(child)
+                    subprocesses.reap_orphans([s.process.pid for s in self._children if s.process])
                     if not self._commands_sent:
                         self._recycler.step()
                         self._isolation.step()
@@ -153,10 +154,10 @@ class Supervisor:
         self._commands_sent.append(command)
         timeout = self._options.shutdown_timeout if command == "drain" else 0.0
         self._kill_at = time.monotonic() + timeout + EXIT_GRACE_SECONDS
-        for slot in self._slots:
-            if slot.restart_at is not None:
-                slot.restart_at, slot.is_done = None, True
-            self._send(slot, command)
+        for child in self._children:
+            if child.restart_at is not None:
+                child.restart_at, child.is_done = None, True
+            self._send(child, command)
 
     def _on_signal(self, number: int, *_: object) -> None:
         # Only count the signal, because it may have interrupted a write to a child. SIGHUP is never
@@ -189,50 +190,50 @@ class Supervisor:
         remaining = options.max_seconds - (time.monotonic() - self._started_at)
         return replace(options, max_seconds=max(0.001, remaining))
 
-    def _start(self, slot: ProcessSlot) -> None:
-        if slot.options.max_messages == 0 or self._commands_sent:
-            slot.is_done = True
+    def _start(self, child: ChildProcess) -> None:
+        if child.options.max_messages == 0 or self._commands_sent:
+            child.is_done = True
             return
         # The script may not be able to run twice (if it binds a port, say), so skip it on every
         # other attempt.
-        slot.entry_point = None if slot.consecutive_failed_starts % 2 else self._entry_point
-        if self._entry_point and not slot.entry_point:
+        child.entry_point = None if child.consecutive_failed_starts % 2 else self._entry_point
+        if self._entry_point and not child.entry_point:
             log.warning(
                 "Worker process failed to start via %s; trying again with django.setup() instead",
                 self._entry_point,
                 extra={"action": "entry_point_left_out"},
             )
         try:
-            slot.process, slot.report_fd, report_to, slot.board = _start_child(
-                slot.entry_point, self._wake
+            child.process, child.report_fd, report_to, child.board = _start_child(
+                child.entry_point, self._wake
             )
         except (OSError, RuntimeError) as error:
-            self._start_later(slot, error)
+            self._start_later(child, error)
             return
-        self._selector.register(slot.report_fd, selectors.EVENT_READ, slot)
-        slot.status, slot.partial_line, slot.hangs = {}, b"", ()
-        slot.started_at, slot.restart_at = time.monotonic(), None
+        self._selector.register(child.report_fd, selectors.EVENT_READ, child)
+        child.status, child.partial_line, child.hangs = {}, b"", ()
+        child.started_at, child.restart_at = time.monotonic(), None
         startup = {
             "path": import_path(),
             "report_to": report_to,
-            "board": slot.board.fd,
+            "board": child.board.fd,
             "program": None,
-            "schedules": slot.options.schedules,
+            "schedules": child.options.schedules,
         }
-        if program := slot.entry_point:
+        if program := child.entry_point:
             startup["program"] = {
                 "kind": program.kind,
                 "target": program.target,
                 "arguments": program.arguments,
             }
-        self._send(slot, json.dumps(startup))
-        self._send(slot, self._with_time_left(slot.options).to_json())
+        self._send(child, json.dumps(startup))
+        self._send(child, self._with_time_left(child.options).to_json())
 
-    def _start_later(self, slot: ProcessSlot, error: Exception) -> None:
+    def _start_later(self, child: ChildProcess, error: Exception) -> None:
         """Schedule another attempt to start a process after the system ran out of resources."""
-        slot.consecutive_crashes += 1
-        delay = _restart_delay_seconds(slot.consecutive_crashes)
-        slot.restart_at = time.monotonic() + delay
+        child.consecutive_crashes += 1
+        delay = _restart_delay_seconds(child.consecutive_crashes)
+        child.restart_at = time.monotonic() + delay
         log.error(
             "Could not start a worker process; trying again: %s",
             error,
@@ -244,8 +245,8 @@ class Supervisor:
         with contextlib.suppress(BlockingIOError):
             os.write(self._wakeup_write_fd, b".")
 
-    def _send(self, slot: ProcessSlot, line: str) -> None:
-        process = slot.process
+    def _send(self, child: ChildProcess, line: str) -> None:
+        process = child.process
         if process is None or process.stdin is None or process.poll() is not None:
             return
         with contextlib.suppress(BrokenPipeError):
@@ -253,7 +254,7 @@ class Supervisor:
             process.stdin.flush()
 
     def _wait(self) -> None:
-        deadlines = [slot.restart_at for slot in self._slots] + [self._kill_at]
+        deadlines = [child.restart_at for child in self._children] + [self._kill_at]
         now = time.monotonic()
         nearest = min([now + hang_detection.CHECK_SECONDS, *filter(None, deadlines)])
         timeout = max(0.0, nearest - now)
@@ -263,15 +264,15 @@ class Supervisor:
         with contextlib.suppress(BlockingIOError):
             os.read(self._wakeup_read_fd, 4096)
 
-    def _read_reports(self, slot: ProcessSlot) -> None:
+    def _read_reports(self, child: ChildProcess) -> None:
         """Read the pending status reports of a process."""
-        if slot.report_fd is None:
+        if child.report_fd is None:
             return
         # Don't wait for EOF, because a handler's subprocess may have inherited the write end.
         with contextlib.suppress(BlockingIOError):
-            while chunk := os.read(slot.report_fd, READ_SIZE_BYTES):
-                *lines, slot.partial_line = (slot.partial_line + chunk).split(b"\n")
-                slot.reported_at = time.monotonic()
+            while chunk := os.read(child.report_fd, READ_SIZE_BYTES):
+                *lines, child.partial_line = (child.partial_line + chunk).split(b"\n")
+                child.reported_at = time.monotonic()
                 for line in lines:
                     fields = json.loads(line)
                     if "work" in fields:
@@ -287,9 +288,9 @@ class Supervisor:
                     elif "reconnects" in fields:
                         self._warn_about_reconnects(*fields["reconnects"])
                     else:
-                        slot.status |= fields
+                        child.status |= fields
             # At EOF the pipe would be reported as readable forever.
-            self._unregister(slot.report_fd)
+            self._unregister(child.report_fd)
 
     def _compare_handlers(self, topics: set[str]) -> None:
         """Warn about the handlers that were registered in only one of the two processes."""
@@ -335,123 +336,126 @@ class Supervisor:
         if self._kill_at is None or time.monotonic() < self._kill_at:
             return
         self._kill_at = None
-        for slot in self._slots:
-            if slot.process is not None and slot.process.poll() is None:
+        for child in self._children:
+            if child.process is not None and child.process.poll() is None:
                 _report_death(
                     "Worker process did not exit in time; killing it. Its messages will be"
                     " redelivered",
-                    extra={"action": "process_killed", "pid": slot.process.pid},
+                    extra={"action": "process_killed", "pid": child.process.pid},
                 )
-                slot.process.kill()
+                child.process.kill()
 
-    def _check_process(self, slot: ProcessSlot) -> None:
-        if slot.restart_at is not None and time.monotonic() >= slot.restart_at:
-            self._start(slot)
-        if slot.process is None or slot.is_done or slot.process.poll() is None:
+    def _check_process(self, child: ChildProcess) -> None:
+        if child.restart_at is not None and time.monotonic() >= child.restart_at:
+            self._start(child)
+        if child.process is None or child.is_done or child.process.poll() is None:
             return
-        code = slot.process.returncode
-        self._close(slot)
-        slot.consecutive_failed_starts = (
-            0 if "started" in slot.status else slot.consecutive_failed_starts + 1
+        code = child.process.returncode
+        self._close(child)
+        child.consecutive_failed_starts = (
+            0 if "started" in child.status else child.consecutive_failed_starts + 1
         )
-        messages_left = slot.status.get("claims_left", slot.options.max_messages)
-        slot.options = replace(slot.options, max_messages=messages_left)
-        has_finished = code == 0 and slot.status.get("reason") in FINAL_STOP_REASONS
+        messages_left = child.status.get("claims_left", child.options.max_messages)
+        child.options = replace(child.options, max_messages=messages_left)
+        has_finished = code == 0 and child.status.get("reason") in FINAL_STOP_REASONS
         if has_finished or self._commands_sent:
-            slot.is_done = True
-        elif slot.is_retiring:
-            slot.is_done = True
-            if code or "reason" not in slot.status:
+            child.is_done = True
+        elif child.is_retiring:
+            child.is_done = True
+            if code or "reason" not in child.status:
                 _report_death(
                     "Worker process died (%s) while it was being replaced",
-                    _describe_exit(slot, code),
+                    _describe_exit(child, code),
                     extra={"action": "retiring_process_died", "exit_code": code},
                 )
-            self._recycler.replace(slot)
+            self._recycler.replace(child)
         elif messages_left == 0:
-            slot.is_done = True
+            child.is_done = True
             _report_death(
                 "Worker process died (%s); not restarting it because it had already claimed its"
                 " share of the --max-messages limit",
-                _describe_exit(slot, code),
+                _describe_exit(child, code),
                 extra={"action": "process_not_replaced", "exit_code": code},
             )
-        elif code == EXIT_CONFIGURATION and slot.entry_point is self._entry_point:
-            self._handle_permanent_failure(slot, code)
+        elif code == EXIT_CONFIGURATION and child.entry_point is self._entry_point:
+            self._handle_permanent_failure(child, code)
         else:
-            self._schedule_restart(slot, code)
+            self._schedule_restart(child, code)
 
-    def _schedule_restart(self, slot: ProcessSlot, code: int) -> None:
-        uptime_seconds = time.monotonic() - slot.started_at
-        is_expected = slot.options.is_isolated and "started" in slot.status
-        if uptime_seconds >= HEALTHY_SECONDS or code == EXIT_TIMEOUT or slot.hangs or is_expected:
-            slot.consecutive_crashes = 0
-        slot.consecutive_crashes += 1
-        if slot.consecutive_failed_starts > MAX_FAILED_STARTS:
-            self._handle_permanent_failure(slot, code)
+    def _schedule_restart(self, child: ChildProcess, code: int) -> None:
+        uptime_seconds = time.monotonic() - child.started_at
+        is_expected = child.options.is_isolated and "started" in child.status
+        if uptime_seconds >= HEALTHY_SECONDS or code == EXIT_TIMEOUT or child.hangs or is_expected:
+            child.consecutive_crashes = 0
+        child.consecutive_crashes += 1
+        if child.consecutive_failed_starts > MAX_FAILED_STARTS:
+            self._handle_permanent_failure(child, code)
             return
-        delay = _restart_delay_seconds(slot.consecutive_crashes)
-        slot.restart_at = time.monotonic() + delay
-        slot.is_replacement = False
+        delay = _restart_delay_seconds(child.consecutive_crashes)
+        child.restart_at = time.monotonic() + delay
+        child.is_replacement = False
         self._summary.restarts += 1
         fields = {"action": "process_replaced", "exit_code": code, "pause_seconds": delay}
-        if code == 0 and (reason := slot.status.get("reason")) in ("SIGTERM", "SIGHUP"):
+        if code == 0 and (reason := child.status.get("reason")) in ("SIGTERM", "SIGHUP"):
             log.info("Worker process exited on %s; restarting it", reason, extra=fields)
             return
-        cause = _describe_exit(slot, code)
+        cause = _describe_exit(child, code)
         _report_death("Worker process died (%s); restarting it", cause, extra=fields)
 
-    def _handle_permanent_failure(self, slot: ProcessSlot, code: int) -> None:
-        slot.is_done = True
-        if slot.options.is_isolated:  # The other processes keep working, and ask for it again.
-            text, fields = _describe_exit(slot, code), {"action": "start_failed", "exit_code": code}
+    def _handle_permanent_failure(self, child: ChildProcess, code: int) -> None:
+        child.is_done = True
+        if child.options.is_isolated:  # The other processes keep working, and ask for it again.
+            text, fields = (
+                _describe_exit(child, code),
+                {"action": "start_failed", "exit_code": code},
+            )
             _report_death("Could not start the isolation process (%s)", text, extra=fields)
             return
         _report_death(
             "Worker process failed permanently (%s); shutting down",
-            _describe_exit(slot, code),
+            _describe_exit(child, code),
             extra={"action": "process_given_up", "exit_code": code},
         )
         self._summary.has_permanent_failure = True
         if not self._commands_sent:
             self.broadcast("drain")
 
-    def _close(self, slot: ProcessSlot) -> None:
+    def _close(self, child: ChildProcess) -> None:
         """Read the final reports of an exited process and clean up after it."""
-        if slot.process is not None and slot.process.stdin is not None:
+        if child.process is not None and child.process.stdin is not None:
             with contextlib.suppress(BrokenPipeError):
-                slot.process.stdin.close()
-        if slot.report_fd is not None:
-            self._read_reports(slot)
-            self._unregister(slot.report_fd)
-            os.close(slot.report_fd)
+                child.process.stdin.close()
+        if child.report_fd is not None:
+            self._read_reports(child)
+            self._unregister(child.report_fd)
+            os.close(child.report_fd)
         exited_cleanly = (
-            slot.process is not None and slot.process.returncode == 0 and "reason" in slot.status
+            child.process is not None and child.process.returncode == 0 and "reason" in child.status
         )
-        if "exit" in slot.status or (not exited_cleanly and "worker_id" in slot.status):
-            self._reaper.reap(slot)
-        elif slot.board is not None:
-            slot.board.close()
-        if slot.process is not None:
-            prometheus_multiprocess.clean_up_process(slot.process.pid)
-        slot.process = slot.report_fd = slot.board = None
-        self._summary.processed += slot.status.get("processed", 0)
-        self._summary.failed += slot.status.get("failed", 0)
-        self._summary.unreported += "started" in slot.status and "processed" not in slot.status
+        if "exit" in child.status or (not exited_cleanly and "worker_id" in child.status):
+            self._reaper.reap(child)
+        elif child.board is not None:
+            child.board.close()
+        if child.process is not None:
+            prometheus_multiprocess.clean_up_process(child.process.pid)
+        child.process = child.report_fd = child.board = None
+        self._summary.processed += child.status.get("processed", 0)
+        self._summary.failed += child.status.get("failed", 0)
+        self._summary.unreported += "started" in child.status and "processed" not in child.status
 
     def _stop_all(self) -> None:
         """Stop all remaining processes, even if the supervisor is exiting on an error."""
         deadline = time.monotonic() + self._options.shutdown_timeout + EXIT_GRACE_SECONDS
-        for slot in self._slots:
-            if slot.process is None:
+        for child in self._children:
+            if child.process is None:
                 continue
-            self._send(slot, "drain")
+            self._send(child, "drain")
             try:
-                slot.process.wait(max(0.0, deadline - time.monotonic()))
+                child.process.wait(max(0.0, deadline - time.monotonic()))
             except subprocess.TimeoutExpired:
-                slot.process.kill()
-                slot.process.wait()
-            self._close(slot)
+                child.process.kill()
+                child.process.wait()
+            self._close(child)
 
 
 def _start_child(
@@ -477,7 +481,7 @@ def _start_child(
         try:
             process = cleanup.enter_context(
                 subprocess.Popen(
-                    [sys.executable, *flags, child.__file__],
+                    [sys.executable, *flags, child_main.__file__],
                     stdin=subprocess.PIPE,
                     pass_fds={write_fd, board.fd} - {-1},
                     cwd=directory,
@@ -517,11 +521,11 @@ def _report_death(message: str, *args: object, extra: Mapping[str, object]) -> N
     log.error(message, *args, extra=extra, stacklevel=2)
 
 
-def _describe_exit(slot: ProcessSlot, code: int) -> str:
-    if slot.hangs:
+def _describe_exit(child: ChildProcess, code: int) -> str:
+    if child.hangs:
         return "killed because a handler timed out"
     if code < 0:
         # Most real-time signals have no name.
         return f"signal {signal.Signals(-code).name if -code in [*signal.Signals] else -code}"
-    reason = slot.status.get("reason")
+    reason = child.status.get("reason")
     return f"exit code {code}, {describe_stop_reason(reason)}" if reason else f"exit code {code}"

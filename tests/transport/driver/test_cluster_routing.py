@@ -168,7 +168,7 @@ async def test_fail_fast_calls_do_not_wait_for_slot_migration(
 ):
     monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", ())
     source = cluster.get_primary(queue_prefix)
-    fail_fast_call = dataclasses.replace(calls.publish.relay(queue_prefix), patient=False)
+    fail_fast_call = dataclasses.replace(calls.publish.relay(queue_prefix), fail_fast=True)
     first, second, third = (open_transport(cluster.url) for _ in range(3))
     first.publish("group", b"1")
     send_command(source, "DEL", f"{queue_prefix}:wake")

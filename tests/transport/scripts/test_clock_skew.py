@@ -162,7 +162,7 @@ async def test_rate_limit_delay_is_capped_after_clock_jump(shard: Shard):
 
 
 async def test_heartbeat_detects_clock_jump_on_idle_queue(shard: Shard):
-    heartbeat = calls.worker.heartbeat(shard.prefix, "alive", {"pid": 7}, kept_ms=MINUTE_MS)
+    heartbeat = calls.worker.heartbeat(shard.prefix, "alive", {"pid": 7}, retention_ms=MINUTE_MS)
     await lease_one(shard, "leased", visibility=10)
     await shard.publish("due")
     await shard.transport.perform(heartbeat)
@@ -179,7 +179,9 @@ async def test_heartbeat_detects_clock_jump_on_idle_queue(shard: Shard):
 
 async def test_heartbeat_reports_clock_jump_and_removes_stale_workers(shard: Shard):
     async def heartbeat(worker: str) -> calls.worker.Heartbeat:
-        return await shard.perform(calls.worker.heartbeat, worker, {"pid": 7}, kept_ms=MINUTE_MS)
+        return await shard.perform(
+            calls.worker.heartbeat, worker, {"pid": 7}, retention_ms=MINUTE_MS
+        )
 
     await lease_one(shard, "leased")
     await heartbeat("dead")

@@ -106,7 +106,7 @@ async def run_operations(recorder: CommandRecorder) -> dict[str, list[list[str]]
     await record("renew", transport.renew([lease], 120))
     await record("nack", transport.nack(lease, 0, error="boom"))
     shard.redis.zadd(shard.keys.ready(0), {"group": 1})
-    result = await record("turn", transport.fetch("worker", [], 3, visibility=60))
+    result = await record("fetch", transport.fetch("worker", [], 3, visibility=60))
     assert result.leases[0].group == "group"
     settlements = [
         settle(lease)

@@ -180,7 +180,7 @@ async def test_blame_only_applies_to_the_head(shard: Shard):
 
     wrong_id = await blame(shard, lease._replace(id=old.id), "timeout", error="hung")
 
-    assert not wrong_id.is_held
+    assert not wrong_id.has_lease
     assert shard.dump() == before
     assert await blame(shard, lease) == (True, "", "", "")
 
@@ -197,7 +197,7 @@ async def test_evidence_is_deleted_only_once_the_message_is_cleared(shard: Shard
 
     async def purge_upto(_: Lease) -> None:
         cutoff = (await shard.perform(calls.inspection.explain, "group", decode_explanation)).cutoff
-        await shard.perform(calls.operations.purge_upto, "group", cutoff)
+        await shard.perform(calls.operations.purge_to_cutoff, "group", cutoff)
 
     def alone(lease: Lease) -> Lease:
         return lease._replace(is_alone=True)
@@ -284,7 +284,7 @@ async def quarantine(shard: Shard, *leases: Lease) -> None:
 
 async def claim_suspects(shard: Shard, min_tier: int = 0) -> list[str]:
     options = {"visibility_ms": 60_000, "preference": calls.worker.Preference(min_tier)}
-    reply = await shard.perform(calls.worker.turn, "isolated", [], 9, is_isolated=True, **options)
+    reply = await shard.perform(calls.worker.fetch, "isolated", [], 9, is_isolated=True, **options)
     return [lease.id for lease in reply.leases]
 
 

@@ -27,7 +27,7 @@ class Worker:
     async def send(self, evidence: str) -> calls.worker.Heartbeat:
         fields = {"pid": 1}
         return await self.shard.perform(
-            calls.worker.heartbeat, self.name, fields, kept_ms=60_000, evidence=evidence
+            calls.worker.heartbeat, self.name, fields, retention_ms=60_000, evidence=evidence
         )
 
     async def beat(self) -> int:
@@ -36,7 +36,7 @@ class Worker:
         return reply.data_lost_ms
 
     async def depart(self) -> int:
-        return await self.shard.perform(calls.worker.depart, self.name, evidence=self.evidence)
+        return await self.shard.perform(calls.worker.unregister, self.name, evidence=self.evidence)
 
     def shift(self, by_ms: int) -> None:
         """Move the worker's checkpoint in time."""

@@ -181,7 +181,7 @@ async def test_snapshot_reports_when_there_are_too_many_leases_to_count(shard: S
 
 
 async def test_snapshot_includes_worker_fields(shard: Shard):
-    call = calls.worker.heartbeat(shard.prefix, "w1", {"host": "a", "pid": 3}, kept_ms=60_000)
+    call = calls.worker.heartbeat(shard.prefix, "w1", {"host": "a", "pid": 3}, retention_ms=60_000)
     await shard.transport.perform(call)
 
     [worker] = (await get_snapshot(shard)).workers

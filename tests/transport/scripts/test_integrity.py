@@ -451,7 +451,7 @@ async def test_audit_reads_bounded_data_per_call(sync_shard: Shard, monkeypatch)
         await shard.publish_many([(name, big, 0) for _ in range(60)])
     await shard.publish_many([("long", b"1", 0) for _ in range(3000)])
     done: list[int] = []
-    original = calls.integrity.audit
+    original = calls.integrity.check_integrity
 
     def counting_audit(prefix: str, kind: str, names: Any) -> Any:
         call = original(prefix, kind, names)
@@ -464,7 +464,7 @@ async def test_audit_reads_bounded_data_per_call(sync_shard: Shard, monkeypatch)
 
         return calls.ScriptCall(call.script, call.prefix, call.arguments, decode, repeatable=True)
 
-    monkeypatch.setattr(calls.integrity, "audit", counting_audit)
+    monkeypatch.setattr(calls.integrity, "check_integrity", counting_audit)
 
     assert await get_faults(shard) == []
     assert sum(done) == 4

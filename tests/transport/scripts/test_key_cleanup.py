@@ -64,7 +64,7 @@ async def reset_operator_state(shard: Shard) -> None:
         await shard.perform(calls.operations.resume, group.decode() or "group")
     for group in shard.redis.hkeys(shard.named("rates")):
         await shard.perform(calls.operations.rate, group.decode(), "")
-    await shard.perform(calls.worker.depart, "worker")
+    await shard.perform(calls.worker.unregister, "worker")
 
 
 def get_groups(shard: Shard) -> list[bytes]:
@@ -109,8 +109,8 @@ async def test_resuming_a_group_and_deregistering_a_worker_leave_no_keys(shard: 
     await shard.perform(calls.operations.resume, "group")
     assert leftover_keys(shard) == set()
 
-    await shard.perform(calls.worker.heartbeat, "worker", {"pid": 7}, kept_ms=60_000)
-    await shard.perform(calls.worker.depart, "worker")
+    await shard.perform(calls.worker.heartbeat, "worker", {"pid": 7}, retention_ms=60_000)
+    await shard.perform(calls.worker.unregister, "worker")
     assert leftover_keys(shard) == {"meta"}
 
 

@@ -140,10 +140,10 @@ async def test_leases_recovered_from_dead_worker_count_as_crashes(shard: Shard):
         ("together", 1, (), True),
     ]
     assert await shard.transport.recover("worker", 0, ALL_FETCHES, is_dead=True) == 0
-    await shard.perform(calls.worker.heartbeat, "worker", {"pid": 1}, kept_ms=HOUR_MS)
-    assert (await shard.perform(calls.worker.heartbeat, "successor", {"pid": 2}, kept_ms=HOUR_MS))[
-        1
-    ] == 1
+    await shard.perform(calls.worker.heartbeat, "worker", {"pid": 1}, retention_ms=HOUR_MS)
+    assert (
+        await shard.perform(calls.worker.heartbeat, "successor", {"pid": 2}, retention_ms=HOUR_MS)
+    )[1] == 1
 
 
 # Late fetches -----------------------------------------------------------------------------

@@ -401,7 +401,7 @@ async def test_explain_reports_state_of_empty_group(shard: Shard):
 
 async def test_explain_shows_lease_holder(shard: Shard):
     heartbeat = calls.worker.heartbeat(
-        shard.prefix, "worker", {"host": "a", "pid": 7}, kept_ms=60_000
+        shard.prefix, "worker", {"host": "a", "pid": 7}, retention_ms=60_000
     )
     await shard.transport.perform(heartbeat)
     await shard.publish("group")

@@ -100,11 +100,13 @@ async def test_worker_and_operator_calls_succeed_when_server_is_out_of_memory(sp
     await shard.turn(want=1, preference=calls.worker.Preference(min_tier=4))
     assert await shard.perform(calls.operations.release, "a") is True
     assert (await shard.perform(calls.operations.purge, ["a", "b"])).messages == 3
-    heartbeat = await shard.perform(calls.worker.heartbeat, "worker", {"pid": 1}, kept_ms=3_600_000)
+    heartbeat = await shard.perform(
+        calls.worker.heartbeat, "worker", {"pid": 1}, retention_ms=3_600_000
+    )
     assert heartbeat.workers == 1
     snapshot = await shard.perform(calls.inspection.inspect, 20, snapshot_decoder(20))
     assert [worker.id for worker in snapshot.workers] == ["worker"]
-    await shard.perform(calls.worker.depart, "worker")
+    await shard.perform(calls.worker.unregister, "worker")
     assert await shard.transport.wait_for_wakeup(2) is True
 
 

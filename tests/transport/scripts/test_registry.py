@@ -7,14 +7,16 @@ from groupqueue.core.calls.worker import SCHEMA_VERSION
 from tests.transport.shards import Shard
 
 
-async def heartbeat(shard: Shard, worker_id: str, kept_ms: int = 60_000, **fields: str | int):
-    call = calls.worker.heartbeat(shard.prefix, worker_id, fields or {"pid": 7}, kept_ms=kept_ms)
+async def heartbeat(shard: Shard, worker_id: str, retention_ms: int = 60_000, **fields: str | int):
+    call = calls.worker.heartbeat(
+        shard.prefix, worker_id, fields or {"pid": 7}, retention_ms=retention_ms
+    )
     return await shard.transport.perform(call)
 
 
 async def test_heartbeat_registers_worker(shard: Shard):
     before = shard.now_ms()
-    reply = await heartbeat(shard, "w1", kept_ms=30_000, host="ä-host", pid=17)
+    reply = await heartbeat(shard, "w1", retention_ms=30_000, host="ä-host", pid=17)
     assert reply == calls.worker.Heartbeat(1, 1, 0, 0, [])
     after = shard.now_ms()
 
@@ -52,8 +54,8 @@ async def test_departing_worker_is_removed_from_the_registry(shard: Shard):
     await heartbeat(shard, "w1")
     await heartbeat(shard, "w2")
 
-    await shard.transport.perform(calls.worker.depart(shard.prefix, "w1"))
-    await shard.transport.perform(calls.worker.depart(shard.prefix, "w1"))
+    await shard.transport.perform(calls.worker.unregister(shard.prefix, "w1"))
+    await shard.transport.perform(calls.worker.unregister(shard.prefix, "w1"))
 
     assert shard.redis.zrange(shard.named("workers"), 0, -1) == [b"w2"]
     assert not shard.redis.exists(shard.keys.worker("w1"))

@@ -218,7 +218,7 @@ async def test_fetch_claims_nothing_until_all_due_messages_are_enqueued(shard: S
 
     seen = []
     while shard.redis.exists(shard.named("scheduled")):
-        result = await shard.perform(calls.worker.turn, "worker", [], 1, visibility_ms=60_000)
+        result = await shard.perform(calls.worker.fetch, "worker", [], 1, visibility_ms=60_000)
         # The worker should fetch again immediately, and a second worker is woken.
         assert (result.wait_ms, shard.redis.llen(shard.named("wake")) > len(seen)) == (0, True)
         remaining = shard.redis.zcard(shard.named("scheduled"))

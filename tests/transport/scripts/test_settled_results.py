@@ -14,11 +14,13 @@ from groupqueue.exceptions import InvalidArgument, StaleLease
 from tests.transport.envelopes import concurrent, send
 from tests.transport.shards import Shard
 
-KEPT_MS = 3_600_000
+RETENTION_MS = 3_600_000
 
 
 def with_result(settlement: Settlement, task: Lease | None = None) -> Settlement:
-    return settlement._replace(result=TaskSuccess(task or settlement.lease, b"a value", KEPT_MS))
+    return settlement._replace(
+        result=TaskSuccess(task or settlement.lease, b"a value", RETENTION_MS)
+    )
 
 
 def read_record(shard: Shard, task: Lease) -> list[bytes]:
@@ -48,12 +50,12 @@ async def test_result_is_stored_as_the_record_script_would(shard: Shard):
             lease = await shard.claim()
             key, records = shard.named(f"result:{lease.id}"), []
             for call in (
-                calls.tasks.record(
+                calls.tasks.record_task(
                     shard.prefix,
                     lease,
                     "SUCCESSFUL",
                     b"a value",
-                    kept_ms=KEPT_MS,
+                    retention_ms=RETENTION_MS,
                     unrecorded="start",
                 ),
                 calls.worker.settle(shard.prefix, with_result(Settlement.ack(lease))),
@@ -85,14 +87,14 @@ async def test_result_of_any_leased_message_is_stored_with_any_outcome(shard: Sh
             await shard.transport.settle(with_result(settle(lease), task))
 
             assert read_record(shard, task) == get_expected_record(task)
-            assert 0 < shard.redis.pttl(shard.named(f"result:{task.id}")) <= KEPT_MS
+            assert 0 < shard.redis.pttl(shard.named(f"result:{task.id}")) <= RETENTION_MS
 
 
 async def test_settlement_stores_the_results_of_several_tasks(shard: Shard):
     await shard.publish("group", b"0", b"1", b"2")
     [lease] = (await shard.turn(batch=3)).leases
     tasks = [lease, *map(lease.of, lease.rest)]
-    *others, last = (TaskSuccess(task, b"a value", KEPT_MS) for task in tasks)
+    *others, last = (TaskSuccess(task, b"a value", RETENTION_MS) for task in tasks)
     result = last._replace(others=tuple(others))
 
     await shard.turn(Settlement.ack(lease, 3)._replace(result=result))
@@ -106,7 +108,7 @@ async def test_progress_is_recorded_once_and_only_during_the_lease(shard: Shard)
     second, third = map(lease.of, lease.rest)
 
     async def record(*results: tuple[Lease, bytes]) -> bool:
-        tasks = [TaskSuccess(task, detail, KEPT_MS) for task, detail in results]
+        tasks = [TaskSuccess(task, detail, RETENTION_MS) for task, detail in results]
         return await shard.perform(calls.tasks.progress, lease, tasks)
 
     assert await record((lease, b"a value"), (second, b""))
@@ -184,7 +186,7 @@ async def test_each_result_costs_three_commands_and_the_body_is_not_sent(sync_sh
         await shard.publish_many([(f"group-{number}", b"the body", 0) for number in range(400)])
         acks = list(map(Settlement.ack, (await shard.turn(want=400)).leases))
         settlements = list(map(with_result, acks)) if has_results else acks
-        call = calls.worker.turn(shard.prefix, "worker", settlements, 0, visibility_ms=1)
+        call = calls.worker.fetch(shard.prefix, "worker", settlements, 0, visibility_ms=1)
         assert b"the body" not in call.arguments
         totals.append(sum((await shard.count(shard.transport.perform(call))).values()))
 
@@ -196,8 +198,8 @@ async def test_invalid_result_is_rejected(shard: Shard):
     lease = await shard.claim()
 
     for result, pattern in (
-        (TaskSuccess(lease._replace(id="0" * 32), b"", KEPT_MS), "settled lease"),
-        (TaskSuccess(lease, b"", -1), "kept_ms"),
+        (TaskSuccess(lease._replace(id="0" * 32), b"", RETENTION_MS), "settled lease"),
+        (TaskSuccess(lease, b"", -1), "retention_ms"),
     ):
         with pytest.raises(InvalidArgument, match=pattern):
             await shard.turn(Settlement.ack(lease)._replace(result=result))

@@ -102,7 +102,9 @@ async def _reschedule(shard: Shard) -> Operation:
 
 async def _agenda(shard: Shard) -> Operation:
     await send(shard, scheduled("first"))
-    return lambda: shard.transport.perform(calls.scheduling.agenda(shard.prefix, 0, 20, len))
+    return lambda: shard.transport.perform(
+        calls.scheduling.list_scheduled(shard.prefix, 0, 20, len)
+    )
 
 
 async def _claim(shard: Shard) -> Operation:
@@ -285,7 +287,7 @@ async def _purge_upto(shard: Shard) -> Operation:
         calls.inspection.explain(shard.prefix, "second", decode_explanation)
     )
     await shard.publish("second")
-    call = calls.operations.purge_upto(shard.prefix, "second", shown.cutoff, operation="p")
+    call = calls.operations.purge_to_cutoff(shard.prefix, "second", shown.cutoff, operation="p")
     return lambda: shard.transport.perform(call)
 
 
@@ -383,13 +385,13 @@ async def _move_history(shard: Shard) -> Operation:
 async def _watch(shard: Shard) -> Operation:
     _, second = await _two_leases(shard)
     return lambda: shard.transport.perform(
-        calls.history.watch(shard.prefix, [("second", second.id)])
+        calls.history.open_receipts(shard.prefix, [("second", second.id)])
     )
 
 
 async def _follow(shard: Shard) -> Operation:
     _, second = await _two_leases(shard)
-    call = calls.inspection.follow(shard.prefix, [("second", second.id)], len)
+    call = calls.inspection.message_status(shard.prefix, [("second", second.id)], len)
     return lambda: shard.transport.perform(call)
 
 
@@ -400,7 +402,7 @@ async def _scan_ids(shard: Shard) -> Operation:
 
 
 async def _submit(shard: Shard) -> Operation:
-    call = calls.operations.submit(shard.prefix, "id", "to do")
+    call = calls.operations.submit_job(shard.prefix, "id", "to do")
     return lambda: shard.transport.perform(call)
 
 
@@ -411,7 +413,7 @@ async def _jobs(shard: Shard) -> Operation:
 
 async def _advance(shard: Shard) -> Operation:
     await (await _submit(shard))()
-    call = calls.operations.advance(
+    call = calls.operations.update_job(
         shard.prefix, "id", "w", state="running", messages=[("first", "1")]
     )
     return lambda: shard.transport.perform(call)
@@ -424,7 +426,9 @@ async def _progress(shard: Shard) -> Operation:
 
 
 async def _record(shard: Shard) -> Operation:
-    call = calls.tasks.record_published(shard.prefix, "0" * 32, "second", b"body", kept_ms=9000)
+    call = calls.tasks.record_published(
+        shard.prefix, "0" * 32, "second", b"body", retention_ms=9000
+    )
     return lambda: shard.transport.perform(call)
 
 
@@ -434,17 +438,19 @@ async def _result(shard: Shard) -> Operation:
 
 
 async def _note(shard: Shard) -> Operation:
-    call = calls.operations.note(shard.prefix, {"verb": "pause"}, operation="p")
+    call = calls.operations.log_action(shard.prefix, {"verb": "pause"}, operation="p")
     return lambda: shard.transport.perform(call)
 
 
 async def _actions(shard: Shard) -> Operation:
     await (await _note(shard))()
-    return lambda: shard.transport.perform(calls.operations.actions(shard.prefix, "", "+", 20, len))
+    return lambda: shard.transport.perform(
+        calls.operations.audit_log(shard.prefix, "", "+", 20, len)
+    )
 
 
 async def _heartbeat(shard: Shard) -> Operation:
-    call = calls.worker.heartbeat(shard.prefix, "w", {"pid": 1, "host": "h"}, kept_ms=60_000)
+    call = calls.worker.heartbeat(shard.prefix, "w", {"pid": 1, "host": "h"}, retention_ms=60_000)
     return lambda: shard.transport.perform(call)
 
 
@@ -455,11 +461,11 @@ async def _running(shard: Shard) -> Operation:
 
 async def _depart(shard: Shard) -> Operation:
     await (await _heartbeat(shard))()
-    return lambda: shard.transport.perform(calls.worker.depart(shard.prefix, "w"))
+    return lambda: shard.transport.perform(calls.worker.unregister(shard.prefix, "w"))
 
 
 async def _report(shard: Shard) -> Operation:
-    call = calls.worker.report(shard.prefix, [("topic", TopicStats(handled=1))])
+    call = calls.worker.report_metrics(shard.prefix, [("topic", TopicStats(handled=1))])
     return lambda: shard.transport.perform(call)
 
 
@@ -528,7 +534,9 @@ async def _survey_dead_letters(shard: Shard) -> Operation:
 
 async def _audit(shard: Shard) -> Operation:
     await _two_leases(shard)
-    return lambda: shard.transport.perform(calls.integrity.audit(shard.prefix, "group", ["second"]))
+    return lambda: shard.transport.perform(
+        calls.integrity.check_integrity(shard.prefix, "group", ["second"])
+    )
 
 
 async def _repair(shard: Shard) -> Operation:
@@ -548,15 +556,15 @@ CASES = {
     "relay": Case("relay", _relay, ("relay:db", "relayed:db")),
     "cancel": Case("cancel", _cancel, ("q:second", "publisher:p")),
     "reschedule": Case("reschedule", _reschedule, ("q:second",)),
-    "agenda": Case("agenda", _agenda),
+    "list_scheduled": Case("list_scheduled", _agenda),
     "tick": Case("tick", _tick, ("schedule:reports",)),
     "ticks": Case("ticks", _ticks, ("schedule:reports",)),
     "claim": Case("claim", _claim),
-    "fetch with claims": Case("turn", _fetch_with_claims),
-    "fetch with settlements": Case("turn", _fetch_with_settlements),
-    "fetch with dead_group": Case("turn", _fetch_with_dead_group, ("doomed", "dead")),
-    "fetch with a task result": Case("turn", _fetch_with_task_result, ("prio", "dead")),
-    "fetch with flags": Case("turn", _fetch_with_flags, ("rates", "doomed", "wide")),
+    "fetch with claims": Case("fetch", _fetch_with_claims),
+    "fetch with settlements": Case("fetch", _fetch_with_settlements),
+    "fetch with dead_group": Case("fetch", _fetch_with_dead_group, ("doomed", "dead")),
+    "fetch with a task result": Case("fetch", _fetch_with_task_result, ("prio", "dead")),
+    "fetch with flags": Case("fetch", _fetch_with_flags, ("rates", "doomed", "wide")),
     "stop": Case("stop", _stop, ("publisher:p",)),
     "start": Case("start", _start, ("publisher:p",)),
     "pause_topic": Case("pause_topic", _pause_topic, ("publisher:p",)),
@@ -578,7 +586,7 @@ CASES = {
     "skip": Case("skip", _skip, ("q:second", "publisher:p")),
     "retry": Case("retry", _retry, ("q:second", "publisher:p")),
     "edit": Case("edit", _edit, ("q:second", "publisher:p")),
-    "purge_upto": Case("purge_upto", _purge_upto, ("q:second", "publisher:p")),
+    "purge_to_cutoff": Case("purge_to_cutoff", _purge_upto, ("q:second", "publisher:p")),
     "withdraw": Case("withdraw", _withdraw, ("relayed:db", "publisher:p")),
     "set_tier": Case("set_tier", _set_tier, ("q:second",)),
     "release": Case("release", _release, ("q:second", "lock:second", "publisher:p")),
@@ -594,21 +602,21 @@ CASES = {
     "scan_messages": Case("scan_messages", _scan_messages),
     "sample": Case("sample", _sample),
     "move_history": Case("move_history", _move_history, ("history",)),
-    "watch": Case("watch", _watch),
-    "follow": Case("follow", _follow),
-    "submit": Case("submit", _submit, ("job:id",)),
+    "open_receipts": Case("open_receipts", _watch),
+    "message_status": Case("message_status", _follow),
+    "submit_job": Case("submit_job", _submit, ("job:id",)),
     "jobs": Case("jobs", _jobs, ("job:id", "followed:id")),
-    "advance": Case("advance", _advance, ("job:id", "followed:id")),
-    "note": Case("note", _note, ("publisher:p",)),
-    "actions": Case("actions", _actions),
-    "record": Case("record", _record, ("result:" + "0" * 32,)),
+    "update_job": Case("update_job", _advance, ("job:id", "followed:id")),
+    "log_action": Case("log_action", _note, ("publisher:p",)),
+    "audit_log": Case("audit_log", _actions),
+    "record_task": Case("record_task", _record, ("result:" + "0" * 32,)),
     "progress": Case("progress", _progress, ("holders", "lock:first", "q:first")),
     "result": Case("result", _result, ("result:" + "0" * 32,)),
     "heartbeat": Case("heartbeat", _heartbeat, ("worker:w",)),
     "layout": Case("layout", _layout, ("layout",)),
     "running": Case("running", _running, ()),
-    "depart": Case("depart", _depart, ("workers",)),
-    "report": Case("report", _report),
+    "unregister": Case("unregister", _depart, ("workers",)),
+    "report_metrics": Case("report_metrics", _report),
     "trend": Case("trend", _trend),
     "errors": Case("errors", _errors),
     "find": Case("find", _find, ("q:second", "lock:second")),
@@ -619,13 +627,13 @@ CASES = {
     "inspect": Case("inspect", _inspect, ("q:second", "lock:second", "worker:w")),
     "survey": Case("survey", _survey, ("prio",)),
     "survey of dead letters": Case("survey", _survey_dead_letters, ("dead",)),
-    "audit": Case("audit", _audit),
+    "check_integrity": Case("check_integrity", _audit),
     "repair": Case("repair", _repair),
 }
 
 
 # These scripts read the counters, so they cannot ignore a wrong type.
-COUNTER_READERS = {"inspect", "survey", "audit", "repair", "layout"}
+COUNTER_READERS = {"inspect", "survey", "check_integrity", "repair", "layout"}
 
 
 def get_minute_keys(shard: Shard) -> list[str]:
@@ -662,7 +670,7 @@ def digest(shard: Shard) -> bytes:
 
 
 def test_all_scripts_are_covered():
-    resharding = {"lagging", "leavers", "pack", "unpack"}  # in tests/shards
+    resharding = {"lagging", "mark_migrating", "pack", "unpack"}  # in tests/shards
     resharding |= {"clear_retired", "move_status", "replicated", "seal"}
     # in tests/durable
     durable = {"changes", "forget_lost", "mark", "read_controls", "restore", "write_controls"}

@@ -84,7 +84,7 @@ def test_later_leases_do_not_overtake_a_lease_that_is_being_extended(monkeypatch
         start(pool, handler_calls)
 
     monkeypatch.setattr(HandlerPool, "start", record)
-    monkeypatch.setattr(Dispatcher, "_groups_wanted", lambda self: 0 if len(self.table) else 2)
+    monkeypatch.setattr(Dispatcher, "_groups_to_claim", lambda self: 0 if len(self.table) else 2)
     send("large", ["large"] * 3)
     send("plain", ["plain"])
 
@@ -134,12 +134,12 @@ def test_leases_are_extended_in_several_calls_if_needed(monkeypatch):
         send(group, ["large"] * 3)
     worker = LocalWorker()
     client, leases = worker.create_client(), worker.claim(3)
-    for held in leases:
-        worker.prepare(held)
+    for owned in leases:
+        worker.prepare(owned)
 
     client.run(client.extender.extend(leases))
 
-    assert [len(held.deliveries) for held in leases] == [3, 3, 3]
+    assert [len(owned.deliveries) for owned in leases] == [3, 3, 3]
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from groupqueue.worker.dispatch.dispatcher import MAX_FETCH_DELAY_SECONDS, Dispa
 from groupqueue.worker.dispatch.prefetch import MAX_PREFETCH
 from groupqueue.worker.dispatch.shard_client import ShardClient
 from groupqueue.worker.lease_table import Claims, LeaseTable
-from groupqueue.worker.leases import HeldLease, Source
+from groupqueue.worker.leases import OwnedLease, Source
 from groupqueue.worker.options import WorkerOptions
 from tests.worker.traces import TIMEOUT_SECONDS, wait_until
 
@@ -51,13 +51,13 @@ class FakeClient(ShardClient):
         self.claim(fetch)
 
     def run(self, flow: Flow[Any]) -> Any:
-        self.events += [f"{held.lease.group} dispatched" for held in self.table.claimed]
+        self.events += [f"{owned.lease.group} dispatched" for owned in self.table.claimed]
         return super().run(flow)
 
     def claim(self, groups: int) -> None:
         self.add_lease()
 
-    def add_lease(self) -> HeldLease:
+    def add_lease(self) -> OwnedLease:
         row = [self._fetch_name.encode(), b"1", 1, b"0", b"0", b"1" * 32]
         self.table.add(Claims(self.source, [row], [b"7"], math.inf, 1))
         return self.table.claimed[-1]
@@ -87,7 +87,9 @@ def make_dispatcher(
 ) -> tuple[Dispatcher, list[FakeClient]]:
     """Return an unstarted dispatcher that expects fast handlers, and a client for each queue."""
     worker_options = WorkerOptions(queues=("default",), **options)
-    table = LeaseTable(slots=worker_options.concurrency, max_messages=worker_options.max_messages)
+    table = LeaseTable(
+        concurrency=worker_options.concurrency, max_messages=worker_options.max_messages
+    )
     events: list[str] = []
     clients = [kind(name, table, events) for kind, name in zip(kinds, "ab", strict=False)]
     dispatcher = Dispatcher(
@@ -107,11 +109,11 @@ def queue_calls(client: FakeClient, count: int) -> list[HandlerCall]:
     """Queue sync calls that are waiting for a slot, and return them."""
     table, handler, calls = client.table, Mock(is_async=False, batch=None), []
     for _ in range(count):
-        held = client.add_lease()
-        assert table.take_claimed() == [held]
-        table.prepare(held, None)
-        table.hold(held)
-        calls.append(HandlerCall(handler, [held], [Mock(task_result=None)]))
+        owned = client.add_lease()
+        assert table.take_claimed() == [owned]
+        table.prepare(owned, None)
+        table.mark_waiting(owned)
+        calls.append(HandlerCall(handler, [owned], [Mock(task_result=None)]))
     table.enqueue(calls)
     return calls
 

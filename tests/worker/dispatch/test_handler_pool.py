@@ -30,7 +30,7 @@ class Runner:
     def __init__(self) -> None:
         self._finished = threading.Semaphore(0)
         self._count = 0
-        self._worker = LocalWorker(slots=SLOTS)
+        self._worker = LocalWorker(concurrency=SLOTS)
         self.table = self._worker.table
         self.prefetch = prefetch.Prefetch(self.table)
         self.pool = HandlerPool(
@@ -48,8 +48,8 @@ class Runner:
             topic = f"topic{self._count}"
             handler(topic)(function)
             publish(topic, None, group=topic)
-            [held] = self._worker.claim()
-            self.pool.start([self._worker.prepare(held)])
+            [owned] = self._worker.claim()
+            self.pool.start([self._worker.prepare(owned)])
 
     def outcomes(self, count: int) -> list[str]:
         """Wait until the pool has finished `count` more leases, and return all new outcomes."""
@@ -57,7 +57,7 @@ class Runner:
             assert self._finished.acquire(timeout=TIMEOUT_SECONDS)
         leases = self._worker.source.finished[:]
         self.table.remove(leases)
-        return sorted(held.settlement.outcome if held.settlement else "" for held in leases)
+        return sorted(owned.settlement.outcome if owned.settlement else "" for owned in leases)
 
     def run(self, *functions: Callable[[Delivery], Any]) -> None:
         self.start(*functions)

@@ -19,7 +19,7 @@ from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch import message_coalescing, planner
 from groupqueue.worker.dispatch.shard_client import ShardClient
-from groupqueue.worker.leases import HeldLease
+from groupqueue.worker.leases import OwnedLease
 from tests.shards.conftest import group_in_shard
 from tests.worker.harness import NO_POLLING, WorkerHarness
 from tests.worker.local_worker import LocalWorker
@@ -62,19 +62,19 @@ pytestmark = pytest.mark.usefixtures("handled")
 
 
 def make_client(harness: WorkerHarness, batch: int | None = None) -> ShardClient:
-    return LocalWorker(harness.queue, slots=1000, batch=batch).create_client()
+    return LocalWorker(harness.queue, concurrency=1000, batch=batch).create_client()
 
 
-def fetch(client: ShardClient) -> list[HeldLease]:
+def fetch(client: ShardClient) -> list[OwnedLease]:
     """Fetch as the dispatcher does, and return the leases that are ready to be handled."""
     client.finish_fetch(client.start_fetch(400, 400))
     lease_planner = planner.Planner(client._table, use_windows=True)
     client.run(lease_planner.plan(client.extender))
     lease_planner.batcher.stop_gathering()
-    return [held for call in lease_planner.take_ready() for held in call.leases]
+    return [owned for call in lease_planner.take_ready() for owned in call.leases]
 
 
-def heads(items: list[HeldLease]) -> list[int]:
+def heads(items: list[OwnedLease]) -> list[int]:
     return [item.deliveries[0].payload["n"] for item in items]
 
 

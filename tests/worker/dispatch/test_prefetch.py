@@ -75,7 +75,7 @@ def test_prefetching_stops_while_all_threads_are_stalled(monkeypatch, busy, spar
 
 
 def test_number_of_prefetched_leases_depends_on_handler_duration():
-    prefetcher = Prefetch(LeaseTable(slots=3))
+    prefetcher = Prefetch(LeaseTable(concurrency=3))
     record_durations(prefetcher, 0.002, 60)
 
     assert prefetcher.spare == 36  # Twelve leases of just over 2 ms per thread fit in 25 ms.
@@ -110,8 +110,8 @@ def test_prefetched_leases_that_wait_too_long_are_given_back_in_order(monkeypatc
     dispatcher._update_plan(prefetch.PREFETCH_TIMEOUT_SECONDS)
 
     assert client.source.finished == waiting
-    for held in waiting:
-        assert held.settlement == Settlement.unclaim(held.lease, held.place)._replace(unused=1)
+    for owned in waiting:
+        assert owned.settlement == Settlement.unclaim(owned.lease, owned.place)._replace(unused=1)
     assert not dispatcher.table.queued
 
 

@@ -203,7 +203,7 @@ def test_dead_letter_retention_is_split_across_shards(harness: WorkerHarness) ->
 
 def beat(harness: WorkerHarness, worker: str, **fields: str) -> calls.worker.Heartbeat:
     """Send a heartbeat to shard 0."""
-    call = partial(calls.worker.heartbeat, worker_id=worker, fields=fields, kept_ms=3_600_000)
+    call = partial(calls.worker.heartbeat, worker_id=worker, fields=fields, retention_ms=3_600_000)
     flow = conf.get_config(harness.queue).shards.at(0, call)
     return calls.run_flow(flow, get_transport(harness.queue).perform, time.sleep)
 

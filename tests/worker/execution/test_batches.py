@@ -520,7 +520,7 @@ def worker(monkeypatch: pytest.MonkeyPatch) -> LocalWorker:
 
 
 def test_timeout_resets_between_messages(worker: LocalWorker) -> None:
-    first = worker.start(worker.held)
+    first = worker.start(worker.owned)
 
     second = worker.run_call(first)
 
@@ -537,14 +537,14 @@ def test_second_handler_is_not_called_if_the_lease_is_lost_between_two_messages(
     worker: LocalWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def lose_lease(topic: str) -> object:
-        worker.lose(worker.held)
+        worker.lose(worker.owned)
         return handlers.get_handler(topic)
 
-    first = worker.start(worker.held)
+    first = worker.start(worker.owned)
     monkeypatch.setattr(preparation, "get_handler", lose_lease)
 
     assert worker.run_call(first) is None
 
-    assert [delivery.lease_lost for delivery in worker.held.deliveries] == [True]
-    assert worker.held.settlement is not None
-    assert (worker.held.settlement.done, worker.table.running) == (1, {})
+    assert [delivery.lease_lost for delivery in worker.owned.deliveries] == [True]
+    assert worker.owned.settlement is not None
+    assert (worker.owned.settlement.done, worker.table.running) == (1, {})

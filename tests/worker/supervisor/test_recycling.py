@@ -13,8 +13,8 @@ from prometheus_client import Histogram, Summary, values
 
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.supervisor import prometheus_multiprocess
+from groupqueue.worker.supervisor.child_process import ChildProcess
 from groupqueue.worker.supervisor.health import Health
-from groupqueue.worker.supervisor.process_slot import ProcessSlot
 from groupqueue.worker.supervisor.recycler import Recycler
 from tests.worker.harness import WorkerHarness
 from tests.worker.supervisor.test_probes import HttpWorker
@@ -48,9 +48,9 @@ def start_thread(delivery):
 def test_processes_are_replaced_one_at_a_time() -> None:
     options, start, send = WorkerOptions(queues=()), mock.Mock(), mock.Mock()
     status = {"started": True, "recycle": "limit", "hindrance": ""}
-    slots = [ProcessSlot(n, options, mock.Mock(), status=dict(status)) for n in range(2)]
-    first, second = slots
-    recycler = Recycler(slots, start=start, send=send)
+    children = [ChildProcess(n, options, mock.Mock(), status=dict(status)) for n in range(2)]
+    first, second = children
+    recycler = Recycler(children, start=start, send=send)
 
     def step() -> list[object]:
         send.reset_mock()
@@ -59,16 +59,16 @@ def test_processes_are_replaced_one_at_a_time() -> None:
 
     assert step() == [(first, "recycle"), (second, "defer")]
     assert step() == []
-    assert Health(slots).readiness_errors() == []
+    assert Health(children).readiness_errors() == []
 
-    third = slots[2]
+    third = children[2]
     third.process, third.status = mock.Mock(), dict(status)
     assert step() == [(second, "recycle"), (third, "defer")]
-    slots[3].status["started"] = True
+    children[3].status["started"] = True
     assert step() == []  # The process being replaced is still running.
     first.is_done = True
     assert step() == [(third, "recycle")]
-    assert first not in slots
+    assert first not in children
 
 
 def test_metric_files_of_exited_processes_are_merged(

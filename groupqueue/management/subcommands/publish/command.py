@@ -204,7 +204,7 @@ def _start_run(run: Run, options: Options, summary: FileSummary) -> Run:
         return earlier
     if summary.rejected:
         seconds = options["remember"]
-        run.save_checkpoint(messages=summary.messages, lines=summary.lines, seconds=seconds)
+        run.save_bookmark(messages=summary.messages, lines=summary.lines, seconds=seconds)
     return run
 
 

@@ -4,7 +4,7 @@ Each message's dedup key normally consists of a digest of the file and a line nu
 lines are skipped, a digest of the message replaces the line number, because correcting the file can
 move its lines.
 
-In that case, a checkpoint is also saved under the file's first payload, so that the corrected file
+In that case, a bookmark is also saved under the file's first payload, so that the corrected file
 can be recognised later. A file counts as a corrected version if it contains every message that was
 published from the original, and has no more lines than the original.
 """
@@ -56,27 +56,27 @@ class Run(NamedTuple):
         chunks = chunked((message for _, message in self.messages()), KEYS_PER_CALL)
         return sum(file_publish_state.count_duplicates(self.queue, chunk) for chunk in chunks)
 
-    def save_checkpoint(self, *, messages: int, lines: int, seconds: float) -> None:
-        """Save a checkpoint so that `find_original()` can find this run."""
+    def save_bookmark(self, *, messages: int, lines: int, seconds: float) -> None:
+        """Save a bookmark so that `find_original()` can find this run."""
         text = f"{self.name} {messages} {lines}"
-        file_publish_state.save_checkpoint(
-            self.queue, next(self._checkpoint_names()), text, seconds=seconds
+        file_publish_state.save_bookmark(
+            self.queue, next(self._bookmark_names()), text, seconds=seconds
         )
 
     def find_original(self, *, lines: int) -> Run | None:
         """Return the run that published an earlier, uncorrected version of this file, if any."""
         tried = set()
-        for names in chunked(self._checkpoint_names(), KEYS_PER_CALL):
-            for checkpoint in file_publish_state.get_checkpoints(self.queue, names):
-                name, messages, max_lines = checkpoint.split()
+        for names in chunked(self._bookmark_names(), KEYS_PER_CALL):
+            for bookmark in file_publish_state.get_bookmarks(self.queue, names):
+                name, messages, max_lines = bookmark.split()
                 earlier = self._replace(name=name, by_content=True)
-                is_candidate = checkpoint not in tried and int(messages) <= lines <= int(max_lines)
+                is_candidate = bookmark not in tried and int(messages) <= lines <= int(max_lines)
                 if is_candidate and earlier.count_published() >= int(messages):
                     return earlier
-                tried.add(checkpoint)
+                tried.add(bookmark)
         return None
 
-    def _checkpoint_names(self) -> Iterator[str]:
+    def _bookmark_names(self) -> Iterator[str]:
         return (f"file:{self._digest(record)}" for record in self.records())
 
     def _digest(self, record: InputRecord) -> str:

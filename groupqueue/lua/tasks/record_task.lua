@@ -1,4 +1,4 @@
--- record: record a status change in a task's result.
+-- record_task: record a status change in a task's result.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] id      string   the task's message id

@@ -14,7 +14,7 @@ from groupqueue.worker.supervisor.original_command_line import EntryPoint
 
 
 @dataclass(slots=True, eq=False)
-class ProcessSlot:
+class ChildProcess:
     """The state of one worker process. It is kept when the process is restarted."""
 
     number: int
@@ -44,7 +44,7 @@ class ProcessSlot:
     is_retiring: bool = False
     """Whether the process is draining before it is replaced."""
     is_replaced: bool = False
-    """Whether a slot has been created for the replacement process."""
+    """Whether a child has been added to replace this one."""
     is_replacement: bool = False
     """Whether the process was started to replace a recycled process."""
     unimported: Sequence[str] = ()

@@ -1,4 +1,4 @@
--- depart: remove a worker from the registry.
+-- unregister: remove a worker from the registry.
 -- FLAGS allow-oom
 -- KEYS[1] prefix    routing key of the shard
 -- ARGV[1] worker    string
@@ -8,7 +8,7 @@
 -- ARGV[5] report    string  the list of those calls, or "" to keep the one from its last heartbeat
 -- Reply {"ok", time of a newly detected loss or 0}; see check_evidence in worker/_data_loss.lua.
 -- Invariants: the registry entry is deleted. The worker's hashes are deleted too, unless the worker is lost. Its
--- checkpoint is kept, because a delayed heartbeat would mistake the deletion for a loss.
+-- watermark is kept, because a delayed heartbeat would mistake the deletion for a loss.
 --@include open_shard
 --@include check_evidence
 --@lazy record_lost_workers

@@ -1,4 +1,4 @@
--- actions: read the audit log of operator actions, newest first.
+-- audit_log: read the audit log of operator actions, newest first.
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] target  string   filter by group or message; "" for all

@@ -1,4 +1,4 @@
--- note: append an operator action to the audit log.
+-- log_action: append an operator action to the audit log.
 -- FLAGS allow-oom
 -- KEYS[1] prefix     routing key of the shard
 -- ARGV[1] operation  string  unique id, used to detect retries

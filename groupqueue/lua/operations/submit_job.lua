@@ -1,4 +1,4 @@
--- submit: create a bulk job for workers to run.
+-- submit_job: create a bulk job for workers to run.
 -- FLAGS allow-oom
 -- KEYS[1] prefix   routing key of the shard
 -- ARGV[1] job      string  job id

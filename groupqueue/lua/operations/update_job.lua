@@ -1,4 +1,4 @@
--- advance: claim a bulk job and record its progress, or end it on behalf of an operator.
+-- update_job: claim a bulk job and record its progress, or end it on behalf of an operator.
 -- FLAGS allow-oom
 -- KEYS[1] prefix    routing key of the shard
 -- ARGV[1] job       string  job id

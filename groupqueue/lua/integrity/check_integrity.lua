@@ -1,4 +1,4 @@
--- audit: check groups, messages and the queue for inconsistencies.
+-- check_integrity: check groups, messages and the queue for inconsistencies.
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] kind    string   group | list (a group's messages) | message (scheduled) | letter (dead letters) |

@@ -1,11 +1,11 @@
--- watch: create or renew the receipts of unfinished messages, so that `follow` can report their outcomes.
+-- open_receipts: create or renew the receipts of unfinished messages, for `message_status` to report their outcomes.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] count   integer  number of messages, 1..200
 -- then per message: group, id
 -- Reply {number of messages checked}; the caller sends the remaining messages again
 -- Invariants: a recorded outcome is only reset if its message is queued again. The search has the same limits
--- as in `follow`, and a message that may lie beyond those limits also gets a receipt.
+-- as in `message_status`, and a message that may lie beyond those limits also gets a receipt.
 --@include open_shard
 --@include reset_read_budget
 --@include find_in_group

@@ -1,4 +1,4 @@
--- purge_upto: delete the messages that a group had when a cutoff was read, and keep later ones.
+-- purge_to_cutoff: delete the messages that a group had when a cutoff was read, and keep later ones.
 -- FLAGS allow-oom
 -- KEYS[1] prefix     routing key of the shard
 -- ARGV[1] group      string
@@ -8,7 +8,7 @@
 --   are too many to separate in one call
 -- Invariants: only a redrive inserts messages before the last one, so without a redrive everything up to that
 -- message is covered by the cutoff. The search for it reads at most 1,000 messages or 4 MB. The scheduling
--- records of held messages beyond the first 1,000 are removed when they are due.
+-- records of holding messages beyond the first 1,000 are removed when they are due.
 --@include open_shard
 --@include format_int
 --@include format_score
@@ -89,7 +89,7 @@ end
 if count > 0 then
   local tier = get_tier(shard, group)
   remove_covered()
-  if shard.size.held > 0 then delete_scheduled(shard, ids) end
+  if shard.size.holding > 0 then delete_scheduled(shard, ids) end
   redis.call("DEL", prefix .. ":lock:" .. group, prefix .. ":batch:" .. group, prefix .. ":blame:" .. group)
   redis.call("HDEL", prefix .. ":holders", group)
   clear_head_state(shard, { group })

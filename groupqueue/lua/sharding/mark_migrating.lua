@@ -1,4 +1,4 @@
--- leavers: mark the groups that must migrate and their related data, one page per call.
+-- mark_migrating: mark the groups that must migrate and their related data, one page per call.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] cursor  string  from the last reply, once its rows are delivered; "" at first

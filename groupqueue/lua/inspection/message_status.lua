@@ -1,4 +1,4 @@
--- follow: look up the status of messages in their groups.
+-- message_status: look up the status of messages in their groups.
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] count   integer  number of messages, 1..200

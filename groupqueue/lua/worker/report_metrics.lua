@@ -1,4 +1,4 @@
--- report: add a worker's handler metrics to the current minute's bucket, which is kept for 48 hours.
+-- report_metrics: add a worker's handler metrics to the current minute's bucket, which is kept for 48 hours.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] count   integer  number of topics, 1..100
