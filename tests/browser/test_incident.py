@@ -75,3 +75,24 @@ def test_short_message_id_is_copied_in_full(sign_in: SignIn) -> None:
     assert len(message_id) == 32
     expect(page.get_by_role("searchbox", name="Group or message")).to_have_value(message_id)
     assert cell.locator("code").evaluate("code => code.offsetWidth") < 100
+
+
+def test_refresh_keeps_the_focus_and_typed_filters(sign_in: SignIn) -> None:
+    page = sign_in("root")
+    page.clock.install()
+    page.goto(page.url.partition("?")[0] + "errors/")
+    page.get_by_label("Error contains").fill("half a wo")
+    row = page.locator("#errors tbody tr").last
+
+    for element in (
+        row.locator("a").last,
+        page.locator(".pages a").nth(2),
+        row.locator("[popovertarget]").first,
+    ):
+        element.focus()
+        page.locator("#errors").evaluate("section => section.classList.add('old')")
+        page.clock.run_for(5000)
+        expect(page.locator("#errors.old")).to_have_count(0)
+
+        expect(element).to_be_focused()
+        expect(page.get_by_label("Error contains")).to_have_value("half a wo")

@@ -1,4 +1,7 @@
-"""End-to-end tests of common on-call tasks."""
+"""End-to-end tests of common on-call tasks.
+
+The tests share one site and run in any order, so none may rely on data that another one changes.
+"""
 
 from __future__ import annotations
 
@@ -142,26 +145,6 @@ def test_status_line_shows_whether_auto_refresh_is_working(root: Page) -> None:
     expect_status_after_refresh("Refreshing every 5 s.")
     root.locator("summary", has_text="Data table").first.click()
     expect_status_after_refresh("Not refreshing while")
-
-
-def test_refresh_keeps_the_focus_and_typed_filters(root: Page) -> None:
-    root.clock.install()
-    root.goto(root.url.partition("?")[0] + "errors/")
-    root.get_by_label("Error contains").fill("half a wo")
-    row = root.locator("#errors tbody tr").last
-
-    for element in (
-        row.locator("a").last,
-        root.locator(".pages a").nth(2),
-        row.locator("[popovertarget]").first,
-    ):
-        element.focus()
-        root.locator("#errors").evaluate("section => section.classList.add('old')")
-        root.clock.run_for(5000)
-        expect(root.locator("#errors.old")).to_have_count(0)
-
-        expect(element).to_be_focused()
-        expect(root.get_by_label("Error contains")).to_have_value("half a wo")
 
 
 def test_operator_can_pause_and_resume_a_topic(root: Page) -> None:
