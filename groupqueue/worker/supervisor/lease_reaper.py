@@ -134,8 +134,8 @@ class _DeadProcess:
                 released = 0
                 for lease in interrupted:
                     if (lease.queue, lease.shard) == (index, shard):
-                        if is_timeout and not lease.done:
-                            lease = _count_interruption(transport, prefix, lease)  # noqa: PLW2901
+                        if (is_timeout or self._options.is_isolated) and not lease.done:
+                            lease = self._count_interruption(transport, prefix, lease)  # noqa: PLW2901
                         call = lease.settle(prefix, self.worker_id, config.rates)
                         released += transport.perform(call).settled[0].word == "ok"
                 released += transport.recover(
@@ -182,19 +182,21 @@ class _DeadProcess:
             transport.renew(leases, seconds, prefix=config.shards.prefix(shard))
         self._has_work_ended.wait()
 
-
-def _count_interruption(
-    transport: RedisTransport, prefix: str, lease: Interruption
-) -> Interruption:
-    """Count an interruption, unless there is other evidence. Return the lease to release."""
-    call = partial(
-        calls.worker.blame, prefix, lease.key.encode("latin-1"), lease.token, lease.ids[0]
-    )
-    stage = transport.perform(call()).stage
-    if stage and not blame.count_interruptions(stage):
-        return lease
-    transport.perform(call(f"{blame.INTERRUPTED}{blame.count_interruptions(stage) + 1}"))
-    return lease._replace(is_alone=False)  # Otherwise the release would delete the count.
+    def _count_interruption(
+        self, transport: RedisTransport, prefix: str, lease: Interruption
+    ) -> Interruption:
+        """Count an interruption, unless there is other evidence. Return the lease to release."""
+        call = partial(
+            calls.worker.blame, prefix, lease.key.encode("latin-1"), lease.token, lease.ids[0]
+        )
+        count = blame.MAX_INTERRUPTIONS  # A quarantined message stays quarantined.
+        if not self._options.is_isolated:
+            stage = transport.perform(call()).stage
+            if stage and not blame.count_interruptions(stage):
+                return lease
+            count = blame.count_interruptions(stage) + 1
+        transport.perform(call(f"{blame.INTERRUPTED}{count}"))
+        return lease._replace(is_alone=False)  # Otherwise the release would delete the count.
 
 
 def _identify(entry: Entry) -> tuple[int, int, int]:

@@ -142,6 +142,23 @@ def test_long_call_is_isolated_after_two_interruptions(
     assert scenario.traces.all("ended", group="export")[0].pid == export.pid
 
 
+def test_message_stays_quarantined_when_a_shutdown_interrupts_it(scenario: Scenario) -> None:
+    harness = scenario.harness
+    scenario.publish("steps", "export", "hang", times=ALWAYS)
+    [message] = get_queue(harness.queue).peek("export").messages
+    harness.client.set(harness.keys.named("blame:export"), f"{message.id} 1 interrupted-2")
+
+    for run in (1, 2):
+        worker = scenario.start_worker("--shutdown-timeout", 0.1)
+        isolated = scenario.wait_for_hang("export", run).pid
+        scenario.wait_for_round_trip(f"other-{run}")
+        assert scenario.runs(f"other-{run}-probe")[0].pid != isolated
+        worker.request_stop()
+        worker.wait()
+
+    assert scenario.counts("export") == [(1, 0)] * 2
+
+
 def test_outage_in_which_every_call_times_out(scenario: Scenario) -> None:
     harness, groups = scenario.harness, ["a", "b", "c"]
     harness.config.constants[GRACE] = 0.1
