@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, get_overloads
+from typing import TYPE_CHECKING, Any, get_overloads, get_type_hints
 from unittest import mock
 
 import pytest
@@ -27,6 +27,7 @@ from groupqueue.core.codec import Content
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import RetryPolicy
 from groupqueue.exceptions import HandlerError, Reject, Retry
+from groupqueue.handlers import decorator
 from groupqueue.testing import capture_published
 from tests.table_rows import row
 
@@ -494,9 +495,12 @@ def test_all_publish_functions_and_methods_accept_the_same_options() -> None:
 
 def test_handler_overloads_have_the_same_parameters_as_the_implementation() -> None:
     narrowed = ("topic", "batch", "across_groups", "coalesce")
-    overloads = [get_parameters(overload, *narrowed) for overload in get_overloads(handler)]
+    shared = {parameter.name for parameter in get_parameters(handler, *narrowed)}
+    hints = get_type_hints(handler)
 
-    assert overloads == [get_parameters(handler, *narrowed)] * 2
+    assert get_type_hints(decorator._Options) == {name: hints[name] for name in shared}
+    for overload in get_overloads(handler):
+        assert list(inspect.signature(overload).parameters) == [*narrowed, "options"]
 
 
 # Discovery -----------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any, Literal, Never, TypeVar, overload
+from typing import Any, Literal, Never, TypedDict, TypeVar, Unpack, overload
 
 from django.utils.timezone import get_default_timezone_name
 
@@ -37,31 +37,37 @@ R = TypeVar("R")
 _REQUIRED: Any = inspect.Parameter.empty  # A signature shows this default as no default.
 
 
+class _Options(TypedDict, total=False):
+    """The options that both overloads accept."""
+
+    queue: str
+    window: Duration | None
+    max_attempts: int | None
+    max_crashes: int | None
+    backoff: Backoff | None
+    max_block: Duration | None
+    retry_for: Duration | None
+    on_exhausted: OnExhausted | None
+    on_error: Mapping[type[BaseException], ErrorPolicy] | None
+    timeout: Duration | None
+    cron: str | None
+    every: Duration | None
+    timezone: str | None
+    group: str | None
+    priority: int | None
+    missed: Missed | None
+    overlap: Overlap | None
+    once: bool | str
+
+
 @overload
 def handler(
     topic: str,
     *,
-    queue: str = "default",
     batch: None = None,
     across_groups: Literal[False] = False,
     coalesce: bool = False,
-    window: Duration | None = None,
-    max_attempts: int | None = None,
-    max_crashes: int | None = None,
-    backoff: Backoff | None = None,
-    max_block: Duration | None = None,
-    retry_for: Duration | None = None,
-    on_exhausted: OnExhausted | None = None,
-    on_error: Mapping[type[BaseException], ErrorPolicy] | None = None,
-    timeout: Duration | None = None,
-    cron: str | None = None,
-    every: Duration | None = None,
-    timezone: str | None = None,
-    group: str | None = None,
-    priority: int | None = None,
-    missed: Missed | None = None,
-    overlap: Overlap | None = None,
-    once: bool | str = False,
+    **options: Unpack[_Options],
 ) -> Callable[[Callable[[Delivery], R]], Handler[R]]: ...
 
 
@@ -69,27 +75,10 @@ def handler(
 def handler(
     topic: str,
     *,
-    queue: str = "default",
     batch: int,
     across_groups: bool = False,
     coalesce: Literal[False] = False,
-    window: Duration | None = None,
-    max_attempts: int | None = None,
-    max_crashes: int | None = None,
-    backoff: Backoff | None = None,
-    max_block: Duration | None = None,
-    retry_for: Duration | None = None,
-    on_exhausted: OnExhausted | None = None,
-    on_error: Mapping[type[BaseException], ErrorPolicy] | None = None,
-    timeout: Duration | None = None,
-    cron: str | None = None,
-    every: Duration | None = None,
-    timezone: str | None = None,
-    group: str | None = None,
-    priority: int | None = None,
-    missed: Missed | None = None,
-    overlap: Overlap | None = None,
-    once: bool | str = False,
+    **options: Unpack[_Options],
 ) -> Callable[[Callable[[list[Delivery]], R]], Handler[R]]: ...
 
 

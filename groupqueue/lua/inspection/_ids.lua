@@ -8,6 +8,7 @@
 --@include get_scan_version
 --@include try_read
 --@include get_lease_name
+--@include read_dead_letters
 local function read_id_page(shard, source, count, offset)
   local PAGE_SIZE = 32
   local prefix, ids = shard.prefix, {}
@@ -41,11 +42,9 @@ local function read_id_page(shard, source, count, offset)
 
   function readers.dead(_, cursor)
     local start = cursor == "" and "-" or "(" .. cursor
-    local entries = redis.call("XRANGE", prefix .. ":dead", start, "+", "COUNT", PAGE_SIZE)
+    local entries = read_dead_letters(shard, start, "+", PAGE_SIZE)
     for _, entry in ipairs(entries) do
-      for index = 1, #entry[2], 2 do
-        if entry[2][index] == "element" then collect(entry[2][index + 1]) end
-      end
+      if entry.fields.element then collect(entry.fields.element) end
     end
     return #entries == PAGE_SIZE and entries[#entries][1] or nil
   end

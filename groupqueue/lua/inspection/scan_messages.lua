@@ -17,6 +17,7 @@
 --@include format_int
 --@include try_read
 --@include parse_scheduled_group
+--@include read_dead_letters
 local CHUNK_SIZE = 8 -- Small, because messages can be large.
 local HASHES = { halted = ":paused", queued = ":prio", scheduled = ":scheduled:data" }
 
@@ -44,14 +45,12 @@ local function scan_dead_letters()
   while has_room() do
     local count = math.min(CHUNK_SIZE, limit - #rows)
     local start = cursor == "0" and "+" or "(" .. cursor
-    local entries = redis.call("XREVRANGE", prefix .. ":dead", start, "-", "COUNT", format_int(count))
+    local entries, _, has_more = read_dead_letters(shard, start, "-", count, true)
     for _, entry in ipairs(entries) do
-      local fields = {}
-      for index = 1, #entry[2], 2 do fields[entry[2][index]] = entry[2][index + 1] end
       cursor = entry[1]
-      add(fields.group or "", fields.element or "", cursor)
+      add(entry.fields.group or "", entry.fields.element or "", cursor)
     end
-    if #entries < count then return { rows } end
+    if not has_more then return { rows } end
   end
   return pause_scan()
 end
