@@ -104,17 +104,16 @@ class Attempt:
 
         Receivers may look it up, and the results of a longer lease must fit in one call.
         """
-        delivery = self._delivery
-        is_alone = delivery.is_head and not delivery.lease.rest
-        is_large = not is_alone and len(self._detail) > MAX_SHARED_RESULT_BYTES
-        return self.stores_result and (self.has_finish_receivers or is_large)
+        return self.stores_result and (self.has_finish_receivers or self._is_large())
 
     def succeed(self, sender: type) -> None:
         """Store the result that was passed to `keep` if necessary, and send `task_finished`."""
         if self.must_record_success():
             try:
                 self._record("SUCCESSFUL", self._detail, "start")
-                self._delivery.task_result = None
+                self._delivery.is_result_stored = True
+                if self._is_large():  # If a failover loses the value, keep at least the status.
+                    self.keep((None,))
             except StaleLease:
                 return  # Another worker has taken over.
             except GroupQueueError:  # The settlement still carries the result.
@@ -150,6 +149,10 @@ class Attempt:
             self._send(task_finished, sender, task)
         finally:
             BaseException.with_traceback(error, traceback)  # Assignment fails if it is frozen.
+
+    def _is_large(self) -> bool:
+        is_alone = self._delivery.is_head and not self._delivery.lease.rest
+        return not is_alone and len(self._detail) > MAX_SHARED_RESULT_BYTES
 
     def _encode(self, returned: tuple[Any] | None) -> bytes:
         if returned is None:
@@ -215,9 +218,9 @@ def recover_result(delivery: Delivery) -> TaskSuccess | None:
 
 def store_result(delivery: Delivery) -> None:
     """Store a task's result when no worker will do so with the settlement."""
-    if result := delivery.task_result:
+    if (result := delivery.task_result) and not delivery.is_result_stored:
         Attempt(delivery)._record("SUCCESSFUL", result.detail, "start")
-        delivery.task_result = None
+    delivery.task_result = None
 
 
 @receiver(signals.worker_started)

@@ -426,7 +426,7 @@ def _record_progress(
 
 
 def _add_task_result(settlement: Settlement, call: HandlerCall) -> Settlement:
-    """Add a task's unstored result, unless the task's work was rolled back."""
+    """Add a task's result, unless the task's work was rolled back."""
     result = call.deliveries[0].task_result
     if result is not None and (settlement.outcome == "ack" or call.is_committed):
         return Settlement._make((*settlement[:-1], result))
@@ -434,13 +434,13 @@ def _add_task_result(settlement: Settlement, call: HandlerCall) -> Settlement:
 
 
 def _add_finished_results(settlement: Settlement, owned: OwnedLease) -> Settlement:
-    """Add the unstored results of all tasks that the settlement acknowledges."""
+    """Add the results of all acknowledged tasks, even stored ones, which a failover can lose."""
     results = [delivery.task_result for delivery in owned.deliveries[: settlement.done]]
-    unstored = [result for result in results if result and result is not settlement.result]
-    if not unstored:
+    others = [result for result in results if result and result is not settlement.result]
+    if not others:
         return settlement
-    result = settlement.result or unstored.pop()
-    return settlement._replace(result=result._replace(others=tuple(unstored)))
+    result = settlement.result or others.pop()
+    return settlement._replace(result=result._replace(others=tuple(others)))
 
 
 def _add_unused(settlement: Settlement, owned: OwnedLease) -> Settlement:

@@ -105,6 +105,28 @@ def test_statuses_follow_a_batch_lease_while_a_slow_task_runs(
 
 
 @pytest.mark.long
+def test_settlement_restores_results_that_were_stored_early_and_lost(
+    harness: WorkerHarness, tmp_path: Path
+) -> None:
+    from tests.tasks.shop import step
+
+    task, gate = step.using(queue_name=harness.queue), tmp_path / "gate"
+    small, large, slow = task.enqueue(2), task.enqueue("x" * 10_000), task.enqueue(5, str(gate))
+    worker = harness.start_worker("--batch", 32, "--burst")
+    wait_until(lambda: step.get_result(slow.id).status == "RUNNING", "the last task")
+
+    for result in (small, large):  # A failover keeps the lease, but loses the later writes.
+        assert step.get_result(result.id).status == "SUCCESSFUL"
+        harness.client.ltrim(harness.keys.named(f"result:{result.id}"), 0, 1)
+    gate.touch()
+
+    assert worker.wait() == 0
+    finished = [step.get_result(result.id) for result in (small, large, slow)]
+    assert [result.status for result in finished] == ["SUCCESSFUL"] * 3
+    assert [result.return_value for result in finished] == [0.5, None, 0.2]
+
+
+@pytest.mark.long
 def test_interrupted_batch_lease_acknowledges_no_task_without_its_result(
     harness: WorkerHarness, tmp_path: Path
 ) -> None:

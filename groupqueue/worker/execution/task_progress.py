@@ -54,20 +54,17 @@ def flush() -> None:
 def _record(owned: OwnedLease) -> None:
     done = owned.done
     finished, running = owned.deliveries[:done], owned.deliveries[done : done + 1]
+    finished = [delivery for delivery in finished if not delivery.is_result_stored]
     results = [result for delivery in finished if (result := delivery.task_result)]
     # Read once, because another thread may be flushing too.
-    starts = {
-        delivery: retention_ms for delivery in running if (retention_ms := delivery.task_start_ms)
-    }
-    results += [
-        TaskSuccess(delivery.lease, b"", retention_ms) for delivery, retention_ms in starts.items()
-    ]
+    starts = {delivery: ttl_ms for delivery in running if (ttl_ms := delivery.task_start_ms)}
+    results += [TaskSuccess(delivery.lease, b"", ttl_ms) for delivery, ttl_ms in starts.items()]
     if not results:
         return
     call = calls.tasks.progress(owned.source.prefix, owned.lease, results)
     if get_transport(owned.source.queue.name).perform(call):
         for delivery in finished:
-            delivery.task_result = None
+            delivery.is_result_stored = True
         for delivery in starts:
             delivery.task_start_ms = 0
 
