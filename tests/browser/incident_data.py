@@ -40,8 +40,8 @@ def populate() -> None:
         (265, lambda lease: Settlement.dead(lease, "max_attempts", "TimeoutError: no reply")),
         (40, lambda lease: Settlement.unhandled(lease, 3600, "orders.refunded")),
     ):
-        leases = transport.turn("busy", [], count, visibility=300).leases
-        transport.turn("busy", [settle(lease) for lease in leases], 0, visibility=300)
+        leases = transport.fetch("busy", [], count, visibility=300).leases
+        transport.fetch("busy", [settle(lease) for lease in leases], 0, visibility=300)
     client.zincrby(f"{prefix}:ready:0", -HOUR_MS, client.zrange(f"{prefix}:ready:0", 0, 0)[0])
     running = encode_running([("stock.sync", "partner-7", 2700)])
     for worker in ("busy", "frozen", "killed"):

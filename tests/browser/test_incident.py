@@ -82,7 +82,7 @@ def test_refresh_keeps_the_focus_and_typed_filters(sign_in: SignIn) -> None:
     page.clock.install()
     page.goto(page.url.partition("?")[0] + "errors/")
     page.get_by_label("Error contains").fill("half a wo")
-    row = page.locator("#errors tbody tr").last
+    row = page.locator("#errors tbody tr", has=page.locator("[popovertarget]")).last
 
     for element in (
         row.locator("a").last,
