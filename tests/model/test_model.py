@@ -223,7 +223,7 @@ def test_group_becomes_concurrent_and_time_passes(
         partial(machine._pause_group, group),
         partial(wait, machine._pass_day),
         fetch,  # The expired leases lose their slots.
-        partial(machine._check_audit, group, 1),
+        partial(machine._check_integrity, group, 1),
         partial(machine._resume, 0, 0, lose_reply=False),
         fetch,
     ]

@@ -27,6 +27,19 @@ local function clear_blame(shard, group, token)
   end
 end
 
+--@define end_blame
+-- Delete the record of an isolated message that is being settled. If its lease recorded a stage and is given back
+-- unstarted, keep the message quarantined instead; see MAX_INTERRUPTIONS in worker/blame.py.
+--@include read_blame
+--@include write_blame
+local function end_blame(shard, settlement)
+  local id, token = read_blame(shard, settlement.group)
+  if token == settlement.token and settlement.outcome == "release" and string.find(settlement.value, "^at ") then
+    return write_blame(shard, settlement.group, id, token, "interrupted-2")
+  end
+  redis.call("DEL", shard.prefix .. ":blame:" .. settlement.group)
+end
+
 --@define move_blame
 -- Move a group's record to the subgroup in which its head starts.
 --@include read_blame

@@ -322,8 +322,9 @@ end
 
 --@define ack_batch_prefix
 -- Acknowledge the messages of a batch that precede the one being settled, which becomes the head with a
--- delivery count of 1. Return the number of messages removed. Settling an isolated message also deletes
+-- delivery count of 1. Return the number of messages removed. Settling an isolated message also ends
 -- `blame:<group>`.
+--@lazy end_blame
 --@include format_int
 --@include try_read
 --@include clear_head_state
@@ -332,7 +333,7 @@ local function ack_batch_prefix(shard, settlement)
   -- After a crash, each acknowledgement reduces the number of isolated messages by one.
   local remaining = 0
   if settlement.batch_size == "-1" then
-    redis.call("DEL", shard.prefix .. ":blame:" .. settlement.group)
+    end_blame(shard, settlement)
     -- A worker can isolate a message by itself, so the record of a crashed batch may not be negated yet.
     local size, token = string.match(try_read("GET", batch_key) or "", "^%-?(%d+) ?(%d*)$")
     if token == settlement.token then

@@ -13,6 +13,7 @@ from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.messages import Lease
 from groupqueue.core.operations.integrity import audit_queue, repair_queue
 from groupqueue.exceptions import InvalidArgument
+from groupqueue.worker.blame import INTERRUPTED, MAX_INTERRUPTIONS
 from tests.transport.envelopes import audit, concurrent, send, stat
 from tests.transport.shards import Shard
 
@@ -229,6 +230,16 @@ async def test_evidence_is_deleted_only_once_the_message_is_cleared(shard: Shard
             await operation(lease)
 
             assert has_evidence(shard) == (name in keeping)
+
+
+async def test_suspect_that_is_given_back_unstarted_stays_quarantined(shard: Shard):
+    lease = await lease_batch(shard, 1)
+    await blame(shard, lease, "load")
+
+    await shard.transport.settle(Settlement.unclaim(lease._replace(is_alone=True), b"1"))
+
+    [lease] = (await shard.turn()).leases
+    assert (await blame(shard, lease)).stage == f"{INTERRUPTED}{MAX_INTERRUPTIONS}"
 
 
 async def test_evidence_follows_a_message_into_its_subgroup(shard: Shard):
