@@ -58,7 +58,7 @@ class Delivery(Generic[P_co]):
         "_own_lease",
         "_queue",
         "get_call",
-        "is_result_stored",
+        "result_stored_at",
         "task_result",
         "task_start_ms",
     )
@@ -75,8 +75,8 @@ class Delivery(Generic[P_co]):
         self._is_lost = self._is_acknowledged = False
         self.task_result: TaskSuccess | None = None
         """A task's result that the worker must store with the settlement. For internal use."""
-        self.is_result_stored = False
-        """Whether that result was written early, which a failover can undo. For internal use."""
+        self.result_stored_at = 0.0
+        """If that result was written early, the monotonic time of the write. For internal use."""
         self.task_start_ms = 0
         """If a task's start is unrecorded, the retention of its record. For internal use."""
         self.get_call: Callable[[], Any] | None = None

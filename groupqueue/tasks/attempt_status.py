@@ -110,8 +110,9 @@ class Attempt:
         """Store the result that was passed to `keep` if necessary, and send `task_finished`."""
         if self.must_record_success():
             try:
+                now = time.monotonic()
                 self._record("SUCCESSFUL", self._detail, "start")
-                self._delivery.is_result_stored = True
+                self._delivery.result_stored_at = now
                 if self._is_large():  # If a failover loses the value, keep at least the status.
                     self.keep((None,))
             except StaleLease:
@@ -218,7 +219,7 @@ def recover_result(delivery: Delivery) -> TaskSuccess | None:
 
 def store_result(delivery: Delivery) -> None:
     """Store a task's result when no worker will do so with the settlement."""
-    if (result := delivery.task_result) and not delivery.is_result_stored:
+    if (result := delivery.task_result) and not delivery.result_stored_at:
         Attempt(delivery)._record("SUCCESSFUL", result.detail, "start")
     delivery.task_result = None
 

@@ -23,7 +23,7 @@ from groupqueue.core.calls.worker import (
     was_interrupted,
 )
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.settlements import Settlement
+from groupqueue.core.settlements import Settlement, TaskSuccess
 from groupqueue.worker.board import Activity, Board
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.leases import (
@@ -425,17 +425,25 @@ def _record_progress(
         owned.timings += [(call.handler.label, result.seconds)] * (count + (rest is not None))
 
 
+def _get_result(delivery: Delivery) -> TaskSuccess | None:
+    """Return a task's result. A failover can lose a stored one, so it is sent until it expires."""
+    result, stored_at = delivery.task_result, delivery.result_stored_at
+    if result and stored_at and time.monotonic() - stored_at >= result.retention_ms / 1000:
+        return None
+    return result
+
+
 def _add_task_result(settlement: Settlement, call: HandlerCall) -> Settlement:
     """Add a task's result, unless the task's work was rolled back."""
-    result = call.deliveries[0].task_result
+    result = _get_result(call.deliveries[0])
     if result is not None and (settlement.outcome == "ack" or call.is_committed):
         return Settlement._make((*settlement[:-1], result))
     return settlement
 
 
 def _add_finished_results(settlement: Settlement, owned: OwnedLease) -> Settlement:
-    """Add the results of all acknowledged tasks, even stored ones, which a failover can lose."""
-    results = [delivery.task_result for delivery in owned.deliveries[: settlement.done]]
+    """Add the results of all tasks that the settlement acknowledges."""
+    results = map(_get_result, owned.deliveries[: settlement.done])
     others = [result for result in results if result and result is not settlement.result]
     if not others:
         return settlement

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 import pytest
 
-from groupqueue import get_queue
+from groupqueue import Delivery, get_queue, handler, publish
+from groupqueue.core.settlements import TaskSuccess
 from tests import settings
 from tests.worker.harness import WorkerHarness
+from tests.worker.local_worker import LocalWorker
 from tests.worker.traces import wait_until
 
 if not hasattr(settings, "TASKS"):
@@ -124,6 +127,23 @@ def test_settlement_restores_results_that_were_stored_early_and_lost(
     finished = [step.get_result(result.id) for result in (small, large, slow)]
     assert [result.status for result in finished] == ["SUCCESSFUL"] * 3
     assert [result.return_value for result in finished] == [0.5, None, 0.2]
+
+
+@pytest.mark.usefixtures("groupqueue_server")
+@pytest.mark.parametrize("age_seconds", [0, 3601])
+def test_stored_result_is_sent_again_only_until_it_expires(age_seconds: int) -> None:
+    @handler("task")
+    def finish(delivery: Delivery) -> None:
+        delivery.task_result = TaskSuccess(delivery.lease, b"value", 3_600_000)
+        delivery.result_stored_at = time.monotonic() - age_seconds
+
+    publish("task", None, group="group")
+    worker = LocalWorker()
+
+    worker.run_call(worker.start(*worker.claim()))
+
+    assert worker.owned.settlement
+    assert bool(worker.owned.settlement.result) is (age_seconds < 3600)
 
 
 @pytest.mark.long

@@ -54,7 +54,7 @@ def flush() -> None:
 def _record(owned: OwnedLease) -> None:
     done = owned.done
     finished, running = owned.deliveries[:done], owned.deliveries[done : done + 1]
-    finished = [delivery for delivery in finished if not delivery.is_result_stored]
+    finished = [delivery for delivery in finished if not delivery.result_stored_at]
     results = [result for delivery in finished if (result := delivery.task_result)]
     # Read once, because another thread may be flushing too.
     starts = {delivery: ttl_ms for delivery in running if (ttl_ms := delivery.task_start_ms)}
@@ -62,9 +62,10 @@ def _record(owned: OwnedLease) -> None:
     if not results:
         return
     call = calls.tasks.progress(owned.source.prefix, owned.lease, results)
+    now = time.monotonic()
     if get_transport(owned.source.queue.name).perform(call):
         for delivery in finished:
-            delivery.is_result_stored = True
+            delivery.result_stored_at = now
         for delivery in starts:
             delivery.task_start_ms = 0
 
