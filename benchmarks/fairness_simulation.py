@@ -133,7 +133,7 @@ class _WaitTracker:
         """Acknowledge the worker's current message and claim the next one."""
         done = [worker.lease] if worker.lease else []
         preference = worker.shares.preference(1)
-        result = self._transport.turn(
+        result = self._transport.fetch(
             worker.name,
             [Settlement.ack(lease) for lease in done],
             1,

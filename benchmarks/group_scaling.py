@@ -98,7 +98,7 @@ def _claim(
 ) -> list[Settlement]:
     """Release the previously claimed group and claim another, so that no message is consumed."""
     del dataset
-    result = transport.turn("benchmark", settlements, 1, visibility=VISIBILITY_SECONDS)
+    result = transport.fetch("benchmark", settlements, 1, visibility=VISIBILITY_SECONDS)
     return [Settlement.release(lease) for lease in result.leases]
 
 
@@ -138,7 +138,7 @@ def _time_slice(transport: RedisTransport, dataset: Dataset, step: Step, calls: 
         settlements = step.call(transport, dataset, settlements)
     seconds = time.perf_counter() - started
     if settlements:
-        transport.turn("benchmark", settlements, 0, visibility=VISIBILITY_SECONDS)
+        transport.fetch("benchmark", settlements, 0, visibility=VISIBILITY_SECONDS)
     if step is PUBLISH and dataset.groups == 1:  # Restore the group's depth.
         drain(transport, calls, batch=100)
     return seconds

@@ -120,7 +120,7 @@ def drain(transport: RedisTransport, count: int, *, want: int = 1, batch: int = 
     """
     handled, settlements = 0, list[Settlement]()
     while handled < count or settlements:
-        result = transport.turn(
+        result = transport.fetch(
             "bench:1:abcd",
             settlements,
             want if handled < count else 0,

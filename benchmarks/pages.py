@@ -95,13 +95,13 @@ def _fill_shard(
             transport.publish_envelopes([raw_envelope(group, body, 2) for group in chunk])
     for settle, count in ((Settlement.dead, DEAD), (Settlement.halt, HALTED)):
         for chunk in calls.common.chunked(range(int(count * scale)), 400):
-            leases = transport.turn("w", [], len(chunk), visibility=300).leases
+            leases = transport.fetch("w", [], len(chunk), visibility=300).leases
             settlements = [
                 settle(lease, "max_attempts", f"ValueError: {lease.group} has no rate {number % 7}")
                 for number, lease in enumerate(leases)
             ]
             details = ("orders.paid", "  File\n" * 50)
-            transport.turn(
+            transport.fetch(
                 "w",
                 [settlement.with_details(*details) for settlement in settlements],
                 0,

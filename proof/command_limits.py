@@ -55,7 +55,7 @@ def get_command_limit(operation: Operation, *, has_costly_features: bool) -> int
     )
 
 
-def _turn(operation: Operation, *, has_costly_features: bool) -> int:
+def _fetch(operation: Operation, *, has_costly_features: bool) -> int:
     want = int(operation.args[3])
     leased = sum(1 + len(lease.rest) for lease in history.leases(operation))
     deferrals = (
@@ -114,7 +114,7 @@ def _purge(operation: Operation, *, has_costly_features: bool) -> int:  # noqa: 
 _BOUNDS: dict[str, Bound] = {
     "publish": _publish,
     "publish_with": _publish_with,
-    "fetch": _turn,
+    "fetch": _fetch,
     "claim": _claim,
     "extend": _extend,
     "ack": _at_most(PER_SETTLEMENT),

@@ -100,5 +100,5 @@ def _count_call(counter: str, *_: object) -> None:
 
 
 def _count_leases(_: LeaseTable, leases: Iterable[OwnedLease]) -> None:
-    for held in leases:
-        _totals.update(leased=1 + len(held.lease.rest), settled=held.done)
+    for owned in leases:
+        _totals.update(leased=1 + len(owned.lease.rest), settled=owned.done)

@@ -291,8 +291,10 @@ class _Lookup:
         else:
             details.explanation = yield from explain_group(shards, group)
         states: dict[str, State] = {"trying": "running", "retried": "retrying", "halted": "halted"}
-        is_held = found.scheduled and found.scheduled.due_at > datetime.datetime.now(datetime.UTC)
-        details.state = states.get(status.state, "scheduled" if is_held else "waiting")
+        is_holding = found.scheduled and found.scheduled.due_at > datetime.datetime.now(
+            datetime.UTC
+        )
+        details.state = states.get(status.state, "scheduled" if is_holding else "waiting")
 
     def _read_dead_letter(self, entry: str) -> Flow[None]:
         selection, skipped = DeadLetterFilter(entries=[entry]), self._queue.skipped

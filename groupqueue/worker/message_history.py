@@ -14,7 +14,7 @@ def encode_history(
     finished: Iterable[OwnedLease] = (),
     settlements: Iterable[Settlement] = (),
 ) -> bytes:
-    """Return the `history` argument of `calls.turn`, which is empty if HISTORY is off."""
+    """Return the `history` argument of `calls.worker.fetch`, which is empty if HISTORY is off."""
     if limits is None:
         return b""
     entries = map(_encode_entries, finished, settlements)

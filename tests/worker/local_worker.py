@@ -78,14 +78,14 @@ class LocalWorker:
         return HandlerCall.of([owned])
 
     def start(self, owned: OwnedLease) -> HandlerCall:
-        """Prepare a lease and give its call a slot."""
+        """Prepare a lease and admit its call."""
         call = self.prepare(owned)
         self.table.enqueue([call])
         assert self.table.start_next() is call
         return call
 
     def run_call(self, call: HandlerCall) -> HandlerCall | None:
-        """Run a sync call that has a slot, and return the next call of its lease, if any."""
+        """Run a sync call that was admitted, and return the next call of its lease, if any."""
         pool = HandlerPool(
             self.table, Prefetch(self.table), on_finished=lambda _: None, on_loop_ended=lambda: None
         )

@@ -231,7 +231,7 @@ def test_only_messages_that_kill_the_process_are_halted(harness: WorkerHarness) 
         lambda snapshot: not (snapshot.waiting or snapshot.leased or snapshot.parked),
         "all groups to be empty or halted",
     )
-    assert {view.group: view.held_reason for view in snapshot.owned} == {
+    assert {view.group: view.held_reason for view in snapshot.held} == {
         "bad-1": "poison",
         "bad-2": "poison",
     }

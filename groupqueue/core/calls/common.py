@@ -160,7 +160,7 @@ def decode_status(reply: Reply) -> str:
     return "ok" if status == "repeated" else status
 
 
-def encode_followed(messages: Sequence[tuple[str, str]]) -> list[Argument]:
+def encode_message_pairs(messages: Sequence[tuple[str, str]]) -> list[Argument]:
     """Encode (group, id) pairs for `message_status` and `open_receipts`."""
     validate_batch_size(messages, MAX_FOLLOWED_PER_CALL, "messages")
     arguments: list[Argument] = [len(messages)]

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from groupqueue.core.calls.common import ScriptCall, decode_count, decode_success, encode_followed
+from groupqueue.core.calls.common import (
+    ScriptCall,
+    decode_count,
+    decode_success,
+    encode_message_pairs,
+)
 
 
 def open_receipts(prefix: str, messages: Sequence[tuple[str, str]]) -> ScriptCall[int]:
@@ -14,7 +19,7 @@ def open_receipts(prefix: str, messages: Sequence[tuple[str, str]]) -> ScriptCal
     the caller must send the rest again.
     """
     return ScriptCall(
-        "open_receipts", prefix, encode_followed(messages), decode_count, repeatable=True
+        "open_receipts", prefix, encode_message_pairs(messages), decode_count, repeatable=True
     )
 
 

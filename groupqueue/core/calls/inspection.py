@@ -11,7 +11,7 @@ from groupqueue.core.calls.common import (
     Reply,
     ScriptCall,
     T,
-    encode_followed,
+    encode_message_pairs,
     encode_name,
     validate_batch_size,
     validate_limit,
@@ -59,7 +59,9 @@ def message_status(
     prefix: str, messages: Sequence[tuple[str, str]], decode: Callable[[Reply], T]
 ) -> ScriptCall[T]:
     """Read the status of up to 200 messages, given as (group, id) pairs."""
-    return ScriptCall("message_status", prefix, encode_followed(messages), decode, repeatable=True)
+    return ScriptCall(
+        "message_status", prefix, encode_message_pairs(messages), decode, repeatable=True
+    )
 
 
 def inspect(

@@ -62,8 +62,8 @@ class Scheduled:
         group: The message's group.
         due_at: When the message becomes due.
         is_held: Whether it was published with `hold`, which adds it to its group immediately.
-        message: The message, or None if `is_held` is true. Use `Queue.peek()` to read a held
-            message.
+        message: The message, or None if `is_held` is true. Use `Queue.peek()` to read a
+            holding message.
     """
 
     id: str

@@ -1,4 +1,4 @@
--- fetch: settle a worker's finished messages and claim new ones in a single call (a fetch).
+-- fetch: settle a worker's finished messages and claim new ones in a single call.
 -- FLAGS allow-oom
 -- KEYS[1] prefix         routing key of the shard
 -- ARGV[1] worker         string   id of the claiming worker

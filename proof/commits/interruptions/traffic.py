@@ -22,7 +22,7 @@ MAX_BACKLOG = 2 * CONCURRENCY + 1
 
 
 class Traffic(threading.Thread):
-    """Fills 90% of the worker's slots, and restarts the worker if it exits."""
+    """Fills 90% of the worker's capacity, and restarts the worker if it exits."""
 
     def __init__(self, worker: Actor) -> None:
         super().__init__(name="traffic", daemon=True)
