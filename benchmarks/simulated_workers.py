@@ -156,11 +156,11 @@ class SimulatedWorker:
         self._fleet.wakeup_fetches += client.has_wakeup
         capacity = int(not self.is_busy)
         client.finish_fetch(client.start_fetch(capacity, capacity))
-        for held in self._table.take_claimed():
+        for owned in self._table.take_claimed():
             self._fleet.claimed_at.append(time.monotonic())
             self.is_busy = self._fleet.handlers_block
             if not self.is_busy:
-                self._table.resolve(held, Settlement.ack(held.lease))
+                self._table.resolve(owned, Settlement.ack(owned.lease))
                 self._fetch(client)
 
     def _on_wakeup(self, client: ShardClient, *, has_wakeup: bool) -> None:

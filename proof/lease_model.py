@@ -200,8 +200,8 @@ class Leases:
             self._findings.report("I4", text, operation.number)
 
     def _release_slot(self, group: bytes) -> None:
-        parent, slot = split_subgroup(group)
-        if not slot:
+        parent, message_id = split_subgroup(group)
+        if not message_id:
             return
         in_flight = self._in_flight[parent]
         in_flight.discard(group)

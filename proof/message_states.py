@@ -217,9 +217,9 @@ class TransitionChecker:
             self._report("I1", f"message {move.id} changed when joining {format_group(group)}")
 
     def _check_moved(self, source: Move, joined: Move) -> None:
-        """Check that a message was moved only by a redrive or into a concurrent group's slot."""
-        parent, slot = split_subgroup(joined.group)
-        is_start = parent == source.group and slot.decode(errors="replace") == source.id
+        """Check that a message was moved only by a redrive or into a subgroup."""
+        parent, message_id = split_subgroup(joined.group)
+        is_start = parent == source.group and message_id.decode(errors="replace") == source.id
         if is_start and self.script in ("fetch", "claim"):
             self._check_started(source, joined.group)
         elif self.script != "redrive" or source.group != joined.group:

@@ -163,9 +163,9 @@ class _Step:
 
     def _expect_dead_letters(self, group: bytes, done: int) -> None:
         """Record that the group's remaining messages must also be dead-lettered."""
-        parent, slot = split_subgroup(group)
+        parent, message_id = split_subgroup(group)
         waiting = self.states.lists.ids(parent, len(self.states.lists.groups.get(parent, ())))
-        self.states.pending_dead_letters[parent] = set(waiting if slot else waiting[done:])
+        self.states.pending_dead_letters[parent] = set(waiting if message_id else waiting[done:])
 
     def _renew(self) -> None:
         if self.script != "renew":
@@ -319,7 +319,7 @@ class _Step:
                 self._end_halts(lambda group: group not in drained or group == self.args[0])
 
     def _resume(self, parent: bytes) -> None:
-        """Resume a group and its slots, and reset the delivery counts of its halted messages."""
+        """Resume a group and its subgroups, and reset the halted messages' delivery counts."""
         holds = self.checker.holds
         for group in [key for key in holds if parent in (key, split_subgroup(key)[0])]:
             if "halted" in holds.pop(group):

@@ -42,6 +42,10 @@ class Findings:
 
 def format_group(group: bytes) -> str:
     """Format a group's key for a violation message."""
-    parent, slot = split_subgroup(group)
+    parent, message_id = split_subgroup(group)
     name = repr(parent.decode(errors="backslashreplace"))
-    return f"group {name}, message {slot.decode(errors='replace')}" if slot else f"group {name}"
+    return (
+        f"group {name}, message {message_id.decode(errors='replace')}"
+        if message_id
+        else f"group {name}"
+    )

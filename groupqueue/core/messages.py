@@ -32,7 +32,7 @@ ID_LENGTH, TIMESTAMP_LENGTH = 32, 13
 HEADER_LENGTH = ID_LENGTH + 2 * TIMESTAMP_LENGTH
 
 SUBGROUP_SEPARATOR = b"\xff"
-"""Each in-progress message of a concurrent group is stored as a subgroup, whose name consists of
+"""Each claimed message of a concurrent group is stored as a subgroup, whose name consists of
 the group name, this separator and the message id. The separator never occurs in valid UTF-8."""
 
 

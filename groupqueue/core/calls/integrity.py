@@ -43,7 +43,7 @@ class SurveyPage(NamedTuple):
     backlog: int | None
     """The tier's stored message count, or None if it isn't an integer."""
     concurrent_groups: list[str]
-    """The concurrent groups on this page that have in-progress messages."""
+    """The concurrent groups on this page that have subgroups."""
 
 
 class CheckResult(NamedTuple):

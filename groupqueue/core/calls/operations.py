@@ -91,7 +91,7 @@ class RateChange(NamedTuple):
     former: str
     """The previous rate limit, such as "10/m"."""
     cursor: str
-    """Cursor for the next page of a concurrent group's in-progress messages; "0" when done."""
+    """Cursor for the next page of a concurrent group's subgroups; "0" when done."""
 
 
 def rate(
@@ -113,13 +113,13 @@ class TierChange(NamedTuple):
     is_known: bool
     """Whether the group has messages."""
     cursor: str
-    """Cursor for the next page of a concurrent group's in-progress messages; "0" when done."""
+    """Cursor for the next page of a concurrent group's subgroups; "0" when done."""
 
 
 def set_tier(prefix: str, group: str, tier: int, cursor: str = "0") -> ScriptCall[TierChange]:
     """Move a group and its waiting messages to another priority tier.
 
-    A concurrent group's in-progress messages are moved too, one page per call.
+    A concurrent group's subgroups are moved too, one page per call.
     """
     arguments = (encode_name(group), tier, cursor)
     return ScriptCall(

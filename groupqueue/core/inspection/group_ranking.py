@@ -26,7 +26,7 @@ class RankedGroups(NamedTuple):
     """A page of ranked groups.
 
     Attributes:
-        total: Total number of groups. In a concurrent group, each in-progress message counts
+        total: Total number of groups. In a concurrent group, each subgroup counts
             separately.
         cursor: Cursor for the next page. Empty on the last page and after 5,000 groups.
         groups: The groups on this page, in ranking order.

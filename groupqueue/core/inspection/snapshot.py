@@ -84,7 +84,7 @@ class GroupView:
         in_flight: Number of a concurrent group's messages being handled.
         started: Number of a concurrent group's messages that have started but not finished.
         halted: Number of a concurrent group's messages that are halted.
-        is_started: Whether this view describes one in-progress message of a concurrent group.
+        is_started: Whether this is a subgroup: one claimed message of a concurrent group.
     """
 
     group: str

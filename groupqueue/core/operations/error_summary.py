@@ -90,7 +90,7 @@ class ErrorOverview(NamedTuple):
     Attributes:
         kinds: The kinds of error, sorted by the number of groups affected, largest first.
         groups: Number of groups whose first message has failed. In a concurrent group, each
-            in-progress message counts separately.
+            subgroup counts separately.
         groups_seen: Number of those groups that were scanned.
         is_complete: Whether `kinds` covers all failing groups.
     """

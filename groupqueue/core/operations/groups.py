@@ -8,7 +8,7 @@ from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.snapshot import GroupView
 
 MAX_IN_PROGRESS_PER_CALL = 1000
-"""The number of in-progress messages that one `purge` call deletes from a concurrent group."""
+"""The number of subgroups that one `purge` call deletes from a concurrent group."""
 
 
 def count_purgeable(group: GroupView) -> int:
@@ -38,7 +38,7 @@ def purge_group(prefix: str, group: str, cutoff: str | None = None) -> Flow[int]
 
 
 def set_group_tier(prefix: str, group: str, tier: int) -> Flow[bool]:
-    """Move a group and its in-progress messages to a tier. Return False if the group is empty."""
+    """Move a group and its subgroups to a tier. Return False if the group is empty."""
     exists, cursor = False, ""
     while cursor != "0":
         change: calls.operations.TierChange = yield calls.operations.set_tier(
@@ -51,7 +51,7 @@ def set_group_tier(prefix: str, group: str, tier: int) -> Flow[bool]:
 def set_group_rate(prefix: str, group: str, argument: str) -> Flow[str]:
     """Set the rate limit of a group, or of the queue if `group` is empty. Return the old limit.
 
-    If the old limit was delaying any in-progress messages of a concurrent group, they become due
+    If the old limit was delaying any subgroups of a concurrent group, they become due
     immediately. Those messages are updated one page at a time, which may take several calls.
     """
     operation = new_id()

@@ -63,11 +63,10 @@ FAULT_KINDS = {
     ),
     "no-place": FaultKind(
         "error",
-        "is in progress in a concurrent group, but its concurrency slot is missing or wrong:"
-        " {detail}",
+        "is a subgroup of a concurrent group, but its slot is missing or wrong: {detail}",
     ),
     "stray-place": FaultKind(
-        "error", "has a concurrency slot assigned to a message that is not in progress: {detail}"
+        "error", "has a slot assigned to a subgroup that doesn't exist: {detail}"
     ),
     "bad-width": FaultKind("error", "is a concurrent group with a non-numeric width: {detail}"),
     "lock-without-messages": FaultKind("error", "is leased but has no messages"),
@@ -345,7 +344,7 @@ class _Auditor:
                 if not self._is_repair:
                     yield from self._check("list", page.names)
                     self._record_faults("group", self._find_misplaced(page.names))
-                # In-progress messages have their own keys, which have already been checked.
+                # Subgroups have their own keys, which have already been checked.
                 yield from self._check("group", page.concurrent_groups)
                 for group in page.concurrent_groups:
                     yield from self._survey(f"places:{group}", f"places:{group}")

@@ -23,7 +23,7 @@ local function watch_head(shard, group)
 end
 
 --@define watch_group
--- Create receipts for a group's started messages and for its first 200 others, within 4 MB.
+-- Create receipts for a group's subgroups and for its first 200 others, within 4 MB.
 --@include get_subgroups
 --@include reset_read_budget
 --@include read_window

@@ -343,7 +343,7 @@ def _get_all_held(queue: Queue) -> list[GroupView]:
 def _add_topic(explanation: Explanation, queue: Queue, group: str) -> Explanation:
     """Add the topic of the halted or first message, which the group's state may not include."""
     view = explanation.group
-    # In a concurrent group, the started messages come before the head.
+    # In a concurrent group, the subgroups come before the head.
     for message in queue.peek(group, limit=min(view.started + 1, MAX_PAGE_SIZE)).messages:
         if message.id == (explanation.halted_id or view.head_id) and message.topic:
             return replace(explanation, group=replace(view, topic=message.topic, name=message.name))
