@@ -24,6 +24,7 @@ def wrote(*times, source="statement", group="a", token=1):
 VIOLATIONS = {
     "starved": History(MESSAGES, {1: 131}),
     "starved for ever": History(MESSAGES, {2: 11}),
+    "starved beside deployments": History(MESSAGES, {1: 141}, deployments=[(0, 20), (141, 200)]),
     "outlived": wrote(31),
     "outlived by a subprocess": wrote(31, source="subprocess"),
     "outlived beside the redelivery": wrote(20.01, 15),
@@ -32,6 +33,7 @@ VIOLATIONS = {
 }
 VALID = {
     "finished in time": History(MESSAGES, {1: 129}),
+    "delayed by deployments": History(MESSAGES, {1: 149}, deployments=[(0, 20), (50, 60)]),
     "ended before the redelivery": wrote(11, 19.99),
     "written by the redelivery": wrote(25, token=2),
     "written by the last call": wrote(99, token=3),

@@ -9,6 +9,8 @@ from typing import NamedTuple
 
 from proof.commits.oracle import MAX_WAIT_SECONDS
 
+Period = tuple[float, float]
+
 
 class Message(NamedTuple):
     """A message whose handler succeeds unless it is interrupted."""
@@ -47,9 +49,16 @@ class History(NamedTuple):
     exhausted: Collection[str] = ()
     """The groups for which a receiver should have stored an incident."""
     incidents: Collection[str] = ()
+    deployments: Sequence[Period] = ()
 
     def get_wait(self, message: Message) -> float:
-        return self.finished_at.get(message.number, math.inf) - message.at
+        return get_wait(message, self.finished_at.get(message.number, math.inf), self.deployments)
+
+
+def get_wait(message: Message, until: float, deployments: Sequence[Period]) -> float:
+    """Return how long a message has waited, except while the only worker was being replaced."""
+    overlaps = (min(end, until) - max(start, message.at) for start, end in deployments)
+    return until - message.at - sum(seconds for seconds in overlaps if seconds > 0)
 
 
 def find_violations(history: History) -> dict[str, list[str]]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import time
 from collections.abc import Callable
 from functools import partial
 
@@ -16,7 +17,7 @@ from django.db import connection
 from groupqueue import publish
 from proof.commits.interruptions.checker import Message, Write
 from proof.commits.interruptions.handlers import BREAKING, WRITES, get_flag
-from proof.commits.interruptions.traffic import Traffic, is_finished, wait_within_bound
+from proof.commits.interruptions.traffic import Traffic, is_finished
 from proof.commits.oracle import MAX_WAIT_SECONDS
 from proof.commits.state import wait_for
 from proof.soak.processes import Actor, Child
@@ -24,6 +25,7 @@ from support.databases import PostgreSQL
 
 # Longer than a process can last between two timeouts.
 EXPORT_SECONDS = 12.0
+MAX_DEPLOYMENT_SECONDS = 60.0
 QUICK = ("statement_timeout", "subprocess_shutdown", "repeated_crash", "broken_receivers")
 
 
@@ -54,13 +56,22 @@ class Faults:
     ) -> bool:
         first = self._traffic.publish(topic, work=work)
         second = self._traffic.publish(group=first.group)
-        wait_within_bound(first, lambda: bool(read_writes(first.group)))
+        self._traffic.wait_within_bound(first, lambda: bool(read_writes(first.group)))
         is_interrupted = bool(read_writes(first.group)) and cause(first)
-        wait_within_bound(second)
+        self._traffic.wait_within_bound(second)
         return is_interrupted
 
     def _stop_worker(self, _: Message) -> bool:
-        return self._worker.signal(signal.SIGTERM)
+        def is_replaced() -> bool:
+            pid = self._worker.pid
+            return pid is not None and pid != old_pid and get_flag("ready", pid).exists()
+
+        old_pid, started_at = self._worker.pid, time.time()
+        if not self._worker.signal(signal.SIGTERM):
+            return False
+        wait_for(is_replaced, MAX_DEPLOYMENT_SECONDS)
+        self._traffic.deployments.append((started_at, time.time()))
+        return True
 
     def _kill_process(self, message: Message) -> bool:
         pid = int(get_flag("pid", message.number).read_text())
@@ -74,16 +85,16 @@ class Faults:
     def _crash_twice(self) -> bool:
         """Get a message and its neighbours quarantined while the worker stays busy."""
         message = self._traffic.publish(work="crash", seconds=1)
-        wait_within_bound(message)
+        self._traffic.wait_within_bound(message)
         return get_flag("started", message.number).exists()
 
     def _time_out_beside_export(self) -> bool:
         """Cause one timeout after another until a long, healthy call has finished."""
         export, timeouts = self._traffic.publish(work="export", seconds=EXPORT_SECONDS), 0
-        wait_within_bound(export, get_flag("started", export.number).exists)
+        self._traffic.wait_within_bound(export, get_flag("started", export.number).exists)
         while not is_finished(export):
             hang = self._traffic.publish("limited", work="hang")
-            if not wait_within_bound(export, get_flag("started", hang.number).exists):
+            if not self._traffic.wait_within_bound(export, get_flag("started", hang.number).exists):
                 break
             timeouts += 1
         return timeouts > 1

@@ -47,7 +47,7 @@ defects.shorten_grace_period()
 
 
 def get_flag(stage: str, number: int) -> Path:
-    """Return the file that shows that a message has been "started", "finished" or "received"."""
+    """Return the file that shows that a message or process has reached a stage."""
     return CONFIG.attempts / f"{stage}-{number}"
 
 
@@ -78,6 +78,11 @@ async def handle_async(delivery: Delivery) -> None:
 @handler("dead_letter", on_exhausted="dead_letter")
 def reject(_: Delivery) -> None:
     raise Reject("injected")
+
+
+@receiver(signals.worker_started)
+def report_supervisor_ready(**_: object) -> None:
+    get_flag("ready", os.getppid()).touch()
 
 
 @receiver([signals.group_halted, signals.message_dead])

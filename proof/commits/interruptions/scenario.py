@@ -13,7 +13,7 @@ from django.db import connection
 from proof.commits.interruptions import checker
 from proof.commits.interruptions.faults import QUICK, Faults, read_writes
 from proof.commits.interruptions.handlers import SCHEMA, WRITES
-from proof.commits.interruptions.traffic import CONCURRENCY, Traffic, wait_within_bound
+from proof.commits.interruptions.traffic import CONCURRENCY, Traffic
 from proof.commits.state import CONFIG, DRAINING, record, seeded_random
 from proof.commits.verdict import summarize
 from proof.event_log import read_records
@@ -41,7 +41,7 @@ def run_scenario(database: PostgreSQL, seconds: float, *, is_quick: bool) -> dic
         # The load must continue, because an idle worker would eventually run a starved message.
         traffic.is_recording = False
         for message in list(traffic.messages):
-            wait_within_bound(message)
+            traffic.wait_within_bound(message)
     return _build_report(traffic, faults, names)
 
 
@@ -78,6 +78,7 @@ def _build_report(traffic: Traffic, faults: Faults, names: tuple[str, ...]) -> d
         writes=read_writes(),
         exhausted=faults.exhausted,
         incidents=incidents,
+        deployments=traffic.deployments,
     )
     violations = checker.find_violations(history)
     for event in events("violation"):

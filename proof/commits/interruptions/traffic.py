@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 
 from groupqueue import publish
-from proof.commits.interruptions.checker import Message
+from proof.commits.interruptions.checker import Message, Period, get_wait
 from proof.commits.interruptions.handlers import ENDLESS_WORK, get_flag
 from proof.commits.oracle import MAX_WAIT_SECONDS
 from proof.commits.state import record_crash, seeded_random, wait_for
@@ -30,6 +30,8 @@ class Traffic(threading.Thread):
         self.numbers = itertools.count()
         self.is_recording = True
         """Whether the checker expects new messages to finish."""
+        self.deployments: list[Period] = []
+        """When the worker was told to stop, and when its successor had started."""
         self._worker = worker
         self._stopping = threading.Event()
 
@@ -60,12 +62,13 @@ class Traffic(threading.Thread):
         publish(topic, payload, group=message.group, priority=4 if work in ENDLESS_WORK else None)
         return message
 
+    def wait_within_bound(
+        self, message: Message, condition: Callable[[], bool] | None = None
+    ) -> bool:
+        """Wait until a condition holds or the message has finished, unless it has starved."""
+        seconds = MAX_WAIT_SECONDS - get_wait(message, time.time(), self.deployments)
+        return wait_for(lambda: is_finished(message) or bool(condition and condition()), seconds)
+
 
 def is_finished(message: Message) -> bool:
     return get_flag("finished", message.number).exists()
-
-
-def wait_within_bound(message: Message, condition: Callable[[], bool] | None = None) -> bool:
-    """Wait until a condition holds or the message has finished, unless it has starved."""
-    seconds = message.at + MAX_WAIT_SECONDS - time.time()
-    return wait_for(lambda: is_finished(message) or bool(condition and condition()), seconds)
