@@ -503,7 +503,9 @@ def decode_lease(row: LeaseRow) -> Lease:
     """Decode a lease."""
     group, token, deliveries, failures, tier, element = row[:6]
     message_id, published_ms, expires_ms, body = split_element(element)
-    group, subgroup_id = split_subgroup(group)
+    subgroup_id = b""
+    if not group.isascii():  # Only then can it contain the separator.
+        group, subgroup_id = split_subgroup(group)
     name = group.decode("utf-8", "surrogateescape")
     head = (name, int(token), message_id, body, int(tier), deliveries, 0, published_ms, expires_ms)
     lease = tuple.__new__(Lease, head + _LEASE_DEFAULTS)
@@ -623,7 +625,11 @@ def _add_settlements(arguments: list[Argument], settlements: Sequence[Settlement
             action = f"{outcome} {span or ' '} {unused:d}"
         else:
             action = f"{outcome} {span}" if span else outcome
-        arguments += (action, _lease_key(lease), lease.token, encode_name(lease.id))
+        key, message_id = lease.group, lease.id
+        if not lease.lane and key.isascii() and message_id.isascii():  # The hot path.
+            arguments += (action, key, lease.token, message_id)
+        else:
+            arguments += (action, _lease_key(lease), lease.token, encode_name(message_id))
         if outcome != "ack":
             arguments += (f"{value} {note}" if note else value, error, details)
         if result:
