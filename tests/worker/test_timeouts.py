@@ -25,7 +25,7 @@ from tests.worker.lifecycle.scenario import (
     Scenario,
     requires_tasks,
 )
-from tests.worker.traces import wait_until
+from tests.worker.traces import Trace, wait_until
 
 ALWAYS = 1000
 UNRESPONSIVE = "groupqueue.worker.watchdog.UNRESPONSIVE_SECONDS"
@@ -64,11 +64,21 @@ def get_dead_letters(scenario: Scenario, group: str, queue: str = "") -> list[An
     return [letter for letter in letters if letter.group == group]
 
 
+def wait_for_stack_events(scenario: Scenario, group: str) -> list[Trace]:
+    """Return a group's Sentry events that have a stack. The log thread may send them late."""
+
+    def get_events() -> list[Trace]:
+        return [e for e in scenario.traces.all("sentry_event", group=group) if e.functions]
+
+    wait_until(get_events, "a Sentry event")
+    return get_events()
+
+
 def assert_reported(scenario: Scenario, group: str, name: str, function: str) -> None:
     """Assert that the log, Sentry and the dead letter have a timeout's name, group and stack."""
     scenario.wait_until_empty(group)
-    [record] = scenario.traces.all("log", action="handler_overdue", group=group)
-    [event] = [e for e in scenario.traces.all("sentry_event", group=group) if e.functions]
+    [record] = scenario.traces.wait_for("log", action="handler_overdue", group=group)
+    [event] = wait_for_stack_events(scenario, group)
     [letter] = get_dead_letters(scenario, group)
     assert (record.message_name, event.name, event.errors) == (name, name, ["HandlerTimeout"])
     assert function in event.functions
@@ -299,7 +309,7 @@ def test_async_handler_may_finish_within_the_grace_period(shared: Scenario, grou
     shared.harness.open_gate(group)
 
     shared.wait_until_empty(group)
-    assert shared.traces.all("log", action="handler_overdue", group=group)
+    shared.traces.wait_for("log", action="handler_overdue", group=group)
     assert not shared.traces.all("cancelled", group=group)
     assert (shared.counts(group), get_dead_letters(shared, group)) == ([(1, 0)], [])
 
@@ -562,7 +572,7 @@ def test_stack_of_an_async_handler_shows_blocking_code(
     shared.harness.open_gate(group)
 
     shared.wait_until_empty(group)
-    [event] = shared.traces.all("sentry_event", group=group)
+    [event] = shared.traces.wait_for("sentry_event", group=group)
     assert {"ahandle", "hang"} <= set(event.functions)
 
 
@@ -597,8 +607,12 @@ def test_log_names_the_groups_that_a_dead_process_was_running(shared: Scenario, 
 
     shared.harness.kill(pid)
 
-    records = shared.traces.all("log", action="calls_crashed")
-    [text] = [record.text for record in records if f":{pid}:" in record.text]
+    def get_texts() -> list[str]:
+        records = shared.traces.all("log", action="calls_crashed")
+        return [record.text for record in records if f":{pid}:" in record.text]
+
+    wait_until(get_texts, "the supervisor's log record")
+    [text] = get_texts()
     for name, topic in running.items():
         assert f"group {name!r} of queue {shared.harness.queue!r} ({topic})" in text
         shared.wait_until_empty(name)
@@ -615,6 +629,7 @@ def test_telemetry_is_flushed_before_a_forced_exit(scenario: Scenario, cause: st
         harness.config.constants["groupqueue.worker.shutdown.TELEMETRY_FLUSH_SECONDS"] = 0.5
         harness.open_gate("stuck-exporter")
     scenario.publish("steps", "g", "hang")
+    harness.config.constants["groupqueue.worker.log_thread.WAIT_SECONDS"] = 60  # Keep the order.
     worker = scenario.start_worker("--shutdown-timeout", 0.01)
     pid = scenario.wait_for_hang("g").pid
 
