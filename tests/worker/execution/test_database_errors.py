@@ -121,6 +121,9 @@ def is_retried(*, is_async: bool = False, after_error: Callable[[], None] = lamb
     handler(topic)(sync_to_async(read) if is_async else read)
     publish(topic, None, group=topic)
     [failure] = run_until_empty(raise_errors=False).failures
+    # Without a cache, an async call leaves a check running, whose result the next call would share.
+    for state in pending_migrations._states.values():
+        state._check.result(timeout=60)
     return failure.outcome == "retry"
 
 
