@@ -11,9 +11,8 @@ Raw SQL also bypasses query caches, sends no model signals and is faster to buil
 
 from __future__ import annotations
 
-import contextlib
 import json
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from django.db import connections, transaction
@@ -28,24 +27,32 @@ Fragment = tuple[str, list[Any]]
 
 # A disabled or misestimated step looks expensive enough to be compiled, which takes far longer.
 INDEXED: Settings = {"enable_seqscan": "off", "enable_sort": "off", "jit": "off"}
+LOOKUP: Settings = {"enable_seqscan": "off"}
+"""Enough for one value of a unique index. Each setting slows a short statement down."""
 UNFLUSHED: Settings = {**INDEXED, "synchronous_commit": "off"}
 """For a write that a crash of the database may undo, so that the caller waits for no flush."""
 
 PRIMARY = "PRIMARY"
+
+_encode_json = json.JSONEncoder(ensure_ascii=False).encode
 
 
 def select(
     using: str, sql: str, values: Sequence[Any] = (), settings: Settings = INDEXED
 ) -> list[Any]:
     """Run a query and return its rows."""
-    with _run(using, sql, values, settings) as cursor:
+    connection = connections[using]
+    with query_timeout(connection), connection.cursor() as cursor:
+        _run(connection, cursor, sql, values, settings)
         return list(cursor.fetchall())
 
 
 def execute(using: str, sql: str, values: Sequence[Any] = (), settings: Settings = INDEXED) -> int:
     """Execute a statement and return its row count. Errors mark the transaction for rollback."""
+    connection = connections[using]
     try:
-        with _run(using, sql, values, settings) as cursor:
+        with query_timeout(connection), connection.cursor() as cursor:
+            _run(connection, cursor, sql, values, settings)
             return int(cursor.rowcount)
     except Exception:
         with transaction.mark_for_rollback_on_error(using):
@@ -133,32 +140,28 @@ def to_array(values: Iterable[str | int]) -> str:
 
     If it were given a list, the driver would adapt each element separately.
     """
-    return f"{{{json.dumps(list(values), ensure_ascii=False)[1:-1]}}}"
+    return f"{{{_encode_json(list(values))[1:-1]}}}"
 
 
-@contextlib.contextmanager
-def _run(using: str, sql: str, values: Sequence[Any], settings: Settings) -> Iterator[Any]:
-    """Execute a statement, and yield the cursor that has its result."""
-    connection: Any = connections[using]
-    with query_timeout(connection), connection.cursor() as cursor:
-        if not settings or connection.vendor != "postgresql":
-            cursor.execute(sql, values)
-        elif connection.autocommit:
-            # Statements that are sent together form one transaction and take one round trip.
-            prefix = "".join(f"SET LOCAL {name} = {value}; " for name, value in settings.items())
-            if connection.features.uses_server_side_binding:  # That allows only one statement.
-                with connection.wrap_database_errors:
-                    composed = connection.ops.compose_sql(sql, values)
-                    cursor.cursor.execute(prefix + composed, prepare=False)
-            else:
-                cursor.execute(prefix + sql, values)
-            while connection.Database.__name__ == "psycopg" and cursor.nextset():
-                pass  # psycopg2 keeps only the last result.
+def _run(connection: Any, cursor: Any, sql: str, values: Sequence[Any], settings: Settings) -> None:
+    """Execute a statement with its settings, and leave the cursor at the statement's result."""
+    if not settings or connection.vendor != "postgresql":
+        cursor.execute(sql, values)
+    elif connection.autocommit:
+        # Statements that are sent together form one transaction and take one round trip.
+        prefix = "".join([f"SET LOCAL {name} = {value}; " for name, value in settings.items()])
+        if connection.features.uses_server_side_binding:  # That allows only one statement.
+            with connection.wrap_database_errors:
+                composed = connection.ops.compose_sql(sql, values)
+                cursor.cursor.execute(prefix + composed, prepare=False)
         else:
-            previous = _replace_settings(connection, settings)
-            cursor.execute(sql, values)  # After an error, the rollback restores the settings.
-            _replace_settings(connection, previous)
-        yield cursor
+            cursor.execute(prefix + sql, values)
+        while connection.Database.__name__ == "psycopg" and cursor.cursor.nextset():
+            pass  # psycopg2 keeps only the last result.
+    else:
+        previous = _replace_settings(connection, settings)
+        cursor.execute(sql, values)  # After an error, the rollback restores the settings.
+        _replace_settings(connection, previous)
 
 
 def _replace_settings(connection: Any, settings: Settings) -> Settings:

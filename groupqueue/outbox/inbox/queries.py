@@ -43,6 +43,14 @@ _ON_CONFLICT = (
     "ON CONFLICT (queue, group_key) DO UPDATE SET token = excluded.token, recorded_token ="
     " excluded.token, message_ids = excluded.message_ids, handled_ms = excluded.handled_ms"
 )
+# Given a list of keys, PostgreSQL may scan all of the queue's fence rows.
+_READ_POSTGRESQL = (
+    "SELECT fence.* FROM unnest(%s::text[]) AS input (key), LATERAL"
+    f" (SELECT group_key, token, message_ids, recorded_token FROM {_FENCES}"
+    " WHERE queue = %s AND group_key = key LIMIT 1) AS fence"
+    f" UNION ALL SELECT NULL, NULL, message_id, NULL FROM {_RECORDS}"
+    " WHERE queue_key = %s AND message_id = ANY(%s::text[])"
+)
 
 # A condition that is always true, and makes PostgreSQL end a transaction whose client has vanished.
 # A stricter setting is kept.
@@ -93,8 +101,13 @@ def read(using: str, deliveries: Sequence[Delivery]) -> State:
         for batch in _by_lease_key(deliveries).values()
         for lease_key in _possible_lease_keys(batch[0])
     }
-    parts = _select_fences(using, queue, lease_keys), _select_records(using, queue, message_ids)
-    rows = sql.select(using, *sql.union(using, parts))
+    if connections[using].vendor == "postgresql":
+        values = [to_array(lease_keys), queue, queue_key(queue), to_array(message_ids)]
+        settings = sql.LOOKUP if len(message_ids) == 1 else sql.INDEXED
+        rows = sql.select(using, _READ_POSTGRESQL, values, settings)
+    else:
+        parts = _select_fences(using, queue, lease_keys), _select_records(using, queue, message_ids)
+        rows = sql.select(using, *sql.union(using, parts))
     fences = {lease_keys[row[0]]: Fence(*row[1:]) for row in rows if row[0]}
     stored_ids = {message_id for row in rows for message_id in row[2].split()}
     return State(fences, stored_ids.intersection(message_ids))
@@ -215,19 +228,12 @@ def _limit_idle_time(seconds: float) -> str:
 
 
 def _select_fences(using: str, queue: str, keys: Collection[str]) -> sql.Fragment:
+    condition, values = sql.is_in(using, "group_key", keys)
     query = (
         f"SELECT group_key, token, {sql.as_text(using, 'message_ids')}, recorded_token"
-        f" FROM {sql.scan(using, HandledMessages, 'gq_handled_group')} WHERE queue = %s"
+        f" FROM {sql.scan(using, HandledMessages, 'gq_handled_group')}"
     )
-    if connections[using].vendor != "postgresql":
-        condition, values = sql.is_in(using, "group_key", keys)
-        return f"{query} AND {condition}", [queue, *values]
-    # Given a list of keys, PostgreSQL may scan all of the queue's fence rows.
-    lookup = f"LATERAL ({query} AND group_key = key LIMIT 1) AS fence"
-    return f"SELECT fence.* FROM unnest(%s::text[]) AS input (key), {lookup}", [
-        to_array(keys),
-        queue,
-    ]
+    return f"{query} WHERE queue = %s AND {condition}", [queue, *values]
 
 
 def _select_records(using: str, queue: str, message_ids: Collection[str]) -> sql.Fragment:
