@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import select
 import threading
 import time
@@ -31,7 +32,7 @@ from groupqueue.worker.execution.forks import detach_transactions
 
 log = logging.getLogger("groupqueue.worker")
 
-# For this long after a PostgreSQL health check, poll the socket instead of running another query.
+# For this long after a successful PostgreSQL query, a health check only polls the socket.
 HEALTH_CHECK_INTERVAL_SECONDS = 0.1
 _CAN_POLL = hasattr(select, "poll")  # not on Windows
 _middleware_may_commit = ContextVar("middleware_may_commit", default=False)
@@ -73,10 +74,13 @@ def watch_query(execute: Callable[..., Any], *arguments: Any) -> Any:
     check_scope()
     _thread.has_queried = True
     try:
-        return execute(*arguments)
+        result = execute(*arguments)
     except Exception as error:
         failover.record_error(error)
         raise
+    if isinstance(check := arguments[-1]["connection"].is_usable, _FastHealthCheck):
+        check.answered_at = time.monotonic()
+    return result
 
 
 def clean_connections() -> None:
@@ -269,12 +273,14 @@ class _FastHealthCheck:
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self._connection = connection
-        self._trusted_until = 0.0
+        self.answered_at = -math.inf
+        """The monotonic time of the last successful query."""
         self._may_trust = _CAN_POLL and not connection.settings_dict["CONN_HEALTH_CHECKS"]
 
     def __call__(self) -> bool:
         now = time.monotonic()
-        if self._may_trust and now < self._trusted_until and self._is_idle():
+        is_recent = now < self.answered_at + HEALTH_CHECK_INTERVAL_SECONDS
+        if self._may_trust and is_recent and self._is_idle():
             return True
         session = self._connection.connection
         # Without autocommit the query would open a transaction, in which set_autocommit() fails.
@@ -284,7 +290,7 @@ class _FastHealthCheck:
         is_usable = query_timeouts.is_usable(self._connection)
         if is_manual and not session.closed:
             session.autocommit = False
-        self._trusted_until = now + HEALTH_CHECK_INTERVAL_SECONDS if is_usable else 0.0
+        self.answered_at = now if is_usable else -math.inf
         return is_usable
 
     def _is_idle(self) -> bool:

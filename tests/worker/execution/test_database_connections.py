@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from unittest import mock
 
 import pytest
-from django.db import DataError, connection
+from django.db import DataError, connection, transaction
 
-from groupqueue.worker.execution.database_connections import clean_connections
+from groupqueue.worker.execution.database_connections import clean_connections, watch_query
 from tests.worker.databases import (
     DATABASE_PARAMS,
     Database,
@@ -148,6 +148,32 @@ def test_fast_health_check_skips_query_and_detects_broken_connection(
                 cursor.execute("BEGIN; SELECT 1 / 0")
 
             assert len({first, second, session_of_next_message()}) == 3
+
+
+@requires_postgresql
+def test_health_check_only_queries_a_connection_that_has_been_idle(
+    postgresql: PostgreSQL, django_db_blocker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = mock.Mock()
+    clock.monotonic.return_value = 0.0
+    monkeypatch.setattr("groupqueue.worker.execution.database_connections.time", clock)
+
+    def count_checks(seconds: float, handler: Callable[[], object]) -> int:
+        with mock.patch("django.db.backends.postgresql.base.DatabaseWrapper.is_usable") as query:
+            for _ in range(4):
+                clock.monotonic.return_value += seconds
+                clean_connections()
+                handler()
+        return query.call_count
+
+    with django_db_blocker.unblock(), as_default(postgresql):
+        connection.settings_dict.update(PERSISTENT)
+        with connection.execute_wrapper(watch_query):
+            count_checks(0, session_of_next_message)
+
+            assert count_checks(0.06, session_of_next_message) == 0
+            assert count_checks(0.11, session_of_next_message) == 4
+            assert count_checks(0.06, transaction.atomic(lambda: None)) == 2  # It sends nothing.
 
 
 @requires_postgresql
