@@ -610,6 +610,10 @@ def sweep_windows(prefix: str, window: Window, *, interval_ms: int = 0) -> Scrip
 def _add_settlements(arguments: list[Argument], settlements: Sequence[Settlement]) -> None:
     for settlement in settlements:
         outcome, lease, value, error, done, note, details, unused, result = settlement
+        is_plain = not (lease.rest or lease.is_alone or lease.lane or unused or result)
+        if is_plain and outcome == "ack" and done == 1 and (lease.group + lease.id).isascii():
+            arguments += (outcome, lease.group, lease.token, lease.id)  # The hot path.
+            continue
         span = settlement.span if lease.rest or lease.is_alone else ""
         if not span and done != (outcome == "ack"):
             raise InvalidArgument(
@@ -625,11 +629,7 @@ def _add_settlements(arguments: list[Argument], settlements: Sequence[Settlement
             action = f"{outcome} {span or ' '} {unused:d}"
         else:
             action = f"{outcome} {span}" if span else outcome
-        key, message_id = lease.group, lease.id
-        if not lease.lane and key.isascii() and message_id.isascii():  # The hot path.
-            arguments += (action, key, lease.token, message_id)
-        else:
-            arguments += (action, _lease_key(lease), lease.token, encode_name(message_id))
+        arguments += (action, _lease_key(lease), lease.token, encode_name(lease.id))
         if outcome != "ack":
             arguments += (f"{value} {note}" if note else value, error, details)
         if result:

@@ -17,6 +17,7 @@ from django.core.cache import caches
 
 from groupqueue.common.thread_state import ThreadState, activate_startup_state
 
+_MUTABLE_TYPES = (decimal.Context, dict)
 _startup_context: Context | None = None
 
 
@@ -24,9 +25,9 @@ def fresh_context(origin: Context | None = None) -> Context:
     """Return a new context for one delivery, copied from `origin` or from the current context."""
     context = copy_context() if origin is None else origin.copy()
     for variable, value in context.items():
-        if isinstance(value, decimal.Context) or (
-            # Until 3.9.1, asgiref stored Django's language, time zone and caches in a shared dict.
-            type(value) is dict and variable.name == "asgiref.local"
+        # Until 3.9.1, asgiref stored Django's language, time zone and caches in a shared dict.
+        if isinstance(value, _MUTABLE_TYPES) and (
+            variable.name == "asgiref.local" or isinstance(value, decimal.Context)
         ):
             context.run(variable.set, value.copy())
     return context
