@@ -188,10 +188,10 @@ OPERATIONS: dict[str, tuple[Work, Work]] = {
         _empty,
         lambda t: _publish_in_batches(100, t, options=EnvelopeOptions(due="+3600000")),
     ),
-    "turn_of_1": (_filled, lambda t: drain(t, MESSAGES)),
-    "turn_of_16": (_filled, lambda t: drain(t, MESSAGES, want=16)),
-    "turn_of_64": (_filled, lambda t: drain(t, MESSAGES, want=64)),
-    "turn_of_16_in_batches_of_32": (
+    "fetch_of_1": (_filled, lambda t: drain(t, MESSAGES)),
+    "fetch_of_16": (_filled, lambda t: drain(t, MESSAGES, want=16)),
+    "fetch_of_64": (_filled, lambda t: drain(t, MESSAGES, want=64)),
+    "fetch_of_16_in_batches_of_32": (
         lambda t: _filled(t, groups=16),
         lambda t: drain(t, MESSAGES, want=16, batch=32),
     ),

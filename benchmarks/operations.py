@@ -45,10 +45,10 @@ def get_benchmarks() -> list[Benchmark]:
         Benchmark("publish_by_100_one_group", publish_by_100_one_group, by_100),
         Benchmark("bare_pipeline_by_100", bare_pipeline_by_100, by_100),
         *(
-            Benchmark(f"turn_want_{want}", partial(fetch, want), partial(fetch_call, want))
+            Benchmark(f"fetch_want_{want}", partial(fetch, want), partial(fetch_call, want))
             for want in MESSAGES_BY_FETCH_SIZE
         ),
-        Benchmark("turn_of_batches", fetch_batches, partial(fetch_call, GROUPS_WITH_BACKLOG)),
+        Benchmark("fetch_of_batches", fetch_batches, partial(fetch_call, GROUPS_WITH_BACKLOG)),
         Benchmark("claim_then_ack", claim_then_ack, partial(fetch_call, 1)),
     ]
 
@@ -129,7 +129,7 @@ def fetch(want: int, bench: Bench) -> Sequence[Reading]:
     fill(bench.transport, count)
 
     work = partial(drain, bench.transport, want=want)
-    return [_timed(bench, f"turn_want_{want}", count, work)]
+    return [_timed(bench, f"fetch_want_{want}", count, work)]
 
 
 def fetch_batches(bench: Bench) -> Sequence[Reading]:
@@ -138,7 +138,7 @@ def fetch_batches(bench: Bench) -> Sequence[Reading]:
     fill(bench.transport, count, groups=GROUPS_WITH_BACKLOG)
 
     work = partial(drain, bench.transport, want=GROUPS_WITH_BACKLOG, batch=32)
-    return [_timed(bench, "turn_of_batches", count, work)]
+    return [_timed(bench, "fetch_of_batches", count, work)]
 
 
 def claim_then_ack(bench: Bench) -> Sequence[Reading]:

@@ -27,7 +27,7 @@ def build_parser() -> argparse.ArgumentParser:
         nargs="+",
         default=["*"],
         metavar="PATTERN",
-        help="benchmarks to run, such as 'turn*'",
+        help="benchmarks to run, such as 'fetch*'",
     )
     add_server_options(parser)
     parser.add_argument(

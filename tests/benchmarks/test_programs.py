@@ -59,7 +59,7 @@ def test_main_benchmark_reports_cost_per_message_and_comparisons(tmp_path: Path)
         "run", tmp_path / "report.json", "--scale=0.01", "--groups=5,20", "--rounds=1"
     )
 
-    assert report["figures"]["turn_want_16"]["cost_per_message"].keys() == {
+    assert report["figures"]["fetch_want_16"]["cost_per_message"].keys() == {
         "commands_sent",
         "commands_called_by_scripts",
         "server_microseconds",

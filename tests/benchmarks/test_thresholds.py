@@ -31,7 +31,7 @@ def compare_with_baseline(names: list[str]) -> tuple[list[str], list[str]]:
 
 
 def test_publish_and_fetch_costs_match_baseline() -> None:
-    assert compare_with_baseline(["publish_by_100", "turn_of_16"]) == ([], [])
+    assert compare_with_baseline(["publish_by_100", "fetch_of_16"]) == ([], [])
 
 
 def test_baseline_lists_every_operation_and_workload() -> None:

@@ -82,7 +82,7 @@ async def _renew(shard: Shard) -> Operation:
     return lambda shard: shard.transport.renew([lease], 60)
 
 
-async def _turn(shard: Shard) -> Operation:
+async def _fetch(shard: Shard) -> Operation:
     await shard.publish_many([(f"group-{number}", b"1", number % 5) for number in range(100)])
     result = await shard.transport.fetch("worker", [], 50, visibility=30)
     finished = [Settlement.ack(lease) for lease in result.leases]
@@ -238,7 +238,7 @@ OPERATIONS: dict[str, Prepare] = {
     "open_windows": _open_windows,
     "sweep_windows": _sweep_windows,
     "renew": _renew,
-    "fetch": _turn,
+    "fetch": _fetch,
     "fetch with a task result": _fetch_task_result,
     "fetch with a batch": _fetch_batch,
     "fetch that dead-letters a group": _fetch_dead_letter_group,

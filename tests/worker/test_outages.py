@@ -226,7 +226,7 @@ def test_worker_survives_failover_to_replica_without_cached_scripts(
     replicating = ["--replicaof", f"127.0.0.1 {own_server.port}"]
     replica = start_server(own_server.kind, tmp_path / "replica", extra_args=replicating)
     client = redis.Redis.from_url(replica.url, retry=None)
-    turn_sha = scripts.load("fetch").sha
+    fetch_sha = scripts.load("fetch").sha
     try:
         with Proxy(own_server.port) as proxy:
             own_harness.publish("gate", n=0)
@@ -241,7 +241,7 @@ def test_worker_survives_failover_to_replica_without_cached_scripts(
             own_server.kill()
             proxy.redirect_to(replica.port)
             client.replicaof("NO", "ONE")
-            assert client.script_exists(turn_sha) == [False]
+            assert client.script_exists(fetch_sha) == [False]
             own_harness.open_gate()
 
             ended = by_group(own_harness.wait_for_ended(11))
