@@ -37,10 +37,10 @@ _EXCEPTION_NAMES: dict[type[Exception], str] = {
 
 def has_custom_receivers(signal: Signal) -> bool:
     """Return whether a signal has receivers other than either framework's logging receivers."""
-    name = _SIGNAL_NAMES[signal]
-    return _has_receivers(_PACKAGE, name) or (
-        _HAS_DJANGO_AND_BACKPORT and _has_receivers("django_tasks", name)
-    )
+    for entry in signal.receivers:  # Every task asks, so avoid a generator.
+        if entry[0][0] not in _BUILTIN_RECEIVERS:
+            return True
+    return _HAS_DJANGO_AND_BACKPORT and _has_backport_receivers(_SIGNAL_NAMES[signal])
 
 
 def is_logged() -> bool:
@@ -78,19 +78,24 @@ def _combine(first: Any, second: Any) -> Any:
     return type(first.__name__, (first, second), namespace)
 
 
-def _has_receivers(package: str, name: str) -> bool:
-    module = sys.modules.get(f"{package}.signals")
-    ignored = id(getattr(module, f"log_{name}", None)), id(_forward)
-    receivers = getattr(getattr(module, name, None), "receivers", ())
-    return any(entry[0][0] not in ignored for entry in receivers)
+def _get_logger_id(package: str, name: str) -> int:
+    """Return the id of the receiver with which a framework logs a signal."""
+    return id(getattr(sys.modules.get(f"{package}.signals"), f"log_{name}", None))
+
+
+def _has_backport_receivers(name: str) -> bool:
+    signal = getattr(sys.modules.get("django_tasks.signals"), name, None)
+    receivers = getattr(signal, "receivers", ())
+    return any(entry[0][0] != _get_logger_id("django_tasks", name) for entry in receivers)
 
 
 def _forward(signal: Signal, sender: object, **arguments: Any) -> None:
     name = _SIGNAL_NAMES[signal]
-    if getattr(sender, "supports_groups", False) and _has_receivers("django_tasks", name):
+    if getattr(sender, "supports_groups", False) and _has_backport_receivers(name):
         signals.send(getattr(sys.modules["django_tasks.signals"], name), sender, **arguments)
 
 
+_BUILTIN_RECEIVERS = {id(_forward), *(_get_logger_id(_PACKAGE, n) for n in _SIGNAL_NAMES.values())}
 if _HAS_DJANGO_AND_BACKPORT:
     for _signal in _SIGNAL_NAMES:
         _signal.connect(_forward)

@@ -78,7 +78,7 @@ def get_backend_options(payload: Mapping[str, Any]) -> conf.TaskOptions:
     """Return the OPTIONS of a message's backend, with the task's own result retention."""
     options = conf.task_options(payload["using"]["backend"])
     seconds = payload.get("result_retention")
-    if isinstance(seconds, int | float) and 0 <= seconds <= MAX_DURATION_SECONDS:
+    if isinstance(seconds, (int, float)) and 0 <= seconds <= MAX_DURATION_SECONDS:
         return options._replace(result_retention=seconds)
     return options
 

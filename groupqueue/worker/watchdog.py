@@ -73,7 +73,11 @@ class Watchdog(PeriodicThread):
     def check(self, now: float) -> None:
         """Take the next step for each call that has passed its deadline."""
         self._measure_stall()
-        overdue = [call for call in list(self._table.running) if now > _get_deadline(call)]
+        overdue = [
+            call
+            for call in list(self._table.running)
+            if now > call.deadline and now > _get_deadline(call)  # The first test is faster.
+        ]
         for call in overdue:
             if call.timeout is None:
                 self._report(call)

@@ -72,7 +72,9 @@ def encode_results(
 
     Further results are appended to `id`, because some services limit the number of arguments.
     """
-    indexes = {item.id: index for index, item in enumerate(lease.rest, 1)} | {lease.id: 0}
+    indexes = {lease.id: 0}
+    if lease.rest:
+        indexes = {item.id: index for index, item in enumerate(lease.rest, 1)} | indexes
     for task, _, retention_ms, _ in results:
         if not 0 <= retention_ms <= _MAX_RETENTION_MS:
             raise InvalidArgument(
@@ -82,9 +84,9 @@ def encode_results(
             raise InvalidArgument(
                 f"'result' must belong to a message of the settled lease, got {task.id}"
             )
-    first, *others = results
+    first = results[0]
     packed = encode_name(first.lease.id)
-    if others:
+    if others := results[1:]:
         packed = _to_bytes(first.lease.id) + b"".join(
             b"%d %d %d " % (indexes[task.id], retention_ms, len(detail))
             + _to_bytes(task.id)
