@@ -37,7 +37,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = build_parser().parse_args(arguments)
     with temporary_server(options.server, options.connect) as server:
         result = report.heading(server.describe()) | {
-            "turns": options.turns,
+            "fetches": options.fetches,
             "workers": options.workers,
             "service_ms": options.service_ms,
             "scenarios": {
@@ -53,7 +53,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.fairness", description=__doc__)
     parser.add_argument(
-        "--turns", type=int, default=FETCHES, help=f"fetches per scenario (default: {FETCHES})"
+        "--fetches", type=int, default=FETCHES, help=f"fetches per scenario (default: {FETCHES})"
     )
     parser.add_argument(
         "--workers", type=int, default=WORKERS, help=f"simulated workers (default: {WORKERS})"
@@ -77,7 +77,7 @@ def run_scenario(server: Server, scenario: Scenario, options: argparse.Namespace
         waits = simulate(
             transport,
             scenario,
-            turns=options.turns,
+            fetches=options.fetches,
             workers=options.workers,
             service_seconds=options.service_ms / 1000,
         )

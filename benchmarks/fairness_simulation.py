@@ -75,11 +75,11 @@ def simulate(
     transport: RedisTransport,
     scenario: Scenario,
     *,
-    turns: int,
+    fetches: int,
     workers: int,
     service_seconds: float = 0,
 ) -> list[Wait]:
-    """Run `turns` fetches on an empty shard and return how long the groups waited.
+    """Run a number of fetches on an empty shard and return how long the groups waited.
 
     Each handler takes `service_seconds`, or longer if the fetches are slow.
     """
@@ -88,7 +88,7 @@ def simulate(
     tracker = _WaitTracker(transport, scenario)
     tracker.publish([group for group in scenario.backlogged for _ in range(BACKLOG)])
     started = time.monotonic()
-    for number in range(turns):
+    for number in range(fetches):
         time.sleep(max(0, started + number * service_seconds / workers - time.monotonic()))
         tracker.publish(next(arrivals))
         tracker.fetch(pool[number % workers])

@@ -2,7 +2,7 @@
 
 The queue has 100,000 groups with 1,000,000 messages, 10,000 halted groups, 1,000 dead letters,
 100,000 history entries and 200 busy workers. Exits with status 1 if a page takes more than 300 ms,
-or more than 10 round trips per shard of a queue.
+or more than 10 round trips per shard of a queue. A search of all dead letters may take 10 more.
 """
 
 from __future__ import annotations
@@ -58,7 +58,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         missed, pages = 0, list(_measure_pages())
         print(f"{'page':80} {'ms':>4} {'round trips':>11}")
         for url, seconds, trips in pages:
-            is_slow = seconds > MAX_SECONDS or trips > MAX_ROUND_TRIPS * options.shards
+            max_trips = MAX_ROUND_TRIPS * options.shards * (2 if "dead/?error" in url else 1)
+            is_slow = seconds > MAX_SECONDS or trips > max_trips
             missed += is_slow
             print(f"{url:80} {seconds * 1000:4.0f} {trips:11}{'  missed' if is_slow else ''}")
     times_ms = [seconds * 1000 for _, seconds, _ in pages]
@@ -162,6 +163,7 @@ def _get_urls() -> Iterator[str]:
     yield from (f"{base}{name}/" for name, page in PAGES.items() if not page.required_param)
     yield f"{base}now/?hours=24"
     yield f"{base}group/?group={halted.group}"
+    yield f"{base}topic/?topic=orders.paid"
     yield f"{base}edit/?group={halted.group}"
     yield f"{base}groups/?order=messages"
     yield f"{base}groups/?order=held"

@@ -27,11 +27,11 @@ Simulate = Callable[..., list[Wait]]
 def run_scenario(redis_client: redis.Redis, queue_prefix: str) -> Simulate:
     """Return a function that simulates a scenario on an empty server, with instant handlers."""
 
-    def run(scenario: Scenario, *, turns: int = FETCHES, workers: int = WORKERS) -> list[Wait]:
+    def run(scenario: Scenario, *, fetches: int = FETCHES, workers: int = WORKERS) -> list[Wait]:
         redis_client.flushdb()
         transport = RedisTransport(redis_client, queue_prefix, arrival=scenario.arrival)
         try:
-            return simulate(transport, scenario, turns=turns, workers=workers)
+            return simulate(transport, scenario, fetches=fetches, workers=workers)
         finally:
             transport.close()
 

@@ -44,7 +44,7 @@ def assert_page_has_markers(report: dict[str, Any], folder: Path) -> None:
 def test_fairness_benchmark_reports_every_scenario(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    fairness.main(["--json", "--turns=40", "--workers=2", "--service-ms=0.1"])
+    fairness.main(["--json", "--fetches=40", "--workers=2", "--service-ms=0.1"])
 
     report = json.loads(capsys.readouterr().out)
     assert list(report["scenarios"]) == [scenario.name for scenario in fairness.scenarios()]

@@ -59,14 +59,14 @@ def test_cost_change_above_one_percent_is_reported() -> None:
         (100, 100.5, False, False),
     ]:
         regressions, improvements = guard.compare(
-            {"turn": {"commands": before}}, {"turn": {"commands": now}}
+            {"fetch": {"commands": before}}, {"fetch": {"commands": now}}
         )
         assert (bool(regressions), bool(improvements)) == (is_regression, is_improvement), (
             before,
             now,
         )
-    assert guard.compare({}, {"turn": {}})[0], "an operation without a baseline"
-    assert guard.compare({"turn": {}}, {})[0], "a baseline without its operation"
+    assert guard.compare({}, {"fetch": {}})[0], "an operation without a baseline"
+    assert guard.compare({"fetch": {}}, {})[0], "a baseline without its operation"
 
 
 def test_missed_target_fails_the_benchmark_only_at_full_scale() -> None:
