@@ -120,6 +120,24 @@ def test_page_and_subcommand_show_only_their_topic(viewer: Client, calls_made: l
     assert "-other" not in text + page.html
 
 
+def test_page_lists_the_longest_calls_and_counts_all(helper: QueueHelper, viewer: Client) -> None:
+    running = [
+        RunningCall(topic=TOPIC, name=TOPIC, groups=(f"g{n}",), group_count=1, seconds=n)
+        for n in range(30)
+    ]
+    report = (len(running), encode_report(running))
+    helper.queue.perform(
+        calls.worker.heartbeat(
+            helper.queue.prefix, "busy", {"pid": 1}, retention_ms=60_000, report=report
+        )
+    )
+
+    page = get_page(viewer, admin_url("topic"), topic=TOPIC)
+
+    assert page.counters["Running calls"] == "30"
+    assert page.groups("calls") == [f"g{n}" for n in range(29, 9, -1)]
+
+
 def test_task_has_its_own_statistics(helper: QueueHelper) -> None:
     add_statistics(helper, to_label("django.tasks", "shop.pay"), 1, handled=2)
     add_statistics(helper, to_label("django.tasks.async", "shop.pay"), 1, handled=3)

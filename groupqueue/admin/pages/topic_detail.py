@@ -34,6 +34,7 @@ from groupqueue.core.operations.halted_group_search import HaltFilter
 
 MAX_CALLS = 2
 MAX_DEAD_LETTERS = 5
+MAX_RUNNING_CALLS = 20
 
 
 def get_blocks(context: PageContext) -> list[Block]:
@@ -54,7 +55,7 @@ def get_blocks(context: PageContext) -> list[Block]:
         errors = replace(errors, next_link=link)
     blocks.append(errors)
     if details.reports:
-        blocks += call_blocks(details.reports, details.snapshot, context)
+        blocks += call_blocks(details.reports, details.snapshot, context, MAX_RUNNING_CALLS)
     return [*blocks, _dead_letters_table(details, context)]
 
 

@@ -157,12 +157,14 @@ def _number_cell(text: str) -> Cell:
 # Calls ------------------------------------------------------------------------------------
 
 
-def call_blocks(reports: Reports, snapshot: Snapshot, context: PageContext) -> Iterator[Block]:
+def call_blocks(
+    reports: Reports, snapshot: Snapshot, context: PageContext, max_calls: int | None = None
+) -> Iterator[Block]:
     """Yield a table of the calls in one or more reports, followed by their stacks."""
     running = [(worker, call) for worker, report in reports for call in report.calls]
     running.sort(key=lambda item: -item[1].seconds)
     if not context.params.get("worker"):
-        del running[MAX_CALLS_SHOWN:]
+        del running[max_calls or MAX_CALLS_SHOWN :]
     stacks: dict[str, Text] = {}
     rows = [_call_row(worker, call, stacks, context) for worker, call in running]
     notes = []

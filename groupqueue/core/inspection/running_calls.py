@@ -209,4 +209,5 @@ def _from_status(worker: WorkerView) -> CallReport:
 
 def _text(value: object) -> str:
     """Replace lone surrogates, which are valid in JSON but can't be displayed."""
-    return str(value).encode(errors="replace").decode()
+    text = str(value)
+    return text if text.isascii() else text.encode(errors="replace").decode()
