@@ -95,7 +95,7 @@ def _forward(signal: Signal, sender: object, **arguments: Any) -> None:
         signals.send(getattr(sys.modules["django_tasks.signals"], name), sender, **arguments)
 
 
-_BUILTIN_RECEIVERS = {id(_forward), *(_get_logger_id(_PACKAGE, n) for n in _SIGNAL_NAMES.values())}
+_BUILTIN_RECEIVERS = (id(_forward), *(_get_logger_id(_PACKAGE, n) for n in _SIGNAL_NAMES.values()))
 if _HAS_DJANGO_AND_BACKPORT:
     for _signal in _SIGNAL_NAMES:
         _signal.connect(_forward)
