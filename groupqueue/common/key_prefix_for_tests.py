@@ -1,5 +1,8 @@
 """Give each test run its own Redis key prefix.
 
+Tests may share a server with a live site, and clusters have only one database. An extended prefix
+still matches the ACL pattern `~gq:*`, and its timestamp lets later runs delete abandoned keys.
+
 A run has a name such as `test-1798124916-5f3a9c01`, stored in the environment so that subprocesses
 inherit it. The pytest plugin imports this module in every project, so it must not import Django
 or any other part of groupqueue.

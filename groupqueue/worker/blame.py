@@ -3,7 +3,8 @@
 A crash may count against any message in the process. The count alone therefore only makes a message
 a suspect, which must run alone. Before each stage of that run, the stage is stored in Redis, and
 a settlement deletes it. A timeout is stored in the same way. A message is exhausted only if its
-next delivery finds such evidence, or if its limit is one crash.
+next delivery finds such evidence, or if its limit is one crash. Scripts can't read a handler's
+options, so the worker checks that limit before the call, at the cost of one extra claim.
 """
 
 from __future__ import annotations

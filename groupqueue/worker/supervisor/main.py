@@ -1,4 +1,9 @@
-"""Start, monitor, restart and stop worker processes."""
+"""Start, monitor, restart and stop worker processes.
+
+Forking after Django starts would share sockets and locks. `multiprocessing`'s spawn method
+reimports the main module, and orphans children if the parent is killed. The supervisor instead
+starts subprocesses, and communicates through the board and two pipes, which close if it dies.
+"""
 
 from __future__ import annotations
 
