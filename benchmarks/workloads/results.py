@@ -53,10 +53,11 @@ def _row(result: Report, workload: Workload) -> list[str]:
     )
     comparison = ["", ""]
     if workload.baseline:
-        comparison = [
-            _TITLES[workload.baseline] + (", plus the wait" if workload.wait_seconds else ""),
-            f"{result['comparisons'][f'{workload.name}_ratio']['value']:.2f}",
-        ]
+        title = _TITLES[workload.baseline]
+        if workload.wait_seconds:
+            calculated = result["figures"][f"{workload.name}_baseline"]["rounds"]
+            title = f"{report.format_median(calculated)}, calculated with the wait"
+        comparison = [title, f"{result['comparisons'][f'{workload.name}_ratio']['value']:.2f}"]
     goals = ", ".join(
         text if result["goals"][goal.name]["met"] else f"{text} (missed)"
         for goal, text in get_goals(workload).items()
