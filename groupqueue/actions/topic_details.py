@@ -38,6 +38,7 @@ PERIODS = {"hour": 60, "day": 24 * 60}
 """The length in minutes of each period that is summarized."""
 DAY_STEP_MINUTES = 15
 MAX_ERROR_KINDS = 10
+MIN_DEAD_LETTERS_SCANNED = 200
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,7 +98,7 @@ class TopicDetails:
 def read_topic(
     queue: PartialQueue, name: str, *, max_calls: int, make_key: Callable[[bytes], str] = bytes.hex
 ) -> Flow[TopicDetails]:
-    """Read a topic's details. The scans of errors and dead letters each make `max_calls` calls."""
+    """Read a topic's details. `max_calls` bounds the scans of errors and dead letters."""
     shards, skipped, codec = queue.shards, queue.skipped, conf.get_config(queue.name).codec
     validate_topic(name)
     snapshot = yield from read_snapshot(shards, 1, skipped, count_halted=False)
@@ -122,11 +123,12 @@ def read_topic(
         max_calls=max_calls,
         make_key=make_key,
     )
+    scan_limit = max(max_calls * DEAD_LETTERS_PER_CALL, MIN_DEAD_LETTERS_SCANNED)
     dead_letters = yield from scan_newest(
         shards,
         codec,
         DeadLetterFilter(topic=name),
-        lambda scanned, _matches: scanned >= max_calls * DEAD_LETTERS_PER_CALL,
+        lambda scanned, _matches: scanned >= scan_limit,
         skipped=skipped,
     )
     names = {name, *(estimate.topic for estimate in backlog)}
