@@ -108,3 +108,16 @@ if hasattr(suite, "TASKS"):
 
         assert compat.task_started.receivers
         assert not backport_interop.has_custom_receivers(compat.task_started)
+
+    @pytest.mark.parametrize("uid", [None, "audit", ["unhashable"]])
+    def test_other_receivers_of_task_signals_are_recognised(uid: object) -> None:
+        from groupqueue.tasks import backport_interop, compat
+
+        def receive(**_: object) -> None:
+            pass
+
+        compat.task_started.connect(receive, dispatch_uid=uid)
+        try:
+            assert backport_interop.has_custom_receivers(compat.task_started)
+        finally:
+            compat.task_started.disconnect(receive, dispatch_uid=uid)
