@@ -21,12 +21,18 @@ class ErrorKind(enum.Enum):
     LOCK_TIMEOUT = enum.auto()
     MISSING_SCHEMA = enum.auto()
     """A table or column doesn't exist. A migration may create it."""
+    MISSING_VALUE = enum.auto()
+    """A NOT NULL constraint is violated. The column may belong to another release."""
     PERMANENT = enum.auto()
 
+
+SCHEMA_ERRORS = (ErrorKind.MISSING_SCHEMA, ErrorKind.MISSING_VALUE)
+"""The errors that occur while the code and the database belong to different releases."""
 
 # A key of two characters stands for a whole class of errors.
 _POSTGRESQL = {
     "08": ErrorKind.DISCONNECTED,
+    "23502": ErrorKind.MISSING_VALUE,
     "25006": ErrorKind.READ_ONLY,
     "25P03": ErrorKind.DISCONNECTED,  # idle_in_transaction_session_timeout
     "25P04": ErrorKind.DISCONNECTED,  # transaction_timeout
@@ -51,6 +57,7 @@ _POSTGRESQL = {
 _MYSQL = {
     **dict.fromkeys((1036, 1792, 1836, 1874), ErrorKind.READ_ONLY),
     **dict.fromkeys((1054, 1146), ErrorKind.MISSING_SCHEMA),
+    **dict.fromkeys((1048, 1364), ErrorKind.MISSING_VALUE),
     **dict.fromkeys((1205, 3572), ErrorKind.LOCK_TIMEOUT),
     **dict.fromkeys(
         (
@@ -59,7 +66,7 @@ _MYSQL = {
             *(1222, 1235, 1241, 1242, 1267, 1270, 1271, 1318, 1582, 3143),
             *(1142, 1143, 1370),  # missing privilege
             *(1264, 1265, 1292, 1300, 1365, 1366, 1367, 1411, 1416, 1690, 3140, 3141),  # bad data
-            *(1048, 1062, 1364, 1451, 1452, 1526, 3819, 4025),  # violated constraint
+            *(1062, 1451, 1452, 1526, 3819, 4025),  # violated constraint
             *(1442, 1643, 1644),  # raised by a trigger or function
             *(1071, 1116, 1117, 1118, 1153, 1406, 1709, 2020),  # exceeded limit
         ),
@@ -67,7 +74,7 @@ _MYSQL = {
     ),
 }
 _MYSQL_OPTION_PREVENTS_STATEMENT = 1290  # also raised for options such as --secure-file-priv
-_SQLITE_ERROR = 1
+_SQLITE_ERROR, _SQLITE_CONSTRAINT_NOTNULL = 1, 1299
 _SQLITE_MISSING_SCHEMA = ("no such table", "no such column", "has no column named")
 
 
@@ -92,8 +99,8 @@ def _classify_code(error: Any) -> ErrorKind | None:
         return _MYSQL.get(number)
     if sqlstate := getattr(error, "sqlstate", None) or getattr(error, "pgcode", None):
         return _POSTGRESQL.get(sqlstate) or _POSTGRESQL.get(sqlstate[:2])
-    if getattr(error, "sqlite_errorcode", None) != _SQLITE_ERROR:
-        return None
+    if (code := getattr(error, "sqlite_errorcode", None)) != _SQLITE_ERROR:
+        return ErrorKind.MISSING_VALUE if code == _SQLITE_CONSTRAINT_NOTNULL else None
     # SQLite has one code for all invalid statements.
     message = get_message(error)
     if any(text in message for text in _SQLITE_MISSING_SCHEMA):

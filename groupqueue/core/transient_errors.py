@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import errno
 
-from groupqueue.core.database_errors import ErrorKind, classify
+from groupqueue.core.database_errors import SCHEMA_ERRORS, ErrorKind, classify
 from groupqueue.core.exception_chains import get_cause, get_members
 from groupqueue.exceptions import HandlerTimeout
 
@@ -72,8 +72,8 @@ def is_outage(
 ) -> bool:
     """Return whether an error, or its cause, is transient or an instance of `extra_classes`.
 
-    An exception group is transient if all of its members are. A missing table or column is
-    transient if `is_migrating` is true.
+    An exception group is transient if all of its members are. A missing table, column or value
+    is transient if `is_migrating` is true.
     """
     pending, groups, has_transient = [error], set(), False
     while pending:
@@ -100,9 +100,7 @@ def _is_transient(
     if issubclass(type(error), (HandlerTimeout, *extra_classes)):
         return not issubclass(type(error), HandlerTimeout)
     if kind := classify(error):
-        is_permanent = kind is ErrorKind.PERMANENT or (
-            kind is ErrorKind.MISSING_SCHEMA and not is_migrating
-        )
+        is_permanent = kind is ErrorKind.PERMANENT or (kind in SCHEMA_ERRORS and not is_migrating)
         return None if is_permanent else True  # `extra_classes` may list the driver's class.
     with contextlib.suppress(Exception):  # `errno` can be any object.
         if isinstance(error, OSError) and error.errno in _UNREACHABLE_ERRNOS:

@@ -27,6 +27,7 @@ from groupqueue.database.connection_reuse import (
     ReconnectDetector,
     set_conn_max_age,
 )
+from groupqueue.database.schema_changes import record_migration_files
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.transport.connections import new_transport
 from groupqueue.worker import log_thread
@@ -225,6 +226,7 @@ class WorkerProcess:
         # Do this after worker_started, so that every message sees what its receivers set up.
         watch_connections(self._table.board)
         check_pooled_connections()
+        record_migration_files()
         if self._options.conn_max_age != 0:  # Otherwise reconnecting is intended.
             self._reconnects.start()
         context_variables.capture_startup_context()

@@ -11,14 +11,15 @@ from typing import Any
 
 import pytest
 from asgiref.sync import sync_to_async
-from django.db import Error, OperationalError, connection, transaction
+from django.db import Error, OperationalError, connection, models, transaction
 from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
 from groupqueue import handler, publish
 from groupqueue.core.transient_errors import is_outage
-from groupqueue.database import pending_migrations
+from groupqueue.database import pending_migrations, schema_changes
 from groupqueue.outbox import sql as statements
+from groupqueue.outbox.models import KeptCheckpoint
 from groupqueue.testing import run_until_empty
 from support.servers import wait_until
 from tests.outbox.test_inbox import SERVERS, database  # noqa: F401 - a fixture
@@ -31,6 +32,7 @@ INVALID = [
     *(f"SELECT n, notes.{column} FROM notes" for column in ("title", "rank", "count")),
     "INSERT INTO notes (title) VALUES (1)",
     "SELECT 1 FROM gone",
+    "INSERT INTO groupqueue_outbox_databasename (id) VALUES (1)",
 ]
 INSERT = "INSERT INTO notes VALUES (1)"
 TRIGGER = "CREATE TRIGGER refuse BEFORE INSERT ON notes FOR EACH ROW"
@@ -54,7 +56,6 @@ PERMANENT = {
     ],
     "mysql": [
         ["CREATE TABLE names (name varchar(5000) PRIMARY KEY)"],
-        ["CREATE TABLE pairs (a int, b int NOT NULL)", "INSERT INTO pairs (a) VALUES (1)"],
         [f"{TRIGGER} SIGNAL SQLSTATE '45000'", INSERT],
     ],
 }
@@ -108,22 +109,29 @@ def finish_migrating(
     return lambda: recorder.record_applied(*name)
 
 
-def is_retried(*, is_async: bool = False, after_error: Callable[[], None] = lambda: None) -> bool:
-    """Return whether a missing column is retried although only one attempt is allowed."""
+def is_retried(
+    query: Callable[[], object] = lambda: execute(INVALID[0]),
+    *,
+    is_async: bool = False,
+    after_error: Callable[[], None] = lambda: None,
+    **options: Any,
+) -> bool:
+    """Return whether a failed query is retried although only one attempt is allowed."""
 
     def read(_: object) -> None:
         try:
-            execute(INVALID[0])
+            query()
         finally:
             after_error()
 
     topic = uuid.uuid4().hex
-    handler(topic)(sync_to_async(read) if is_async else read)
+    handler(topic, **options)(sync_to_async(read) if is_async else read)
     publish(topic, None, group=topic)
     [failure] = run_until_empty(raise_errors=False).failures
     # Without a cache, an async call leaves a check running, whose result the next call would share.
     for state in pending_migrations._states.values():
-        state._check.result(timeout=60)
+        for check in state._checks.values():
+            check.result(timeout=60)
     return failure.outcome == "retry"
 
 
@@ -182,6 +190,82 @@ def test_missing_column_is_permanent_without_pending_migrations(
     assert not is_retried(is_async=is_async)
     records.delete()
     assert not is_retried(is_async=is_async)  # The result is cached.
+
+
+TABLE = KeptCheckpoint._meta.db_table
+
+
+@pytest.fixture
+def migrated(finish_migrating: Callable[[], None]) -> None:
+    """Apply all migrations long ago, followed by some that the code no longer has."""
+    finish_migrating()
+    recorder = MigrationRecorder(connection)
+    recorder.record_applied("groupqueue_outbox", "0006_squashed_since")
+    recorder.record_applied("removed_app", "0001_initial")
+    recorder.migration_qs.update(applied=timezone.now() - datetime.timedelta(hours=1))
+
+
+def read_rows() -> None:
+    list(KeptCheckpoint.objects.all())
+
+
+def create_row() -> None:
+    KeptCheckpoint.objects.create(queue_key=uuid.uuid4().hex, number=1, tokens="")
+
+
+def add_required_column() -> None:
+    field: Any = models.BooleanField(default=False)
+    field.set_attributes_from_name("is_gift")
+    field.model = KeptCheckpoint
+    with connection.schema_editor() as editor:
+        editor.add_field(KeptCheckpoint, field)
+
+
+@pytest.mark.parametrize(
+    ("change", "query", "options"),
+    [
+        ("DROP COLUMN tokens", read_rows, {"once": True}),
+        ("RENAME COLUMN tokens TO proofs", create_row, {"batch": 10}),
+        ("RENAME TO checkpoints", read_rows, {"is_async": True}),
+    ],
+)
+@pytest.mark.usefixtures("migrated")
+def test_newer_schema_is_transient_before_its_migration_is_recorded(
+    change: str,
+    query: Callable[[], None],
+    options: dict[str, Any],
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    assert not is_retried(**options)  # This result must not be reused.
+    execute(f"ALTER TABLE {TABLE} {change}")
+
+    assert is_retried(query, **options)
+    assert not is_retried(lambda: execute("SELECT 1 FROM gone"), **options)
+    assert caplog.text.count("is ahead of this worker's code") == 1
+
+
+@pytest.mark.usefixtures("migrated")
+def test_null_is_transient_only_in_a_column_of_another_release() -> None:
+    create_row()
+    add_required_column()
+
+    assert is_retried(create_row, is_async=True, once=True)
+    assert not is_retried(lambda: KeptCheckpoint.objects.update(tokens=None))
+
+
+@pytest.mark.parametrize("database", [SQLite], indirect=True)
+@pytest.mark.usefixtures("migrated")
+def test_migration_that_was_deployed_in_place_belongs_to_the_next_release(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    files = schema_changes._list_migration_files()
+    newer = {("groupqueue_outbox", "0004_queue_state")}
+    monkeypatch.setattr(schema_changes, "_startup_files", files - newer)
+    execute("DROP TABLE groupqueue_outbox_queuestate")
+    execute(f"DROP TABLE {TABLE}")
+
+    assert is_retried(read_rows)
+    assert not is_retried(lambda: execute("SELECT 1 FROM groupqueue_outbox_queuestate"))
 
 
 class ExcludingRouter:
