@@ -43,13 +43,13 @@ def has_custom_receivers(signal: Signal) -> bool:
     return _HAS_DJANGO_AND_BACKPORT and _has_backport_receivers(_SIGNAL_NAMES[signal])
 
 
-def is_logged() -> bool:
-    """Return whether the Tasks framework's INFO records about tasks would reach a log handler."""
-    logger = _framework_log if _framework_log.isEnabledFor(logging.INFO) else None
+def is_logged(level: int = logging.INFO) -> bool:
+    """Return whether the Tasks framework's records at this level would reach a log handler."""
+    logger = _framework_log if _framework_log.isEnabledFor(level) else None
     # Django enables INFO by default, but its console handler drops the records unless DEBUG is on.
     while logger:
         for handler in logger.handlers:
-            if handler.level <= logging.INFO and (
+            if handler.level <= level and (
                 RequireDebugTrue not in map(type, handler.filters) or conf.is_debug()
             ):
                 return True

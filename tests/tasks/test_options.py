@@ -564,3 +564,35 @@ def test_queue_missing_from_the_backend_names_the_setting(settings):
 
     with pytest.raises(InvalidTask, match=r"'mail'.*TASKS\['default'\]\['QUEUES'\]"):
         shop.charge.using(queue_name="mail")
+
+
+@pytest.mark.parametrize("signature", ["a, b=2", "a, /, b=2", "a, *, b=2", "context, a, b=2"])
+def test_group_template_binds_arguments_like_a_call(define: Define, signature: str) -> None:
+    options = f"group='{{a}}-{{b}}', takes_context={'context' in signature}"
+    job = define(f"@task({options})\ndef job({signature}): pass").job
+
+    assert job.enqueue(1).task.group == "1-2"
+    assert job.enqueue(1, b=3).task.group == "1-3"
+    for args, kwargs in [((1,), {"a": 1}), ((1,), {"c": 1}), ((1, 2, 3), {}), ((), {})]:
+        with pytest.raises(TypeError, match="takes different arguments"):
+            job.enqueue(*args, **kwargs)
+
+
+def test_options_of_an_earlier_enqueue_are_not_reused(define: Define, settings: Settings) -> None:
+    job = define("@task(group='declared')\ndef job(): pass").job
+
+    groups = [item.enqueue().task.group for item in (job, job.using(group="used"), job)]
+    configure(settings, TASK_OPTIONS={"tests.jobs.job": {"group": "configured"}})
+
+    assert [*groups, job.enqueue().task.group] == ["declared", "used", "declared", "configured"]
+
+
+def test_enqueue_is_logged_without_other_receivers(
+    define: Define, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = define("@task\ndef job(): pass").job
+
+    with caplog.at_level("DEBUG", compat.Task.__module__.removesuffix(".base")):
+        result = job.enqueue()
+
+    assert f"id={result.id}" in caplog.text
