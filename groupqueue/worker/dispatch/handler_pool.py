@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from queue import Empty, SimpleQueue
 
@@ -24,6 +25,8 @@ log = logging.getLogger("groupqueue.worker")
 # Only the main thread runs signal handlers, and a signal that arrives just before it blocks doesn't
 # interrupt the wait.
 SIGNAL_CHECK_SECONDS = 1.0
+
+_Mailbox = SimpleQueue[HandlerCall | None]
 
 
 class HandlerPool:
@@ -62,7 +65,7 @@ class HandlerPool:
         self._prefetch = prefetch
         self._on_finished = on_finished
         self._on_loop_ended = on_loop_ended
-        self._queue: SimpleQueue[HandlerCall | None] = SimpleQueue()
+        self._queue = _CallQueue()
         """Sync calls that have been admitted. A None entry just wakes a thread."""
         self._is_notified = False
         """Whether a thread has been notified but hasn't woken up yet."""
@@ -164,12 +167,9 @@ class HandlerPool:
             self._queue.put(None)
 
     def _run_thread(self, timeout_seconds: float | None = None) -> None:
+        mailbox = _Mailbox()
         while True:
-            try:
-                call = self._queue.get(timeout=timeout_seconds)
-            except Empty:
-                continue
-            if call is None:
+            if (call := self._queue.get(mailbox, timeout_seconds)) is None:
                 if self._is_closed:
                     self._queue.put(None)  # Stop the next thread.
                     return
@@ -220,3 +220,34 @@ class HandlerPool:
             else:
                 self._threads += 1
                 self._idle_threads += 1
+
+
+class _CallQueue:
+    """A queue that wakes the thread that has waited for the shortest time.
+
+    A worker with little to do then keeps using one thread, whose database connection has been used
+    recently enough to need no health check.
+    """
+
+    def __init__(self) -> None:
+        self._calls: deque[HandlerCall | None] = deque()
+        self._waiting: list[_Mailbox] = []
+        self._lock = threading.Lock()
+
+    def put(self, call: HandlerCall | None) -> None:
+        with self._lock:
+            if self._waiting:
+                self._waiting.pop().put(call)
+            else:
+                self._calls.append(call)
+
+    def get(self, mailbox: _Mailbox, signal_check_seconds: float | None) -> HandlerCall | None:
+        with self._lock:
+            if self._calls:
+                return self._calls.popleft()
+            self._waiting.append(mailbox)
+        while True:
+            try:
+                return mailbox.get(timeout=signal_check_seconds)
+            except Empty:
+                continue

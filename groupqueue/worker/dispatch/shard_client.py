@@ -5,10 +5,10 @@ from __future__ import annotations
 import copy
 import logging
 import random
-import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from queue import SimpleQueue
 from typing import NamedTuple, TypeVar
 
 from groupqueue import signals
@@ -332,31 +332,29 @@ class WakeupListener(ServiceThread):
         super().__init__(f"groupqueue-wakeup-{client.config.name}-{client.shard}")
         self._client = client
         self._on_wakeup = on_wakeup
-        self._requests = threading.Semaphore(0)
+        self._requests = SimpleQueue[float]()
         self._on_timeout = on_timeout
-        self._seconds = 0.0
 
     def listen(self, seconds: float) -> None:
         """Start waiting up to `seconds` for a wake-up signal in the background.
 
         The wait ends with a call to either `on_wakeup` or `on_timeout`.
         """
-        self._seconds = seconds
         self._client.is_listening = True
-        self._requests.release()
+        self._requests.put(seconds)
 
     def run(self) -> None:
         """Wait for a wake-up signal each time `listen` is called."""
         while True:
             mark_idle()
-            self._requests.acquire()
-            mark_busy(self._seconds)
+            seconds = self._requests.get()
+            mark_busy(seconds)
             has_wakeup = False
             try:
-                has_wakeup = self._client.wait_for_wakeup(self._seconds)
+                has_wakeup = self._client.wait_for_wakeup(seconds)
             except GroupQueueError:
                 # The dispatcher's next fetch reports the error.
-                time.sleep(min(self._seconds, ERROR_DELAY_SECONDS))
+                time.sleep(min(seconds, ERROR_DELAY_SECONDS))
             self._client.is_listening = False
             if has_wakeup:
                 self._on_wakeup(self._client)

@@ -88,6 +88,17 @@ def test_threads_start_on_demand_up_to_the_limit(runner: Runner) -> None:
     assert runner.count_threads("handler") == SLOTS
 
 
+def test_calls_that_do_not_overlap_run_in_the_same_thread(runner: Runner) -> None:
+    barrier, threads = threading.Barrier(SLOTS, timeout=TIMEOUT_SECONDS), set()
+    runner.run(*[lambda _: barrier.wait()] * SLOTS)
+
+    for _ in range(SLOTS):
+        wait_until(lambda: len(runner.pool._queue._waiting) == SLOTS, "the threads to be idle")
+        runner.run(lambda _: threads.add(threading.get_ident()))
+
+    assert len(threads) == 1
+
+
 def test_thread_limit_is_logged_once_and_handling_continues(runner: Runner, caplog) -> None:
     with mock.patch("groupqueue.worker.dispatch.handler_pool.threading") as module:
         module.Thread().start.side_effect = RuntimeError
