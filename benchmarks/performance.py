@@ -31,6 +31,7 @@ PARTS = {
     "workloads": ("workloads", "--only", *(w.name for w in WORKLOADS if not w.uses_database)),
     "inserts": ("workloads", "--only", *(w.name for w in WORKLOADS if w.uses_database)),
     "end_to_end": ("workloads.end_to_end",),
+    "flat_out": ("workloads.end_to_end", "--flat-out"),
     "postgresql": ("workloads.comparison",),
     "peers": ("peers", "--payloads=flights"),
     "capacity": ("capacity",),

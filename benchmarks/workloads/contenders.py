@@ -16,6 +16,9 @@ from benchmarks.workloads.project import QUEUE_OPTIONS, Project
 NO_MESSAGE = "No message"
 OUTBOX = f"{OURS}, outbox"
 DURABLE = f"{OURS}, durable"
+TASK = f"{OURS}, production task"
+UNPIPELINED_TASK = f"{TASK} without `PIPELINE_COMMIT`"
+CELERY = "Celery"
 
 # Every queue runs the handler with the same package versions.
 SHARED = tuple(
@@ -37,7 +40,7 @@ def _contender(name: str, program: str, *requirements: str, **options: int) -> P
     )
 
 
-_CELERY = _contender("Celery", "celery", "celery[redis]==5.7.0", *REDIS, prefetch=16)
+_CELERY = _contender(CELERY, "celery", "celery[redis]==5.7.0", *REDIS, prefetch=16)
 PROCRASTINATE = _contender("Procrastinate", "procrastinate", "procrastinate[django]==3.10.0")
 CONTENDERS = (
     _contender("No queue", "baseline"),
@@ -62,8 +65,11 @@ END_TO_END = (
     _CELERY._replace(options=(*_CELERY.options, ("unlocked", True))),
     _contender(OUTBOX, "groupqueue", outbox=True),
     _contender(DURABLE, "groupqueue", durable=True),
+    _contender(UNPIPELINED_TASK, "groupqueue", production_unpipelined=True),
+    _contender(TASK, "groupqueue", production=True),
     PROCRASTINATE,
 )
+FLAT_OUT = tuple(peer for peer in END_TO_END if peer.name not in (NO_MESSAGE, OUTBOX, DURABLE))
 
 
 def configure(project: Project, contender: Peer) -> Project:

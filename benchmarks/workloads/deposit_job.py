@@ -35,6 +35,8 @@ class Job(NamedTuple):
     role: Literal["publish", "request", "work"] = "publish"
     process: int = 0
     """The index of this worker process."""
+    is_flat_out: bool = False
+    """Whether requests run as fast as they can, instead of at a steady rate."""
 
     @property
     def backlog(self) -> int:
@@ -72,5 +74,5 @@ def run(
         publish()
     send_result(is_ready=True)
     if job().role == "request":
-        run_requests(send, job().accounts, Path(job().journal))
+        run_requests(send, job().accounts, Path(job().journal), is_flat_out=job().is_flat_out)
         threading.Event().wait()  # Shutting down would count as CPU time of the requests.

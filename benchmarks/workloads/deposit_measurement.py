@@ -71,16 +71,19 @@ def measure(
 
 def read_cpu_seconds() -> Mapping[int, float]:
     """Return each pid's CPU time, including that of its running and exited descendants."""
-    parents, ticks = {}, {}
+    parents, seconds, ticks_per_second = {}, {}, os.sysconf("SC_CLK_TCK")
     for path in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):  # The process may have just exited.
             pid, fields = int(path.name), (path / "stat").read_text().rpartition(")")[2].split()
-            parents[pid], ticks[pid] = int(fields[1]), sum(map(int, fields[11:15]))
+            # The clock that clock_getcpuclockid() returns, which isn't rounded to ticks of 10 ms.
+            own_seconds = time.clock_gettime(~pid << 3 | 2)
+            seconds[pid] = own_seconds + sum(map(int, fields[13:15])) / ticks_per_second
+            parents[pid] = int(fields[1])
     spent: defaultdict[int, float] = defaultdict(float)
-    for pid, count in ticks.items():
+    for pid, own_seconds in seconds.items():
         ancestor = pid
         while ancestor in parents:
-            spent[ancestor] += count / os.sysconf("SC_CLK_TCK")
+            spent[ancestor] += own_seconds
             ancestor = parents[ancestor]
     return spent
 

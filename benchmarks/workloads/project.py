@@ -15,7 +15,10 @@ QUEUE_OPTIONS = {
     "plain": {},
     "outbox": {"OUTBOX": True},
     "durable": {"OUTBOX": True, "DURABLE": True},
+    "production": None,
+    "production_unpipelined": None,
 }
+"""The options of each kind of queue. None stands for the settings of docs/production.md."""
 
 
 class Project(NamedTuple):
@@ -32,10 +35,15 @@ class Project(NamedTuple):
     workload: Workload | None = None
 
     @property
+    def is_production(self) -> bool:
+        """Whether the project has the settings of docs/production.md, and so uses tasks."""
+        return any(QUEUE_OPTIONS[kind] is None for _, kind in self.queues)
+
+    @property
     def variables(self) -> dict[str, str]:
         """The environment variables that select this project."""
         module = "benchmarks.workloads.settings"
-        return {"DJANGO_SETTINGS_MODULE": module, VARIABLE: json.dumps(self)}
+        return {"DJANGO_SETTINGS_MODULE": module, "REDIS_URL": self.url, VARIABLE: json.dumps(self)}
 
     def apply_to(self, environment: Environment) -> Environment:
         """Return a copy of the environment that uses this project."""

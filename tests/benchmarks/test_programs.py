@@ -14,7 +14,7 @@ import pytest
 from benchmarks import fairness, performance
 from benchmarks.peers.catalogue import OURS
 from benchmarks.workloads import comparison
-from benchmarks.workloads.contenders import DURABLE, NO_MESSAGE
+from benchmarks.workloads.contenders import DURABLE, NO_MESSAGE, TASK
 from benchmarks.workloads.handler_log import Entry, count_overlaps
 from support.databases import find_program
 
@@ -181,12 +181,15 @@ def test_database_benchmark_preserves_order(tmp_path: Path) -> None:
     sys.platform != "linux" or not find_program("initdb"), reason="needs Linux and initdb"
 )
 @pytest.mark.extended
-def test_end_to_end_benchmark_times_requests_and_handlers(tmp_path: Path) -> None:
-    options = (f"--only={DURABLE}", "--scale=0.01", "--rounds=1")
+@pytest.mark.parametrize(("mode", "others"), [((), {NO_MESSAGE}), (("--flat-out",), set())])
+def test_end_to_end_benchmark_times_requests_and_handlers(
+    tmp_path: Path, mode: tuple[str, ...], others: set[str]
+) -> None:
+    options = (*mode, f"--only={TASK}", "--scale=0.01", "--rounds=1")
     report = run_benchmark("workloads.end_to_end", tmp_path / "report.json", *options)
 
-    assert report["rounds"].keys() == {NO_MESSAGE, DURABLE}
-    [figures] = report["rounds"][DURABLE]
+    assert report["rounds"].keys() == {TASK, *others}
+    [figures] = report["rounds"][TASK]
     assert 0 < figures["start_ms"] <= figures["start_p95_ms"]
     assert figures["cpu_ms"] >= figures["worker_cpu_ms"]
     assert_page_has_markers(report, tmp_path)
