@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from typing import Any, ClassVar
 
@@ -98,6 +99,13 @@ class Attempt:
             self._delivery.task_result = TaskSuccess(
                 self._delivery.lease, self._detail, retention_ms
             )
+
+    def skip(self) -> None:
+        """Keep the return value of an earlier delivery, which `once` has found in the inbox."""
+        if self.stores_result:
+            with contextlib.suppress(ServerUnavailable):
+                self._record("RUNNING", b"", "")  # This also reads the earlier entries.
+        self.keep(None)
 
     def must_record_success(self) -> bool:
         """Return whether the result has to be stored before the message is settled.

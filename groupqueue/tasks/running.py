@@ -108,7 +108,7 @@ def _run(
     task: Task[..., Any], sender: type, delivery: Delivery, once: Callable[..., Any] | None = None
 ) -> None:
     attempt = Attempt(delivery)
-    needs_history = bool(once) or task.takes_context or has_custom_receivers(task_started)
+    needs_history = task.takes_context or has_custom_receivers(task_started)
     attempt.start(task, sender, needs_history=needs_history)
 
     def call(_: Delivery) -> bool:
@@ -124,7 +124,7 @@ def _run(
         return True
 
     if not (once(call, delivery) if once else call(delivery)):
-        attempt.keep(None)
+        attempt.skip()
     attempt.succeed(sender)
 
 
@@ -132,7 +132,7 @@ async def _arun(
     task: Task[..., Any], sender: type, delivery: Delivery, once: Callable[..., Any] | None = None
 ) -> None:
     attempt, has_receivers = Attempt(delivery), has_custom_receivers(task_started)
-    needs_history = bool(once) or task.takes_context or has_receivers
+    needs_history = task.takes_context or has_receivers
     await _call_sync(
         partial(attempt.start, task, sender, needs_history=needs_history),
         uses_redis=attempt.must_record_start(needs_history=needs_history),
@@ -152,7 +152,7 @@ async def _arun(
         return True
 
     if not await (once(call, delivery) if once else call(delivery)):
-        attempt.keep(None)
+        await _call_sync(attempt.skip, uses_redis=attempt.stores_result, has_receivers=False)
     await _call_sync(
         partial(attempt.succeed, sender),
         uses_redis=attempt.must_record_success(),

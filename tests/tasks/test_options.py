@@ -311,6 +311,35 @@ def test_exactly_once_task_is_not_run_again_on_redelivery(
 
 
 @pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("kind", ["def", "async def"])
+def test_exactly_once_task_reads_its_record_only_if_it_is_skipped(
+    define: Define, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    def record_and_fail(attempt: Attempt, sender: type) -> None:
+        attempt._record("SUCCESSFUL", attempt._detail, "start")
+        raise RuntimeError
+
+    def record(attempt: Attempt, state: Any, *arguments: Any) -> None:
+        states.append(state)
+        original(attempt, state, *arguments)
+
+    states: list[str] = []
+    original = Attempt._record
+    result = define(f"@task(once=True, group='g')\n{kind} job(): return 'x'").job.enqueue()
+    with monkeypatch.context() as patch:
+        patch.setattr(Attempt, "_record", record)
+        patch.setattr(Attempt, "succeed", record_and_fail)
+        assert run_failures() == ["retry"]
+    assert states[0] == "SUCCESSFUL"
+    get_queue().skip("g", result.id)
+    get_queue().redrive()  # The next delivery counts as the first.
+    run_until_empty()
+
+    result.refresh()
+    assert (result.status, result.return_value) == ("SUCCESSFUL", "x")
+
+
+@pytest.mark.django_db(transaction=True)
 def test_exactly_once_task_is_not_marked_successful_if_commit_fails(
     define: Define, finished: list[Any]
 ) -> None:
