@@ -18,6 +18,7 @@ from benchmarks.metrics import BODY, VISIBILITY_SECONDS, drain
 from benchmarks.server import Meter, Server, running_server
 from benchmarks.workloads.costs import COUNTED_WORKLOADS, count_costs
 from benchmarks.workloads.servers import running_database
+from benchmarks.workloads.task_costs import COUNTED_TASKS, count_task_costs
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.transport.redis import RedisTransport
 from support.databases import find_program
@@ -25,6 +26,8 @@ from support.databases import find_program
 BASELINE = Path(__file__).parent / "guard.json"
 # Byte counts vary slightly with the length of timestamps and counters.
 TOLERANCE = 0.01
+# WAL bytes also depend on PostgreSQL's version, and on when it prunes pages.
+WAL_TOLERANCE = 0.15
 GROUPS = 200
 MESSAGES = 1600
 # The scripts run a few extra commands once per minute.
@@ -40,14 +43,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Compare the current costs with the baseline and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.guard", description=__doc__)
     parser.add_argument("--update", action="store_true", help="rewrite the baseline")
+    parser.add_argument(
+        "--only", default="", help="a prefix of the names to count, such as request"
+    )
     options = parser.parse_args(arguments)
-    names = [name for name in (*OPERATIONS, *COUNTED_WORKLOADS) if can_count(name)]
+    names = [name for name in NAMES if can_count(name) and name.startswith(options.only)]
     baseline, current = json.loads(BASELINE.read_text()), count(names)
-    skipped = {name: baseline.pop(name) for name in list(baseline) if not can_count(name)}
-    if skipped:
-        print(f"skipped because PostgreSQL is not installed: {', '.join(skipped)}")
+    if unavailable := [name for name in NAMES if not can_count(name)]:
+        print(f"skipped because PostgreSQL is not installed: {', '.join(unavailable)}")
+    skipped = {name: baseline.pop(name) for name in NAMES if name in baseline.keys() - names}
     if options.update:
-        BASELINE.write_text(json.dumps(current | skipped, indent=2) + "\n")
+        costs = current | skipped
+        ordered = {name: costs[name] for name in NAMES if name in costs}
+        BASELINE.write_text(json.dumps(ordered, indent=2) + "\n")
         print(f"{len(current)} operations written to {BASELINE.name}")
         return 0
     regressions, improvements = compare(baseline, current)
@@ -71,7 +79,7 @@ def compare(baseline: Mapping[str, Any], current: Mapping[str, Any]) -> tuple[li
         for name in before:
             line = f"{operation}: {name} {before[name]:g} before, {now[name]:g} now"
             slack = BYTES_SLACK if name.startswith("bytes") else SLACK
-            allowed = before[name] * TOLERANCE + slack
+            allowed = before[name] * (WAL_TOLERANCE if name == "wal_bytes" else TOLERANCE) + slack
             if now[name] > before[name] + allowed:
                 regressions.append(line)
             elif now[name] < before[name] - allowed:
@@ -80,7 +88,9 @@ def compare(baseline: Mapping[str, Any], current: Mapping[str, Any]) -> tuple[li
 
 
 def needs_database(name: str) -> bool:
-    return name in COUNTED_WORKLOADS and COUNTED_WORKLOADS[name].workload.uses_database
+    if name in COUNTED_WORKLOADS:
+        return COUNTED_WORKLOADS[name].workload.uses_database
+    return name in COUNTED_TASKS
 
 
 def can_count(name: str) -> bool:
@@ -93,13 +103,18 @@ def count(names: Sequence[str]) -> Costs:
         server = stack.enter_context(running_server())
         database = None
         if any(map(needs_database, names)):
-            database = stack.enter_context(running_database())
-        return {
-            name: _count(server, *OPERATIONS[name])
-            if name in OPERATIONS
-            else count_costs(COUNTED_WORKLOADS[name], server, database)
-            for name in names
-        }
+            database = stack.enter_context(
+                running_database(autovacuum="off", full_page_writes="off")
+            )
+        costs = {}
+        for name in names:
+            if name in OPERATIONS:
+                costs[name] = _count(server, *OPERATIONS[name])
+            elif database and name in COUNTED_TASKS:
+                costs[name] = count_task_costs(COUNTED_TASKS[name], server, database)
+            else:
+                costs[name] = count_costs(COUNTED_WORKLOADS[name], server, database)
+        return costs
 
 
 def _count(server: Server, setup: Work, work: Work) -> dict[str, float]:
@@ -198,6 +213,7 @@ OPERATIONS: dict[str, tuple[Work, Work]] = {
     "claim_then_ack": (_filled, _claims_and_acks),
     "claim_then_nack": (_filled, _claims_and_nacks),
 }
+NAMES = (*OPERATIONS, *COUNTED_WORKLOADS, *COUNTED_TASKS)
 
 
 if __name__ == "__main__":

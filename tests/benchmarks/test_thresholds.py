@@ -17,10 +17,9 @@ from benchmarks.report import Comparison, Round, build, format_spread
 from benchmarks.workloads import comparison, end_to_end
 from benchmarks.workloads.__main__ import select_workloads
 from benchmarks.workloads.contenders import DURABLE, NO_MESSAGE
-from benchmarks.workloads.costs import COUNTED_WORKLOADS
 from support.databases import find_program
 
-COUNTED = [*guard.OPERATIONS, *COUNTED_WORKLOADS]
+COUNTED = guard.NAMES
 DASH = "\N{EN DASH}"
 
 
