@@ -104,6 +104,11 @@ class PostgreSQL(Database):
     def count_notes(self) -> int:
         return int(self._connection.execute("SELECT COUNT(*) FROM notes").fetchone()[0])
 
+    def count_sessions(self, sessions: list[int]) -> int:
+        """Return how many of these sessions are open."""
+        query = "SELECT COUNT(*) FROM pg_stat_activity WHERE pid = ANY(%s)"
+        return int(self._connection.execute(query, [sessions]).fetchone()[0])
+
     def terminate_session(self, session: int) -> None:
         """Terminate a session, as a server restart or a firewall would."""
         result = self._connection.execute("SELECT pg_terminate_backend(%s, 5000)", [session])

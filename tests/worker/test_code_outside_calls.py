@@ -7,10 +7,12 @@ from typing import Any
 
 import pytest
 
+from groupqueue.worker.execution.connection_limits import CONNECTIONS_PER_CALL
 from groupqueue.worker.execution.sync_to_async_threads import THREADS_PER_CALL
 from tests.worker.databases import PostgreSQL, as_default, migrate_outbox, requires_postgresql
 from tests.worker.harness import WorkerHarness
 from tests.worker.supervisor.test_probes import HttpWorker
+from tests.worker.traces import wait_until
 
 APP = "tests.worker.bystanders"
 
@@ -118,6 +120,26 @@ def test_broken_connection_is_discarded_before_project_code_runs(
         database.terminate_session(trace.session)
 
     assert not shared.traces.all("message_failed", topic="thread")
+
+
+@requires_postgresql
+def test_threads_have_few_connections_and_a_neighbour_gets_its_own(
+    harness: WorkerHarness, database: PostgreSQL
+) -> None:
+    harness.config.databases["default"] = database.settings(CONN_MAX_AGE=None)
+    harness.config.apps += [APP]
+    harness.publish("fill.connections", "neighbour")
+    harness.start_worker("--concurrency", 2)
+    harness.traces.wait_for("connected", 2 + CONNECTIONS_PER_CALL)
+
+    harness.publish("thread", "healthy")
+
+    harness.traces.wait_for("thread")
+    assert len(harness.traces.all("connected")) == 2 + CONNECTIONS_PER_CALL
+    harness.open_gate("connections")
+    harness.wait_for_ended(group="neighbour")
+    sessions = [trace.session for trace in harness.traces.all("connected")]
+    wait_until(lambda: database.count_sessions(sessions) == 2, "the other connections to close")
 
 
 def test_call_does_not_wait_for_a_neighbours_work_in_the_default_executor(

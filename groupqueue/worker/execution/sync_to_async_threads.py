@@ -17,6 +17,7 @@ from typing import Any, TypeVar, cast
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
 from groupqueue.common.thread_state import ThreadState
+from groupqueue.worker.execution.connection_limits import CONNECTIONS_PER_CALL, ConnectionLimit
 from groupqueue.worker.execution.database_connections import acheck_transactions, clean_connections
 from groupqueue.worker.execution.forks import exit_fork
 from groupqueue.worker.timeouts import get_thread_stack
@@ -79,6 +80,7 @@ class DefaultExecutor(TrackingExecutor):
     def __init__(self, concurrency: int) -> None:
         super().__init__((concurrency + 1) * THREADS_PER_CALL, "asyncio")
         self._lock = threading.Lock()
+        self._limit = ConnectionLimit(threading.Semaphore(concurrency))
         self._shares: defaultdict[object, _Share] = defaultdict(_Share)
 
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
@@ -118,7 +120,7 @@ class DefaultExecutor(TrackingExecutor):
                 future, function = share.waiting.popleft()
             if future.set_running_or_notify_cancel():
                 try:
-                    future.set_result(function())
+                    future.set_result(self._limit.run(share.connections, function))
                 except BaseException as error:
                     future.set_exception(error)
             del future, function  # An error's traceback refers to this frame.
@@ -129,6 +131,7 @@ class _Share:
 
     def __init__(self) -> None:
         self.threads = 0
+        self.connections = threading.Semaphore(CONNECTIONS_PER_CALL)
         self.waiting: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
 
 

@@ -106,6 +106,20 @@ async def fill_default_executor(delivery: Delivery) -> None:
     traces.record("ended", delivery)
 
 
+@handler("fill.connections")
+async def fill_connections(delivery: Delivery) -> None:
+    def query() -> None:
+        record_session("connected")
+        hang("connections")
+
+    async def query_in_threads() -> None:
+        insensitive = sync_to_async(query, thread_sensitive=False)
+        await asyncio.gather(insensitive(), asyncio.to_thread(query))
+
+    await asyncio.gather(*(query_in_threads() for _ in range(10)))
+    traces.record("ended", delivery)
+
+
 @handler("brief", timeout=0.2)
 async def use_default_executor(delivery: Delivery) -> None:
     await asyncio.to_thread(traces.record, "ended", delivery)
