@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from typing import Any, ClassVar
 
@@ -65,6 +66,10 @@ class ReplaceIndex(migrations.AddIndex):
         if editor.connection.vendor == "mysql":
             _replace_on_mysql(editor, model, name, index)
         elif editor.connection.vendor == "postgresql":
+            with transaction.atomic(using=editor.connection.alias):
+                if _lock_if_unused(editor.connection, model._meta.db_table):
+                    _replace_on_postgresql(editor, model, name, index)
+                    return
             _replace_on_postgresql(editor, model, name, index)
         else:
             with transaction.atomic(using=editor.connection.alias):
@@ -75,6 +80,20 @@ class ReplaceIndex(migrations.AddIndex):
     def database_backwards(self, app_label: str, editor: Any, old: Any, new: Any) -> None:
         """Bring back the previous index."""
         self.database_forwards(app_label, editor, old, new)
+
+
+def _lock_if_unused(connection: Any, table: str) -> bool:
+    """Lock an empty table. A concurrent build would wait for every older snapshot instead."""
+    with (
+        contextlib.suppress(OperationalError),
+        transaction.atomic(using=connection.alias),
+        connection.cursor() as cursor,
+    ):
+        cursor.execute("SELECT pg_relation_size(%s) = 0", [table])
+        if cursor.fetchone()[0]:
+            cursor.execute(f"SET LOCAL lock_timeout = '1s'; LOCK TABLE {table}")
+            return True
+    return False
 
 
 def _replace_on_postgresql(editor: Any, model: Any, name: str, index: models.Index | None) -> None:

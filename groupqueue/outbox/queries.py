@@ -16,6 +16,7 @@ from django.db import DataError, Error, connections, transaction
 from django.db.models import Q, QuerySet
 
 from groupqueue.core.calls.common import chunked
+from groupqueue.core.database_errors import ErrorKind, classify
 from groupqueue.core.identifiers import get_timestamp_ms, new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.database.connection_recovery import discard_if_broken
@@ -27,6 +28,7 @@ MAX_BATCH_ROWS = 500
 MAX_BATCH_BYTES = 4 * 1024 * 1024
 TYPICAL_HEADER_BYTES = 512
 MAX_HEADER_BYTES = 16_384
+LAST_MIGRATION = ("groupqueue_outbox", "0005_waiting_indexes")
 
 _TABLE = OutgoingMessage._meta.db_table
 _COLUMNS = ("message_id", "queue", "group_key", "size", "envelope", "published_ms", "refused")
@@ -59,6 +61,11 @@ def write(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
     try:
         _insert(using, queue, envelopes)
     except Error as error:
+        if classify(error) is ErrorKind.MISSING_SCHEMA:
+            error.args = (
+                f"{error}\nDatabase {using!r} has no outbox yet. Run `manage.py migrate`. If a"
+                f" migration publishes or enqueues, add {LAST_MIGRATION} to its dependencies.",
+            )
         if not discard_if_broken(using, error):
             raise
         # The first attempt may have been committed, but rows with the same id are stored once.
@@ -203,13 +210,18 @@ def read_database_name(using: str) -> str:
     # If a known name has vanished, a dump may be about to insert the next one.
     if not rows and using not in _database_names:
         with query_timeout(connections[using]):
-            # Unlike save(), this sends no signal. A project's receivers may publish.
-            first = DatabaseName(pk=1, name=new_id())
-            DatabaseName.objects.using(using).bulk_create([first], ignore_conflicts=True)
+            create_database_name(using)
             rows = list(DatabaseName.objects.using(using).filter(pk=1).values_list("name"))
     for (name,) in rows:
         note_database_name(using, name)
     return _database_names[using]
+
+
+def create_database_name(using: str) -> None:
+    """Give a database a name, unless it has one."""
+    # Unlike save(), this sends no signal. A project's receivers may publish.
+    first = DatabaseName(pk=1, name=_database_names.get(using) or new_id())
+    DatabaseName.objects.using(using).bulk_create([first], ignore_conflicts=True)
 
 
 def note_database_name(using: str, name: str) -> None:
