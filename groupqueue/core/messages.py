@@ -213,13 +213,13 @@ class Lease(NamedTuple):
         published_ms: Publish time in epoch milliseconds.
         expires_ms: Expiry time in epoch milliseconds, or 0 if the message doesn't expire.
         rest: The remaining messages of a batch, in order.
-        failing_since_ms: Server time of the first failure, or 0.
+        failing_since_ms: Server time of the first failure or the end of a later pause, or 0.
         is_alone: Whether the message is delivered on its own instead of in a batch, in order to
             find out which message crashed a worker.
         lane: In a concurrent group, the id that names the message's subgroup, under which the
             message is stored. Empty for other groups.
         outages: Number of failures caused by transient errors.
-        outage_since_ms: Server time of the first transient error, or 0.
+        outage_since_ms: The same for the first transient error.
     """
 
     group: str

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -34,6 +35,7 @@ from tests.durable.conftest import (
     relay,
 )
 from tests.management.conftest import run_cli
+from tests.markdown import DOCS
 from tests.outbox.test_durations import unsent
 from tests.worker.databases import SQLite, as_default, migrate_outbox
 
@@ -278,20 +280,36 @@ def test_repeated_losses_are_not_taken_for_two_servers(snapshots, caplog) -> Non
     assert "relays_conflict" not in logged_actions(caplog)
 
 
-def test_moving_to_a_new_redis(configure, other_redis, caplog) -> None:
-    handled = record()
-    publish_range(2)
-    get_queue().stop()
-    assert run_cli("relay").code == 0
+def test_moving_to_a_new_redis_as_documented(configure, other_redis) -> None:
+    def change_connection() -> None:
+        configure(CONNECTION=other_redis)
+        publish("t", "new", group="new")
 
-    configure(CONNECTION=other_redis)
-    relay()
+    def claim_before_the_first_poll() -> None:
+        reply = get_transport().fetch("worker", [], 10, visibility=60)
+        assert (len(reply.leases), list(reply.paused_topics)) == (2, ["t"])
+        for lease in reply.leases:
+            get_queue().release(lease.group)
+
+    handled = record()
+    publish("t", "old", group="old")
+    get_queue().pause_topic("t")
+    steps = {
+        "Stop all workers": lambda: None,
+        "Run `group_queues relay`": lambda: run_cli("relay"),
+        "Change `CONNECTION`": change_connection,
+        "Start the workers": claim_before_the_first_poll,
+    }
+    section = (DOCS / "operations/moving-data.md").read_text().split("\n## ")[1]
+    for line in re.findall(r"^\d\. (.*)", section, re.MULTILINE):
+        [step] = [step for text, step in steps.items() if line.startswith(text)]
+        step()
+
     run_until_empty()
     assert handled == []
-    get_queue().start()
+    get_queue().resume_topic("t")
     run_until_empty()
-
-    assert (handled, count_rows()) == ([0, 1], (0, 0))
+    assert (sorted(handled), count_rows()) == (["new", "old"], (0, 0))
 
 
 @ALL_DATABASES

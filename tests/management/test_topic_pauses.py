@@ -71,6 +71,57 @@ def test_groups_wait_in_order_without_using_attempts(options: Any, concurrency: 
     assert not queue.check_integrity().faults
 
 
+PAUSES = {
+    "topic": (lambda queue: queue.pause_topic("crm"), lambda queue: queue.resume_topic("crm")),
+    "group": (lambda queue: queue.pause("a"), lambda queue: queue.resume("a")),
+    "queue": (lambda queue: queue.stop(), lambda queue: queue.start()),
+    "other topic": (lambda queue: queue.pause_topic("x"), lambda queue: queue.resume_topic("x")),
+    "other group": (lambda queue: queue.pause("b"), lambda queue: queue.resume("b")),
+    "not stopped": (lambda queue: None, lambda queue: queue.start()),
+}
+
+
+@pytest.mark.parametrize("kind", PAUSES)
+@pytest.mark.parametrize(
+    ("limit", "concurrency"),
+    [({}, {}), ({"retry_for": "1h"}, {"width": 2}), ({"max_block": "1h"}, {})],
+    ids=["outage", "retry_for", "max_block"],
+)
+def test_pause_restarts_time_limits_once(
+    default_client: Any, kind: str, limit: Any, concurrency: Any
+) -> None:
+    queue, (pause, resume) = get_queue(), PAUSES[kind]
+
+    @handler("crm", backoff=(600, 600), **limit)
+    def fail(delivery: Delivery) -> None:
+        raise ConnectionRefusedError
+
+    def attempt() -> str:
+        queue.retry("a")
+        [failure] = run_until_empty(raise_errors=False, advance_parked=False).failures
+        return failure.outcome
+
+    def let_two_hours_pass() -> None:
+        for key in (f"{queue.prefix}:failures", f"{queue.prefix}:outages"):
+            for group, entry in default_client.hgetall(key).items():
+                count, since_ms = map(int, entry.split())
+                default_client.hset(key, group, f"{count} {since_ms - 7_200_000}")
+        for key in default_client.keys(f"{queue.prefix}:resumed:*"):
+            default_client.decrby(key, 7_200_000)
+
+    publish("crm", 1, group="a", **concurrency)
+    assert attempt() == "retry"
+    pause(queue)
+    let_two_hours_pass()
+    resume(queue)
+
+    if kind in ("topic", "group", "queue"):
+        assert attempt() == "retry"
+        assert not queue.check_integrity().faults
+        let_two_hours_pass()
+    assert attempt() == "halt"
+
+
 def test_pause_is_reported_as_a_pause() -> None:
     queue = get_queue()
     record("crm")

@@ -31,6 +31,7 @@ EXPIRING_PREFIXES = (
     "redriven:",
     "relay:",
     "result:",
+    "resumed:",
     "schedule:",
     "sweep:",
     "windows:",

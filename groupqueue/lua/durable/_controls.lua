@@ -37,11 +37,15 @@ end
 --@define delete_pause
 -- Delete a group's entry in `paused`, which is a pause, a halt or both, and return it.
 --@include record_control
+--@include record_resume
 local function delete_pause(shard, group)
   local record = redis.call("HGET", shard.prefix .. ":paused", group)
   if not record then return end
   redis.call("HDEL", shard.prefix .. ":paused", group)
-  if string.find("\n" .. record, "\npaused") then record_control(shard, "P" .. group, true) end
+  if string.find("\n" .. record, "\npaused") then
+    record_control(shard, "P" .. group, true)
+    record_resume(shard, "P" .. group)
+  end
   return record
 end
 

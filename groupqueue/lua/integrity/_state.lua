@@ -26,7 +26,7 @@ local KEY_FAMILIES = { -- {type, must expire}
   gathering = { "string", true }, windows = { "zset", true }, sweep = { "string", true },
   receipt = { "string", true }, relay = { "string", true }, relayed = { "zset", false },
   kept = { "hash", false }, changes = { "list", false }, restoring = { "hash", false }, marker = { "string", true },
-  restored = { "hash", false }, removed = { "string", true },
+  restored = { "hash", false }, removed = { "string", true }, resumed = { "string", true },
 }
 
 local function classify_key(name)

@@ -9,6 +9,7 @@
 --@include is_repeated
 --@include record_call
 --@include record_control
+--@include record_resume
 --@include read_topic_pauses
 --@include write_topic_pauses
 --@include find_topic_pause
@@ -20,5 +21,6 @@ if not line then return { "not paused" } end
 local text = read_topic_pauses(shard)
 write_topic_pauses(shard, string.sub(text, 1, offset - 1) .. string.sub(text, offset + #line))
 record_control(shard, "N", true)
+record_resume(shard, "N" .. topic)
 record_call(shard, operation, "1")
 return { "ok" }

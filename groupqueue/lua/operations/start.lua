@@ -10,6 +10,7 @@
 --@include is_repeated
 --@include record_call
 --@include record_control
+--@include record_resume
 --@include wake_worker
 local operation = ARGV[1]
 local shard = open_shard(KEYS[1], { "paused", "meta" })
@@ -18,6 +19,7 @@ record_control(shard, "S", true)
 if not has_flag(shard, "stopped") then return { "not stopped" } end
 redis.call("HDEL", shard.prefix .. ":meta", "stopped")
 set_flag(shard, "stopped", false)
+record_resume(shard, "S")
 record_call(shard, operation, "1")
 wake_worker(shard)
 return { "ok" }

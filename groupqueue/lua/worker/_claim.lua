@@ -41,18 +41,12 @@
 --@lazy get_lease_limit
 --@lazy start_next
 --@lazy correct_clock_jump
+--@lazy read_failures
 
 -- Increment the delivery count of a lease's head, and fill in the row's deliveries and failures.
 local function count_delivery(shard, row)
-  local prefix, group = shard.prefix, row[1]
-  local deliveries = increment(prefix .. ":attempts", group, "1")
-  local failures = deliveries > 1 and redis.call("HGET", prefix .. ":failures", group)
-  failures = failures and string.match(failures, "^%d+ %d+$") or "0"
-  local outages = failures ~= "0" and redis.pcall("HGET", prefix .. ":outages", group)
-  if type(outages) == "string" and string.find(outages, "^%d+ %d+$") then
-    failures = failures .. " " .. outages
-  end
-  row[3], row[4] = deliveries, failures
+  row[3] = increment(shard.prefix .. ":attempts", row[1], "1")
+  if row[3] > 1 then row[4] = read_failures(shard, row[1]) end
 end
 
 -- Like count_delivery for each row, but with two commands for all first deliveries.

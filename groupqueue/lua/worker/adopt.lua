@@ -14,6 +14,7 @@
 --@include get_parent_group
 --@include get_paused_topic
 --@include find_topic_pause
+--@include record_resume
 local cursor, count = ARGV[1], tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "paused", "errors", "unhandled", "ready:0", "ready:1", "ready:2",
   "ready:3", "ready:4" })
@@ -32,6 +33,7 @@ for index = 1, #page[2], 2 do
       local parent = paused_topic and get_parent_group(group)
       -- The width may have shrunk, so the subgroup must acquire its slot again.
       if parent then redis.pcall("ZADD", prefix .. ":places:" .. parent, "XX", "0", group) end
+      if parent then record_resume(shard, "P" .. parent) end -- Retries of any topic may have waited for the slot.
       redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, group), "XX", "LT",
         -- since_ms is ahead after a clock jump.
         format_int(math.min(tonumber(since_ms), shard.now_ms)), group)
