@@ -12,7 +12,7 @@ from groupqueue.common.durations import Duration, to_seconds
 from groupqueue.common.time_formats import format_duration
 from groupqueue.core.inspection.search import find_in_group
 from groupqueue.core.text_formatting import printable
-from groupqueue.periodic import run_now
+from groupqueue.periodic import run_now, upcoming
 from groupqueue.queues import Queue
 
 
@@ -44,9 +44,15 @@ def reschedule(
 
 def run_periodic(context: ActionContext, topic: str) -> ActionResult:
     """Publish a periodic message now, without changing its schedule."""
+    # Read this first, so that a failure can't hide that the message was published.
+    states = {status.topic: status.state for status in upcoming(context.queue.partial())}
     envelope = run_now(context.queue, topic)
     text = _("Published message %(id)s with topic %(topic)s.")
     result = make_result("ok", text, topic=topic, id=envelope.id)
+    if states.get(topic) == "paused":
+        result = result.with_warning(_("It won't run until its paused topic or group is resumed."))
+    elif states.get(topic) == "halted":
+        result = result.with_warning(_("It waits behind a failed run, which has halted its group."))
     return context.record(result, count=1, groups=[envelope.group])
 
 

@@ -38,7 +38,7 @@ PERIODS = {"hour": 60, "day": 24 * 60}
 """The length in minutes of each period that is summarized."""
 DAY_STEP_MINUTES = 15
 MAX_ERROR_KINDS = 10
-MIN_DEAD_LETTERS_SCANNED = 200
+MIN_DEAD_LETTERS_SCANNED = 3000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,7 +12,7 @@ GLOSSARY = {
     "leased": (pgettext_lazy("state of a group", "leased"), _("being handled by a worker")),
     "parked": (
         pgettext_lazy("state of a group", "parked"),
-        _("waiting for a retry, delay or rate limit"),
+        _("waiting for a retry, delay, rate limit, handler or paused topic"),
     ),
     "held": (pgettext_lazy("state of a group", "held"), _("paused or halted")),
     "unhandled": (

@@ -116,13 +116,14 @@ def state_cell(group: GroupView) -> Cell:
             badge="badge paused",
             term="leased",
         )
-    text, definition = map(str, GLOSSARY[group.state])
+    state = "paused" if group.state == "parked" and group.paused_topic else group.state
+    text, definition = map(str, GLOSSARY[state])
     if group.rate:
         text = _("%(state)s, rate %(rate)s") % {
             "state": text,
             "rate": printable(group.rate),
         }
-    return Cell(text, definition, badge=f"badge {group.state}", term=group.state)
+    return Cell(text, definition, badge=f"badge {state}", term=state)
 
 
 def _lease_cells(group: GroupView, _now: datetime.datetime) -> Sequence[Cell]:
@@ -141,6 +142,8 @@ def _held_cells(group: GroupView, now: datetime.datetime) -> Sequence[Cell]:
 
 
 def _parked_cells(group: GroupView, now: datetime.datetime) -> Sequence[Cell]:
+    if group.paused_topic:
+        return (Cell(_("when its topic is resumed")),)
     due_at = group.due_at or now
     remaining = (due_at - now).total_seconds()
     return (Cell(formatting.format_duration(remaining), format_exact_time(due_at), "number"),)

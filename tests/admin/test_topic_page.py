@@ -11,11 +11,13 @@ from django.test import Client
 from groupqueue import (
     BulkJob,
     HaltFilter,
+    Outgoing,
     Reject,
     get_queue,
     handler,
     handlers,
     publish,
+    publish_many,
 )
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
@@ -267,3 +269,35 @@ def test_retry_job_requires_a_topic_and_nothing_else() -> None:
     for selection in (HaltFilter(), HaltFilter(topic="crm", error="timeout")):
         with pytest.raises(InvalidArgument, match="topic"):
             BulkJob(kind="retry", filter=selection)
+
+
+def test_waiting_groups_do_not_crowd_out_failing_ones(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("groupqueue.core.operations.error_summary.GROUPS_PER_CALL", 20)
+    queue = get_queue()
+    for number in range(5):
+        fail(helper, f"halted-{number}", TOPIC, halt=True)
+    queue.pause_topic("paused")
+    publish_many(
+        Outgoing(topic, 1, group=f"{topic}-{n}") for topic in ("paused", "new") for n in range(300)
+    )
+    run_until_empty(raise_errors=False, advance_parked=False)
+
+    overview = queue.errors()
+
+    assert [(kind.topic, kind.halted, kind.retried) for kind in overview.kinds] == [(TOPIC, 5, 0)]
+    assert overview[1:] == (5, 5, True)
+
+
+def test_paused_topic_is_shown_as_paused(helper: QueueHelper, admin_client: Client) -> None:
+    handler("report", every="1h")(lambda delivery: None)
+    get_queue().pause_topic("report")
+
+    output = run_cli("schedule", "--run", "report")
+    run_until_empty()
+    page = admin_client.get(admin_url("groups")).content.decode()
+
+    assert "paused topic" in output.stdout + output.stderr
+    assert "badge paused" in page
+    assert "badge parked" not in page

@@ -262,7 +262,8 @@ class InspectionRules(BaseRules):
             total, next_cursor, _, rows = self.transport.perform(call)
             names |= {to_text(row.partition(b"\xfe")[0]) for row in rows.split(b"\xfd") if row}
             cursor = to_text(next_cursor)
-        failed = {name for name, group in self.model.groups.items() if group.error}
+        groups = self.model.groups.items()
+        failed = {name for name, group in groups if group.error and not group.unhandled}
         assert total == len(failed)
         assert names == failed
 

@@ -27,9 +27,11 @@ LISTINGS = {
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return a page of groups in the requested order."""
-    order = context.params.get("order", "")
-    order = order if order in LISTINGS else "waiting"
-    page = _read_page(order, context)
+    requested = context.params.get("order", "")
+    # By default, list the due groups, or all groups if none is due.
+    for order in (requested,) if requested in LISTINGS else ("waiting", "messages"):
+        if (page := _read_page(order, context)).groups:
+            break
     next_link = None
     if page.cursor:
         url = context.url("groups", order=order, cursor=page.cursor)

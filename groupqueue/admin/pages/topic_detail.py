@@ -32,7 +32,7 @@ from groupqueue.admin.pages.workers import call_blocks
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.operations.halted_group_search import HaltFilter
 
-MAX_CALLS = 1
+MAX_CALLS = 5
 MAX_DEAD_LETTERS = 5
 MAX_RUNNING_CALLS = 20
 

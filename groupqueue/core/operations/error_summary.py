@@ -258,9 +258,7 @@ def _scan(prefix: str, max_calls: int) -> Flow[_Scan]:
         rows |= {row[_GROUP]: row for row in page if len(row) == len(_FIELDS)}
         if cursor == b"0":
             break
-    # A group that only waits for a paused topic has an empty error.
-    failed = [row for row in rows.values() if row[_ERROR] or row[_FIRST_MS] or row[_HALTED_MS]]
-    return _Scan(failed, max(0, total - len(rows) + len(failed)), started_ms, cursor == b"0")
+    return _Scan(list(rows.values()), max(total, len(rows)), started_ms, cursor == b"0")
 
 
 def _summarize(rows: Sequence[_Row]) -> ErrorKind:
