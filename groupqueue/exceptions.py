@@ -48,6 +48,8 @@ class HandlerError(ConfigurationError):
 class UnknownTask(GroupQueueError):
     """The task's path cannot be imported or doesn't refer to a task."""
 
+    _absent_path = ""  # Set if the code has no such task, rather than being broken.
+
 
 # Publishing and arguments --------------------------------------------------------
 

@@ -24,15 +24,19 @@ def load_task(path: str) -> Task[..., Any]:
     """Import a task from an untrusted dotted path, or raise UnknownTask."""
     module = path.rpartition(".")[0]
     if module not in sys.modules and not _is_in_project(module):
-        raise UnknownTask(f"{path!r} is not in an installed app or in the settings package")
+        raise _absent(path, f"{path!r} is not in an installed app or in the settings package")
     try:
         if module not in sys.modules:
             import_or_unregister(module)
         task = import_string(path)
     except (Exception, SystemExit) as error:
-        raise UnknownTask(f"the task {path!r} cannot be imported: {get_message(error)}") from error
+        text = f"the task {path!r} cannot be imported: {get_message(error)}"
+        is_absent = module in sys.modules or (
+            isinstance(error, ModuleNotFoundError) and path.startswith(f"{error.name}.")
+        )
+        raise (_absent(path, text) if is_absent else UnknownTask(text)) from error
     if not isinstance(task, Task):
-        raise UnknownTask(f"{path!r} is not a task; its type is {type(task).__name__}")
+        raise _absent(path, f"{path!r} is not a task; its type is {type(task).__name__}")
     return task
 
 
@@ -58,6 +62,12 @@ def validate_importable(task: Task[..., Any]) -> None:
         )
     if apps.apps_ready:
         _warn_if_outside_project(module)
+
+
+def _absent(path: str, text: str) -> UnknownTask:
+    error = UnknownTask(text)
+    error._absent_path = path
+    return error
 
 
 def _get_definition(task: Task[..., Any]) -> tuple[object, ...]:

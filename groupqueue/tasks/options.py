@@ -18,6 +18,7 @@ from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import ConfigurationError, HandlerError, InvalidMessage
 from groupqueue.handlers import Handler, discover
 from groupqueue.tasks.compat import InvalidTask, Task
+from groupqueue.worker import known_tasks
 
 HANDLER_OPTIONS = tuple(
     name for name in handler_options.OPTIONS if name not in handler_options.QUEUE_AND_HANDLER_ONLY
@@ -45,6 +46,7 @@ def record_declaration(task: Task[..., Any]) -> None:
     declared = vars(task.func).setdefault(_DECLARED, {})
     if task.module_path not in declared:
         vars(task.func)[_DECLARED] = {task.module_path: options}
+        known_tasks.record(task.module_path, task.func)
     if has_time_limit(options):
         _time_limited_tasks.setdefault(task.module_path, task)
     if once := options.get("once"):

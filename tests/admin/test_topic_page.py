@@ -301,3 +301,14 @@ def test_paused_topic_is_shown_as_paused(helper: QueueHelper, admin_client: Clie
     assert "paused topic" in output.stdout + output.stderr
     assert "badge paused" in page
     assert "badge parked" not in page
+
+
+def test_counts_are_exact_at_a_moderate_size(helper: QueueHelper, admin_client: Client) -> None:
+    handler("dead", max_attempts=1, on_exhausted="dead_letter")(lambda delivery: 1 / 0)
+    publish_many(Outgoing("dead", 1, group="dead") for _ in range(350))
+    run_until_empty(raise_errors=False)
+
+    page = admin_client.get(admin_url("topic"), {"topic": "other"}).content.decode()
+
+    assert "Dead letters" in page
+    assert "0+" not in page.replace("0+00", "")

@@ -316,6 +316,7 @@ OPERATIONS: dict[str, Prepare] = {
     "layout": _script_call(lambda prefix: calls.sharding.layout(prefix, "1 1")),
     "running": _script_call(lambda prefix: calls.inspection.running(prefix, ["w"], max_bytes=99)),
     "unregister": _script_call(lambda prefix: calls.worker.unregister(prefix, "worker")),
+    "share_tasks": _script_call(lambda prefix: calls.worker.share_tasks(prefix, "a")),
     "report_metrics": _script_call(
         lambda prefix: calls.worker.report_metrics(prefix, [("topic", TopicStats(handled=1))])
     ),

@@ -654,6 +654,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"worker": "worker-1", "is_lost": 1, "evidence": "5 0 9", "calls": 3, "report": "x"},
         [],
     ),
+    "share_tasks": (calls.worker.share_tasks("prefix", "a b"), {"tasks": "a b"}, []),
     "report_metrics": (
         calls.worker.report_metrics(
             "prefix", [("a", TopicStats({"handled": 2, 31: 1})), ("b", TopicStats(failed=1))]

@@ -164,3 +164,35 @@ def test_interrupted_batch_lease_acknowledges_no_task_without_its_result(
     assert get_queue(harness.queue).peek("busy").depth == 1
     assert [step.get_result(result.id).return_value for result in results[:3]] == [0.5, 0.25, 0.125]
     assert step.get_result(results[3].id).status == "READY"
+
+
+@pytest.mark.long
+def test_new_task_and_deleted_schedule_during_a_deploy(harness: WorkerHarness) -> None:
+    def release(name: str, options: str = "") -> str:
+        decorator = f"@task(queue_name={harness.queue!r}{options})"
+        return f"from groupqueue.tasks import task\n{decorator}\ndef {name}(): ...\n"
+
+    harness.config.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 0.2
+    harness.config.constants["groupqueue.worker.known_tasks.OBSERVATION_SECONDS"] = 4
+    harness.configure(BACKOFF=(1, 2))
+    queue, key = get_queue(harness.queue), f"{get_queue(harness.queue).prefix}:tasks"
+    source = harness.add_app("deployed", release("nightly", ", every=1, overlap='skip', group='g'"))
+    queue.pause("g")
+    old = harness.start_worker()
+    wait_until(lambda: queue.explain("g").group.depth, "a tick")
+    source.write_text(release("added"))
+    new = harness.start_worker()
+    wait_until(lambda: harness.client.zcard(key) == 2, "both releases to report their tasks")
+    payload = {"task": "deployed.handlers.added", "args": [], "kwargs": {}}
+    for number in range(10):
+        payload["using"] = {"backend": "default", "queue_name": harness.queue}
+        publish("django.tasks", payload, group=f"{number}", queue=harness.queue, on_commit=False)
+    harness.wait_until(lambda seen: sum(tier.messages for tier in seen.tiers) == 1, "the tasks")
+
+    old.request_stop()
+    old.wait()
+    harness.client.delete(key)  # Instead of waiting for a minute.
+    queue.resume("g")
+
+    new.wait_for_logged("Dropped a tick of 'deployed.handlers.nightly'")
+    wait_until(lambda: not queue.explain("g").group.depth, "the tick to be removed")

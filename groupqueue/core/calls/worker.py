@@ -349,6 +349,17 @@ def adopt(prefix: str, topics: Sequence[str], cursor: str = "0") -> ScriptCall[A
     )
 
 
+def share_tasks(prefix: str, tasks: str) -> ScriptCall[list[str]]:
+    """Record a worker's list of tasks, and return the recent lists that differ from it."""
+    return ScriptCall(
+        "share_tasks",
+        prefix,
+        (tasks,),
+        lambda reply: [other.decode(errors="replace") for other in reply],
+        repeatable=True,
+    )
+
+
 class RecoveryPage(NamedTuple):
     """The result of a `recover` call. The last page has the cursor "0"."""
 

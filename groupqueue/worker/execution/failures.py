@@ -16,15 +16,17 @@ from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
 from groupqueue.core.settlements import Settlement
 from groupqueue.core.text_formatting import format_error, format_traceback
 from groupqueue.database import failover, pending_migrations
-from groupqueue.exceptions import HandlerTimeout, Reject, Retry, Snooze, StaleLease
+from groupqueue.exceptions import HandlerTimeout, Reject, Retry, Snooze, StaleLease, UnknownTask
 from groupqueue.handlers import Handler
-from groupqueue.worker import blame
+from groupqueue.worker import blame, known_tasks
 from groupqueue.worker.call import CallResult, HandlerCall
 
 log = logging.getLogger("groupqueue.worker")
 
 MAX_TRACEBACK_FRAMES = 20
 MIGRATION_BACKOFF_CAP_SECONDS = 15.0
+# Longer than the poll interval, so that an idle worker learns when the group is due.
+NEW_TASK_SECONDS = 2.0, 4.0
 _EXHAUSTED = ("halt", "dead", "dead_group")
 
 MIN_PARK_SECONDS, MAX_PARK_SECONDS = 5.0, 300.0
@@ -40,6 +42,19 @@ def get_failure_result(
     seconds, unfinished = time.monotonic() - call.started_at, call.get_unfinished(finished)
     if call.is_abandoned:  # The error may be due to the worker killing the handler's subprocesses.
         return CallResult((), seconds, Settlement.release(call.leases[0].lease))
+    if unfinished and isinstance(error, UnknownTask):
+        first = unfinished[0]
+        if known_tasks.is_known_elsewhere(first):
+            delay_seconds = random.uniform(*NEW_TASK_SECONDS)  # noqa: S311 - jitter
+            release = Settlement.release(first.lease, delay_seconds, format_error(error))
+            return CallResult(finished, seconds, release, error)
+        if error._absent_path == first.name and known_tasks.is_obsolete_tick(first):
+            log.warning(
+                "Dropped a tick of %r, because no worker has that task any more",
+                first.name,
+                extra={"action": "tick_dropped", "topic": first.name, "queue": first.queue},
+            )
+            return CallResult(call.deliveries, seconds)
     if unfinished:
         settlement = _decide(call, unfinished[0].lease, error, seconds)
         is_cause = _is_cause_known(call, error, finished)

@@ -18,8 +18,10 @@ from groupqueue.core.inspection import topic_pauses
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.topic_statistics import encode_stats
 from groupqueue.exceptions import GroupQueueError, WrongShards
+from groupqueue.handlers import has_variants
 from groupqueue.periodic import DIFFERING_FIELD, describe_schedules
 from groupqueue.transport.redis import RedisTransport
+from groupqueue.worker import known_tasks
 from groupqueue.worker.background_threads import ShardThreads
 from groupqueue.worker.handler_metrics import HandlerMetrics
 from groupqueue.worker.logs import OutageLogger
@@ -133,6 +135,9 @@ class HeartbeatSender:
             self._data_loss.record_heartbeat(name, shard, reply)
             if not shard:
                 self._send_metrics(name, transport)
+                if has_variants():
+                    share = known_tasks.share(name, shards.prefix(0))
+                    calls.run_flow(share, transport.perform, time.sleep)
             if reply.unhandled:
                 self._maintenance.adopt(transport, shards.prefix(shard))
         except WrongShards as error:

@@ -1,0 +1,77 @@
+"""Track which tasks other workers have, to decide what happens to a task that this one lacks."""
+
+from __future__ import annotations
+
+import sys
+import time
+import zlib
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from groupqueue.common.signatures import get_signature
+from groupqueue.core import calls
+from groupqueue.core.delivery import Delivery
+from groupqueue.core.identifiers import derive_id, get_timestamp_ms
+from groupqueue.handlers.registry import get_unimported_modules
+
+OBSERVATION_SECONDS = 20.0
+"""How long the other workers have to report a task before it counts as deleted."""
+_INCOMPLETE = "*"
+"""Reported by a worker that may have more tasks in a module that it couldn't import."""
+
+
+class _Others(NamedTuple):
+    tasks: frozenset[str] = frozenset()
+    read_at: float = float("-inf")
+    observed_since: float = 0.0
+
+
+_own: dict[str, tuple[str, str]] = {}
+"""The module and the digest of each task, by path."""
+_others: dict[str, _Others] = {}
+
+
+def record(path: str, function: Callable[..., Any]) -> None:
+    """Record that this process has a task."""
+    parameters = " ".join(get_signature(function).parameters)
+    _own[path] = function.__module__, _digest(path) + _digest(parameters)
+
+
+def share(queue: str, prefix: str) -> calls.Flow[None]:
+    """Report this process's tasks, and read those of the queue's other workers."""
+    # A module whose import failed halfway isn't in sys.modules.
+    own = {digest for module, digest in list(_own.values()) if module in sys.modules}
+    incomplete = {_INCOMPLETE} if get_unimported_modules() else set()
+    now, last = time.monotonic(), _others.get(queue, _Others())
+    lists = yield calls.worker.share_tasks(prefix, " ".join(sorted(own | incomplete)))
+    tasks = frozenset({*" ".join(lists).split(), *incomplete} - own)
+    # After an outage, the other workers need time to report again.
+    _others[queue] = _Others(tasks, now, last.observed_since if _is_recent(last) else now)
+
+
+def is_known_elsewhere(delivery: Delivery) -> bool:
+    """Return whether another worker recently had the task, or a version with other parameters."""
+    path = _digest(delivery.name)
+    return any(task.startswith(path) for task in _others.get(delivery.queue, _Others()).tasks)
+
+
+def is_obsolete_tick(delivery: Delivery) -> bool:
+    """Return whether a message is a tick of a task that no other worker can have."""
+    lease, others = delivery.lease, _others.get(delivery.queue, _Others())
+    # A token is the server time of the claim in microseconds.
+    age_seconds = lease.token / 1_000_000 - lease.published_ms / 1000
+    return (
+        delivery.id == derive_id(get_timestamp_ms(delivery.id), delivery.queue, delivery.name)
+        and _is_recent(others)
+        and min(age_seconds, time.monotonic() - others.observed_since) >= OBSERVATION_SECONDS
+        and _INCOMPLETE not in others.tasks
+        and not is_known_elsewhere(delivery)
+    )
+
+
+def _is_recent(others: _Others) -> bool:
+    return time.monotonic() - others.read_at < OBSERVATION_SECONDS / 2
+
+
+def _digest(text: str) -> str:
+    return f"{zlib.crc32(text.encode(errors='replace')):08x}"

@@ -1,0 +1,103 @@
+"""Tests for tasks that a deploy adds or deletes."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from groupqueue import get_queue
+from groupqueue.tasks import schedules
+from groupqueue.testing import run_until_empty
+from groupqueue.worker import known_tasks
+from tests.tasks.conftest import Define
+from tests.tasks.test_schedules import EVERY, tick
+
+
+@pytest.fixture(autouse=True)
+def clock(default_client: Any, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(known_tasks, "time", clock)
+    monkeypatch.setattr(known_tasks, "_own", {})
+    monkeypatch.setattr(known_tasks, "_others", {})
+    return clock
+
+
+def share() -> None:
+    get_queue().run(known_tasks.share("default", get_queue().prefix))
+
+
+def switch_release(define: Define, source: str) -> Any:
+    known_tasks._own.clear()
+    schedules._declared.clear()
+    return define(source)
+
+
+@pytest.mark.parametrize("old", ["", "@task\ndef job(): ..."], ids=["task", "argument"])
+def test_new_task_waits_briefly_without_using_attempts(
+    define: Define, default_client: Any, old: str
+) -> None:
+    queue = get_queue()
+    result = define("@task\ndef job(new): ...").job.enqueue(new=1)
+    share()
+    switch_release(define, old)
+    share()
+
+    run_until_empty(raise_errors=False, advance_parked=False)
+    view = queue.explain(result.id).group
+    assert (view.state, view.failures) == ("parked", 0)
+
+    default_client.zadd(
+        f"{queue.prefix}:tasks",
+        dict.fromkeys(default_client.zrange(f"{queue.prefix}:tasks", 0, -1), 0),
+    )
+    share()
+    queue.retry(result.id)
+    run_until_empty(raise_errors=False, advance_parked=False)
+    assert queue.explain(result.id).group.failures == 1
+
+
+@pytest.mark.parametrize(
+    "case",
+    ["deleted", "declared", "broken", "broken elsewhere", "enqueued", "new", "outage"],
+)
+def test_tick_is_dropped_only_if_its_task_is_deleted(
+    *,
+    define: Define,
+    default_client: Any,
+    clock: SimpleNamespace,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    tmp_path: Path,
+    case: str,
+) -> None:
+    queue = get_queue()
+    jobs = define("@task(every=EVERY, group='g')\ndef job(): ...", EVERY=EVERY)
+    jobs.job.enqueue() if case == "enqueued" else tick()
+    if case != "new":  # Backdate the publish time.
+        element = default_client.lindex(key := f"{queue.prefix}:q:g", 0)
+        default_client.lset(key, 0, element[:32] + b"1" + b"0" * 12 + element[45:])
+    if case == "declared":
+        share()
+    switch_release(define, "")
+    if case == "broken":
+        (tmp_path / "jobs.py").write_text("import missing_package")
+        monkeypatch.setattr("tests.__path__", [str(tmp_path), *sys.modules["tests"].__path__])
+        monkeypatch.delitem(sys.modules, "tests.jobs")
+    if case == "broken elsewhere":
+        with monkeypatch.context() as patch:
+            patch.setattr(known_tasks, "get_unimported_modules", lambda: ["tests.jobs"])
+            share()
+    for seconds in (0, 5, 5, 5, 5, 300 if case == "outage" else 5):
+        clock.now += seconds
+        share()
+
+    run_until_empty(raise_errors=False, advance_parked=False)
+
+    actions = [vars(entry).get("action") for entry in caplog.records]
+    assert (queue.explain("g").group.depth, "tick_dropped" in actions) == (
+        (0, True) if case == "deleted" else (1, False)
+    )
