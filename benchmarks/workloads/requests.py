@@ -26,6 +26,7 @@ from benchmarks.workloads.contenders import (
     END_TO_END,
     OUTBOX,
     PROCRASTINATE,
+    TASK,
     configure,
     measure_rounds,
 )
@@ -47,7 +48,7 @@ DATABASE_SETTINGS = {
     "max_wal_size": "10GB",
     "wal_writer_delay": "10s",
 }
-NAMES = {"outbox": OUTBOX, "durable": DURABLE, "procrastinate": PROCRASTINATE.name}
+NAMES = {"outbox": OUTBOX, "durable": DURABLE, "task": TASK, "procrastinate": PROCRASTINATE.name}
 UNFINISHED = {
     OURS: "SELECT FROM groupqueue_outbox_outgoingmessage"
     " UNION ALL SELECT FROM groupqueue_outbox_keptmessage",

@@ -27,7 +27,12 @@ else:
     WORKER = ("run_group_workers", "--processes=1", "--verbosity=0")
 
     def publish(number: int) -> None:
-        groupqueue.publish("once", number, group=f"group-{number % GROUPS}")
+        if get_project().is_production:
+            from benchmarks.workloads.production_tasks import write_once  # noqa: PLC0415 - requires TASKS
+
+            write_once.enqueue(number % GROUPS, number)
+        else:
+            groupqueue.publish("once", number, group=f"group-{number % GROUPS}")
 
 
 def prepare() -> None:

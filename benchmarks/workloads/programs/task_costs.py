@@ -11,8 +11,8 @@ from django.db import connection, transaction
 
 from benchmarks.metrics import drain
 from benchmarks.peers import base_program
-from benchmarks.workloads.deposit_task import deposit
 from benchmarks.workloads.models import Note
+from benchmarks.workloads.production_tasks import deposit
 from groupqueue.outbox.relay import TableRelay
 from groupqueue.transport.connections import get_transport
 
