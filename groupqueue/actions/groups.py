@@ -11,6 +11,7 @@ from django.utils.translation import ngettext
 from groupqueue import conf
 from groupqueue.actions import topics
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.inactive_message_search import Query, look_up
@@ -116,6 +117,9 @@ def purge(context: ActionContext, group: str, cutoff: str | None = None) -> Acti
     backlog = get_backlog(context.queue.name, group)
     has_scheduled = _has_scheduled_messages(context.queue, group)
     count = context.queue.purge(group, cutoff=cutoff)
+    config = get_config(context.queue.name)
+    if backlog and backlog.waiting and config.durable and not config.max_group_depth:
+        backlog = get_backlog(context.queue.name, group)  # The purge has included some of them.
     remaining = context.queue.peek(group, limit=1).depth if cutoff else 0
     if remaining and not count:
         text = _(

@@ -119,6 +119,7 @@ def has_kept_rows(queue: str, using: str) -> bool:
 
 def _query_backlog(using: str, queue: str, group: str | None) -> Backlog:
     from groupqueue.outbox.queries import get_group_key, get_queue_rows  # noqa: PLC0415 - imports models
+    from groupqueue.outbox.waiting_rows import exclude_sent  # noqa: PLC0415 - likewise
 
     is_waiting = Q(refused="")
     was_open = connections[using].connection is not None
@@ -126,6 +127,7 @@ def _query_backlog(using: str, queue: str, group: str | None) -> Backlog:
         rows = get_queue_rows(using, queue)
         if group is not None:
             rows = rows.filter(group_key=get_group_key(group))
+        rows, sent = exclude_sent(rows, queue)
         with query_timeout(connections[using]):
             totals = rows.aggregate(
                 waiting=Count("pk", filter=is_waiting),
@@ -142,7 +144,7 @@ def _query_backlog(using: str, queue: str, group: str | None) -> Backlog:
             connections[using].close()
     age_seconds = time.time() - (totals["since_ms"] or 0) / 1000 if totals["waiting"] else 0.0
     backlog = Backlog(totals["waiting"], round(max(0.0, age_seconds), 3), totals["rejected"])
-    backlog.statuses = statuses
+    backlog.statuses = [status._replace(rows=status.rows + sent) for status in statuses]
     return backlog
 
 

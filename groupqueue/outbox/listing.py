@@ -69,7 +69,7 @@ def list_rows(
         validate_choice("state", state, STATES)
     total, rows = 0, list[OutboxRow]()
     for using in get_outbox_databases(queue):
-        from groupqueue.outbox import queries  # noqa: PLC0415 - imports models
+        from groupqueue.outbox import queries, waiting_rows  # noqa: PLC0415 - imports models
 
         matches = queries.get_queue_rows(using, queue).order_by("pk")
         if state:
@@ -78,6 +78,8 @@ def list_rows(
             matches = matches.filter(group_key=queries.get_group_key(group))
         if ids is not None:  # Database drivers reject some characters.
             matches = matches.filter(message_id__in=list(filter(str.isalnum, ids)))
+        with translate_errors(using):
+            matches, _ = waiting_rows.exclude_sent(matches, queue)
         offset, columns = (
             max(0, start - total),
             matches.values_list("pk", "published_ms", "refused"),
@@ -111,10 +113,12 @@ def count_rows(queue: str, limit: int) -> int:
     """
     total = 0
     for using in get_outbox_databases(queue):
-        from groupqueue.outbox.queries import get_queue_rows  # noqa: PLC0415 - imports models
+        from groupqueue.outbox import queries, waiting_rows  # noqa: PLC0415 - imports models
 
-        with translate_errors(using), query_timeout(connections[using]):
-            total += get_queue_rows(using, queue).order_by()[:limit].count()
+        with translate_errors(using):
+            rows, _ = waiting_rows.exclude_sent(queries.get_queue_rows(using, queue), queue)
+            with query_timeout(connections[using]):
+                total += rows.order_by()[:limit].count()
     return min(total, limit)
 
 

@@ -27,7 +27,7 @@ class _Model(models.Model):
 
 
 class OutgoingMessage(_Model):
-    """A message published in a transaction. The row is deleted once it has been sent to Redis."""
+    """A message published in a transaction. With DURABLE, it may already have been sent."""
 
     message_id = models.CharField(max_length=32)
     queue = models.CharField(max_length=64)

@@ -1,4 +1,4 @@
-"""List the outbox rows that are waiting to be sent.
+"""List pending outbox rows for their senders.
 
 A listing also reads what its sender must know as of the same moment: the database's name and, for a
 durable queue, the groups' last kept rows and the origin of the rows.
@@ -20,7 +20,7 @@ from groupqueue.outbox.models import DatabaseName, KeptMessage, OutgoingMessage
 from groupqueue.outbox.queries import RowInfo
 
 # These take the place of a row's size in the other parts of a listing.
-_NAME, _TAIL, _ORIGIN = -1, -2, -3
+_NAME, _TAIL, _ORIGIN, _OVERTAKING_TAIL = -1, -2, -3, -4
 
 
 class Tail(NamedTuple):
@@ -29,6 +29,8 @@ class Tail(NamedTuple):
     key: int
     message_id: str
     position: int
+    joins_last: bool = True
+    """Whether no kept row, such as a scheduled one, joins the group after this position."""
 
 
 class Listing(NamedTuple):
@@ -98,11 +100,11 @@ def list_group_keys(using: str, queue: str, after: str, limit: int) -> list[str]
     return [key for (key,) in sql.select(using, query, [*values, after])]
 
 
-def iterate_ids(using: str, queue: str, group_key: str) -> Iterator[str]:
-    """Yield the message ids of all of a group's rows."""
+def iterate_pages(using: str, queue: str, group_key: str) -> Iterator[list[RowInfo]]:
+    """Yield all of a group's rows, a page at a time."""
     after, limit = 0, queries.MAX_BATCH_ROWS
     while rows := list_groups(using, queue, [group_key], limit, after=after).rows:
-        yield from (row.message_id for row in rows)
+        yield rows
         if len(rows) < limit:
             return
         after = rows[-1].key
@@ -131,8 +133,9 @@ def _read(
     for row in map(RowInfo._make, sql.select(using, *sql.union(using, parts), settings)):
         if row.size >= 0:
             entries.append(row)
-        elif row.size == _TAIL:
-            tails[row.group_key] = Tail(row.key, row.message_id, row.committed_ms)
+        elif row.size in (_TAIL, _OVERTAKING_TAIL):
+            joins_last = row.size == _TAIL
+            tails[row.group_key] = Tail(row.key, row.message_id, row.committed_ms, joins_last)
         elif row.size == _NAME:
             queries.note_database_name(using, row.message_id)
         else:
@@ -143,22 +146,28 @@ def _read(
 def _select_tails(using: str, queue: str, group_keys: Collection[str]) -> list[sql.Fragment]:
     """Return queries that do one index lookup per group."""
     vendor, queue_key = connections[using].vendor, queries.get_digest(queue.encode())
-    columns = _get_columns(using, f"{_TAIL}, place")
+    group = {"mysql": "%s", "postgresql": "key"}.get(vendor, "tail.group_key")
+    last_joins = (
+        f"SELECT joins FROM {sql.scan(using, KeptMessage, 'gq_kept_joins')}"
+        f" WHERE queue_key = %s AND group_key = {group} ORDER BY joins DESC LIMIT 1"
+    )
+    kind = f"CASE WHEN ({last_joins}) > place THEN {_OVERTAKING_TAIL} ELSE {_TAIL} END"
+    columns = _get_columns(using, f"{kind}, place")
     source = f"FROM {sql.scan(using, KeptMessage, 'gq_kept_previous')} WHERE queue_key = %s"
     last = "ORDER BY previous DESC LIMIT 1"
     if vendor == "mysql":  # It would sort the group if its key came from another table.
         query = f"SELECT {columns} {source} AND group_key = %s {last}"
-        return [(query, [queue_key, key]) for key in group_keys]
+        return [(query, [queue_key, key] * 2) for key in group_keys]
     if vendor == "postgresql":
         lookup = f"LATERAL (SELECT {columns} {source} AND group_key = key {last}) AS tail"
         query = f"SELECT tail.* FROM unnest(%s::text[]) AS input (key), {lookup}"
-        return [(query, [sql.to_array(group_keys), queue_key])]
+        return [(query, [sql.to_array(group_keys), queue_key, queue_key])]
     lookup = f"SELECT message_id {source} AND group_key = input.value {last}"
     query = (
-        f"SELECT {columns} FROM {sql.scan(using, KeptMessage, 'gq_kept_message')}"
+        f"SELECT {columns} FROM {KeptMessage._meta.db_table} AS tail INDEXED BY gq_kept_message"
         f" WHERE message_id IN (SELECT ({lookup}) FROM json_each(%s) AS input)"
     )
-    return [(query, [queue_key, json.dumps(list(group_keys))])]
+    return [(query, [queue_key, queue_key, json.dumps(list(group_keys))])]
 
 
 def _is_waiting(using: str, queue: str) -> sql.Fragment:

@@ -56,6 +56,7 @@ def test_kept_rows_are_only_counted_for_queues_that_have_any() -> None:
 def test_restored_messages_are_reported(viewer: Client, default_client: redis.Redis) -> None:
     text = "restored from the database: 12"
     assert run_cli("stats", "--json").document["replayed"] == 0
+    relay()
 
     default_client.flushdb()
     relay()

@@ -248,6 +248,7 @@ def test_outbox_row_is_shown_while_redis_is_unavailable(
 def test_lost_message_is_shown_from_its_kept_row(helper: QueueHelper, settings: Any) -> None:
     configure(settings, OUTBOX=True, DURABLE=True)
     message_id = publish("note", "lost", group="order")
+    run_cli("relay")
     helper.client.flushdb()
 
     document = run_cli("message", message_id, "--payloads", "--json").document

@@ -16,6 +16,7 @@ from groupqueue.outbox import queries
 from groupqueue.outbox.durable import keeper
 from groupqueue.outbox.models import KeptCheckpoint, KeptMessage, OutgoingMessage
 from groupqueue.outbox.relay import TableRelay
+from groupqueue.outbox.senders import keeping
 from groupqueue.queues import get_queue
 from groupqueue.transport.connections import get_transport
 from support.servers import Server
@@ -78,6 +79,12 @@ def database(
         yield
     created.drop()
     queries._database_names.clear()
+
+
+@pytest.fixture
+def kept_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make publishers move their rows, for tests that are about kept rows."""
+    monkeypatch.setattr(keeping, "MAX_PREDECESSORS", 0)
 
 
 class Snapshots:

@@ -334,6 +334,7 @@ def test_bulk_job_waits_for_the_database_and_is_recorded(
 
 
 @pytest.mark.parametrize("script", ["check_kept", "purge", "finish_kept", "changes"])
+@pytest.mark.usefixtures("kept_at_once")
 def test_purge_does_not_report_success_if_redis_loses_a_step(
     snapshots, monkeypatch, script
 ) -> None:

@@ -95,6 +95,7 @@ def find_problems() -> dict[str, str]:
 @ALL_DATABASES
 @pytest.mark.parametrize("choice", ["adopt", "discard"])
 @pytest.mark.parametrize("first", ["relay", "publisher"])
+@pytest.mark.usefixtures("kept_at_once")
 def test_copy_waits_for_an_operator(configure, copy_database, caplog, choice, first) -> None:
     handled = record()
     publish("t", "kept", group="a")
@@ -224,6 +225,7 @@ def test_rows_from_a_backup_can_be_adopted() -> None:
     assert (handled, payloads("b")) == (["finished since"], ["not in the backup"])
 
 
+@pytest.mark.usefixtures("kept_at_once")
 def test_command_needs_confirmation_and_a_known_database() -> None:
     publish_range(1)
 
@@ -313,6 +315,7 @@ def test_moving_to_a_new_redis_as_documented(configure, other_redis) -> None:
 
 
 @ALL_DATABASES
+@pytest.mark.usefixtures("kept_at_once")
 def test_relay_without_the_setting_keeps_rows_until_they_finish(
     configure, snapshots, default_client, caplog
 ) -> None:
@@ -416,6 +419,7 @@ def test_running_relay_waits_while_a_dump_is_loaded(configure, copy_database, ca
     assert "rows_inherited" in logged_actions(caplog)
 
 
+@pytest.mark.usefixtures("kept_at_once")
 def test_relay_without_the_setting_leaves_a_copy_waiting(configure, copy_database) -> None:
     publish("t", "kept", group="group")
     with unsent():

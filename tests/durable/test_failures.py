@@ -94,6 +94,7 @@ def test_failing_group_does_not_stop_the_others(
 
 @ALL_SERVERS
 @pytest.mark.usefixtures("short_timeouts")
+@pytest.mark.usefixtures("kept_at_once")
 def test_locked_rows_do_not_stop_the_others_from_being_deleted(configure, caplog) -> None:
     ids = publish_range(2)
     finish_all()
@@ -128,6 +129,7 @@ def test_slow_group_does_not_use_up_the_query_timeout(monkeypatch, caplog) -> No
     assert ("row_failed" in logged_actions(caplog), table.is_failing) == (True, False)
 
 
+@pytest.mark.usefixtures("kept_at_once")
 def test_corrupt_kept_row_does_not_stop_other_groups_from_being_restored(snapshots, caplog) -> None:
     ids = [publish_range(2, group)[0] for group in GROUPS]
     KeptMessage.objects.filter(message_id=ids[2]).update(envelope=b"{\n")
@@ -140,6 +142,7 @@ def test_corrupt_kept_row_does_not_stop_other_groups_from_being_restored(snapsho
 
 
 @pytest.mark.parametrize("failing", ["database", "redis", "controls"])
+@pytest.mark.usefixtures("kept_at_once")
 def test_lost_messages_are_restored_while_another_step_fails(
     snapshots, monkeypatch, caplog, failing
 ) -> None:

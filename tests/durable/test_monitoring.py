@@ -21,6 +21,7 @@ def read_problems() -> dict[str, str]:
 
 @ALL_DATABASES
 @pytest.mark.parametrize("loss", ["flush", "snapshot"])
+@pytest.mark.usefixtures("kept_at_once")
 def test_lost_messages_are_a_problem_until_they_are_restored(snapshots, monkeypatch, loss) -> None:
     monkeypatch.setattr(missing, "SAMPLE_ROWS", 2)
     publish_range(5, "old")

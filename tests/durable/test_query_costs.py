@@ -258,6 +258,7 @@ def test_rows_are_checked_again_after_an_older_relay_has_noticed_a_loss() -> Non
 
 @ON_POSTGRESQL
 @pytest.mark.parametrize("is_durable", [True, False])
+@pytest.mark.usefixtures("kept_at_once")
 def test_row_that_a_crash_returned_to_the_outbox_is_stored_once(
     configure, default_client, is_durable
 ) -> None:
@@ -276,6 +277,7 @@ def test_row_that_a_crash_returned_to_the_outbox_is_stored_once(
 
 
 @ON_POSTGRESQL
+@pytest.mark.usefixtures("kept_at_once")
 def test_only_the_move_commits_without_a_flush() -> None:
     run("CREATE TABLE seen (operation text, setting text)")
     run(
@@ -296,6 +298,7 @@ def test_only_the_move_commits_without_a_flush() -> None:
 @ON_POSTGRESQL
 @pytest.mark.parametrize("options", [{}, {"server_side_binding": True, "prepare_threshold": 0}])
 @pytest.mark.parametrize("is_atomic", [False, True])
+@pytest.mark.usefixtures("kept_at_once")
 def test_planner_settings_apply_to_one_statement(options, is_atomic) -> None:
     settings = connection.settings_dict
     other = type(connections["default"])({**settings, "OPTIONS": settings["OPTIONS"] | options})

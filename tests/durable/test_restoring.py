@@ -65,7 +65,7 @@ def test_rows_are_kept_until_their_messages_are_finished(default_client) -> None
     handled = record()
     publish("t", 0, group="group")
     publish_many([Outgoing("t", 1, group="group"), Outgoing("t", 2, group=None)])
-    assert count_rows() == (0, 3)
+    assert count_rows() == (3, 0)
     assert relay() == 0
     assert count_rows() == (0, 3)
 
@@ -280,6 +280,7 @@ def test_slow_sender_cannot_keep_a_row_out_of_order(snapshots, monkeypatch) -> N
 
 
 @ALL_DATABASES
+@pytest.mark.usefixtures("kept_at_once")
 def test_message_that_finishes_before_its_row_is_kept_is_not_restored(
     snapshots, monkeypatch
 ) -> None:

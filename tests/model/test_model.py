@@ -39,9 +39,11 @@ SOCKET_TIMEOUT_SECONDS = 600.0
 DURABLE_SCRIPTS = {
     "changes",
     "check_kept",
+    "discard_pending",
     "drop_kept",
     "finish_kept",
     "forget_lost",
+    "keep_sent",
     "mark",
     "read_controls",
     "restore",

@@ -12,6 +12,7 @@ from django.test.utils import CaptureQueriesContext
 
 from groupqueue import get_queue, middleware, publish
 from groupqueue.outbox import queries
+from groupqueue.outbox.backlog import get_backlog
 from groupqueue.outbox.models import OutgoingMessage
 from support.servers import Server
 from tests.outbox.conftest import Configure
@@ -39,7 +40,7 @@ def test_savepoints_add_no_queries_after_the_commit(configure: Configure, *, dur
     expected = count_queries_after_commit(20, savepoint=False)
 
     assert count_queries_after_commit(20, savepoint=True) == expected
-    assert not OutgoingMessage.objects.exists()
+    assert get_backlog("default").waiting == 0
 
 
 @pytest.mark.parametrize("durable", [False, True])
@@ -58,7 +59,7 @@ def test_send_limit_applies_to_the_whole_commit(
             if has_hooks:
                 transaction.on_commit(lambda: None)
 
-    assert OutgoingMessage.objects.count() == 5
+    assert get_backlog("default").waiting == 5
     assert relay() == 5
     assert [n for start in range(0, 15, 3) for n in payloads(f"g-{start}")] == list(range(15))
 

@@ -1,6 +1,7 @@
 """Tests that processes of earlier releases keep working next to durable ones of the current code.
 
-Commit 1a460bf0 is the last release without DURABLE, and 10a58a04 is the first with it.
+Commit 1a460bf0 is the last release without DURABLE, and 10a58a04 is the first with it. The
+publishers of 6ef0ffe8 are the last that leave no sent rows pending.
 
 `MIXED_SECONDS=180` keeps them running together for longer. A relay only asks about ids that are
 over a minute old, so only such a run covers that.
@@ -177,7 +178,7 @@ def test_old_and_new_processes_deliver_each_message_once_and_in_order(
 
 @pytest.mark.long
 @pytest.mark.timeout(300 + 2 * SECONDS)
-@pytest.mark.parametrize("old_commit", ["10a58a04"])
+@pytest.mark.parametrize("old_commit", ["10a58a04", "6ef0ffe8"])
 @requires_postgresql
 def test_old_and_new_durable_processes_restore_each_message_once_and_in_order(
     start: Start, default_client: redis.Redis, settings: Any

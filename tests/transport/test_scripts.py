@@ -622,6 +622,16 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         FIRST_STEP | {"database": "db", "version": b"3 ", "ids": "a", "swept": "+1"},
         [],
     ),
+    "discard_pending": (
+        calls.durable.discard_pending("prefix", "db", "g", ["a", "b"]),
+        {"database": "db", "group": "g", "ids": "a b"},
+        [],
+    ),
+    "keep_sent": (
+        calls.publish.keep_sent(calls.ScriptCall("", "prefix", ["@d", 7, "fair", 0, 0], len, True)),
+        {"publisher": "@d", "sequence": 7, "arrival": "fair", "max_depth": 0, "count": 0},
+        [],
+    ),
     "forget_lost": (
         calls.durable.forget_lost("prefix", "db", ["a", "b"]),
         {"database": "db", "ids": "a b"},

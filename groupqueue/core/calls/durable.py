@@ -7,7 +7,14 @@ import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple, TypeVar
 
-from groupqueue.core.calls.common import Argument, Reply, ScriptCall, decode_status, encode_name
+from groupqueue.core.calls.common import (
+    Argument,
+    Reply,
+    ScriptCall,
+    decode_count,
+    decode_status,
+    encode_name,
+)
 from groupqueue.core.calls.inspection import IdPage
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
@@ -275,6 +282,14 @@ def forget_lost(prefix: str, database: str, ids: Iterable[str]) -> ScriptCall[li
 
     arguments = (database, " ".join(ids))
     return ScriptCall("forget_lost", prefix, arguments, decode, repeatable=True, fail_fast=True)
+
+
+def discard_pending(prefix: str, database: str, group: str, ids: Iterable[str]) -> ScriptCall[int]:
+    """Finish the messages of pending rows that the shard lacks. The result is their number."""
+    arguments = (database, encode_name(group), " ".join(ids))
+    return ScriptCall(
+        "discard_pending", prefix, arguments, decode_count, repeatable=True, fail_fast=True
+    )
 
 
 def read_controls(

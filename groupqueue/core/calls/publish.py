@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from types import MappingProxyType
@@ -22,6 +23,7 @@ from groupqueue.exceptions import DedupConflict, GroupFull, InvalidMessage
 MAX_MESSAGES_PER_CALL = 1000
 MAX_MESSAGES_WITH_OPTIONS_PER_CALL = 500
 TIER_DIGITS = "01234"
+BROKEN = -1
 Duplicates = dict[int, str]
 """Maps the index of each duplicate in a call to the id of the original message."""
 
@@ -112,8 +114,13 @@ class RelayResult(NamedTuple):
     kept: Sequence[tuple[int, int]] = ()
     """For a durable queue, each message's position and due time.
 
-    The position is 0 if the row needn't be kept, and -1 if its group must be restored first.
+    The position is 0 if the row needn't be kept, BROKEN if its group must be restored first, and
+    another negative number if the group's predecessors must be sent too.
     """
+    known: Collection[int] = ()
+    """For a durable queue, the messages that the shard already had."""
+    may_leave: bool = False
+    """Whether the rows may stay pending."""
 
 
 def publish_rows(
@@ -127,6 +134,7 @@ def publish_rows(
     call_id: str = "",
     required_call_id: str = "",
     get_tail: Callable[[str], str] | None = None,
+    predecessors: Mapping[str, Sequence[str]] | None = None,
     arrival: str = "fair",
     max_group_depth: int = 0,
     route: Sequence[str] = (),
@@ -142,6 +150,8 @@ def publish_rows(
     doesn't have `required_call_id`.
 
     For a durable queue, `get_tail` returns "<id>:<position>" of a group's last kept row, or "".
+    Passing `predecessors`, the ids of each group's earlier pending rows, asks to leave the rows
+    pending.
     """
     header = (
         " ".join((f"@{database}", *deleted)),
@@ -156,15 +166,26 @@ def publish_rows(
     if get_tail:
         indexes = {envelope.group: index for index, envelope in enumerate(envelopes)}
         items = [f"{index}:{tail}" for group, index in indexes.items() if (tail := get_tail(group))]
+        if predecessors is not None:
+            items.insert(0, "?")
+            for group in predecessors.keys() & indexes.keys():
+                items += (f"{indexes[group]}+{message_id}" for message_id in predecessors[group])
         arguments = [*arguments, " ".join(items)]
 
     def decode(reply: Reply) -> RelayResult:
         if reply[0] == b"late":
             return RelayResult(True)
         _, _, duplicates, now_ms, full, conflicts = reply[:6]
-        kept = list(zip(reply[6][::2], reply[6][1::2], strict=True)) if len(reply) > 6 else ()
+        numbers, known, may_leave = reply[6:] or ((), (), 0)
         return RelayResult(
-            False, now_ms, _decode_duplicates(duplicates), full, _decode_duplicates(conflicts), kept
+            False,
+            now_ms,
+            _decode_duplicates(duplicates),
+            full,
+            _decode_duplicates(conflicts),
+            list(zip(numbers[::2], numbers[1::2], strict=True)),
+            known,
+            bool(may_leave),
         )
 
     return ScriptCall(
@@ -177,6 +198,11 @@ def publish_rows(
         fail_fast=True,  # The rows are safe in the outbox, so there is no need to await a failover.
         confirmed=get_tail is None,
     )
+
+
+def keep_sent(send: ScriptCall[RelayResult]) -> ScriptCall[RelayResult]:
+    """Make a durable send store nothing. The messages that the shard lacks count as `full`."""
+    return dataclasses.replace(send, script="keep_sent")
 
 
 class RelayElection(NamedTuple):

@@ -20,10 +20,11 @@
 -- For a durable queue, one more argument follows; see verify_tails in durable/_sending.lua.
 -- Reply {"ok", groups made claimable, duplicates} | {"repeated", 0, duplicates}
 --   | {"conflict", index, original id} | {"full", index, depth}
---   For the outbox: {"ok", groups made claimable, duplicates, now_ms, full, conflicts, kept} | {"late", 0, {}}
+--   For the outbox: {"ok", groups made claimable, duplicates, now_ms, full, conflicts, kept, known, may_leave}
+--   | {"late", 0, {}}
 --   duplicates, conflicts  {index, original id, …}; message indexes start at 0
 --   full                   {index, …} of messages whose groups are full
---   kept                   only for a durable queue; see keep_messages in durable/_sending.lua
+--   kept, known, may_leave only for a durable queue; see durable/_sending.lua
 -- Invariants: same as `publish`. A call stores all of its messages or none, and duplicates have no effect.
 -- Only a holding message can overtake due scheduled messages that are still awaiting promotion. An outbox
 -- message is stored once, however often its row is read (see find_relayed), and a rejected one does not fail
@@ -187,8 +188,9 @@ increment_stat(shard, "published", #new_messages)
 increment_stat(shard, "duplicates", #duplicates / 2)
 -- A new earliest due time also needs a wake-up, so that a worker shortens its wait.
 if claimable > 0 or is_earliest or shard.has_free_slot then wake_worker(shard) end
-if database then
-  local kept = send and keep_messages(shard, database, send, messages, new_messages) or nil
-  return { "ok", claimable, duplicates, shard.now_ms, full, conflicts, kept }
+if send then
+  local kept = keep_messages(shard, database, send, messages, new_messages)
+  return { "ok", claimable, duplicates, shard.now_ms, full, conflicts, kept, send.known, send.may_leave and 1 or 0 }
 end
+if database then return { "ok", claimable, duplicates, shard.now_ms, full, conflicts } end
 return { "ok", claimable, duplicates }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -19,13 +20,14 @@ from groupqueue.core.calls.durable import Change, Marker
 from groupqueue.core.calls.operations import PurgeResult
 from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable
-from groupqueue.outbox import queries
+from groupqueue.outbox import commit_times, pending_rows, queries
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.durable import journal, origins
 from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.durable.sweeping import sweep_ids
 from groupqueue.outbox.senders.backlog import BacklogSender
+from groupqueue.publishing.transactions import get_uncommitted_ids
 from groupqueue.transport.connections import get_transport
 
 T = TypeVar("T")
@@ -107,6 +109,9 @@ class _Action:
         for _ in range(MAX_TRIES):
             self.marker = Marker()
             if all(self._is_ready(rows) for rows in self.tables):
+                for rows, group in itertools.product(self.tables, self._action.purged_groups):
+                    with _explain(rows, _UNCHANGED):
+                        self._purge_pending(rows, group)
                 return
         raise ServerUnavailable("the group's lost messages could not be restored; try again")
 
@@ -129,9 +134,12 @@ class _Action:
                 try:
                     self._run(self._apply_journal(rows))
                 except GroupQueueError:  # Redis may have lost the journal in the meantime.
+                    pending = set[str]()
                     for chunk in calls.common.chunked(changes, queries.MAX_BATCH_ROWS):
-                        journal.apply_changes(rows, chunk)
+                        pending |= journal.apply_changes(rows, chunk)
                     self._repeat(rows, changes)
+                    if pending:
+                        raise
 
         transaction.on_commit(record, rows.using, robust=True)
 
@@ -202,6 +210,26 @@ class _Action:
                 forget = calls.durable.forget_lost(self.call.prefix, rows.database, ids)
                 rows.delete(lost := self._perform(self._route(forget)))
                 self.purged_lost += len(lost)
+
+    def _purge_pending(self, rows: KeptRows, group: str) -> None:
+        """Include the pending rows that may have been sent and lost. Unsent ones look the same."""
+        using, connection = rows.using, connections[rows.using]
+        if rows.config.max_group_depth:  # Publishers leave no rows pending.
+            return
+        for page in pending_rows.iterate_pages(using, self._queue, queries.get_group_key(group)):
+            if self._action.has_cutoff:  # Only the group in Redis shows what the cutoff covers.
+                if not connection.in_atomic_block:
+                    sender = BacklogSender(self._queue, using, get_transport(self._queue))
+                    with contextlib.suppress(ServerOutOfMemory):
+                        sender.send_all(MAX_SEND_SECONDS)
+                return
+            inherited = self._run(origins.check(rows, origins.read(rows)))
+            keys = [row.key for row in page if not inherited or row.key > inherited.pending]
+            envelopes = queries.read_headers(using, keys).values()
+            ids = {envelope.id for envelope in envelopes if not commit_times.is_timed(envelope)}
+            ids -= get_uncommitted_ids(connection)
+            discard = calls.durable.discard_pending(self.call.prefix, rows.database, group, ids)
+            self.purged_lost += self._perform(self.marker.attach(self._route(discard)))
 
     def _apply_journal(self, rows: KeptRows) -> Flow[None]:
         prefix = self.call.prefix

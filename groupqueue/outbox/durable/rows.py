@@ -216,9 +216,10 @@ class KeptRows:
 
     def list_ids(self, group: str) -> list[str]:
         """Return the ids of a group's pending and kept rows."""
-        ids = list(
-            pending_rows.iterate_ids(self.using, self.config.name, queries.get_group_key(group))
+        pages = pending_rows.iterate_pages(
+            self.using, self.config.name, queries.get_group_key(group)
         )
+        ids = [row.message_id for page in pages for row in page]
         # A row that moves in the meantime is found by the later queries.
         return ids + [row[0] for page in self.read_group(group, "message_id") for row in page]
 

@@ -7,9 +7,10 @@ from typing import NamedTuple
 
 from groupqueue.core.calls import ScriptCall
 from groupqueue.core.calls.publish import RelayResult
+from groupqueue.core.messages import Envelope
 from groupqueue.outbox import queries
 from groupqueue.outbox.pending_rows import Listing
-from groupqueue.outbox.queries import Row
+from groupqueue.outbox.queries import Row, RowInfo
 from groupqueue.transport.redis import RedisTransport
 
 CallBuilder = Callable[..., ScriptCall[RelayResult]]
@@ -38,13 +39,15 @@ class Outcome(NamedTuple):
     """What has become of the rows in a reply."""
 
     sent: Sequence[Row] = ()
-    """The rows that have left the outbox."""
+    """The rows that need no further sending."""
     outdated: Collection[str] = ()
     """The keys of the groups that must be listed again."""
     broken: Collection[str] = ()
     """The groups that lack earlier messages."""
     has_more: bool = False
     """Whether rows that were being skipped must be listed again."""
+    are_pending: bool = False
+    """Whether the sent rows are still in the outbox."""
 
 
 class Disposal:
@@ -59,6 +62,14 @@ class Disposal:
     def skipped_ids(self) -> Collection[str]:
         """The messages that are still in the outbox, but needn't be sent again."""
         return ()
+
+    def choose_rows(
+        self,
+        listing: Listing,
+        own: Mapping[str, Envelope],  # noqa: ARG002
+    ) -> list[RowInfo]:
+        """Given all pending rows of a commit's groups, return those that it must send."""
+        return listing.rows
 
     def prepare(self, listing: Listing, own_ids: Collection[str]) -> set[str]:  # noqa: ARG002
         """Prepare to send a page. Return the keys of the groups that must wait."""
@@ -76,6 +87,9 @@ class Disposal:
     def restore(self, groups: Collection[str]) -> set[str]:
         """Restore `Outcome.broken` groups if that is quick. Return those that are still broken."""
         return set(groups)
+
+    def end_page(self) -> None:
+        """Forget what only applied to the last page."""
 
     def finish(self) -> None:
         """Raise any error that was put off until all rows had been sent."""

@@ -680,6 +680,7 @@ def test_all_scripts_are_covered():
     # in tests/durable
     durable = {"changes", "forget_lost", "mark", "read_controls", "restore", "write_controls"}
     durable |= {"check_kept", "drop_kept", "finish_kept", "scan_kept", "scan_stored"}
+    durable |= {"discard_pending", "keep_sent"}
     assert {case.script for case in CASES.values()} | resharding | durable == set(scripts.names())
 
 

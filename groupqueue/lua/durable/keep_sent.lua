@@ -1,0 +1,31 @@
+-- keep_sent: return the positions of the outbox messages that a shard has, without storing the others.
+-- FLAGS allow-oom
+-- KEYS[1] prefix     routing key of the shard
+-- ARGV[1] publisher  string   "@<database>", followed by text that is ignored
+-- ARGV[2] sequence   ignored
+-- ARGV[3] arrival    ignored
+-- ARGV[4] max_depth  ignored
+-- ARGV[5] count      integer  number of messages, 1..500
+-- The messages and tails follow, as for a durable send; see publish/publish_with.lua.
+-- Reply the same as for a durable send. The messages that the shard lacks are listed in `full`.
+-- Invariants: only positions are written.
+--@include expand_arguments
+--@include open_shard
+--@include read
+--@include parse_message
+--@include verify_tails
+--@include keep_messages
+--@include check_layout
+--@lazy check_message_routes
+local database, count = string.match(ARGV[1], "^@(%S+)"), tonumber(ARGV[5])
+local shard = open_shard(KEYS[1], {})
+local args, tails, layout = expand_arguments(ARGV), ARGV[6 + count * 7], read("GET", shard.prefix .. ":layout")
+check_layout(shard, layout)
+local messages, unsent = {}, {}
+for index = 1, count do messages[index] = parse_message(shard, args, index - 1, layout) end
+if shard.move then check_message_routes(shard, messages, database, true) end
+local send = verify_tails(shard, database, messages, tails, {})
+for index, message in ipairs(messages) do
+  if not send.positions[message.id] then unsent[#unsent + 1] = index - 1 end
+end
+return { "ok", 0, {}, shard.now_ms, unsent, {}, keep_messages(shard, database, send, messages, {}), send.known, 0 }

@@ -1,0 +1,41 @@
+"""Keep the rows that publishers have sent and left pending, without sending any others."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+
+from groupqueue.core.calls.publish import RelayResult, keep_sent
+from groupqueue.outbox import pending_rows, queries
+from groupqueue.outbox.pending_rows import Listing
+from groupqueue.outbox.senders.base import Sender
+from groupqueue.outbox.senders.disposal import CallBuilder
+from groupqueue.outbox.senders.keeping import KeepingDisposal
+
+
+class SentRowKeeper(Sender):
+    """Stores no message, and so works even if Redis is full."""
+
+    def keep(self, group_keys: set[str]) -> None:
+        """Keep the pending rows of these groups, as far as their shards have them."""
+        self._disposal = _LookupDisposal(self._queue, self._using, self._transport)
+        while self.has_more:
+            keys, limit = group_keys - self._blocked_groups, queries.MAX_BATCH_ROWS
+            rows = pending_rows.list_groups(self._using, self._queue, keys, limit).rows
+            page = rows[: queries.get_page_size(rows)]
+            self._is_done = len(page) == len(rows) < limit
+            try:
+                if page:
+                    self._send(Listing(page), time.monotonic())
+            finally:
+                self._send_signals()
+            self._end_page()
+
+
+class _LookupDisposal(KeepingDisposal):
+    def send(self, prefix: str, build: CallBuilder) -> tuple[RelayResult, str]:  # noqa: ARG002
+        call = keep_sent(build(get_tail=self._describe_tail))
+        return self._transport.perform(call), ""
+
+    def restore(self, groups: Collection[str]) -> set[str]:
+        return set(groups)  # The caller may be about to change their kept rows.
