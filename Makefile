@@ -81,9 +81,9 @@ mutants: $(TEST) ## Run mutation tests and list the surviving mutants (COUNT=100
 soak: $(TEST) ## Run the fault-injection soak test (SECONDS=3600 SEED=7 SERVER=redis KEEP=1)
 	@$(RUN) -m proof.soak --seconds $(SECONDS) --seed $(SEED) --server $(SERVER) $(if $(KEEP),--keep)
 
-commits: $(TEST) ## Test all features end to end under faults (SECONDS=600 SEED=7 DURABLE=1 LOSSES=1)
+commits: $(TEST) ## Test all features end to end under faults (SECONDS=600 SEED=7 DURABLE=1 LOSSES=1 PIPELINE=1)
 	@$(RUN) -m proof.commits --seconds $(SECONDS) --seed $(SEED) $(if $(KEEP),--keep) \
-		$(if $(DURABLE),--durable) $(if $(LOSSES),--losses)
+		$(if $(DURABLE),--durable) $(if $(LOSSES),--losses) $(if $(PIPELINE),--pipeline)
 
 cluster: $(TEST) ## Test slot migration and failover (requires redis-server)
 	@$(RUN) -m proof.cluster --seed $(SEED) $(if $(KEEP),--keep)

@@ -91,6 +91,7 @@ class QueueConfig:
     history: HistoryLimits | None = None
     durable: bool = False
     relay_interval: float = 1
+    pipeline_commit: bool = False
 
 
 class TaskOptions(NamedTuple):

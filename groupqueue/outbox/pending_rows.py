@@ -9,7 +9,7 @@ durable queue, the groups' last kept rows and the origin of the rows.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from django.db import connections
@@ -129,8 +129,14 @@ def _read(
         parts += _select_tails(using, queue, tail_keys)
         columns = f"0, {sql.as_text(using, 'value')}, '', {_ORIGIN}, 0"
         parts.append(state.select_names(using, queue, [state.ORIGIN], columns))
+    listing = parse(using, sql.select(using, *sql.union(using, parts), settings))
+    return listing._replace(tails=None) if tail_keys is None else listing
+
+
+def parse(using: str, rows: Iterable[Sequence[Any]]) -> Listing:
+    """Return the listing that a query's rows describe. Migration 0006 has such a query too."""
     entries, tails, origin = [], {}, None
-    for row in map(RowInfo._make, sql.select(using, *sql.union(using, parts), settings)):
+    for row in map(RowInfo._make, rows):
         if row.size >= 0:
             entries.append(row)
         elif row.size in (_TAIL, _OVERTAKING_TAIL):
@@ -140,7 +146,7 @@ def _read(
             queries.note_database_name(using, row.message_id)
         else:
             origin = json.loads(row.message_id)
-    return Listing(sorted(entries), None if tail_keys is None else tails, origin)
+    return Listing(sorted(entries), tails, origin)
 
 
 def _select_tails(using: str, queue: str, group_keys: Collection[str]) -> list[sql.Fragment]:

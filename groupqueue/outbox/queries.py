@@ -9,7 +9,7 @@ import hashlib
 import itertools
 import json
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from django.db import DataError, Error, connections, transaction
@@ -28,7 +28,7 @@ MAX_BATCH_ROWS = 500
 MAX_BATCH_BYTES = 4 * 1024 * 1024
 TYPICAL_HEADER_BYTES = 512
 MAX_HEADER_BYTES = 16_384
-LAST_MIGRATION = ("groupqueue_outbox", "0005_waiting_indexes")
+LAST_MIGRATION = ("groupqueue_outbox", "0006_listing_function")
 
 _TABLE = OutgoingMessage._meta.db_table
 _COLUMNS = ("message_id", "queue", "group_key", "size", "envelope", "published_ms", "refused")
@@ -36,6 +36,9 @@ _COLUMNS = ("message_id", "queue", "group_key", "size", "envelope", "published_m
 _IS_WAITING = "LENGTH(refused) = 0"
 
 _database_names: dict[str, str] = {}
+
+NewRow = tuple[str, str, str, int, bytes, int, str]
+"""The values of `_COLUMNS`."""
 
 
 class _Sized(Protocol):
@@ -56,10 +59,16 @@ class Row(NamedTuple):
         return self.committed_ms == get_timestamp_ms(self.envelope.id)
 
 
-def write(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
-    """Insert messages into the outbox. Outside a transaction, reconnect once if necessary."""
+def write(
+    using: str,
+    queue: str,
+    envelopes: Sequence[Envelope],
+    store: Callable[[str, Sequence[NewRow]], None] | None = None,
+) -> None:
+    """Add messages to the outbox. Outside a transaction, reconnect once if necessary."""
+    store = store or insert
     try:
-        _insert(using, queue, envelopes)
+        store(using, build_rows(using, queue, envelopes))
     except Error as error:
         if classify(error) is ErrorKind.MISSING_SCHEMA:
             error.args = (
@@ -69,10 +78,11 @@ def write(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
         if not discard_if_broken(using, error):
             raise
         # The first attempt may have been committed, but rows with the same id are stored once.
-        _insert(using, queue, envelopes)
+        store(using, build_rows(using, queue, envelopes))
 
 
-def _insert(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
+def build_rows(using: str, queue: str, envelopes: Sequence[Envelope]) -> list[NewRow]:
+    """Return the column values for messages that are being published."""
     connection = connections[using]
     is_provisional = connection.in_atomic_block and connection.commit_on_exit
     time_ms = commit_time_ms()
@@ -83,12 +93,24 @@ def _insert(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
         values.append(
             (envelope.id, queue, get_group_key(envelope.group), len(data), data, row_ms, "")
         )
+    return values
+
+
+def build_insert(rows: Sequence[NewRow]) -> sql.Fragment:
+    """Return a statement that inserts a few rows."""
+    tuples = ", ".join([sql.placeholders(_COLUMNS)] * len(rows))
+    values = list(itertools.chain.from_iterable(rows))
+    return f"INSERT INTO {_TABLE} ({', '.join(_COLUMNS)}) VALUES {tuples}", values
+
+
+def insert(using: str, values: Sequence[NewRow]) -> None:
+    """Insert rows atomically."""
     if not values:
         return
     if len(values) == 1:
-        into = f"INSERT INTO {_TABLE} ({', '.join(_COLUMNS)})"
-        sql.insert(using, f"{into} VALUES {sql.placeholders(_COLUMNS)}", values[0])
+        sql.insert(using, *build_insert(values))
         return
+    connection = connections[using]
     # Databases limit the size of a statement, for example to 16 MiB on MariaDB.
     max_rows = MAX_BATCH_BYTES // max(row[3] for row in values)
     with query_timeout(connection), transaction.atomic(using=using, savepoint=False):

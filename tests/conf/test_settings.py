@@ -122,6 +122,7 @@ def test_all_options_are_parsed(settings: Settings, monkeypatch: pytest.MonkeyPa
         FAILOVER_TIMEOUT=0,
         CONFIRM=2,
         INBOX_RETENTION=600,
+        PIPELINE_COMMIT=True,
         TEST={"PREFIX": "shop-tests"},
     )
 
@@ -148,6 +149,7 @@ def test_all_options_are_parsed(settings: Settings, monkeypatch: pytest.MonkeyPa
     assert config.show_payloads is min
     assert config.outbox == ("default",)
     assert config.durable
+    assert config.pipeline_commit
     assert len(config.shards.prefixes) == 16
     assert (config.failover_timeout, config.confirm) == (0, 2)
     assert config.inbox_retention == 600
@@ -199,6 +201,7 @@ def test_option_list_is_complete() -> None:
         "OUTBOX",
         "DURABLE",
         "RELAY_INTERVAL",
+        "PIPELINE_COMMIT",
         "INBOX_RETENTION",
         "TEST",
     }
