@@ -70,9 +70,9 @@ def test_rollbacks_discard_their_messages() -> None:
             publish("t", "inner", group="group")
             raise KeyError
         publish("t", 1, group="group")
-        run("/* manual */ SAVEPOINT manual")
+        run("/* manual */ SAVEPOINT by_hand")
         publish("t", "manual", group="group")
-        run("ROLLBACK TO SAVEPOINT manual")
+        run("ROLLBACK TO SAVEPOINT by_hand")
         publish("t", 2, group="group")
     relay()
 

@@ -56,8 +56,8 @@ SHARDING_SCRIPTS = {
     *("seal", "replicated", "move_status", "clear_retired", "move_history"),
 }
 """Scripts that tests/shards covers instead, because the model has only one shard."""
-TOPIC_SCRIPTS = {"pause_topic", "resume_topic"}
-"""These only take effect through a worker, and are covered by tests/management."""
+TOPIC_SCRIPTS = {"pause_topic", "resume_topic", "share_tasks"}
+"""These only take effect through a worker, and are covered by tests/management and tests/tasks."""
 
 SETTINGS = settings(
     stateful_step_count=STEPS_PER_EXAMPLE,

@@ -111,13 +111,14 @@ async def test_key_types_match_server(sync_shard: Shard):
     record_key_types()
     [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases
     await shard.transport.settle(Settlement.retry(lease, 0, is_outage=True).with_details("t"))
+    await shard.transport.perform(calls.operations.stop(shard.prefix, "why"))
+    await shard.transport.perform(calls.operations.start(shard.prefix))
     record_key_types()
     [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases
     await shard.transport.settle(Settlement.halt(lease, "why"))
-    call = calls.worker.heartbeat(
-        shard.prefix, "w", {"pid": 1}, retention_ms=60_000, report=(0, "{}")
+    await shard.transport.perform(
+        calls.worker.heartbeat(shard.prefix, "w", {"pid": 1}, retention_ms=60_000, report=(0, "{}"))
     )
-    await shard.transport.perform(call)
     await shard.transport.perform(calls.worker.unregister(shard.prefix, "w", is_lost=True))
     shard.redis.incrby(shard.named("fence"), 3_600_000_000)  # the clock goes back by an hour
     await shard.turn(visibility=30)

@@ -292,6 +292,11 @@ def discard_pending(prefix: str, database: str, group: str, ids: Iterable[str]) 
     )
 
 
+def keep_sent(send: ScriptCall[_T]) -> ScriptCall[_T]:
+    """Make a durable send store nothing. The messages that the shard lacks count as `full`."""
+    return dataclasses.replace(send, script="keep_sent")
+
+
 def read_controls(
     prefix: str, marker: Marker | None, database: str, token: str, cursor: str = ""
 ) -> ScriptCall[ControlPage | None]:

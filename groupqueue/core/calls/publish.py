@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from types import MappingProxyType
@@ -198,11 +197,6 @@ def publish_rows(
         fail_fast=True,  # The rows are safe in the outbox, so there is no need to await a failover.
         confirmed=get_tail is None,
     )
-
-
-def keep_sent(send: ScriptCall[RelayResult]) -> ScriptCall[RelayResult]:
-    """Make a durable send store nothing. The messages that the shard lacks count as `full`."""
-    return dataclasses.replace(send, script="keep_sent")
 
 
 class RelayElection(NamedTuple):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Collection
 
-from groupqueue.core.calls.publish import RelayResult, keep_sent
+from groupqueue.core.calls.durable import keep_sent
+from groupqueue.core.calls.publish import RelayResult
 from groupqueue.outbox import pending_rows, queries
 from groupqueue.outbox.pending_rows import Listing
 from groupqueue.outbox.senders.base import Sender

@@ -572,7 +572,8 @@ def test_key_types_match_readme():
         for name, quoted, kind in re.findall(r'(?:(\w+)|\["([\w:]+)"\]) = "(\w+)"', fixed)
     }
     known |= {f"{name}:": kind for name, kind in re.findall(r'(\w+) = \{ "(\w+)"', families)}
-    known |= dict(re.findall(r'name == "([\w:]+)" then return "(\w+)"', code))
+    for condition, kind in re.findall(r'if (name == .*?) then return "(\w+)"', code):
+        known |= dict.fromkeys(re.findall(r'"([\w:]+)"', condition), kind)
     listed: dict[str, str] = {}
     for row in lua_files.table("Keys"):
         name = re.sub(r"<.*", "", row[0].strip("`"))
