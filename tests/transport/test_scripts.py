@@ -628,7 +628,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [],
     ),
     "keep_sent": (
-        calls.publish.keep_sent(calls.ScriptCall("", "prefix", ["@d", 7, "fair", 0, 0], len, True)),
+        calls.durable.keep_sent(calls.ScriptCall("", "prefix", ["@d", 7, "fair", 0, 0], len, True)),
         {"publisher": "@d", "sequence": 7, "arrival": "fair", "max_depth": 0, "count": 0},
         [],
     ),
