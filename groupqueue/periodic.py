@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import logging
 from collections import defaultdict
@@ -17,11 +18,11 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.scheduling import TickResult
 from groupqueue.core.display_names import TASK_TOPICS
-from groupqueue.core.identifiers import derive_id, new_id
+from groupqueue.core.identifiers import derive_id, get_timestamp_ms, new_id
 from groupqueue.core.inspection.partial_reads import read_shards
 from groupqueue.core.inspection.snapshot import GroupView, decode_group
 from groupqueue.core.message_options import build_envelope_options
-from groupqueue.core.messages import Envelope, Outgoing, from_epoch_ms
+from groupqueue.core.messages import Envelope, Lease, Outgoing, from_epoch_ms
 from groupqueue.core.periodic_schedules import Schedule, ScheduleState, ScheduleStatus, tick_payload
 from groupqueue.core.shard_router import Shards
 from groupqueue.core.text_formatting import format_error
@@ -58,6 +59,17 @@ def get_schedules(queue: str) -> dict[str, Schedule]:
         for schedule in (handler.schedule, *handler.find_schedules())
         if schedule is not None and schedule.queue == queue
     }
+
+
+def is_tick(queue: str, name: str, lease: Lease) -> bool:
+    """Return whether a message is a run of a schedule. Its `name` is empty if it isn't known."""
+    name = name or lease.group  # By default, a schedule's group has the same name.
+    with contextlib.suppress(ValueError):  # A corrupt id.
+        # The id identifies a tick even if its task has been removed or cannot be imported.
+        if lease.id == derive_id(get_timestamp_ms(lease.id), queue, name):
+            return True
+    schedule = get_schedules(queue).get(name)
+    return schedule is not None and schedule.group == lease.group
 
 
 def describe_schedules(queues: Iterable[str]) -> dict[str, str]:
@@ -150,7 +162,7 @@ def tick_flow(
         tick_ms=tick_ms,
         since_ms=since_ms,
         late_ms=ON_TIME_SECONDS * 1000 if schedule.missed == "skip" else None,
-        overlap=schedule.overlap,
+        overlap=schedule.overlap or config.overlap,
         arrival=config.arrival,
         max_group_depth=config.max_group_depth or 0,
         operation=new_id(),
@@ -222,7 +234,7 @@ def _unknown_status(schedule: Schedule, now: datetime.datetime) -> ScheduleStatu
         group=schedule.group,
         times=str(schedule.times),
         missed=schedule.missed,
-        overlap=schedule.overlap,
+        overlap=schedule.overlap or get_config(schedule.queue).overlap,
         next_at=schedule.times.following(now),
         last_at=None,
         became="",

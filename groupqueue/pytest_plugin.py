@@ -7,6 +7,7 @@ is used.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -35,6 +36,14 @@ def pytest_unconfigure() -> None:
         from groupqueue.transport import cleanup_after_tests  # noqa: PLC0415 - see above
 
         cleanup_after_tests.clear()
+
+
+@pytest.fixture(autouse=True)
+def _groupqueue_reset() -> None:
+    if "groupqueue.conf" in sys.modules:
+        from groupqueue.transport import django_test_hooks  # noqa: PLC0415 - see above
+
+        django_test_hooks.reset_queues()
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, cast
 
 from django.conf import settings
 from django.core.signals import setting_changed
@@ -23,6 +23,7 @@ from groupqueue.conf.django_settings import has_outbox as has_outbox
 from groupqueue.conf.django_settings import has_outbox_per_tenant as has_outbox_per_tenant
 from groupqueue.conf.django_settings import is_aware as is_aware
 from groupqueue.conf.django_settings import is_debug as is_debug
+from groupqueue.conf.django_settings import resets_between_tests as resets_between_tests
 from groupqueue.conf.handler_options import RETRY_OPTIONS, parse_options
 from groupqueue.conf.schema import (
     MAX_DURABLE_RELAY_INTERVAL_SECONDS,
@@ -36,6 +37,7 @@ from groupqueue.core.codec import Codec, JSONCodec
 from groupqueue.core.keys import shard_prefix
 from groupqueue.core.message_history import HistoryLimits
 from groupqueue.core.messages import DedupBy
+from groupqueue.core.periodic_schedules import Overlap
 from groupqueue.core.rate_limits import Rates
 from groupqueue.core.retries import RetryPolicy
 from groupqueue.core.shard_router import Shards
@@ -92,6 +94,8 @@ class QueueConfig:
     durable: bool = False
     relay_interval: float = 1
     pipeline_commit: bool = False
+    overlap: Overlap = "queue"
+    embedded_requires_debug: bool = False
 
 
 class TaskOptions(NamedTuple):
@@ -101,6 +105,7 @@ class TaskOptions(NamedTuple):
     result_retention: float
     database: str | None
     task_options: Mapping[str, Mapping[str, Any]]
+    strict: bool = False
 
     def get_retention_ms(self, delay_seconds: float = 0.0, *, is_finished: bool) -> int:
         """Return how long to keep a task's result, in milliseconds.
@@ -137,6 +142,14 @@ def get_config(queue: str = "default") -> QueueConfig:
         return configs[queue]
     names = ", ".join(repr(name) for name in configs)
     raise UnknownQueue(f"queue {queue!r} is not defined in GROUPQUEUE; available queues: {names}")
+
+
+def get_config_or_default(queue: str) -> QueueConfig:
+    """Like `get_config`, but use the default settings if the queue is not configured."""
+    try:
+        return get_config(queue)
+    except (ConfigurationError, UnknownQueue):
+        return cast(QueueConfig, _parse_queue("default", {"CONNECTION": "default"})[0])
 
 
 def configured_queues() -> tuple[str, ...]:

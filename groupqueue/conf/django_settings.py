@@ -41,6 +41,11 @@ def has_outbox() -> bool:
     return any(str(app).startswith("groupqueue.outbox") for app in settings.INSTALLED_APPS)
 
 
+def resets_between_tests() -> bool:
+    """Return whether GROUPQUEUE_RESET_BETWEEN_TESTS is enabled."""
+    return settings.configured and bool(getattr(settings, "GROUPQUEUE_RESET_BETWEEN_TESTS", False))
+
+
 def is_aware() -> bool:
     """Return whether USE_TZ is enabled."""
     return bool(settings.USE_TZ)

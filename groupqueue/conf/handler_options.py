@@ -39,8 +39,8 @@ RETRY_OPTIONS: Mapping[str, Key] = {
         _DEFAULTS.on_exhausted,
         validators.one_of(EXHAUSTED_POLICIES),
         "action to take when a message exhausts its attempts; 'halt' halts its group,"
-        " 'dead_letter' dead-letters the message, and 'dead_letter_group' dead-letters the whole"
-        " group",
+        " 'halt_named' does too but dead-letters ticks and ungrouped messages, 'dead_letter'"
+        " dead-letters the message, and 'dead_letter_group' dead-letters the whole group",
     ),
     "max_block": Key(
         None,

@@ -20,6 +20,7 @@ from groupqueue.core.codec import Codec
 from groupqueue.core.keys import DEFAULT_PREFIX, NAME_PATTERN, NAME_RULE
 from groupqueue.core.message_options import DEDUP_BY
 from groupqueue.core.messages import HIGHEST_TIER, LOWEST_TIER
+from groupqueue.core.periodic_schedules import validate_overlap
 from groupqueue.core.rate_limits import Rate, Rates, parse_rate
 from groupqueue.core.retries import FAILOVER_SECONDS, MAX_FAILOVER_SECONDS
 from groupqueue.core.shard_layout import MAX_SHARDS
@@ -128,13 +129,16 @@ def _clean_result_retention(path: str, value: object) -> float:
 
 
 def _clean_task_options(path: str, value: object) -> dict[str, dict[str, Any]]:
-    """Check the structure of TASK_OPTIONS.
+    """Check the structure of TASK_OPTIONS, and the type of `queue_name`.
 
-    The individual options are validated by `tasks.checks`, because that may require imports.
+    The other options are validated by `tasks.checks`, because that may require imports.
     """
     if isinstance(value, Mapping) and all(
         key and isinstance(key, str) and isinstance(item, Mapping) for key, item in value.items()
     ):
+        for key, item in value.items():
+            if not isinstance(queue := item.get("queue_name"), str | None):
+                raise validators.invalid_value(f"{path}[{key!r}]['queue_name']", "a str", queue)
         return {key: dict(item) for key, item in value.items()}
     raise validators.invalid_value(path, "a dict such as {'shop.*': {'max_attempts': 3}}", value)
 
@@ -276,6 +280,11 @@ KEYS: Mapping[str, Key] = {
         " rediss+cluster:// or unix:// URL, embedded://<directory>, or a callable (or its dotted"
         " path) that returns a client",
     ),
+    "EMBEDDED_REQUIRES_DEBUG": Key(
+        False,
+        validators.boolean,
+        "whether to refuse an embedded:// CONNECTION when DEBUG is off, except in tests",
+    ),
     "PREFIX": Key(
         DEFAULT_PREFIX,
         _clean_prefix,
@@ -320,6 +329,11 @@ KEYS: Mapping[str, Key] = {
         (),
         _clean_error_classes,
         "additional exception classes, or their dotted paths, to treat as transient errors",
+    ),
+    "OVERLAP": Key(
+        "queue",
+        validate_overlap,
+        "whether to 'queue' or 'skip' a schedule's tick while the previous one is unfinished",
     ),
     "RATE": Key(
         None,
@@ -457,6 +471,11 @@ TASK_KEYS = {
         None,
         _clean_database,
         "alias of the database whose transaction and outbox are used to enqueue tasks",
+    ),
+    "STRICT": Key(
+        False,
+        validators.boolean,
+        "whether ImmediateBackend converts and rejects values as GroupQueueBackend does",
     ),
     "TASK_OPTIONS": Key(
         {}, _clean_task_options, "per-task options, keyed by dotted path or pattern"

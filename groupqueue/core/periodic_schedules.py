@@ -22,6 +22,7 @@ SCHEDULE_OPTIONS = ("cron", "every", "timezone", "missed", "overlap")
 MIN_INTERVAL_SECONDS = 1
 """The shortest allowed interval, because tick payloads have a resolution of one second."""
 _REFERENCE_DATE = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
+validate_overlap = validators.one_of(get_args(Overlap))
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,8 +118,8 @@ class Schedule:
     group: str
     missed: Missed
     """Whether to publish a catch-up message for ticks missed while no worker was running."""
-    overlap: Overlap
-    """Whether a tick is queued or skipped while the previous tick's message is unfinished."""
+    overlap: Overlap | None
+    """What happens to a tick while the previous one is unfinished; None for the queue's OVERLAP."""
     priority: int | None = None
     """The messages' tier, or None for the queue's DEFAULT_PRIORITY."""
     message: Outgoing | None = field(default=None, compare=False)
@@ -141,7 +142,7 @@ class ScheduleStatus:
         group: The group that its messages are published to.
         times: The schedule, such as "0 3 * * * Europe/Berlin" or "every 15m".
         missed: The `missed` option.
-        overlap: The `overlap` option.
+        overlap: The `overlap` option, or else the queue's OVERLAP.
         next_at: Time of the next tick, or None if the cron expression has no future matches.
         last_at: Time of the last tick, or None if there hasn't been one.
         became: The outcome of the last tick, or an empty string before the first tick. It is
@@ -209,7 +210,7 @@ def build_schedule(
         times=times,
         group=validate("group", validate_group, topic),
         missed=validators.one_of(get_args(Missed))(describe("missed"), missed or "once"),
-        overlap=validators.one_of(get_args(Overlap))(describe("overlap"), overlap or "queue"),
+        overlap=validate_overlap(describe("overlap"), overlap) if overlap else None,
         priority=validate("priority", priority_to_tier, None),
     )
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import sys
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, get_args
 
 from groupqueue.core import transient_errors
 
-OnExhausted = Literal["halt", "dead_letter", "dead_letter_group"]
-EXHAUSTED_POLICIES: tuple[OnExhausted, ...] = ("halt", "dead_letter", "dead_letter_group")
+OnExhausted = Literal["halt", "halt_named", "dead_letter", "dead_letter_group"]
+EXHAUSTED_POLICIES: tuple[OnExhausted, ...] = get_args(OnExhausted)
 
 UNLIMITED_ATTEMPTS = sys.maxsize
 """The attempt limit used with `retry_for`, which allows any number of attempts."""

@@ -153,8 +153,8 @@ def handler(
         priority: Priority of periodic messages, from 0 to 4. Defaults to DEFAULT_PRIORITY.
         missed: By default, ticks missed while no worker was running produce one catch-up message.
             Pass "skip" to drop them.
-        overlap: By default, a periodic message is queued even if the previous one hasn't finished.
-            Pass "skip" to drop it instead.
+        overlap: Whether to "queue" or "skip" a periodic message if the previous one hasn't
+            finished. Defaults to the queue's OVERLAP.
         once: Run the handler in a transaction that also records the message, so that a redelivery
             has no further effect on that database. Pass True for the default database, or a
             database alias.

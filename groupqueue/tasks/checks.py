@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from django.core import checks
@@ -31,7 +31,7 @@ from groupqueue.tasks.options import (
 def check_task_options(**_kwargs: Any) -> list[checks.CheckMessage]:
     """Check for invalid entries in TASK_OPTIONS (E008) and paths that are not tasks (W012)."""
     messages: list[checks.CheckMessage] = []
-    for alias in conf.task_backends(include_subclasses=True):
+    for alias, backend in conf.task_backends(include_subclasses=True).items():
         try:
             entries = conf.task_options(alias).task_options
         except ConfigurationError:
@@ -39,6 +39,9 @@ def check_task_options(**_kwargs: Any) -> list[checks.CheckMessage]:
         for pattern, options in entries.items():
             where = f"TASKS[{alias!r}]['OPTIONS']['TASK_OPTIONS'][{pattern!r}]"
             try:
+                _validate_queue(
+                    where, options.get("queue_name"), backend.get("QUEUES", ["default"])
+                )
                 _validate_entry(where, pattern, options)
             except (ConfigurationError, InvalidTask) as error:
                 messages.append(checks.Error(str(error), id=f"{TAG}.E008"))
@@ -71,8 +74,20 @@ def check_task_retry_limits(**_kwargs: Any) -> list[checks.CheckMessage]:
 
 def _check_limits(name: str, queue: str, options: Mapping[str, Any]) -> list[checks.CheckMessage]:
     parsed = parse_handler_options(name, options)
-    policies = parsed.get_time_limited_policies(conf.get_config(queue).policy)
+    policies = parsed.get_time_limited_policies(
+        conf.get_config(options.get("queue_name", queue)).policy
+    )
     return get_retry_warnings(f"task {name!r}", policies)
+
+
+def _validate_queue(where: str, name: str | None, allowed: Collection[str]) -> None:
+    if name is not None and (
+        name not in conf.configured_queues() or name not in (allowed or [name])
+    ):
+        raise ConfigurationError(
+            f"{where}: queue {name!r} must be in GROUPQUEUE, and in the backend's QUEUES unless"
+            " that is empty"
+        )
 
 
 def _validate_entry(where: str, pattern: str, options: Mapping[str, Any]) -> None:

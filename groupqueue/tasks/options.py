@@ -24,7 +24,7 @@ HANDLER_OPTIONS = tuple(
     name for name in handler_options.OPTIONS if name not in handler_options.QUEUE_AND_HANDLER_ONLY
 )
 """The options that a worker reads from its own code and settings, not from the message."""
-OPTIONS = ("group", "dedup_key", "expires_in", "result_retention", *HANDLER_OPTIONS)
+OPTIONS = ("queue_name", "group", "dedup_key", "expires_in", "result_retention", *HANDLER_OPTIONS)
 
 _DECLARED = "_groupqueue_options"
 _once_databases: set[str] = set()
@@ -77,6 +77,8 @@ def apply_settings(path: str, alias: str, declared: Mapping[str, Any]) -> dict[s
     for pattern in sorted(entries, key=len):
         if fnmatchcase(path, pattern):
             options = merge_options(options, entries[pattern])
+    if declared.get("queue_name") == "default":  # Django's default, which patterns override.
+        declared = {name: value for name, value in declared.items() if name != "queue_name"}
     options = merge_options(merge_options(options, declared), entries.get(path, {}))
     return {name: value for name, value in options.items() if value is not None}
 

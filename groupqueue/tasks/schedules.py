@@ -16,7 +16,13 @@ from groupqueue.core.task_results import TaskRecord
 from groupqueue.exceptions import ConfigurationError
 from groupqueue.periodic import task_tick_published
 from groupqueue.tasks.compat import InvalidTask, Task, task_backends, task_enqueued
-from groupqueue.tasks.decorators import CONFIGURED, apply_rule, as_group_name, copy_task
+from groupqueue.tasks.decorators import (
+    CONFIGURED,
+    apply_rule,
+    as_group_name,
+    copy_task,
+    resolve_queue,
+)
 from groupqueue.tasks.options import get_options, validate_options
 from groupqueue.tasks.serialization import (
     build_message,
@@ -38,7 +44,8 @@ def declare_schedule(task: Task[..., Any], alias: str) -> None:
                 f"{path} already has a schedule: declare another task that calls this one"
             )
     elif options:
-        _declared[path] = task, _build_task_schedule(task, options, get_options(task, alias))
+        merged = get_options(task, alias)
+        _declared[path] = task, _build_task_schedule(resolve_queue(task, merged), options, merged)
 
 
 def find_schedules() -> list[Schedule]:

@@ -6,14 +6,19 @@ import contextlib
 import datetime
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from typing import Any, TypedDict, Unpack, overload
+from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
 
 from groupqueue.common.durations import Duration, to_seconds
+from groupqueue.common.signatures import get_cached_signature
 from groupqueue.conf import get_config
+from groupqueue.core.display_names import TASK_TOPICS, get_name
 from groupqueue.core.message_options import encode_due_time
 from groupqueue.core.messages import DedupBy, Envelope, Outgoing, from_epoch_ms
 from groupqueue.publishing.sending import captures
 from groupqueue.testing import simulated_commits
+
+if TYPE_CHECKING:
+    from django.tasks.base import Task
 
 MAX_DESCRIPTION_LENGTH = 300
 
@@ -98,7 +103,7 @@ class PublishedMessages(Sequence[PublishedMessage]):
         """Filter the captured messages.
 
         Args:
-            topic: The topic to match, or None for any.
+            topic: The topic or a task's dotted path, or None for any.
             **criteria: Expected values of `PublishedMessage` fields. Payloads, headers and
                 durations can be given in the form that was passed to `publish`.
 
@@ -117,7 +122,7 @@ class PublishedMessages(Sequence[PublishedMessage]):
         return [
             message
             for message in self
-            if topic in (None, message.topic)
+            if topic in (None, message.topic, get_name(message.topic, message.payload))
             and all(_field_matches(message, name, value) for name, value in criteria.items())
         ]
 
@@ -127,7 +132,7 @@ class PublishedMessages(Sequence[PublishedMessage]):
         """Assert that a matching message was published.
 
         Args:
-            topic: The expected topic.
+            topic: The expected topic, or a task's dotted path.
             count: The exact number of matches to expect. By default, at least one.
             **criteria: Expected field values, as for `matching`.
 
@@ -146,6 +151,34 @@ class PublishedMessages(Sequence[PublishedMessage]):
             f"expected {_describe(topic, criteria)} to be published{times},"
             f" found {len(matches) or 'none'}. {self._summarize()}"
         )
+
+    def assert_enqueued(
+        self, task: Task[..., Any], /, *args: Any, **kwargs: Any
+    ) -> list[PublishedMessage]:
+        """Assert that a task was enqueued with these arguments.
+
+        Args:
+            task: The task. The options set by `using()` are not compared.
+            *args: The arguments, as for `enqueue()`. Passing one by position or by name, or
+                omitting its default value, makes no difference. `mock.ANY` matches any value.
+            **kwargs: The keyword arguments.
+
+        Returns:
+            The matching messages.
+
+        Raises:
+            AssertionError: If there is no such message.
+        """
+        expected = _bind(task, args, kwargs)
+        matches = [
+            message
+            for message in self.matching(task.module_path)
+            if message.topic in TASK_TOPICS and _arguments_match(message, task, expected)
+        ]
+        if not matches:
+            call = _describe(task.module_path, expected)
+            raise AssertionError(f"expected {call} to be enqueued. {self._summarize()}")
+        return matches
 
     def assert_nothing_published(self) -> None:
         """Assert that no message was published.
@@ -241,8 +274,30 @@ def _field_matches(message: PublishedMessage, name: str, value: Any) -> bool:
     actual = getattr(message, name)
     if actual == _normalize_option(name, value):
         return True
-    if name not in ("payload", "headers"):
-        return False
+    return name in ("payload", "headers") and _matches_encoded(message, actual, value)
+
+
+def _arguments_match(
+    message: PublishedMessage, task: Task[..., Any], expected: dict[str, Any]
+) -> bool:
+    actual = _bind(task, message.payload["args"], message.payload["kwargs"])
+    return actual.keys() == expected.keys() and all(
+        value == actual[name] or _matches_encoded(message, actual[name], value)
+        for name, value in expected.items()
+    )
+
+
+def _bind(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a task by name, including default values."""
+    try:
+        bound = get_cached_signature(task.func).bind(*[None] * task.takes_context, *args, **kwargs)
+    except TypeError:  # A decorator may change the arguments.
+        return {"*args": list(args), "**kwargs": kwargs}
+    bound.apply_defaults()
+    return dict(list(bound.arguments.items())[task.takes_context :])
+
+
+def _matches_encoded(message: PublishedMessage, actual: Any, value: Any) -> bool:
     codec = get_config(message.queue).codec
     try:
         return bool(actual == codec.decode(codec.encode(message.topic, value, None)).payload)

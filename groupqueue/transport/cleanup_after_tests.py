@@ -12,6 +12,7 @@ import redis
 
 from groupqueue import conf
 from groupqueue.common import key_prefix_for_tests
+from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport import connections
 from groupqueue.transport.driver.client_cloning import clone_client
 from groupqueue.transport.driver.cluster_routing import Cluster
@@ -40,6 +41,19 @@ def clear() -> None:
     key_prefix_for_tests.clear_recorded_servers()
 
 
+def reset_queues() -> None:
+    """Delete the keys under this process's test prefix, on the servers that the run has used."""
+    if not (run := key_prefix_for_tests.current()):
+        return
+    known = {location for location, _ in connections.used_in_tests}
+    if others := key_prefix_for_tests.recorded_servers() - known:  # Used only by subprocesses.
+        _register_servers(others)
+    for (_, prefix), client in list(connections.used_in_tests.items()):
+        # An earlier test may have stopped its own server.
+        with contextlib.suppress(redis.ConnectionError, ServerUnavailable):
+            _clear(client, prefix, run)
+
+
 def _clear_overridden_servers() -> None:
     """Delete test keys from the servers that were only configured through overridden settings."""
     for queue in conf.configured_queues():
@@ -56,21 +70,21 @@ def _register_servers(locations: set[str]) -> None:
                 connections.new_transport(queue).close()  # Adds the server to `used_in_tests`.
 
 
-def _clear(client: redis.Redis | Cluster, prefix: str) -> None:
+def _clear(client: redis.Redis | Cluster, prefix: str, run: str = "") -> None:
     if not isinstance(client, Cluster):
-        _clear_server(client, prefix)
+        _clear_server(client, prefix, run)
         return
     with contextlib.closing(RedisTransport(client, prefix, fail_fast=True)) as transport:
         transport.client_of(prefix)  # Refreshes the slot map.
     for address in client.primaries():
         with contextlib.suppress(*DRIVER_ERRORS):
-            _clear_server(client.client_at(address), prefix)
+            _clear_server(client.client_at(address), prefix, run)
 
 
-def _clear_server(client: redis.Redis, prefix: str) -> None:
-    clone = clone_client(client, fail_fast=True)
+def _clear_server(client: redis.Redis, prefix: str, run: str) -> None:
+    clone = clone_client(client, fail_fast=not run)
     try:
-        for keys in _scan_stale_keys(clone, prefix):
+        for keys in _scan_stale_keys(clone, prefix, run):
             # Delete one shard at a time, because a cluster rejects cross-slot commands.
             for _, shard_keys in itertools.groupby(
                 sorted(keys), lambda key: key.partition(b"}")[0]
@@ -80,15 +94,14 @@ def _clear_server(client: redis.Redis, prefix: str) -> None:
         clone.connection_pool.disconnect()
 
 
-def _scan_stale_keys(client: Any, prefix: str) -> Iterator[list[bytes]]:
-    """Yield the keys of finished test runs, one page at a time."""
+def _scan_stale_keys(client: Any, prefix: str, run: str) -> Iterator[list[bytes]]:
+    """Yield the keys of one test run, or else of all finished runs, one page at a time."""
     deadline = time.monotonic() + SCAN_TIMEOUT_SECONDS
+    is_stale = run.__eq__ if run else key_prefix_for_tests.is_finished_run
     cursor = None
-    while cursor != 0 and time.monotonic() < deadline:
+    while cursor != 0 and (run or time.monotonic() < deadline):
         cursor, keys = client.scan(cursor or 0, match=f"{prefix}:test-*", count=5000)
-        if stale := [
-            key for key in keys if key_prefix_for_tests.is_finished_run(_parse_run_id(key))
-        ]:
+        if stale := [key for key in keys if is_stale(_parse_run_id(key))]:
             yield stale
 
 

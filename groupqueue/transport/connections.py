@@ -232,9 +232,10 @@ def _get_tracked_client(config: conf.QueueConfig) -> redis.Redis | Cluster:
     """Return the queue's client. During tests, also record its server for cleanup."""
     client = _get_client(config)
     run = key_prefix_for_tests.current()
-    if run and run in config.prefix and (isinstance(client, Cluster) or not is_fake(client)):
+    if run and run in config.prefix:
         used_in_tests[_format_location(client), config.prefix.partition(":")[0]] = client
-        key_prefix_for_tests.record_server(_format_location(client))
+        if isinstance(client, Cluster) or not is_fake(client):
+            key_prefix_for_tests.record_server(_format_location(client))
     return client
 
 
@@ -248,6 +249,13 @@ def _new_client(config: conf.QueueConfig) -> redis.Redis | Cluster:
     path = f"GROUPQUEUE[{config.name!r}]['CONNECTION']"
     if isinstance(connection, str):
         if connection.startswith(_EMBEDDED_SCHEME):
+            is_test = key_prefix_for_tests.current() or key_prefix_for_tests.is_django_test_run()
+            if config.embedded_requires_debug and not (conf.is_debug() or is_test):
+                raise ConfigurationError(
+                    f"{path} is the embedded server, which EMBEDDED_REQUIRES_DEBUG forbids with"
+                    " DEBUG off: use a Redis server's URL. If your settings read it from an"
+                    " environment variable such as REDIS_URL, set that variable"
+                )
             return embedded_client(parse_embedded_url(connection))
         if connection.startswith(SCHEMES):
             return from_url(connection, path)

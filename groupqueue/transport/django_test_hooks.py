@@ -8,7 +8,9 @@ detected during the system checks, just before the first test.
 from __future__ import annotations
 
 import atexit
+import functools
 import importlib
+import sys
 from typing import Any
 
 from groupqueue import conf
@@ -27,6 +29,7 @@ def install() -> None:
         return
     runner.ParallelTestSuite.init_worker = init_worker
     atexit.register(_delete_test_keys)
+    _wrap_test_cases()
     # The project may have published at import time and cached the non-test prefix.
     conf.reset()
 
@@ -39,8 +42,33 @@ def init_worker(*args: Any) -> None:
     runner._init_worker(*args)
     key_prefix_for_tests.begin(str(runner._worker_id))
     conf.reset()
+    _wrap_test_cases()  # A spawned worker hasn't inherited this.
     # multiprocessing workers don't run atexit hooks.
     Finalize(None, _delete_test_keys, exitpriority=1)
+
+
+def reset_queues() -> None:
+    """Empty the queues before a test, if GROUPQUEUE_RESET_BETWEEN_TESTS is enabled."""
+    if conf.resets_between_tests():
+        from groupqueue.transport import cleanup_after_tests  # noqa: PLC0415 - loads the driver
+
+        cleanup_after_tests.reset_queues()
+
+
+@functools.cache
+def _wrap_test_cases() -> None:
+    # pytest resets the queues earlier, so that the messages of fixtures are kept.
+    if not conf.resets_between_tests() or "groupqueue.pytest_plugin" in sys.modules:
+        return
+    test_case = importlib.import_module("unittest").TestCase
+    original = test_case.run
+
+    @functools.wraps(original)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        reset_queues()
+        return original(*args, **kwargs)
+
+    test_case.run = run
 
 
 def _delete_test_keys() -> None:

@@ -123,6 +123,8 @@ def test_all_options_are_parsed(settings: Settings, monkeypatch: pytest.MonkeyPa
         CONFIRM=2,
         INBOX_RETENTION=600,
         PIPELINE_COMMIT=True,
+        OVERLAP="skip",
+        EMBEDDED_REQUIRES_DEBUG=True,
         TEST={"PREFIX": "shop-tests"},
     )
 
@@ -150,6 +152,7 @@ def test_all_options_are_parsed(settings: Settings, monkeypatch: pytest.MonkeyPa
     assert config.outbox == ("default",)
     assert config.durable
     assert config.pipeline_commit
+    assert (config.overlap, config.embedded_requires_debug) == ("skip", True)
     assert len(config.shards.prefixes) == 16
     assert (config.failover_timeout, config.confirm) == (0, 2)
     assert config.inbox_retention == 600
@@ -168,6 +171,8 @@ def test_option_list_is_complete() -> None:
     # When adding an option, also add it to test_all_options_are_parsed.
     assert set(conf.schema.KEYS) == {
         "CONNECTION",
+        "EMBEDDED_REQUIRES_DEBUG",
+        "OVERLAP",
         "FAILOVER_TIMEOUT",
         "CONFIRM",
         "VISIBILITY_TIMEOUT",
@@ -234,6 +239,8 @@ def test_invalid_value_error_includes_path_limit_and_value(settings: Settings) -
         ("MAX_CRASHES", "at least 1", [2.0, True]),
         ("ON_EXHAUSTED", "'dead_letter_group'", ["drop", ["halt"]]),
         ("ARRIVAL", "'front'", ["back"]),
+        ("OVERLAP", "'skip'", ["drop", None]),
+        ("EMBEDDED_REQUIRES_DEBUG", "True or False", ["yes"]),
         ("MAX_GROUP_DEPTH", "at least 1", [0]),
         ("DEDUP_WINDOW", "positive", [0]),
         ("DEDUP_BY", "'content'", ["id"]),

@@ -11,13 +11,15 @@ from pathlib import Path
 import django
 
 from groupqueue.common import key_prefix_for_tests
-from tests.markdown import ROOT, Block
+from tests.markdown import DOCS, ROOT, Block, blocks
 from tests.worker.fork_server import run_python
 
 PROGRAMS = {"python": [], "django-admin": ["-m", "django"]}
 TASKS_PACKAGE = "django.tasks" if find_spec("django.tasks") else "django_tasks"
 
+SETTINGS_BLOCK = blocks((DOCS / "production.md").read_text(), "python")[0]
 SETTINGS = """
+BASE_DIR = __import__("pathlib").Path(__file__).parent.parent
 SECRET_KEY = "test"
 USE_TZ = True
 INSTALLED_APPS = ["groupqueue", "shop"]
@@ -40,6 +42,7 @@ class Project:
         self.directory = directory
         self.environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"}
         self.environment.pop("DJANGO_SETTINGS_MODULE", None)
+        self.environment.pop("REDIS_URL", None)
 
     def create(self, **queue_settings: object) -> None:
         """Create minimal settings and an empty `shop` app. Redis defaults to `fake_redis`."""
@@ -49,6 +52,12 @@ class Project:
         queues = {"default": {"CONNECTION": "groupqueue.testing.fake_redis", **queue_settings}}
         (self.directory / "mysite/settings.py").write_text(f"{SETTINGS}GROUPQUEUE = {queues!r}\n")
         self.environment["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+
+    def create_from_manual(self) -> None:
+        """Like `create`, but with the settings block of docs/production.md."""
+        self.create()
+        apps = '# mysite/settings.py, at the end\nINSTALLED_APPS = ["shop"]\n'
+        self.write(Block("python", apps), SETTINGS_BLOCK)
 
     def write(self, *blocks: Block) -> None:
         """Write each code block to the file named in the block's first line."""
@@ -77,9 +86,7 @@ class Project:
         return self.run("django-admin shell --settings mysite.settings --verbosity 0 -c", code)
 
     def run_tests(self) -> int:
-        """Run pytest and return the number of tests. Use `settings_for_tests.py` if it exists."""
-        if (self.directory / "mysite/settings_for_tests.py").exists():
-            self.environment["DJANGO_SETTINGS_MODULE"] = "mysite.settings_for_tests"
+        """Run pytest and return the number of tests."""
         self.environment.pop(key_prefix_for_tests.VARIABLE, None)
         # Load plugins by name, so that it doesn't matter whether groupqueue is installed.
         self.environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"

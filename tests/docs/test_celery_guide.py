@@ -12,13 +12,7 @@ from tests.markdown import DOCS, Block, blocks
 pytestmark = pytest.mark.timeout(600)
 
 GUIDE = DOCS / "how-to/migrate-from-celery.md"
-GUIDE_URL = "redis://localhost:6379/0"
 FILES = Path(__file__).parent / "celery_guide"
-
-SETTINGS = """# mysite/settings.py, at the end
-INSTALLED_APPS = ["shop"]
-del GROUPQUEUE
-"""
 
 # Celery isn't a test dependency.
 CELERY_APP = """# mysite/celery.py
@@ -27,33 +21,18 @@ from types import SimpleNamespace
 app = SimpleNamespace(task=lambda name: lambda function: function)
 """
 
-EAGER_TESTS = """# shop/test_eager.py
-import pytest
-
-from shop.tasks import charge
-
-
-def test_exception_propagates(db):
-    with pytest.raises(ValueError):
-        charge.enqueue("declined")
-"""
-
 
 @pytest.fixture
 def shop(project: Project, default_client: redis.Redis, default_server: Server) -> Project:
-    text = GUIDE.read_text()
-    assert GUIDE_URL in text
-    project.create()
-    project.write(Block("python", SETTINGS), Block("python", CELERY_APP))
-    project.write(*blocks(text.replace(GUIDE_URL, default_server.url), "python"))
+    project.create_from_manual()
+    project.environment["REDIS_URL"] = default_server.url
+    project.write(Block("python", CELERY_APP), *blocks(GUIDE.read_text(), "python"))
     (project.directory / "shop/bank.py").write_text((FILES / "bank.py").read_text())
     return project
 
 
-def test_eager_mode_and_mocks(shop: Project):
-    shop.write(Block("python", EAGER_TESTS))
-
-    assert shop.run_tests() == 5
+def test_example_tests_pass(shop: Project):
+    assert shop.run_tests() == 3
 
 
 @pytest.mark.long
@@ -61,7 +40,7 @@ def test_eager_mode_and_mocks(shop: Project):
 def test_recipes_with_real_workers(shop: Project, *, outbox: bool):
     settings = f"""# mysite/settings.py, at the end
 for queue in GROUPQUEUE.values():
-    queue["OUTBOX"] = {outbox}
+    queue["OUTBOX"] = queue["DURABLE"] = {outbox}
 DATABASES["default"]["OPTIONS"] = {{"timeout": 60, "transaction_mode": "IMMEDIATE"}}
 """
     probes = f"# shop/handlers.py, at the end\n{(FILES / 'probes.py').read_text()}"

@@ -15,7 +15,7 @@ import redis
 from groupqueue import RedisTransport, get_queue, handlers, signals
 from groupqueue.core.calls import Settlement
 from support.servers import Server, start_server
-from tests.docs.project import Project
+from tests.docs.project import SETTINGS_BLOCK, Project
 from tests.markdown import DOCS, README, ROOT, blocks, run_examples, section
 
 # The timeout allows for a heavily loaded machine.
@@ -72,6 +72,8 @@ def test_tutorial_steps_produce_the_documented_output(project: Project):
     workers: list[str] = []
     for block in blocks(TUTORIAL.read_text()):
         if block.language == "python":
+            if block.path == SETTINGS_BLOCK.path:
+                project.write(SETTINGS_BLOCK)
             project.write(block)
         if block.language != "sh":
             continue
@@ -215,12 +217,11 @@ def test_installation_steps_start_a_worker(
     project: Project, default_client: redis.Redis, default_server: Server
 ):
     text = (DOCS / "installation.md").read_text()
-    assert "redis://localhost:6379/0" in text
-    text = text.replace("redis://localhost:6379/0", default_server.url)
+    project.environment["REDIS_URL"] = default_server.url
     _, first_queue, second_queue = blocks(text, "sh")
     migrate, worker = first_queue.text.splitlines()
     project.run("django-admin startproject mysite .")
-    project.write(*blocks(text, "python"))
+    project.write(SETTINGS_BLOCK, *blocks(text, "python"))
 
     project.run(migrate)
     project.run(worker, "--burst")

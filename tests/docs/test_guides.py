@@ -27,7 +27,7 @@ def test_guides_are_discovered():
 @pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.stem)
 def test_guide_examples_pass(project: Project, page: Path):
     examples = blocks(page.read_text(), "python")
-    project.create()
+    project.create_from_manual()
     project.write(*examples)
 
     assert project.run_tests() >= sum(example.text.count("def test_") for example in examples)

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
+import ast
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 import redis
 
 from support.servers import Server, start_server
-from tests.docs.project import Project
+from tests.docs.project import SETTINGS_BLOCK, Project
 from tests.markdown import DOCS, Block, blocks
 from tests.worker.databases import PostgreSQL, requires_postgresql
 
-TUTORIAL, GUIDE, PRODUCTION = (
-    DOCS / name for name in ("tutorial.md", "how-to/migrate-from-celery.md", "production.md")
-)
-URL = "redis://redis.invalid:6379/0"
+TUTORIAL, PRODUCTION = DOCS / "tutorial.md", DOCS / "production.md"
 
 ENQUEUE = """
 from shop.tasks import update_order
@@ -26,42 +23,26 @@ for status in ("paid", "shipped"):
 """
 
 
-def get_settings(page: Path) -> Block:
-    examples = blocks(page.read_text(), "python")
-    return next(block for block in examples if block.path == "mysite/settings.py")
+def test_settings_block_is_a_literal() -> None:
+    nodes = ast.walk(ast.parse(SETTINGS_BLOCK.text))
+
+    calls = [ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)]
+
+    assert calls == ["os.environ.get"]
 
 
-@pytest.mark.parametrize(
-    "pages",
-    [
-        [PRODUCTION],
-        [TUTORIAL, PRODUCTION],
-        [TUTORIAL, GUIDE, PRODUCTION],
-        [TUTORIAL, PRODUCTION, GUIDE],
-        [DOCS / "installation.md", GUIDE, PRODUCTION],
-    ],
-    ids=lambda pages: "+".join(page.stem for page in pages),
-)
-def test_settings_blocks_can_follow_each_other(
-    pages: list[Path], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("REDIS_URL", URL)
-    names: dict[str, Any] = {"INSTALLED_APPS": [], "BASE_DIR": "/srv"}
+def test_only_commands_that_need_redis_fail_in_production_without_its_url(project: Project) -> None:
+    static = (
+        'INSTALLED_APPS += ["django.contrib.staticfiles"]\nSTATIC_URL, STATIC_ROOT = "/s/", "s"'
+    )
+    project.create_from_manual()
+    project.write(Block("python", f"# mysite/settings.py, at the end\n{static}\n"))
 
-    for page in pages:
-        names = get_settings(page).run(**names)
+    project.run("django-admin collectstatic --no-input")
+    with pytest.raises(AssertionError, match="REDIS_URL"):
+        project.run("django-admin run_group_workers --burst")
 
-    assert [app for app in names["INSTALLED_APPS"] if app.startswith("groupqueue")] == [
-        "groupqueue",
-        "groupqueue.outbox",
-    ]
-    assert names["TASKS"]["default"]["BACKEND"] == "groupqueue.tasks.GroupQueueBackend"
-    assert ("OPTIONS" in names["TASKS"]["default"]) == (GUIDE in pages)
-    for queue in names["GROUPQUEUE"].values():
-        assert (queue["CONNECTION"], queue["OUTBOX"], queue["DURABLE"]) == (URL, True, True)
-        assert (queue.get("MAX_ATTEMPTS"), queue["ON_EXHAUSTED"]) == (
-            (1, "dead_letter") if GUIDE in pages else (None, "halt")
-        )
+    assert not (project.directory / ".groupqueue").exists()
 
 
 @requires_postgresql
@@ -82,8 +63,9 @@ def test_tutorial_project_passes_the_checks_and_survives_a_flush(
     project.run("django-admin startproject mysite .")
     project.run("python manage.py startapp shop")
     databases = f"# mysite/settings.py, at the end\nDATABASES['default'] = {database.settings()}\n"
-    project.write(*blocks(TUTORIAL.read_text(), "python"), Block("python", databases))
-    project.write(get_settings(PRODUCTION))
+    project.write(
+        SETTINGS_BLOCK, *blocks(TUTORIAL.read_text(), "python"), Block("python", databases)
+    )
     migrate, check, worker = blocks(text, "sh")[0].text.splitlines()
 
     project.run(migrate)

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import ast
-import sys
-import unittest
-from pathlib import Path
 
 import pytest
 
 from groupqueue.conf.schema import TASK_KEYS
-from groupqueue.tasks.compat import Task
+from groupqueue.testing import run_until_empty
 from tests.markdown import DOCS, blocks, coded, rows
+from tests.tasks.conftest import Define
 
 PAGE = DOCS / "how-to/tasks.md"
 
@@ -24,23 +22,12 @@ def test_options_table_matches_defaults() -> None:
     }
 
 
-@pytest.mark.django_db(transaction=True)
-def test_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    examples = [block.text for block in blocks(PAGE.read_text(), "python")]
-    [shop] = [text for text in examples if text.startswith("# shop/tasks.py")]
-    (tmp_path / "shop").mkdir()
-    (tmp_path / "shop" / "tasks.py").write_text(shop)
-    monkeypatch.syspath_prepend(tmp_path)
-    # Before Django 6.0, the framework is imported as django_tasks.
-    tests = examples[-1].replace("django.tasks", Task.__module__.removesuffix(".base"))
-    namespace = {"__name__": "example"}
+@pytest.mark.usefixtures("default_client")
+def test_examples_run(define: Define) -> None:
+    _, definitions, calls, *_ = blocks(PAGE.read_text(), "python")
+    shop = define(definitions.text)
 
-    try:
-        exec(compile(tests, "example", "exec"), namespace)
-        case = unittest.defaultTestLoader.loadTestsFromTestCase(namespace["ChargingTests"])
-        result = unittest.TextTestRunner().run(case)
-    finally:
-        for name in ("shop.tasks", "shop"):
-            sys.modules.pop(name, None)
+    result = calls.run(charge=shop.charge, ship=shop.ship)["result"]
 
-    assert (result.testsRun, result.wasSuccessful()) == (1, True)
+    assert run_until_empty().processed == 2
+    assert shop.ship.get_result(result.id).status == "SUCCESSFUL"

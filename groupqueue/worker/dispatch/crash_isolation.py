@@ -139,9 +139,7 @@ class Quarantine:
         """Fail the earlier delivery, whose process had to exit before the call ended."""
         _clear_evidence_when_settled(owned)
         lease, config, error = owned.lease, owned.source.queue, timeouts.restore(blame)
-        settlement = failures.timeout_settlement(
-            lease, handler, config.policy, lease.crashes, error
-        )
+        settlement = failures.timeout_settlement(lease, handler, config, lease.crashes, error)
         seconds, retry_seconds = handler.timeout_for(config) or 0.0, None
         if settlement.outcome == "crash":  # It has already been counted.
             retry_seconds = failures.get_retry_seconds(settlement)
@@ -165,7 +163,10 @@ class Quarantine:
             f" {'handling' if handler else 'decoding'} this message"
         )
         policy = handler.policy_for(policy) if handler else policy
-        settlement = failures.exhausted_settlement(lease, policy, "poison", text)
+        queue, label = owned.source.queue.name, handler.label if handler else ""
+        settlement = failures.exhausted_settlement(
+            lease, policy, "poison", text, queue=queue, label=label
+        )
         self._table.resolve(
             owned, settlement.with_details(handler.label) if handler else settlement
         )

@@ -9,7 +9,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from groupqueue import periodic
+from groupqueue.conf import QueueConfig
 from groupqueue.core.delivery import Delivery
+from groupqueue.core.display_names import split_label
 from groupqueue.core.exception_chains import get_exc_info
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
@@ -90,10 +93,13 @@ def get_retry_seconds(settlement: Settlement) -> float | None:
 
 
 def exhausted_settlement(
-    lease: Lease, policy: RetryPolicy, reason: str, error_text: str
+    lease: Lease, policy: RetryPolicy, reason: str, error_text: str, *, queue: str, label: str = ""
 ) -> Settlement:
     """Return the settlement for a message that has exhausted its attempts."""
-    if policy.on_exhausted == "dead_letter":
+    if policy.on_exhausted == "dead_letter" or (
+        policy.on_exhausted == "halt_named"
+        and (lease.group == lease.id or periodic.is_tick(queue, split_label(label)[1], lease))
+    ):
         return Settlement.dead(lease, reason, error_text)
     if policy.on_exhausted == "dead_letter_group":
         return Settlement.dead_group(lease, reason, error_text)
@@ -101,14 +107,16 @@ def exhausted_settlement(
 
 
 def timeout_settlement(
-    lease: Lease, handler: Handler[Any], policy: RetryPolicy, crashes: int, error: HandlerTimeout
+    lease: Lease, handler: Handler[Any], queue: QueueConfig, crashes: int, error: HandlerTimeout
 ) -> Settlement:
     """Return the settlement for a message that timed out. `crashes` includes this timeout."""
-    policy, text = handler.policy_after(error, policy), format_error(error)
+    policy, text = handler.policy_after(error, queue.policy), format_error(error)
     has_own_limit = policy.max_attempts != UNLIMITED_ATTEMPTS
     if crashes >= (policy.max_attempts if has_own_limit else policy.max_crashes):
         reason = "timeout" if has_own_limit else "poison"
-        settlement = exhausted_settlement(lease, policy, reason, text)
+        settlement = exhausted_settlement(
+            lease, policy, reason, text, queue=queue.name, label=handler.label
+        )
     else:
         settlement = Settlement.crash(lease, _get_backoff_seconds(policy, crashes), text)
     return settlement.with_details(handler.label, _format_traceback(error))
@@ -119,7 +127,7 @@ def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: floa
     if isinstance(error, Snooze):
         return Settlement.snooze(lease, error.delay_seconds)
     if isinstance(error, HandlerTimeout):
-        return timeout_settlement(lease, call.handler, call.queue.policy, lease.crashes + 1, error)
+        return timeout_settlement(lease, call.handler, call.queue, lease.crashes + 1, error)
     policy, text = call.handler.policy_after(error, call.queue.policy), format_error(error)
     is_migrating = pending_migrations.may_fix(error, call.started_at)
     is_outage = policy.is_outage(error, is_migrating=is_migrating)
@@ -128,7 +136,9 @@ def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: floa
         policy = replace(policy, backoff_cap_seconds=min(policy.backoff_cap_seconds, cap_seconds))
     reason, retry_seconds = _decide_retry(lease, error, policy, seconds, is_outage=is_outage)
     if retry_seconds is None:
-        settlement = exhausted_settlement(lease, policy, reason, text)
+        settlement = exhausted_settlement(
+            lease, policy, reason, text, queue=call.queue.name, label=call.handler.label
+        )
     else:
         settlement = Settlement.retry(lease, retry_seconds, text, is_outage=is_outage)
     return settlement.with_details(call.handler.label, _format_traceback(error))

@@ -46,7 +46,8 @@ def decode(table: LeaseTable, owned: OwnedLease) -> Handler[Any] | None:
     except Exception as error:  # A custom codec can raise anything.
         is_corrupt = isinstance(error, CorruptMessage)
         cause = ("corrupt", str(error)) if is_corrupt else ("codec", format_error(error))
-        table.resolve(owned, exhausted_settlement(lease, config.policy, *cause), error)
+        settlement = exhausted_settlement(lease, config.policy, *cause, queue=config.name)
+        table.resolve(owned, settlement, error)
         return None
     owned.deliveries.append(Delivery(lease, content, config.name))
     if owned.source.paused_topics and (paused := _get_paused_topic(owned, owned.deliveries[0])):
@@ -72,7 +73,9 @@ def load(table: LeaseTable, owned: OwnedLease, handler: Handler[Any]) -> bool:
         table.prepare(owned, handler.timeout_for(config), handler.label)
         if text := validate_payload(handler, first):
             policy = handler.policy_for(config.policy)
-            settlement = exhausted_settlement(owned.lease, policy, "payload", text)
+            settlement = exhausted_settlement(
+                owned.lease, policy, "payload", text, queue=config.name, label=handler.label
+            )
             table.resolve(owned, settlement.with_details(handler.label))
             return False
     if handler.batch is not None and not _exhausts_on_first_crash(owned, handler):
