@@ -34,7 +34,7 @@ MAX_LISTING_AGE_SECONDS = 1.0
 RECHECK_SECONDS = 60.0
 
 _FUNCTION = "groupqueue_outbox_list_groups"
-_LISTINGS = "groupqueue_listings"
+_LISTINGS, _WAITED = "groupqueue_listings", "groupqueue_listing_seconds"
 _COLUMN_TYPES: Sequence[Callable[[bytes], Any]] = (int, bytes.decode, bytes.decode, int, int)
 _SHADOWED = ("commit", "rollback", "transaction")
 _HARMLESS = re.compile(r"\s*(SELECT|INSERT|UPDATE|DELETE|RELEASE)\b", re.IGNORECASE)
@@ -73,10 +73,9 @@ def take_listing(using: str, queue: str, message_ids: Collection[str]) -> Prefet
     return found if is_valid else None
 
 
-def discard_lost_connection(using: str) -> None:
-    """Let a sender reconnect if the listing has lost the connection."""
-    if getattr(connections[using].connection, "closed", False) is True:
-        discard_if_broken(using, OperationalError())
+def take_listing_seconds(using: str) -> float:
+    """Return how long the last commit waited for its listing."""
+    return float(vars(connections[using]).pop(_WAITED, 0))
 
 
 class _Batch:
@@ -92,8 +91,9 @@ class _Batch:
         self._deferred: list[NewRow] = []
         self._published: list[NewRow] = []
         """The rows to list, whether or not they are still deferred."""
-        for name in _SHADOWED:
-            setattr(self._session, name, getattr(self, name))
+        self._error: Exception | None = None
+        # A tracing proxy keeps its own methods, and shares the dictionary of the connection inside.
+        vars(self._session).update({name: getattr(self, name) for name in _SHADOWED})
         if _watch not in connection.execute_wrappers:
             connection.execute_wrappers.insert(0, _watch)  # execute_wrapper() pops the last one.
 
@@ -105,22 +105,30 @@ class _Batch:
 
     def flush(self) -> None:
         """Insert the deferred rows, unless only a rollback can follow."""
+        if self._connection.needs_rollback:  # Django rejects all statements, but this can be reset.
+            return
         rows, self._deferred = self._deferred, []
         if self._is_alive():
-            queries.insert(self._connection.alias, rows)
+            try:
+                queries.insert(self._connection.alias, rows)
+            except Error as error:
+                # The caller may ignore errors of its own statement, so the commit must fail too.
+                self._deferred, self._error = rows, error
+                self._connection.needs_rollback = False
+                raise
 
     def commit(self) -> None:
         self._detach()
         if not self._is_alive():
+            if self._error and self.blocks is self._connection.atomic_blocks:
+                raise self._error
             self._session.commit()
             return
         listed = self._published if len(self._published) <= MAX_ROWS else []
         statement, values = _build_query(self._session, self._deferred, listed)
         _commit(self._connection, listed, statement, values)
         if self._session.closed:
-            # The listing lost the connection. atomic() must still succeed, and run the hooks.
-            attributes = vars(self._connection)
-            attributes["_set_autocommit"] = lambda _: attributes.pop("_set_autocommit")
+            vars(self._connection)["_set_autocommit"] = self._discard_session
         else:
             self._session.commit()  # This sends nothing, but the driver's class may be wrapped.
 
@@ -131,6 +139,13 @@ class _Batch:
     def transaction(self, *arguments: Any, **options: Any) -> Any:
         self.flush()  # The driver's savepoints bypass Django's cursor.
         return self._session.__class__.transaction(self._session, *arguments, **options)
+
+    def _discard_session(self, _autocommit: bool) -> None:  # noqa: FBT001
+        """Let atomic() succeed, and its hooks reconnect, after the listing lost the connection."""
+        connection, hooks = self._connection, self._connection.run_on_commit
+        del connection._set_autocommit
+        discard_if_broken(connection.alias, OperationalError())
+        connection.run_on_commit = hooks
 
     def _is_alive(self) -> bool:
         connection, session = self._connection, self._session
@@ -143,7 +158,7 @@ class _Batch:
 
 
 def _get_batch(connection: Any) -> _Batch | None:
-    batch = getattr(getattr(connection.connection, "commit", None), "__self__", None)
+    batch = getattr(getattr(connection.connection, "__dict__", {}).get("commit"), "__self__", None)
     return batch if isinstance(batch, _Batch) and batch.blocks is connection.atomic_blocks else None
 
 
@@ -152,8 +167,7 @@ def _watch(execute: Callable[..., Any], statement: Any, *arguments: Any) -> Any:
     if (batch := _get_batch(arguments[-1]["connection"])) and not (
         isinstance(statement, str)
         and _HARMLESS.match(statement)
-        and ";" not in statement
-        and "groupqueue_outbox_outgoing" not in statement
+        and not any(word in statement for word in (";", "set_config", "groupqueue_outbox_outgoing"))
     ):
         batch.flush()
     return execute(statement, *arguments)
@@ -172,6 +186,8 @@ def _can_pipeline(connection: Any, rows: Sequence[NewRow]) -> bool:
     with query_timeout(connection):
         connection.cursor().close()  # Connect, and let Django and its backend run their checks.
     session = connection.connection
+    if not isinstance(session, connection.Database.Connection):  # A third-party pool wraps it.
+        return False
     shadow = vars(session).get("commit")
     return (
         session.pgconn.transaction_status in (_IDLE, _IN_TRANSACTION)
@@ -201,7 +217,7 @@ def _insert_and_list(connection: Any, rows: Sequence[NewRow]) -> None:
         _commit(connection, rows, statement, values)
 
     session, run = connection.connection, execute
-    with session.cursor() as cursor, connection.wrap_database_errors:
+    with connection.make_cursor(session.cursor()) as cursor, connection.wrap_database_errors:
         for wrapper in reversed(connection.execute_wrappers):
             run = partial(wrapper, run)
         try:
@@ -212,6 +228,8 @@ def _insert_and_list(connection: Any, rows: Sequence[NewRow]) -> None:
                 with query_timeout(connection):
                     session.rollback()
             raise
+    if session.closed:  # The listing lost the connection.
+        discard_if_broken(connection.alias, OperationalError())
 
 
 def _build_query(session: Any, rows: Sequence[NewRow], listed: Sequence[NewRow]) -> sql.Fragment:
@@ -245,12 +263,14 @@ def _commit(connection: Any, listed: Sequence[NewRow], query: str, values: Seque
                 with contextlib.suppress(errors.Error):
                     session.wait(generators.fetch_many(pgconn))
                 raise errors.error_from_result(result, encoding=encoding)
+    committed_at = time.monotonic()
     try:
         with time_limit(LISTING_TIMEOUT_SECONDS), query_timeout(connection), session.lock:
             results = session.wait(generators.fetch_many(pgconn))
     except (Error, errors.Error):
         pgconn.finish()
-        return
+        results = []
+    vars(connection)[_WAITED] = time.monotonic() - committed_at
     _save_listings(connection, listed, results, listed_at)
 
 

@@ -175,7 +175,8 @@ ACTION_KINDS = {
 }
 """The kind of message that each operator action is applied to."""
 AFTER_ACTION = Kind("after_action", WITHDRAWN, "once")
-AROUND_CRASH = Kind("around_crash", "crashed", "once")
+AROUND_CRASH = Kind("around_crash", "crashed", "once", partial(_publish, expires_in=86_400))
+"""Its expiry makes the publisher move the row at once."""
 CONTESTED = Kind("contested", "contested", "once", order="none")
 """The kind of message that several processes publish to one group and cancel."""
 CONTROLLED = Kind("controlled", "stopped", "once")
