@@ -40,7 +40,7 @@ SECTIONS = {
 }
 WITH_INHERITED_MEMBERS = ("Handler", "Queue")
 INTERNAL_MEMBERS = {
-    "Delivery": "convert_payload get_call lease_key mark_lost take_back task_result",
+    "Delivery": "convert_payload get_call lease_key mark_lost reporter take_back task_result",
     "Handler": "check_arguments defers_once find_once_databases options read_payload resolve"
     " set_resolver variant",
 }

@@ -30,7 +30,7 @@ from groupqueue.core.message_history import History
 from groupqueue.core.message_validation import validate_group
 from groupqueue.core.messages import SUBGROUP_SEPARATOR, from_epoch_ms
 from groupqueue.core.operations.dead_letter_reader import read_newest
-from groupqueue.core.task_results import TaskRecord
+from groupqueue.core.task_results import Progress, TaskRecord
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, ServerUnavailable
 from groupqueue.outbox.backlog import find_unfinished
 from groupqueue.outbox.listing import OutboxRow, OutboxUnavailable, list_rows
@@ -88,6 +88,8 @@ class MessageDetails:
     task_attempts: tuple[TaskAttempt, ...] = ()
     task_result: StoredMessage | None = None
     """A task's return value, as the payload."""
+    progress: Progress | None = None
+    """A task's last report. It has no text if SHOW_PAYLOADS is restricted."""
     is_complete: bool = True
     """False if a search stopped before it found the message."""
 
@@ -340,6 +342,9 @@ class _Lookup:
         decode = partial(decode_body, details.id, get_timestamp_ms(details.id), codec=codec)
         details.message = details.message or decode(record.body)
         details.task_attempts = _decode_attempts(record, codec)
+        if isinstance(fields := record.progress and decode(record.progress).payload, list):
+            is_visible = self._config.show_payloads is True
+            details.progress = Progress(*fields[: 3 if is_visible else 2])
         if record.state == "SUCCESSFUL":
             details.task_result = decode(record.entries[-1].detail)
             details.state = "handled" if details.state == "unknown" else details.state

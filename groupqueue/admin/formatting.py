@@ -38,6 +38,8 @@ class Cell:
     link: str = ""
     term: str = ""
     """The glossary term that the cell uses, if any. It is defined below the cell's block."""
+    percent: int | None = None
+    """If set, a progress bar is shown before the text."""
 
     @property
     def has_long_word(self) -> bool:
@@ -51,6 +53,13 @@ def count(number: float, *, link: str = "", warn: bool = False) -> Cell:
         return Cell("0", style="number quiet")
     badge = "badge warning" if warn else ""
     return Cell(format_number(number), style="number", badge=badge, link=link)
+
+
+def progress(done: float, total: float | None, text: str = "") -> Cell:
+    """Return a cell for a task's progress, with a bar if the total is known."""
+    amounts = " / ".join(format_number(round(n, 2)) for n in (done, total) if n is not None)
+    percent = int(100 * min(1, done / total)) if total else None
+    return Cell(f"{amounts} {printable(text)}".rstrip(), percent=percent)
 
 
 def duration(seconds: float, *, warn: bool = False) -> Cell:

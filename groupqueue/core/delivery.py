@@ -58,6 +58,7 @@ class Delivery(Generic[P_co]):
         "_own_lease",
         "_queue",
         "get_call",
+        "reporter",
         "result_stored_at",
         "task_result",
         "task_start_ms",
@@ -79,6 +80,8 @@ class Delivery(Generic[P_co]):
         """If that result was written early, the monotonic time of the write. For internal use."""
         self.task_start_ms = 0
         """If a task's start is unrecorded, the retention of its record. For internal use."""
+        self.reporter: Any = None
+        """What sends a task's progress, once it has reported any. For internal use."""
         self.get_call: Callable[[], Any] | None = None
         """A weak reference to the worker's call, which has the clock. For internal use."""
 
@@ -206,8 +209,8 @@ class Delivery(Generic[P_co]):
         self._is_lost = True
 
     def __getstate__(self) -> tuple[None, dict[str, Any]]:
-        # A weak reference can't be pickled.
-        return None, {name: getattr(self, name) for name in self.__slots__} | {"get_call": None}
+        unpicklable = {"get_call": None, "reporter": None}
+        return None, {name: getattr(self, name) for name in self.__slots__} | unpicklable
 
     def __repr__(self) -> str:
         # Omit the payload so that deliveries are safe to log.

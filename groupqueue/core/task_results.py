@@ -26,6 +26,20 @@ class TaskEvent(NamedTuple):
     """The worker id for RUNNING, otherwise the encoded error or return value, if any."""
 
 
+class Progress(NamedTuple):
+    """What a task last passed to `report_progress`.
+
+    Attributes:
+        done: The amount of work that is finished.
+        total: The total amount of work, or None if it is unknown.
+        text: A description of the current step.
+    """
+
+    done: float
+    total: float | None = None
+    text: str = ""
+
+
 class TaskRecord(NamedTuple):
     """A task's current state and history."""
 
@@ -39,6 +53,8 @@ class TaskRecord(NamedTuple):
     """The error that halted the task's group, if any."""
     is_missing: bool = False
     """Whether the message was not found. In a long group, only the first messages are searched."""
+    progress: bytes = b""
+    """The encoded fields of the last `Progress`, if any."""
 
     def events_with_state(self, state: TaskState) -> list[TaskEvent]:
         """Return the transitions into the given state."""

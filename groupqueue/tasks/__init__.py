@@ -11,13 +11,22 @@ from typing import TYPE_CHECKING
 from groupqueue.common.lazy_exports import export_lazily
 
 if TYPE_CHECKING:
+    from groupqueue.core.task_results import Progress as Progress
     from groupqueue.tasks.backends import DummyBackend as DummyBackend
     from groupqueue.tasks.backends import GroupQueueBackend as GroupQueueBackend
     from groupqueue.tasks.backends import ImmediateBackend as ImmediateBackend
     from groupqueue.tasks.decorators import GroupTask as GroupTask
     from groupqueue.tasks.decorators import task as task
+    from groupqueue.tasks.progress import report_progress as report_progress
+    from groupqueue.tasks.results import aget_progress as aget_progress
+    from groupqueue.tasks.results import get_progress as get_progress
 
 export_lazily(
     globals(),
-    {"backends": "DummyBackend GroupQueueBackend ImmediateBackend", "decorators": "GroupTask task"},
+    {
+        "backends": "DummyBackend GroupQueueBackend ImmediateBackend",
+        "decorators": "GroupTask task",
+        "progress": "Progress report_progress",
+        "results": "aget_progress get_progress",
+    },
 )

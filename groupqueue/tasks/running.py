@@ -34,6 +34,7 @@ from groupqueue.tasks.compat import (
     task_started,
 )
 from groupqueue.tasks.loading import load_task
+from groupqueue.tasks.progress import current_delivery
 from groupqueue.tasks.schedules import find_schedules
 from groupqueue.tasks.serialization import ASYNC_TOPIC, TOPIC
 
@@ -113,11 +114,16 @@ def _run(
 
     def call(_: Delivery) -> bool:
         args, kwargs = attempt.get_arguments()
+        token = current_delivery.set(delivery)
         try:
             value = task.call(*args, **kwargs)
         except TypeError as error:
             _check_type_error(task, args, kwargs, error)
             raise
+        finally:
+            current_delivery.reset(token)
+            if delivery.reporter:
+                delivery.reporter.close()
         if issubclass(type(value), _LAZY_TYPES):
             _check_has_run(task, value)
         attempt.keep((value,))  # Before the commit, since a commit hook may fail or hang.
@@ -141,11 +147,16 @@ async def _arun(
 
     async def call(_: Delivery) -> bool:
         args, kwargs = attempt.get_arguments()
+        current_delivery.set(delivery)
         try:
             value = await task.acall(*args, **kwargs)
         except TypeError as error:
             _check_type_error(task, args, kwargs, error)
             raise
+        finally:
+            current_delivery.set(None)  # reset() fails if the coroutine is garbage collected.
+            if delivery.reporter:
+                await _call_sync(delivery.reporter.close, uses_redis=True, has_receivers=False)
         if issubclass(type(value), _LAZY_TYPES):
             _check_has_run(task, value)
         attempt.keep((value,))

@@ -36,6 +36,7 @@ EXPIRING_PREFIXES = (
     "sweep:",
     "windows:",
     "stats:",
+    "task:",
     "tasks",
     "tat:",
     "turn:",

@@ -390,6 +390,8 @@ class WorkerRules(BaseRules):
         ended = Lease(worker, 1, new_id(), b"", 0, 1, 0, 0, 0)
         progress = calls.tasks.progress(self.prefix, ended, [TaskSuccess(ended, b"", DAY_MS)])
         assert not self.transport.perform(progress)
+        report = calls.tasks.report_task(self.prefix, ended, 1, b"half", retention_ms=DAY_MS)
+        self._perform(report, lose_reply=lose_reply)
         assert (
             self.transport.perform(calls.tasks.result(self.prefix, record.arguments[0])) is not None
         )

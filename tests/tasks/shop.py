@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from groupqueue import Retry
-from groupqueue.tasks import compat, task
+from groupqueue.tasks import compat, report_progress, task
 from groupqueue.tasks.compat import TaskContext
 
 calls: list[Any] = []
@@ -87,3 +87,13 @@ def step(value: Any, gate: str = "", previous: str = "") -> Any:
 @task(group="busy")
 async def async_step(value: int) -> float:
     return 1 / value
+
+
+@task(group="busy")
+def export(gate: str) -> None:
+    """Report progress, and wait for a file."""
+    for done in range(4):
+        report_progress(done, 4, "waiting")
+    while not Path(gate).exists():
+        time.sleep(0.005)
+    report_progress(4, 4)

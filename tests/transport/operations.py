@@ -175,6 +175,11 @@ async def _progress(shard: Shard) -> Operation:
     return lambda shard: shard.transport.perform(call)
 
 
+async def _report(shard: Shard) -> Operation:
+    call = calls.tasks.report_task(shard.prefix, await _leased(shard), 1, b"half", retention_ms=9)
+    return lambda shard: shard.transport.perform(call)
+
+
 async def _record(shard: Shard) -> Operation:
     call = calls.tasks.record_task(shard.prefix, await _leased(shard), "RUNNING", retention_ms=9000)
     return lambda shard: shard.transport.perform(call)
@@ -309,6 +314,7 @@ OPERATIONS: dict[str, Prepare] = {
     "audit_log": _script_call(lambda prefix: calls.operations.audit_log(prefix, "", "+", 20, len)),
     "record_task": _record,
     "progress": _progress,
+    "report_task": _report,
     "result": _script_call(lambda prefix: calls.tasks.result(prefix, "0" * 32)),
     "heartbeat": _script_call(
         lambda prefix: calls.worker.heartbeat(prefix, "worker", {"pid": 1}, retention_ms=9000)

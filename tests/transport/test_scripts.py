@@ -529,6 +529,18 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         },
         [],
     ),
+    "report_task": (
+        calls.tasks.report_task("prefix", LEASES[1], 3, b"half", retention_ms=10**9),
+        {
+            "id": LEASES[1].id,
+            "group": "group-1",
+            "ttl_ms": 10**9,
+            "token": 7001,
+            "number": 3,
+            "progress": b"half",
+        },
+        [],
+    ),
     "result": (calls.tasks.result("prefix", "an id"), {"id": "an id"}, []),
     "heartbeat": (
         calls.worker.heartbeat(

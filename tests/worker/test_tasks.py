@@ -12,6 +12,8 @@ from groupqueue.core.settlements import TaskSuccess
 from tests import settings
 from tests.worker.harness import WorkerHarness
 from tests.worker.local_worker import LocalWorker
+from tests.worker.services.test_call_reports import get_workers
+from tests.worker.services.test_heartbeats import FAST_HEARTBEATS
 from tests.worker.traces import wait_until
 
 if not hasattr(settings, "TASKS"):
@@ -196,3 +198,25 @@ def test_new_task_and_deleted_schedule_during_a_deploy(harness: WorkerHarness) -
 
     new.wait_for_logged("Dropped a tick of 'deployed.handlers.nightly'")
     wait_until(lambda: not queue.explain("g").group.depth, "the tick to be removed")
+
+
+def test_progress_reaches_views_and_heartbeats_while_the_task_runs(
+    harness: WorkerHarness, tmp_path: Path
+) -> None:
+    from groupqueue.tasks import get_progress
+    from tests.tasks.shop import export
+
+    harness.config.constants |= FAST_HEARTBEATS
+    gate = tmp_path / "gate"
+    result = export.using(queue_name=harness.queue).enqueue(str(gate))
+
+    harness.start_worker()
+
+    wait_until(lambda: get_progress(result) == (3, 4, "waiting"), "the report")
+    wait_until(
+        lambda: [c["done"] for w in get_workers(harness) for c in w["calls"]] == [3],
+        "a heartbeat with the report",
+    )
+    gate.touch()
+    wait_until(lambda: result.refresh() or result.is_finished, "the result")
+    assert get_progress(result) == (4, 4, "")

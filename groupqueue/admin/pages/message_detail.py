@@ -117,6 +117,9 @@ def _detail_rows(details: MessageDetails, context: PageContext) -> Iterator[tupl
         yield _("Topic"), context.topic_cell(details.name)
     if details.message:
         yield _("Published"), formatting.timestamp(details.message.published_at)
+    if progress := details.progress:
+        text = progress.text if context.permissions.see_payloads else ""
+        yield _("Progress"), formatting.progress(progress.done, progress.total, text)
     if details.attempts:
         yield _("Deliveries"), formatting.count(details.attempts[0])
         yield _("Failures"), formatting.count(details.attempts[1])

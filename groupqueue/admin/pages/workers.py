@@ -191,6 +191,7 @@ def call_blocks(
             Column(_("Topic")),
             numeric(pgettext("in a queue", "Messages")),
             numeric(_("Running for")),
+            Column(_("Progress")),
             Column(_("Worker")),
             Column(_("Stack")),
         ),
@@ -225,6 +226,7 @@ def _call_row(
         topic,
         _number_cell(str(call.messages or "")),
         formatting.duration(call.seconds, warn=is_slow),
+        formatting.plain("") if call.done is None else formatting.progress(call.done, call.total),
         formatting.identifier(worker.id, link=link),
         location,
     )

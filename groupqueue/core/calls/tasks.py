@@ -12,6 +12,8 @@ from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import InvalidArgument, StaleLease
 
 _MAX_RETENTION_MS = 10**15
+MIN_REPORT_TTL_MS = 86_400_000
+"""A task may run for much longer than its result is kept."""
 
 
 def record_published(
@@ -65,6 +67,17 @@ def progress(prefix: str, lease: Lease, results: Sequence[TaskSuccess]) -> Scrip
     )
 
 
+def report_task(
+    prefix: str, lease: Lease, number: int, progress: bytes, *, retention_ms: int
+) -> ScriptCall[bool]:
+    """Store a running task's encoded progress. `number` orders the reports of an attempt."""
+    ttl_ms = max(retention_ms, MIN_REPORT_TTL_MS)
+    arguments = (lease.id, encode_name(lease.group), ttl_ms, lease.token, number, progress)
+    return ScriptCall(
+        "report_task", prefix, arguments, decode_success, repeatable=True, fail_fast=True
+    )
+
+
 def encode_results(
     lease: Lease, results: Sequence[TaskSuccess]
 ) -> tuple[int, int, Argument, bytes]:
@@ -101,8 +114,11 @@ def result(prefix: str, message_id: str) -> ScriptCall[TaskRecord | None]:
     validate_string("task id", message_id)
 
     def decode(reply: Reply) -> TaskRecord | None:
-        location, token, error, *parts = reply
-        return decode_record(parts, location.decode(), int(token or 0), error) if parts else None
+        location, token, error, report, *parts = reply
+        if not parts:
+            return None
+        record = decode_record(parts, location.decode(), int(token or 0), error)
+        return record._replace(progress=report)
 
     return ScriptCall("result", prefix, (encode_name(message_id),), decode, repeatable=True)
 

@@ -52,6 +52,8 @@ class RunningCall:
         seconds: How long the call had been running.
         stack: The frames of a long-running call, outermost first.
         omitted_frames: The number of frames omitted after the first `OUTER_FRAMES`.
+        done: The amount of finished work that a task last reported, if any.
+        total: The total amount of work in that report, if any.
     """
 
     topic: str
@@ -62,6 +64,8 @@ class RunningCall:
     seconds: float
     stack: tuple[StackFrame, ...] = ()
     omitted_frames: int = 0
+    done: float | None = None
+    total: float | None = None
 
     def format_stack(self) -> str:
         """Format the stack like a traceback, with control characters escaped."""
@@ -115,6 +119,7 @@ def encode_report(running: Iterable[RunningCall], *, is_final: bool = False) -> 
         label, groups = to_label(call.topic, call.name), _limit_groups(call.groups)
         seconds = round(call.seconds, 3)
         row = [label, groups, call.group_count, call.messages, seconds, stacks.get(stack), omitted]
+        row += () if call.done is None else (call.done, call.total)
         rows.append(row)
         if (call_bytes := call_bytes + len(_to_json(row))) >= MAX_REPORT_BYTES:
             break
@@ -177,7 +182,8 @@ def _decode_report(count: bytes, encoded: bytes) -> CallReport:
 
 
 def _decode_call(row: Sequence[Any], stacks: Sequence[tuple[StackFrame, ...]]) -> RunningCall:
-    label, groups, group_count, messages, seconds, stack, omitted, *_ = row
+    label, groups, group_count, messages, seconds, stack, omitted, *extra = row
+    done, total, *_ = (n if type(n) in (int, float) else None for n in (*extra, None, None))
     topic, name = split_label(_text(label))
     return RunningCall(
         topic=topic,
@@ -188,6 +194,8 @@ def _decode_call(row: Sequence[Any], stacks: Sequence[tuple[StackFrame, ...]]) -
         seconds=round(seconds * 1000) / 1000,  # Rejects NaN and infinity.
         stack=() if stack is None else stacks[stack],
         omitted_frames=0 if stack is None else int(omitted),
+        done=done,
+        total=total,
     )
 
 

@@ -27,6 +27,7 @@ local KEY_FAMILIES = { -- {type, must expire}
   receipt = { "string", true }, relay = { "string", true }, relayed = { "zset", false },
   kept = { "hash", false }, changes = { "list", false }, restoring = { "hash", false }, marker = { "string", true },
   restored = { "hash", false }, removed = { "string", true }, resumed = { "string", true },
+  task = { "hash", true },
 }
 
 local function classify_key(name)

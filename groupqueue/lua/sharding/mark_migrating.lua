@@ -64,7 +64,7 @@ local function mark_key(key)
   local group = family == "tat" and suffix or family == "result" and try_read("LINDEX", key, "0")
     or family == "removed" and string.sub(suffix, 2) or family == "resumed" and string.match(suffix, "^P(.+)")
     or family == "receipt" and string.match(try_read("GET", key) or "", " (.*)$")
-    or family == "schedule" and (try_read("HMGET", key, "group") or {})[1]
+    or (family == "schedule" or family == "task") and (try_read("HMGET", key, "group") or {})[1]
   if group then mark_for_migration(shard, group, "key " .. name) end
 end
 

@@ -2,7 +2,8 @@
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] id      string  the task's message id
--- Reply {location, lease token or "", last error of the head or "", group, body, entry, …}; see `record_task`
+-- Reply {location, lease token or "", last error of the head or "", progress or "", group, body, entry, …}; see
+-- `record_task` and `report_task`
 --   location  "head", "halted" (head of a halted group), "behind", "gone" or "unknown"
 -- Invariants: read-only. At most the first 1,000 messages of the group are searched.
 --@include open_shard
@@ -25,9 +26,10 @@ if #record == 0 then
   -- An ungrouped task has no record until it runs. Its group is named after its id.
   local element = try_read("LINDEX", prefix .. ":q:" .. id, 0)
     or string.sub(redis.call("HGET", prefix .. ":scheduled:data", id) or "", 11 + ID_LENGTH)
-  if id == "" or string.sub(element, 1, ID_LENGTH) ~= id then return { "unknown", "", "" } end
+  if id == "" or string.sub(element, 1, ID_LENGTH) ~= id then return { "unknown", "", "", "" } end
   record = { id, string.sub(element, BODY_START) }
 end
+local progress = unpack(try_read("HMGET", prefix .. ":task:" .. id, "progress") or {})
 
 local function get_location(group)
   local element = try_read("LINDEX", prefix .. ":q:" .. group, 0) or ""
@@ -55,4 +57,4 @@ if location == "head" and tonumber(token or "") and (try_read("HGET", prefix .. 
     table.insert(record, format_start_entry(shard, token, try_read("HGET", prefix .. ":holders", group)))
   end
 end
-return { location, token or "", last_error or "", unpack(record) }
+return { location, token or "", last_error or "", progress or "", unpack(record) }

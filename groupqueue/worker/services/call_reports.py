@@ -53,6 +53,8 @@ def _describe_calls(
                 get_task_stack(call) if call.handler.is_async else get_thread_stack(call.thread)
             )
         groups = tuple(dict.fromkeys(delivery.group for delivery in call.deliveries))
+        reporter = call.deliveries[0].reporter
+        progress = reporter and reporter.latest[1]
         yield RunningCall(
             topic=call.deliveries[0].topic,
             name=call.deliveries[0].name,
@@ -62,6 +64,8 @@ def _describe_calls(
             seconds=now - call.started_at,
             # If the call has just ended, its thread may already be running another.
             stack=_trim_stack(frames) if frames and call in table.running else (),
+            done=progress and progress.done,
+            total=progress and progress.total,
         )
 
 

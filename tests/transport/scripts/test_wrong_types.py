@@ -425,6 +425,14 @@ async def _progress(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(call)
 
 
+async def _report(shard: Shard) -> Operation:
+    lease, _ = await _two_leases(shard)
+    call = calls.tasks.report_task(
+        shard.prefix, lease._replace(id="0" * 32), 1, b"", retention_ms=9
+    )
+    return lambda: shard.transport.perform(call)
+
+
 async def _record(shard: Shard) -> Operation:
     call = calls.tasks.record_published(
         shard.prefix, "0" * 32, "second", b"body", retention_ms=9000
@@ -615,6 +623,7 @@ CASES = {
     "audit_log": Case("audit_log", _actions),
     "record_task": Case("record_task", _record, ("result:" + "0" * 32,)),
     "progress": Case("progress", _progress, ("holders", "lock:first", "q:first")),
+    "report_task": Case("report_task", _report, ("task:" + "0" * 32,)),
     "result": Case("result", _result, ("result:" + "0" * 32,)),
     "heartbeat": Case("heartbeat", _heartbeat, ("worker:w",)),
     "layout": Case("layout", _layout, ("layout",)),

@@ -1,0 +1,148 @@
+"""Let a running task report its progress."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+from contextvars import ContextVar
+from functools import partial
+
+from groupqueue import conf
+from groupqueue.common.fork_safety import after_fork
+from groupqueue.common.service_threads import ServiceThread, mark_busy, mark_idle, mark_progress
+from groupqueue.core import calls
+from groupqueue.core.delivery import Delivery
+from groupqueue.core.task_results import Progress
+from groupqueue.exceptions import GroupQueueError, InvalidArgument
+from groupqueue.tasks.serialization import get_backend_options
+from groupqueue.transport.connections import get_transport
+from groupqueue.transport.deadlines import time_limit
+
+INTERVAL_SECONDS = 0.25
+TIMEOUT_SECONDS = 2.0
+MAX_TEXT_LENGTH = 200
+
+current_delivery: ContextVar[Delivery | None] = ContextVar("groupqueue_task", default=None)
+"""The delivery of the task that is running in this context."""
+
+_unsent: set[Reporter] = set()
+_has_work = threading.Event()
+_started = threading.Lock()
+"""Acquired for good by the caller that starts the thread."""
+
+
+def report_progress(done: float, total: float | None = None, text: str = "") -> None:
+    """Report the progress of the running task. Outside a worker, this does nothing.
+
+    A background thread stores the latest report, so this function never waits for Redis. Call it as
+    often as you like, from sync or async code.
+
+    Args:
+        done: The amount of work that is finished.
+        total: The total amount of work, if it is known.
+        text: A description of the current step. Only the first 200 characters are kept.
+
+    Raises:
+        InvalidArgument: If `done` or `total` is not a finite, non-negative number.
+    """
+    done, total = _to_number("done", done), None if total is None else _to_number("total", total)
+    if (delivery := current_delivery.get()) is not None:
+        reporter = delivery.reporter = delivery.reporter or Reporter(delivery)
+        reporter.update(Progress(done, total, str(text)[:MAX_TEXT_LENGTH]))
+
+
+def flush() -> None:
+    """Store the unsent reports of this process's tasks now."""
+    for reporter in _unsent.copy():
+        mark_progress()
+        reporter.send()
+
+
+class Reporter:
+    """Sends the reports of one attempt to Redis."""
+
+    def __init__(self, delivery: Delivery) -> None:
+        self.latest: tuple[int, Progress | None] = (0, None)
+        """The number of reports so far, and the last one."""
+        self._sent = 0
+        self._lease, self._topic = delivery.lease, delivery.topic
+        self._config, self._transport = (
+            conf.get_config(delivery.queue),
+            get_transport(delivery.queue),
+        )
+        self._retention_ms = get_backend_options(delivery.payload).get_retention_ms(
+            is_finished=True
+        )
+        self._is_open = self._retention_ms > 0
+
+    def update(self, progress: Progress) -> None:
+        """Replace the report that is sent next."""
+        self.latest = self.latest[0] + 1, progress
+        if self not in _unsent:
+            self._track()
+
+    def send(self) -> None:
+        """Store the latest report. After an error, it is sent again until the attempt ends."""
+        number, progress = self.latest
+        if progress and number != self._sent and self._retention_ms:
+            with contextlib.suppress(GroupQueueError), time_limit(TIMEOUT_SECONDS):
+                self._store(number, progress)
+                self._sent = number
+        _unsent.discard(self)
+        self._track()
+
+    def close(self) -> None:
+        """Store the last report before the attempt's outcome."""
+        self._is_open = False
+        self.send()
+
+    def _track(self) -> None:
+        if self._is_open and self.latest[0] != self._sent:
+            _unsent.add(self)
+            _wake_thread()
+
+    def _store(self, number: int, progress: Progress) -> None:
+        # Lone surrogates, which can occur in file names, cannot be encoded.
+        fields = [progress.done, progress.total, progress.text.encode(errors="replace").decode()]
+        report = partial(
+            calls.tasks.report_task,
+            lease=self._lease,
+            number=number,
+            progress=self._config.codec.encode(self._topic, fields, None),
+            retention_ms=self._retention_ms,
+        )
+        flow = self._config.shards.run_for_group(self._lease.group, report)
+        calls.run_flow(flow, self._transport.perform, time.sleep)
+
+
+def _to_number(name: str, value: float) -> float:
+    try:
+        if 0 <= value < math.inf:
+            return value if type(value) is int and value < 2**63 else float(value)
+    except (TypeError, ArithmeticError):
+        pass
+    raise InvalidArgument(f"{name} must be a finite, non-negative number, got {value!r}")
+
+
+def _wake_thread() -> None:
+    _has_work.set()
+    if _started.acquire(blocking=False):
+        try:
+            ServiceThread("groupqueue-task-reports", _run).start()
+        except RuntimeError:  # No thread is available. The attempt's last report is still sent.
+            _started.release()
+
+
+def _run() -> None:
+    while _has_work.wait():
+        _has_work.clear()
+        while _unsent:
+            time.sleep(INTERVAL_SECONDS)
+            mark_busy()
+            flush()
+            mark_idle()
+
+
+after_fork(_unsent.clear)

@@ -1,0 +1,53 @@
+"""Functions that take a task's result or its id.
+
+They aren't methods, so that they can't clash with those that Django adds to its own classes.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from groupqueue import conf
+from groupqueue.common.sync_calls import call_sync
+from groupqueue.core.task_results import Progress
+from groupqueue.core.validators import validate_string
+from groupqueue.tasks import progress
+from groupqueue.tasks.backends import GroupQueueBackend, read_record
+from groupqueue.tasks.compat import TaskResult, task_backends
+
+
+def get_progress(result: TaskResult[..., Any] | str) -> Progress | None:
+    """Read the progress that a task last reported, even if the task has ended.
+
+    Args:
+        result: The task's result, or the result's id.
+
+    Returns:
+        The last report, or None if there is none or the task is unknown.
+
+    Raises:
+        ServerUnavailable: If Redis cannot be reached.
+    """
+    progress.flush()  # In a test, the task may be running in this process.
+    result_id, queues = _get_id_and_queues(result)
+    for queue in queues:
+        if (record := read_record(queue, result_id)) and record.progress:
+            return Progress(*conf.get_config(queue).codec.decode(record.progress).payload)
+    return None
+
+
+async def aget_progress(result: TaskResult[..., Any] | str) -> Progress | None:
+    """Async version of `get_progress`."""
+    return await call_sync(get_progress, result)
+
+
+def _get_id_and_queues(result: TaskResult[..., Any] | str) -> tuple[str, list[str]]:
+    """Return a task's id and the queues that may have it. Other backends have none."""
+    if not isinstance(result, str) and hasattr(result, "task"):  # Also the backport's class.
+        is_queued = isinstance(task_backends[result.task.backend], GroupQueueBackend)
+        return result.id, [result.task.queue_name] if is_queued else []
+    backends = [
+        backend for backend in task_backends.all() if isinstance(backend, GroupQueueBackend)
+    ]
+    names = {name for backend in backends for name in backend.queues or conf.configured_queues()}
+    return validate_string("result", result), sorted(names)
