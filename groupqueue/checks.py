@@ -295,24 +295,12 @@ def check_servers(**_kwargs: Any) -> Messages:
         for finding in findings:
             message_class = checks.Error if finding.level == "error" else checks.Warning
             text = f"queue {config.name!r}: {finding.text}"
-            check_id = _SERVER_CHECK_IDS.get(finding.id, finding.id)
+            check_id = preflight.CHECK_IDS.get(finding.id, finding.id)
             messages.append(message_class(text, hint=finding.hint, id=f"{TAG}.{check_id}"))
     return messages
 
 
 # Helpers -----------------------------------------------------------------------------
-
-_SERVER_CHECK_IDS = {
-    "old-server": "E101",
-    "eviction": "E102",
-    "replica": "E103",
-    "permissions": "E104",
-    "no-append-only-file": "W101",
-    "not-known": "W102",
-    "few-replicas": "W103",
-    "snapshots-only": "W104",
-    "no-answer": "W004",
-}
 
 
 def _get_configs() -> Iterator[conf.QueueConfig]:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from django.contrib.auth.decorators import login_not_required
 from django.db import transaction
@@ -19,10 +19,12 @@ from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 
 from groupqueue import conf
+from groupqueue.actions.problems import count_due_work, find_problems
 from groupqueue.actions.statistics import serialize_stats
 from groupqueue.common.trace_suppression import suppress_tracing
 from groupqueue.core import json_output
 from groupqueue.core.inspection.partial_reads import describe_skipped, skipped_to_dict
+from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.queues import Queue, get_queue
@@ -31,13 +33,13 @@ T = TypeVar("T")
 View = Callable[[HttpRequest], HttpResponse]
 
 PERMISSIONS = ("groupqueue.view_groupqueue", "groupqueue.manage_groupqueue")
-# Well below Prometheus's default scrape timeout of ten seconds.
-OUTBOX_TIMEOUT_SECONDS = 3.0
-OUTBOX_RETRY_SECONDS = 300.0
+# A scrape waits for two rounds of queries, and Prometheus's default timeout is ten seconds.
+QUERY_TIMEOUT_SECONDS = 3.0
+QUERY_RETRY_SECONDS = 300.0
 
 log = logging.getLogger("groupqueue")
 
-_outbox_queries: dict[str, _OutboxQuery] = {}
+_queries: dict[tuple[str, str], _Query] = {}
 
 
 def monitoring_view(view: View) -> View:
@@ -81,26 +83,40 @@ def metrics(_: HttpRequest) -> HttpResponse:
     except ImportError:
         text = "Metrics require prometheus-client: pip install 'groupqueue[prometheus]'\n"
         return HttpResponse(text, status=HTTPStatus.NOT_IMPLEMENTED, content_type="text/plain")
+    views = {name: get_queue(name, fail_fast=True).partial() for name in conf.configured_queues()}
     queries = {
-        name: _query_outbox(name) for name in conf.configured_queues() if get_outbox_databases(name)
+        name: _start_query("outbox", name, functools.partial(get_backlog, name))
+        for name in views
+        if get_outbox_databases(name)
     }
-    readings = _read_all_queues(prometheus.read)
-    outboxes = {name: query.result() for name, query in queries.items()}
-    text = prometheus.queue_metrics(readings, outboxes)
+
+    def read(queue: Queue) -> prometheus.Reading:
+        reading = prometheus.read(view := views[queue.name])
+        return reading._replace(due_work=count_due_work(view, reading.snapshot))
+
+    readings = _read_all_queues(read)
+    unread = Backlog(trouble="the query did not finish")
+    outboxes = {name: query.result(unread) for name, query in queries.items()}
+    for name, reading in readings.items():
+        result = reading if isinstance(reading, GroupQueueError) else reading.snapshot
+        find = functools.partial(_find_problems, views[name], result, outboxes.get(name))
+        queries[name] = _start_query("problems", name, find)
+    problems = {name: queries[name].result([("unchecked", "warning")]) for name in views}
+    text = prometheus.queue_metrics(readings, outboxes, problems)
     return HttpResponse(text, content_type=prometheus.CONTENT_TYPE)
 
 
-class _OutboxQuery(threading.Thread):
-    """A thread that reads an outbox's backlog.
+class _Query(threading.Thread):
+    """A thread that reads a queue's outbox or problems.
 
-    The query runs in the background because a scrape can't wait for the query's own timeout.
+    The query runs in the background because a scrape can't wait for the database's own timeout.
     """
 
-    def __init__(self, queue: str) -> None:
-        super().__init__(name=f"groupqueue-outbox-metrics-{queue}", daemon=True)
-        self._queue = queue
+    def __init__(self, subject: str, queue: str, read: Callable[[], Any]) -> None:
+        super().__init__(name=f"groupqueue-{subject}-metrics-{queue}", daemon=True)
+        self._subject, self._queue, self._read = subject, queue, read
         self._created_at = time.monotonic()
-        self._backlog = Backlog(trouble="the query did not finish")
+        self._result: Any = None
 
     @property
     def age_seconds(self) -> float:
@@ -109,27 +125,40 @@ class _OutboxQuery(threading.Thread):
     @suppress_tracing()
     def run(self) -> None:
         try:
-            self._backlog = get_backlog(self._queue) or Backlog()
+            self._result = self._read()
         except Exception:
             fields = {"action": "outbox_metrics_failed", "queue": self._queue}
-            log.exception("Could not read the outbox of queue %r", self._queue, extra=fields)
+            text = "Could not read the %s of queue %r"
+            log.exception(text, self._subject, self._queue, extra=fields)
 
-    def result(self) -> Backlog:
-        self.join(OUTBOX_TIMEOUT_SECONDS - self.age_seconds)
-        return self._backlog
+    def result(self, default: T) -> T:
+        self.join(QUERY_TIMEOUT_SECONDS - self.age_seconds)
+        return default if self._result is None else cast(T, self._result)
 
 
-def _query_outbox(queue: str) -> _OutboxQuery:
-    """Start a query for a queue's outbox backlog, or return the one that is already running.
+def _start_query(subject: str, queue: str, read: Callable[[], Any]) -> _Query:
+    """Start a query, or return the one that is already running.
 
     This keeps queries from piling up while the database is unresponsive.
     """
-    query = _outbox_queries.get(queue)
-    if query is None or not query.is_alive() or query.age_seconds > OUTBOX_RETRY_SECONDS:
-        query = _OutboxQuery(queue)
+    query = _queries.get((subject, queue))
+    if query is None or not query.is_alive() or query.age_seconds > QUERY_RETRY_SECONDS:
+        query = _Query(subject, queue, read)
         query.start()
-        _outbox_queries[queue] = query
+        _queries[subject, queue] = query
     return query
+
+
+def _find_problems(
+    queue: Queue, result: Snapshot | GroupQueueError, outbox: Backlog | None
+) -> list[tuple[str, str]]:
+    try:
+        if isinstance(result, GroupQueueError):
+            raise result
+        problems = find_problems(queue, result, outbox)
+    except GroupQueueError as error:
+        problems = find_problems(queue, None, outbox, error=str(error))
+    return [(problem.id, problem.level) for problem in problems]
 
 
 def _serialize_queue(queue: Queue) -> dict[str, Any]:

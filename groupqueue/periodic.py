@@ -182,15 +182,10 @@ def status_flow(shards: Shards, scheduled: Sequence[Schedule]) -> Flow[list[Sche
             prefix, [schedule.group for schedule in local]
         )
         groups = [decode_group(row, now_ms) for row in rows]
+        now = from_epoch_ms(now_ms)
         return [
-            replace(
-                _unknown_status(schedule, from_epoch_ms(now_ms)),
-                last_at=from_epoch_ms(tick.tick_ms) if tick.tick_ms else None,
-                became=tick.became,
-                state=_get_state(schedule, group, ticks),
-                backlog=group.depth + group.started,
-            )
-            for schedule, tick, group in zip(local, last.ticks[: len(local)], groups, strict=True)
+            _build_status(schedule, group, ticks, now)
+            for schedule, group in zip(local, groups, strict=True)
         ]
 
     return shards.run_for_groups([schedule.group for schedule in scheduled], read)
@@ -226,6 +221,29 @@ def _read_statuses(queue: Queue, scheduled: Sequence[Schedule]) -> list[Schedule
             raise
     now = datetime.datetime.now(datetime.UTC)
     return [_unknown_status(schedule, now) for schedule in scheduled]
+
+
+def _build_status(
+    schedule: Schedule,
+    group: GroupView,
+    ticks: dict[str, calls.scheduling.LastTick],
+    now: datetime.datetime,
+) -> ScheduleStatus:
+    tick, state, due_at = ticks[schedule.topic], _get_state(schedule, group, ticks), None
+    last_at = from_epoch_ms(tick.tick_ms) if tick.tick_ms else None
+    if last_at and tick.times == str(schedule.times):
+        due_at = schedule.times.following(last_at)
+    late_seconds = (now - (due_at or now)).total_seconds()
+    is_overdue = state == "active" and late_seconds > get_config(schedule.queue).grace_seconds
+    return replace(
+        _unknown_status(schedule, now),
+        last_at=last_at,
+        became=tick.became,
+        state="overdue" if is_overdue else state,
+        backlog=group.depth + group.started,
+        due_at=due_at,
+        oldest_at=group.head_published_at,
+    )
 
 
 def _unknown_status(schedule: Schedule, now: datetime.datetime) -> ScheduleStatus:

@@ -318,3 +318,20 @@ def test_reload_survives_errors_that_prevent_startup(project: Project) -> None:
     finally:
         worker.request_stop()
         worker.close()
+
+
+def test_banner_lists_schedules_and_a_stray_one_is_logged(project: Project) -> None:
+    source = "from groupqueue.tasks import task\n@task({})\ndef {}(): ...\n"
+    backend = {"default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend"}}
+    append(project, "mysite/settings.py", f"TASKS = {backend!r}\n")
+    append(project, "shop/tasks.py", source.format("", "plain") + "from shop import jobs\n")
+    append(project, "shop/jobs.py", source.format("every='1h'", "hourly"))
+    append(project, "shop/stray.py", source.format("every='1d'", "daily"))
+
+    worker = manage(project, "run_group_workers", "--burst")
+    shell = manage(project, "shell", "-c", "import shop.tasks, shop.stray")
+
+    assert "  tasks    2\n  schedule shop.jobs.hourly: every 1h in group" in worker.stdout
+    assert "daily" not in worker.stdout
+    assert "has a schedule" not in worker.stderr
+    assert re.findall(r"Task '(.+)' has a schedule", shell.stderr) == ["shop.stray.daily"]

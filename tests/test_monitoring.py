@@ -39,8 +39,8 @@ def _token(settings: Settings, default_client: redis.Redis) -> None:
 
 @pytest.fixture(autouse=True)
 def _long_outbox_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitoring, "OUTBOX_TIMEOUT_SECONDS", 60)
-    monkeypatch.setattr(monitoring, "_outbox_queries", {})
+    monkeypatch.setattr(monitoring, "QUERY_TIMEOUT_SECONDS", 60)
+    monkeypatch.setattr(monitoring, "_queries", {})
 
 
 def configure(settings: Settings, **options: object) -> None:
@@ -111,7 +111,7 @@ def test_dashboard_and_alerts_only_use_exported_metrics(client: Client, settings
     text = client.get("/queues/metrics", **TOKEN).content.decode() + worker_metrics(worker)
     exported = set(re.findall(r"^(groupqueue_\w+)", text, re.MULTILINE))
 
-    for name in ("alerts.yaml", "grafana.json"):
+    for name in ("alerts.yaml", "grafana.json", "keda.yaml"):
         referenced = re.findall(r"groupqueue_\w+", (DOCS / "deploy" / name).read_text())
         assert set(referenced) <= exported, name
 
@@ -158,7 +158,7 @@ def test_metrics_report_queue_state_without_group_labels(
     [median] = re.findall(r'topic_median_seconds\{queue="default",topic="no\\"te"\} (.+)', text)
     assert float(median) == pytest.approx(2, rel=0.13)
     assert "tenant" not in text
-    assert set(re.findall(r'[{,](\w+)="', text)) == {"queue", "tier", "topic"}
+    assert set(re.findall(r'[{,](\w+)="', text)) == {"queue", "tier", "topic", "id", "level"}
 
 
 @pytest.mark.django_db(transaction=True)
@@ -213,12 +213,30 @@ def test_metrics_scrapes_do_not_start_new_queries_while_the_database_hangs(
 
     configure(settings, OUTBOX=True)
     monkeypatch.setattr(monitoring, "get_backlog", hang)
-    monkeypatch.setattr(monitoring, "OUTBOX_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(monitoring, "QUERY_TIMEOUT_SECONDS", 0.01)
     try:
         scrapes = [scrape(client) for _ in range(3)]
     finally:
         released.set()
-        monitoring._outbox_queries["default"].join()
+        monitoring._queries["outbox", "default"].join()
 
     assert [(metrics["up"], metrics["outbox_up"]) for metrics in scrapes] == [(1, 0)] * 3
     assert queries == ["default"]
+
+
+def test_slow_check_for_problems_is_reported_and_not_repeated(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    released = threading.Event()
+    monkeypatch.setattr(monitoring, "find_problems", lambda *_: released.wait() and [])
+    monkeypatch.setattr(monitoring, "QUERY_TIMEOUT_SECONDS", 0.01)
+    publish("note", {}, group="g", on_commit=False)
+    try:
+        text = client.get("/queues/metrics", **TOKEN).content.decode()
+        query = monitoring._queries["problems", "default"]
+        assert scrape(client)["due_work"] == 1
+        assert monitoring._queries["problems", "default"] is query
+    finally:
+        released.set()
+
+    assert 'problems{id="unchecked",level="warning",queue="default"} 1.0' in text

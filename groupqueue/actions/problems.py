@@ -1,9 +1,11 @@
-"""Find the conditions in a queue that need attention. `doctor` and the admin both list these."""
+"""Find a queue's problems, for `doctor`, the admin and the metrics alike."""
 
 from __future__ import annotations
 
+import datetime
 import heapq
-from collections.abc import Iterator, Mapping
+import math
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, get_args
 
@@ -12,34 +14,51 @@ from django.utils.translation import gettext as _
 
 from groupqueue.actions.topics import describe_older_workers
 from groupqueue.common.time_formats import format_duration, format_time
-from groupqueue.conf import get_config
-from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic
+from groupqueue.conf import QueueConfig, get_config, is_silenced
+from groupqueue.core.inspection.dead_letters import DeadLetter
+from groupqueue.core.inspection.lateness import LateGroup, read_late_groups
+from groupqueue.core.inspection.partial_reads import describe_skipped
+from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic, WorkerView
 from groupqueue.core.inspection.snoozes import SnoozeSummary
 from groupqueue.core.inspection.topic_pauses import PausedTopic
-from groupqueue.core.inspection.trends import read_topic_summaries
-from groupqueue.core.inspection.worker_status import MAX_LOST_WORKERS, is_unresponsive
+from groupqueue.core.inspection.trends import TopicSummary, read_counts, read_topic_summaries
+from groupqueue.core.inspection.worker_status import (
+    MAX_LOST_WORKERS,
+    has_own_timeout,
+    is_unresponsive,
+)
+from groupqueue.core.operations.error_summary import read_errors
+from groupqueue.core.periodic_schedules import ScheduleStatus
+from groupqueue.core.rate_limits import Rate, parse_rate
 from groupqueue.core.text_formatting import printable, truncate
-from groupqueue.exceptions import ServerUnavailable
+from groupqueue.exceptions import InvalidArgument, ServerUnavailable
+from groupqueue.handlers.registry import get_unimported_modules
 from groupqueue.outbox.backlog import Backlog
-from groupqueue.periodic import DIFFERING_FIELD, DIFFERING_HINT, HALTED_HINT, upcoming
-from groupqueue.queues import Queue
+from groupqueue.periodic import (
+    DIFFERING_FIELD,
+    DIFFERING_HINT,
+    HALTED_HINT,
+    get_schedules,
+    upcoming,
+)
+from groupqueue.queues import PartialQueue, Queue
 
 if TYPE_CHECKING:
     from groupqueue.outbox.durable.status import KeptStatus
 
 Severity = Literal["error", "warning", "notice"]
-"""A notice can be normal for a healthy queue, so it never affects the exit code of `doctor`."""
+"""An error or a warning means that a person must act. A notice never affects an exit code."""
 SEVERITIES: tuple[Severity, ...] = get_args(Severity)
 
-RESTART_SECONDS = 60.0
-"""How long messages may wait without a worker or relay. Allows for a restart of all workers."""
-LONG_WAIT_SECONDS = 300.0
-SLOW_MESSAGE_SECONDS = 600.0
-"""Warn about a message that has been running or snoozing for this long."""
-MIN_FAILURES, FAILURE_MINUTES = 20, 5
-"""Report a topic with this many failures and no success in this time."""
-MAX_FAILING_TOPICS = 10
-MAX_SLOW_HANDLERS = 10
+RECENT_MINUTES = 5
+"""The most statistics that are read, and how long a topic must have had no success."""
+MIN_FAILURES, MIN_FAILING_GROUPS = 20, 5
+"""With fewer failing groups, the fault may be theirs, as with one customer's webhook."""
+MIN_RATE_SHARE = 0.7
+"""A queue that delivers this share of its rate limit counts as limited by it."""
+DEAD_LETTER_SECONDS, DEAD_LETTERS_READ = 3600, 50
+MAX_LISTED = 10
+"""The most topics, groups or calls that are reported for one kind of problem."""
 MAX_NAME_LENGTH = 60
 MAX_REASON_LENGTH = 120
 
@@ -58,31 +77,50 @@ class Problem:
     """The query parameters of that page."""
 
 
-def find_problems(queue: Queue, snapshot: Snapshot | None, outbox: Backlog | None) -> list[Problem]:
-    """Return a queue's problems, most severe first.
+def find_problems(
+    queue: Queue, snapshot: Snapshot | None, outbox: Backlog | None, *, error: str = ""
+) -> list[Problem]:
+    """Return a queue's problems that aren't silenced, most severe first.
 
     Args:
-        queue: The queue. Its recent statistics are read, and its schedules if groups are halted.
+        queue: The queue. Given a snapshot, this makes up to eight more calls to each shard.
         snapshot: The queue's snapshot, or None if Redis couldn't be read.
         outbox: The outbox backlog, or None if the queue has no outbox.
+        error: Why Redis couldn't be read.
     """
-    problems = list(_check_resharding(queue))
+    view, config = queue.partial(), get_config(queue.name)
+    problems = [*_check_resharding(view), *_check_imports()]
     if snapshot:
         problems += (
-            *_check_server(queue, snapshot),
-            *_check_groups(snapshot),
-            *_check_topics(queue, snapshot),
-            *_check_schedules(queue, snapshot),
+            *_check_server(view, snapshot),
+            *_check_groups(config, snapshot),
             *_check_controls(snapshot),
-            *_check_waiting(snapshot),
-            *_check_handlers(snapshot),
+            *_check_messages(view, snapshot),
+            *_check_handlers(config, snapshot),
             *_check_workers(snapshot),
         )
     if outbox:
-        problems += _check_outbox(outbox)
+        problems += _check_outbox(config, outbox, snapshot)
     if outbox and snapshot:
-        problems += _check_missing(queue, outbox)
-    return sorted(problems, key=lambda problem: SEVERITIES.index(problem.level))
+        problems += _check_missing(view, outbox)
+    if error := error or (describe_skipped(view.skipped) if view.skipped else ""):
+        problems.insert(0, Problem("unavailable", "error", _("the queue can't be read"), error))
+    shown = (problem for problem in problems if problem.id not in config.silenced_problems)
+    return sorted(shown, key=lambda problem: SEVERITIES.index(problem.level))
+
+
+def count_due_work(queue: Queue, snapshot: Snapshot) -> int:
+    """Count the groups, delayed messages and schedules that need a worker now."""
+    # Running calls count, so that an autoscaler doesn't stop their worker.
+    count = sum(tier.leased for tier in snapshot.tiers)
+    for shard in snapshot.shards or [snapshot]:
+        if not shard.stopped_since:
+            count += shard.overdue + sum(tier.due for tier in shard.tiers)
+    now = snapshot.taken_at
+    return count + sum(
+        status.state in ("active", "overdue") and (status.due_at or now) <= now
+        for status in _read_schedules(queue)
+    )
 
 
 def describe_snoozed(snoozed: SnoozeSummary) -> str:
@@ -192,7 +230,13 @@ def _check_server(queue: Queue, snapshot: Snapshot) -> Iterator[Problem]:
         yield Problem("clock-back", "warning", describe_clock_rollback(snapshot), hint)
 
 
-def _check_groups(snapshot: Snapshot) -> Iterator[Problem]:
+def _check_imports() -> Iterator[Problem]:
+    for module in () if is_silenced("W014") else get_unimported_modules():
+        text = _("module %s can't be imported, so its tasks and schedules don't run") % module
+        yield Problem("import-failed", "warning", text, _("Run `check` to see the error."))
+
+
+def _check_groups(config: QueueConfig, snapshot: Snapshot) -> Iterator[Problem]:
     if snapshot.halted:
         hint = _(
             "Run `group_queues errors` to see why they halted, then resume the groups or skip their"
@@ -205,51 +249,242 @@ def _check_groups(snapshot: Snapshot) -> Iterator[Problem]:
             "Start a worker that has a handler for this topic. The groups will then resume"
             " automatically. If the topic is misspelled, skip the messages instead."
         )
+        level = _warn_if(_age(snapshot, topic.since) > config.grace_seconds)
         text = describe_unhandled(topic)
-        yield Problem("unhandled", "warning", text, hint, "groups", {"order": "parked"})
-    if (snoozed := snapshot.snoozed) and snoozed.longest_seconds >= SLOW_MESSAGE_SECONDS:
+        yield Problem("unhandled", level, text, hint, "groups", {"order": "parked"})
+    if (snoozed := snapshot.snoozed) and snoozed.longest_seconds >= 2 * config.max_lateness:
         hint = _("Later messages in these groups are blocked. Check what the handler waits for.")
         group = {"group": snoozed.longest_group}
-        yield Problem("snoozing", "warning", describe_snoozed(snoozed), hint, "group", group)
-    if snapshot.dead_letters:
-        text = _("dead letters: %s") % _number(snapshot.dead_letters)
-        hint = _("Run `group_queues dead` to see why they failed, then redrive or delete them.")
-        yield Problem("dead-letters", "notice", text, hint, "dead")
+        yield Problem("snoozing", "notice", describe_snoozed(snoozed), hint, "group", group)
 
 
-def _check_topics(queue: Queue, snapshot: Snapshot) -> Iterator[Problem]:
-    if not snapshot.has_worker_registry:
+def _check_messages(queue: PartialQueue, snapshot: Snapshot) -> Iterator[Problem]:
+    """Run the checks that need more data than the snapshot has."""
+    config, shards = get_config(queue.name), queue.shards
+    minutes = min(RECENT_MINUTES, math.ceil(config.max_lateness / 60) + 1)
+    topics, groups = [], []
+    if any(tier.groups for tier in snapshot.tiers):
+        read = read_late_groups(shards, config.codec, config.grace_seconds, queue.skipped)
+        groups = queue.run(read)
+    if snapshot.has_worker_registry and 0 not in queue.skipped:
+        topics = queue.run(read_topic_summaries(shards, minutes))
+    letters = queue.dead_letters(limit=DEAD_LETTERS_READ).letters if snapshot.dead_letters else ()
+    # An operator who skips a message already knows about it.
+    failed = [letter for letter in letters if letter.reason != "skipped"]
+    schedules = list(_check_schedules(config, snapshot, _read_schedules(queue), failed))
+    yield from _check_dead_letters(snapshot, failed)
+    yield from schedules
+    yield from _check_topics(queue, snapshot, topics)
+    yield from _check_blocked(config, snapshot, groups)
+    seconds = max(tier.longest_wait_seconds for tier in snapshot.tiers)
+    group = snapshot.waiting[0].group if snapshot.waiting else ""
+    delayed = queue.scheduled(limit=1).messages if snapshot.overdue else ()
+    overdue = [(_age(snapshot, message.due_at), message.group) for message in delayed]
+    if snapshot.has_worker_registry and not snapshot.workers_alive:
+        if group or overdue or seconds:
+            seconds, group = max([(seconds, group), *overdue])
+            text = _("no workers are running, and groups have been waiting for up to %s")
+            text = text % _duration(seconds) + (f" ({_name(group)})" if group else "")
+            level = _warn_if(seconds > config.grace_seconds)
+            hint = _("Start a worker with run_group_workers.")
+            yield Problem("no-worker", level, text, hint, "workers")
+    elif not snapshot.stopped_since:
+        reported = {problem.params.get("group") for problem in schedules}
+        yield from _check_throughput(queue, snapshot, groups, overdue, minutes)
+        others = [late for late in groups if late.view.group not in reported]
+        yield from _check_backlogs(config, snapshot, others, topics)
+
+
+def _read_schedules(queue: Queue) -> list[ScheduleStatus]:
+    try:
+        return upcoming(queue)
+    except ServerUnavailable:
+        if queue.shards.layout.is_changing:  # A group is being migrated to another shard.
+            return []
+        raise
+
+
+def _check_dead_letters(snapshot: Snapshot, letters: Sequence[DeadLetter]) -> Iterator[Problem]:
+    if not snapshot.dead_letters:
         return
+    text = _("dead letters: %s") % _number(snapshot.dead_letters)
+    seconds = _age(snapshot, letters[0].died_at) if letters else math.inf
+    if is_recent := seconds < DEAD_LETTER_SECONDS:
+        fields = {"group": _name(letters[0].group), "time": _duration(seconds)}
+        text += _("; the latest is from group '%(group)s' (%(time)s ago)") % fields
+    hint = _("Run `group_queues dead` to see why they failed, then redrive or delete them.")
+    yield Problem("dead-letters", _warn_if(is_recent), text, hint, "dead")
+
+
+def _check_schedules(
+    config: QueueConfig,
+    snapshot: Snapshot,
+    statuses: Sequence[ScheduleStatus],
+    letters: Sequence[DeadLetter],
+) -> Iterator[Problem]:
+    schedules = get_schedules(config.name)
+    died = {(letter.message.name, letter.group): letter.died_at for letter in letters[::-1]}
+    for status in statuses:
+        fields = {"topic": _name(status.topic), "count": _number(status.backlog or 0)}
+        group, oldest_at = {"group": status.group}, status.oldest_at
+        hint = _("Start a worker, or check that the workers can import the schedule's module.")
+        if status.state == "halted":
+            text = _("schedule '%(topic)s' is halted; messages waiting: %(count)s") % fields
+            yield Problem("schedule-halted", "warning", text, HALTED_HINT, "group", group)
+        elif status.state == "overdue":
+            text = _("schedule '%(topic)s' is overdue by %(time)s")
+            text %= fields | {"time": _duration(_age(snapshot, status.due_at))}
+            yield Problem("schedule-overdue", "warning", text, hint, "periodic")
+        elif status.state == "active" and not status.due_at:
+            text = _("no worker has loaded schedule '%(topic)s'") % fields
+            # After a loss of data, workers only register a schedule again at its next tick.
+            level = _warn_if(not (snapshot.data_lost_at and snapshot.workers_alive))
+            yield Problem("schedule-overdue", level, text, hint, "periodic")
+        elif status.state == "active" and oldest_at and (status.backlog or 0) > 2:
+            next_at = schedules[status.topic].times.following(oldest_at)
+            if status.overlap == "queue" and _age(snapshot, next_at) > config.max_lateness:
+                text = _("schedule '%(topic)s' is %(time)s behind; messages waiting: %(count)s")
+                text %= fields | {"time": _duration(_age(snapshot, oldest_at))}
+                hint = _('Make it faster, run it less often, or set overlap="skip".')
+                yield Problem("schedule-behind", "warning", text, hint, "group", group)
+        failed_at = died.get((status.topic, status.group))
+        if failed_at and status.last_at and failed_at >= status.last_at:
+            text = _("the last run of schedule '%(topic)s' failed %(time)s ago")
+            text %= fields | {"time": _duration(_age(snapshot, failed_at))}
+            hint = _("Fix the cause, then redrive or delete its dead letter.")
+            yield Problem("schedule-failed", "warning", text, hint, "dead")
+
+
+def _check_topics(
+    queue: PartialQueue, snapshot: Snapshot, topics: Sequence[TopicSummary]
+) -> Iterator[Problem]:
     paused = {pause.topic for pause in snapshot.paused_topics}
     failing = [
         summary
-        for summary in queue.run(read_topic_summaries(queue.shards, FAILURE_MINUTES))
-        if summary.failed >= MIN_FAILURES and not summary.handled
+        for summary in topics
+        if summary.failed and not summary.handled
         if paused.isdisjoint((summary.topic, summary.name))
     ]
-    for summary in heapq.nlargest(MAX_FAILING_TOPICS, failing, key=lambda summary: summary.failed):
-        text = _("topic '%(topic)s' has had no success in five minutes; failed attempts: %(count)s")
-        text %= {"topic": _name(summary.name), "count": _number(summary.failed)}
+    if not failing:
+        return
+    errors = queue.run(read_errors(queue.shards, queue.skipped, max_calls=1)).overview.kinds
+    for summary in heapq.nlargest(MAX_LISTED, failing, key=lambda summary: summary.failed):
+        kinds = [kind for kind in errors if kind.name == summary.name and kind.retried]
+        count = sum(kind.retried for kind in kinds)
+        seconds = max((_age(snapshot, kind.first_at) for kind in kinds), default=0)
+        fields = {"topic": _name(summary.name), "count": _number(summary.failed)}
+        text = _("topic '%(topic)s' has had no recent success; failed attempts: %(count)s") % fields
+        is_late = count >= MIN_FAILING_GROUPS and seconds > get_config(queue.name).max_lateness
+        if is_late:
+            fields = {"count": _number(count), "time": _duration(seconds)}
+            text += _("; groups waiting: %(count)s (for up to %(time)s)") % fields
         hint = _(
             "Run `group_queues errors` to see why. If a service is down, `group_queues pause-topic`"
             " keeps the messages from using up their attempts."
         )
-        yield Problem("topic-failing", "notice", text, hint, "topic", {"topic": summary.name})
+        if is_late or summary.failed >= MIN_FAILURES:
+            topic = {"topic": summary.name}
+            yield Problem("topic-failing", _warn_if(is_late), text, hint, "topic", topic)
 
 
-def _check_schedules(queue: Queue, snapshot: Snapshot) -> Iterator[Problem]:
-    try:
-        statuses = upcoming(queue) if snapshot.halted else []
-    except ServerUnavailable:
-        if queue.shards.layout.is_changing:  # A group is being migrated to another shard.
-            return
-        raise
-    for status in statuses:
-        if status.state == "halted":
-            text = _("schedule '%(topic)s' is halted; messages waiting: %(count)s")
-            text %= {"topic": _name(status.topic), "count": _number(status.backlog or 0)}
-            group = {"group": status.group}
-            yield Problem("schedule-halted", "warning", text, HALTED_HINT, "group", group)
+def _check_blocked(
+    config: QueueConfig, snapshot: Snapshot, groups: Sequence[LateGroup]
+) -> Iterator[Problem]:
+    """Check for groups that wait because of a pause or of what happened to their first message."""
+    groups = [late for late in groups if late.head_age_seconds > config.grace_seconds]
+    paused = [
+        late
+        for late in groups
+        if late.view.state == "paused"
+        if min(late.head_age_seconds, _age(snapshot, late.view.held_since)) > config.max_lateness
+    ]
+    hint = _("Run `group_queues resume` to deliver its messages.")
+    yield from _report_groups("group-paused", paused, _("is paused"), hint)
+    active = [late for late in groups if not (late.view.held_since or late.view.paused_topic)]
+    timed_out = [late for late in active if late.view.last_error.startswith("HandlerTimeout: ")]
+    hint = _("Run `group_queues explain` to see where it hung. Fix that, or raise its timeout.")
+    yield from _report_groups("timed-out", timed_out, _("waits for a call that timed out"), hint)
+
+
+def _check_throughput(
+    queue: PartialQueue,
+    snapshot: Snapshot,
+    groups: Sequence[LateGroup],
+    overdue: Sequence[tuple[float, str]],
+    minutes: int,
+) -> Iterator[Problem]:
+    """Check for groups that are due but that no worker claims."""
+    config = get_config(queue.name)
+    waiting = [late.view for late in groups if late.view.wait_seconds > config.max_lateness]
+    waits = [wait for wait in overdue if wait[0] > config.max_lateness]
+    if not (waiting or waits):
+        return
+    counts = queue.run(read_counts(queue.shards, minutes, 1, queue.skipped))
+    calls, shards = [row.finished + row.failed for row in counts], snapshot.shards or [snapshot]
+    rate, is_limited = _get_rate(snapshot.rate, config.rates.queue), snapshot.is_rate_limited
+    if rate:  # A fast limit is often momentarily open. Each shard has an equal part of it.
+        share = sum(any(tier.due for tier in shard.tiers) for shard in shards) / len(shards)
+        is_limited |= max(calls[-2:]) * rate.interval_us / 60e6 >= MIN_RATE_SHARE * share > 0
+    is_growing = all(row.published > row.finished for row in counts[:-1])
+    tiers = {worker.fields.get("min_priority", "0") for worker in _get_alive(snapshot)}
+    due = [tier.tier for tier in snapshot.tiers if tier.due]
+    for view in () if is_limited and not is_growing else waiting:
+        is_served = str(view.tier) >= min(tiers, default="0") and any(calls)
+        is_served &= config.priority_share < 1 or view.tier >= max(due, default=0)
+        is_served |= any(tier.leased for tier in snapshot.tiers if tier.tier == view.tier)
+        if view.tier >= config.default_priority or not is_served:
+            waits.append((view.wait_seconds, view.group))
+    seconds, group = max(waits or [(view.wait_seconds, view.group) for view in waiting])
+    text = _("group '%(group)s' has been waiting %(time)s for a worker")
+    text %= {"group": _name(group), "time": _duration(seconds)}
+    hint = _("Check for slow handlers and rate limits, or add workers.")
+    yield Problem("long-wait", _warn_if(bool(waits)), text, hint, "groups")
+
+
+def _check_backlogs(
+    config: QueueConfig,
+    snapshot: Snapshot,
+    groups: Sequence[LateGroup],
+    topics: Sequence[TopicSummary],
+) -> Iterator[Problem]:
+    """Check for groups that are handled, but not fast enough."""
+    durations = {summary.name: summary.median_seconds for summary in topics}
+    running = {
+        call.group: (_age(snapshot, call.since), has_own_timeout(worker, call.name))
+        for worker in _get_alive(snapshot)
+        for call in reversed(worker.running)
+    }
+    behind, queue_rate = [], _get_rate(snapshot.rate, config.rates.queue)
+    for late in groups:
+        view = late.view
+        if view.state not in ("due", "leased") or view.last_error or view.held_since:
+            continue
+        elapsed, is_timed = running.get(view.group, (0.0, False))
+        seconds = durations.get(late.name, elapsed) / (view.width or 1)
+        rates = filter(None, (queue_rate, _get_rate(view.rate, config.rates.group)))
+        is_limited = any(rate.interval_us / 1e6 >= seconds for rate in rates)
+        is_long_job = is_timed and max(elapsed, seconds) > config.max_lateness
+        is_expected = is_limited or is_long_job or view.tier < config.default_priority
+        if not is_expected and late.is_falling_behind(config.max_lateness, seconds):
+            behind.append(late)
+    hint = _(
+        "Make its handler faster, or spread its messages over more groups. If they can wait,"
+        " publish them below the default priority."
+    )
+    yield from _report_groups("group-behind", behind, _("is falling behind"), hint)
+
+
+def _report_groups(
+    problem_id: str, groups: Sequence[LateGroup], state: str, hint: str
+) -> Iterator[Problem]:
+    for late in groups[:MAX_LISTED]:
+        text = _("group '%(group)s' %(state)s; messages: %(count)s (oldest: %(time)s)") % {
+            "group": _name(late.view.group),
+            "state": state,
+            "count": _number(late.view.depth),
+            "time": _duration(late.head_age_seconds),
+        }
+        yield Problem(problem_id, "warning", text, hint, "group", {"group": late.view.group})
 
 
 def _check_controls(snapshot: Snapshot) -> Iterator[Problem]:
@@ -276,30 +511,17 @@ def _check_controls(snapshot: Snapshot) -> Iterator[Problem]:
         yield Problem("rate-override", "notice", text, hint)
 
 
-def _check_waiting(snapshot: Snapshot) -> Iterator[Problem]:
-    seconds = max(tier.longest_wait_seconds for tier in snapshot.tiers)
-    is_waiting = seconds or any(tier.due for tier in snapshot.tiers)
-    if is_waiting and snapshot.has_worker_registry and not snapshot.workers_alive:
-        level: Severity = "warning" if seconds > RESTART_SECONDS else "notice"
-        text = _("no workers are running, and groups have been waiting for up to %s")
-        hint = _("Start a worker with run_group_workers.")
-        yield Problem("no-worker", level, text % _duration(seconds), hint, "workers")
-    elif seconds > LONG_WAIT_SECONDS:
-        text = _("a group has been waiting %s for a worker") % _duration(seconds)
-        hint = _("Check for slow handlers and rate limits, or add workers.")
-        yield Problem("long-wait", "notice", text, hint, "groups")
-
-
-def _check_handlers(snapshot: Snapshot) -> Iterator[Problem]:
+def _check_handlers(config: QueueConfig, snapshot: Snapshot) -> Iterator[Problem]:
+    limit = max(2 * config.max_lateness, (config.handler_timeout or 0) + config.grace_seconds)
     # The messages of a batch have the same start time, and are reported once.
     slow = {
         (seconds, delivery.name, worker.id): delivery.group
-        for worker in snapshot.workers
-        if not is_unresponsive(worker)
+        for worker in _get_alive(snapshot)
         for delivery in reversed(worker.running)
-        if (seconds := (worker.seen_at - delivery.since).total_seconds()) >= SLOW_MESSAGE_SECONDS
+        if (seconds := (worker.seen_at - delivery.since).total_seconds()) >= limit
+        if not has_own_timeout(worker, delivery.name)
     }
-    for (seconds, name, worker_id), group in heapq.nlargest(MAX_SLOW_HANDLERS, slow.items()):
+    for (seconds, name, worker_id), group in heapq.nlargest(MAX_LISTED, slow.items()):
         text = _("handler '%(name)s' has been running for %(time)s in group '%(group)s'")
         text %= {"name": _name(name), "time": _duration(seconds), "group": _name(group)}
         hint = _("If the handler is stuck, restart worker %s and set a handler timeout.")
@@ -315,10 +537,8 @@ def _check_workers(snapshot: Snapshot) -> Iterator[Problem]:
         text = _("unresponsive workers: %s") % _number(count)
         hint = _("They may have been killed, may be frozen, or may be unable to reach Redis.")
         yield Problem("unresponsive-workers", "notice", text, hint, "workers")
-    alive = (worker for worker in snapshot.workers if not is_unresponsive(worker))
-    if names := max(
-        (worker.fields.get(DIFFERING_FIELD, "") for worker in alive), key=len, default=""
-    ):
+    differing = (worker.fields.get(DIFFERING_FIELD, "") for worker in _get_alive(snapshot))
+    if names := max(differing, key=len, default=""):
         text = _("schedules that differ among a worker's processes: %s")
         text %= truncate(printable(names), MAX_REASON_LENGTH)
         yield Problem("schedules-differ", "warning", text, DIFFERING_HINT, "workers")
@@ -329,10 +549,17 @@ def _check_workers(snapshot: Snapshot) -> Iterator[Problem]:
         yield Problem("lost-workers", "notice", text, hint, "workers")
 
 
-def _check_outbox(outbox: Backlog) -> Iterator[Problem]:
+def _check_outbox(
+    config: QueueConfig, outbox: Backlog, snapshot: Snapshot | None
+) -> Iterator[Problem]:
     if outbox.trouble:
-        yield Problem("outbox", "error", outbox.trouble, _("Have you run migrate?"))
-    if outbox.longest_wait_seconds > RESTART_SECONDS:
+        yield Problem(
+            "outbox",
+            "error",
+            outbox.trouble,
+            _("Check that the database is running, and that you have run migrate."),
+        )
+    if outbox.longest_wait_seconds > config.grace_seconds:
         text = _("messages waiting in the outbox: %(count)s (longest wait: %(time)s)")
         text %= {"count": _number(outbox.waiting), "time": _duration(outbox.longest_wait_seconds)}
         hint = _(
@@ -341,7 +568,7 @@ def _check_outbox(outbox: Backlog) -> Iterator[Problem]:
         )
         yield Problem("outbox-waits", "warning", text, hint, "outbox")
     for status in outbox.statuses:
-        yield from _check_kept_rows(status)
+        yield from _check_kept_rows(status, snapshot)
     if outbox.refused:
         text = _("outbox messages rejected because of dedup key conflicts: %s")
         hint = _(
@@ -364,7 +591,7 @@ def _check_missing(queue: Queue, outbox: Backlog) -> Iterator[Problem]:
             yield Problem("restore-pending", "warning", text, hint, "workers")
 
 
-def _check_kept_rows(status: KeptStatus) -> Iterator[Problem]:
+def _check_kept_rows(status: KeptStatus, snapshot: Snapshot | None) -> Iterator[Problem]:
     fields = {"database": _name(status.using), "count": _number(status.rows)}
     if status.is_inherited:
         text = _(
@@ -393,7 +620,33 @@ def _check_kept_rows(status: KeptStatus) -> Iterator[Problem]:
             "Without one, finished rows pile up and lost messages aren't restored. Start a worker"
             " in this project, or run `group_queues relay` every minute."
         )
-        yield Problem("no-relay", "warning", text % fields, hint)
+        # With workers scaled to zero, the rows of unfinished messages need no maintenance.
+        is_idle = snapshot and not snapshot.workers_alive and status.rows <= _count_stored(snapshot)
+        yield Problem("no-relay", _warn_if(not is_idle), text % fields, hint)
+
+
+def _count_stored(snapshot: Snapshot) -> int:
+    queued = sum(tier.messages for tier in snapshot.tiers)
+    return queued + snapshot.scheduled + snapshot.dead_letters
+
+
+def _get_alive(snapshot: Snapshot) -> list[WorkerView]:
+    return [worker for worker in snapshot.workers if not is_unresponsive(worker)]
+
+
+def _get_rate(override: str, configured: Rate | None) -> Rate | None:
+    try:
+        return parse_rate(override) if override else configured
+    except InvalidArgument:  # "none", or an interval that isn't a whole number of seconds.
+        return None
+
+
+def _warn_if(condition: object) -> Severity:
+    return "warning" if condition else "notice"
+
+
+def _age(snapshot: Snapshot, since: datetime.datetime | None) -> float:
+    return max(0.0, (snapshot.taken_at - since).total_seconds()) if since else 0.0
 
 
 def _name(text: str) -> str:

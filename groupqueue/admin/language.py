@@ -13,8 +13,8 @@ from django.template.response import TemplateResponse
 from django.utils import translation
 from django.utils.translation import gettext, trans_real
 
-# A project that translates this string is assumed to have translated the admin.
-SAMPLE = "Nothing needs attention."
+# A project that translates one of these strings is assumed to have translated the admin.
+SAMPLE, FORMER_SAMPLE = "Halted groups", "Nothing needs attention."
 
 
 class PageResponse(TemplateResponse):
@@ -31,7 +31,7 @@ class PageResponse(TemplateResponse):
 def single_language() -> Iterator[None]:
     """Leave all text in English, unless the project has translated groupqueue's strings."""
     language = translation.get_language()
-    if language is None or gettext(SAMPLE) != SAMPLE:
+    if language is None or any(gettext(text) != text for text in (SAMPLE, FORMER_SAMPLE)):
         yield
         return
     with translation.override(None):

@@ -38,10 +38,10 @@ def problem_list(
             kind = context.queue_name, problem.id
             ranked.append(((seen[kind] > 0, SEVERITIES.index(problem.level)), row))
             seen[kind] += 1
-    scope = _("Run manage.py group_queues doctor to also check the servers and the stored data.")
-    empty = f"{_('Nothing needs attention.')} {scope}"
-    if any(context.queue.skipped for context, _problems in found):
-        empty = _("No problems were found in the available shards.")
+    empty = _(
+        "No problems were found with messages or workers. The servers' settings and the stored data"
+        " aren't checked here: run manage.py group_queues doctor."
+    )
     rows = [row for _rank, row in sorted(ranked, key=lambda item: item[0])]
     return ProblemList(rows=rows, empty=empty, buttons=buttons)
 

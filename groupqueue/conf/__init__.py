@@ -23,6 +23,7 @@ from groupqueue.conf.django_settings import has_outbox as has_outbox
 from groupqueue.conf.django_settings import has_outbox_per_tenant as has_outbox_per_tenant
 from groupqueue.conf.django_settings import is_aware as is_aware
 from groupqueue.conf.django_settings import is_debug as is_debug
+from groupqueue.conf.django_settings import is_silenced as is_silenced
 from groupqueue.conf.django_settings import resets_between_tests as resets_between_tests
 from groupqueue.conf.handler_options import RETRY_OPTIONS, parse_options
 from groupqueue.conf.schema import (
@@ -96,6 +97,13 @@ class QueueConfig:
     pipeline_commit: bool = False
     overlap: Overlap = "queue"
     embedded_requires_debug: bool = False
+    max_lateness: float = 300
+    silenced_problems: frozenset[str] = frozenset()
+
+    @property
+    def grace_seconds(self) -> float:
+        """How long a fault may last before it is a warning. Allows for a restart or a deploy."""
+        return self.max_lateness / 5
 
 
 class TaskOptions(NamedTuple):

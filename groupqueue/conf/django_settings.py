@@ -51,6 +51,11 @@ def is_aware() -> bool:
     return bool(settings.USE_TZ)
 
 
+def is_silenced(check_id: str) -> bool:
+    """Return whether one of groupqueue's system checks, such as "W104", is silenced."""
+    return f"groupqueue.{check_id}" in settings.SILENCED_SYSTEM_CHECKS
+
+
 def is_debug() -> bool:
     """Return whether DEBUG is enabled."""
     return bool(settings.DEBUG)

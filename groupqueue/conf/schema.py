@@ -91,6 +91,12 @@ def _clean_error_class(path: str, value: object) -> type[BaseException]:
     raise validators.invalid_value(path, "a list of exception classes or their dotted paths", value)
 
 
+def _clean_problem_ids(path: str, value: object) -> frozenset[str]:
+    if isinstance(value, list | tuple | set | frozenset) and all(isinstance(v, str) for v in value):
+        return frozenset(value)
+    raise validators.invalid_value(path, "a list of problem ids, such as ['dead-letters']", value)
+
+
 def _clean_prefix(path: str, value: object) -> str:
     if isinstance(value, str) and NAME_PATTERN.fullmatch(value):
         return value
@@ -392,6 +398,12 @@ KEYS: Mapping[str, Key] = {
         None,
         validators.optional(validators.seconds),
         "time limit for a handler, in seconds; None for no limit",
+    ),
+    "MAX_LATENESS": Key(
+        300, validators.seconds, "number of seconds that work may be late before doctor warns"
+    ),
+    "SILENCED_PROBLEMS": Key(
+        (), _clean_problem_ids, "ids of the problems that doctor, the admin and the metrics omit"
     ),
     "MIDDLEWARE": Key(
         (),

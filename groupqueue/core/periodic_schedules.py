@@ -16,7 +16,7 @@ from groupqueue.exceptions import ConfigurationError, InvalidMessage
 
 Missed = Literal["once", "skip"]
 Overlap = Literal["queue", "skip"]
-ScheduleState = Literal["active", "halted", "paused", "unavailable"]
+ScheduleState = Literal["active", "overdue", "halted", "paused", "unavailable"]
 
 SCHEDULE_OPTIONS = ("cron", "every", "timezone", "missed", "overlap")
 MIN_INTERVAL_SECONDS = 1
@@ -149,9 +149,13 @@ class ScheduleStatus:
             "published" unless the tick was skipped for one of these reasons: "new" (the tick
             predates the schedule), "paused" (the topic was paused), "late" (the tick was missed),
             "running" (the previous message hadn't finished) or "full" (the group was full).
-        state: "active", "halted", "paused" or "unavailable". Nothing runs while the group is halted
-            or paused, even though ticks may be published, or while the topic is paused.
+        state: "active", "overdue" (no worker has published a tick that is due), "halted", "paused"
+            or "unavailable". Nothing runs while the group is halted or paused, even though ticks
+            may be published, or while the topic is paused.
         backlog: Number of messages in the group, or None if its shard is unavailable.
+        due_at: Time of the first tick that workers haven't processed, or None if none of them has
+            loaded this version of the schedule.
+        oldest_at: When the group's first message was published, if it has one.
     """
 
     topic: str
@@ -164,6 +168,8 @@ class ScheduleStatus:
     became: str
     state: ScheduleState = "active"
     backlog: int | None = field(default=None, compare=False)
+    due_at: datetime.datetime | None = field(default=None, compare=False)
+    oldest_at: datetime.datetime | None = field(default=None, compare=False)
 
 
 def build_schedule(

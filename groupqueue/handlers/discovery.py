@@ -69,6 +69,15 @@ def may_import() -> bool:
     return not is_checking or "django.core.management.commands.check" in callers
 
 
+def is_startup_import() -> bool:
+    """Return whether the caller runs during an import that every worker also performs."""
+    names = {_get_urlconf(), *(f"{app.name}.tasks" for app in apps.app_configs.values())}
+    return not apps.ready or any(
+        frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") in names
+        for frame, _ in traceback.walk_stack(None)
+    )
+
+
 def may_declare(topic: str) -> bool:
     """Return whether a `tasks` module that hasn't been imported mentions a topic."""
     pending = (name for name in _find_task_modules() if name not in sys.modules)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
 
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
@@ -21,10 +22,10 @@ from groupqueue.core.inspection.snapshot_merging import sum_tiers
 from groupqueue.core.inspection.trends import Trend
 from groupqueue.core.topic_statistics import cumulative_buckets, total_seconds
 from groupqueue.exceptions import GroupQueueError
+from groupqueue.outbox.backlog import Backlog
 from groupqueue.queues import Queue
 
 if TYPE_CHECKING:
-    from groupqueue.outbox.backlog import Backlog
     from groupqueue.worker.supervisor.health import Health
 
 M = TypeVar("M", GaugeMetricFamily, CounterMetricFamily, HistogramMetricFamily)
@@ -63,6 +64,7 @@ class Reading(NamedTuple):
     snapshot: Snapshot
     scheduled: int
     trend: Trend
+    due_work: int = 0
 
 
 def read(queue: Queue) -> Reading:
@@ -76,8 +78,12 @@ def read(queue: Queue) -> Reading:
 def queue_metrics(
     readings: Mapping[str, Reading | GroupQueueError],
     outboxes: Mapping[str, Backlog] | None = None,
+    problems: Mapping[str, Sequence[tuple[str, str]]] | None = None,
 ) -> str:
-    """Render queue metrics. A queue that could not be read is reported as down."""
+    """Render queue metrics. A queue that could not be read is reported as down.
+
+    `problems` has the id and level of each problem.
+    """
     metrics = _Metrics()
     for queue, reading in readings.items():
         is_up = isinstance(reading, Reading) and not reading.snapshot.unavailable_shards
@@ -90,6 +96,15 @@ def queue_metrics(
             _add_topics(metrics, queue, reading)
     for queue, backlog in (outboxes or {}).items():
         _add_outbox(metrics, queue, backlog)
+    for queue, found in (problems or {}).items():
+        for (name, level), count in Counter(found).items():
+            text = "Current problems, as listed by doctor and the admin"
+            metrics.gauge("problems", text, count, queue=queue, id=name, level=level)
+        if isinstance(reading := readings[queue], Reading):
+            count = reading.due_work + (outboxes or {}).get(queue, Backlog()).waiting
+            count += sum(name == "restore-pending" for name, _ in found)
+            text = "Groups, delayed messages, schedules and outbox rows that need a worker now"
+            metrics.gauge("due_work", text, count, queue=queue)
     return metrics.text
 
 

@@ -10,6 +10,7 @@ from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.database.query_timeouts import query_timeout
 
 MAX_AGE_SECONDS = 300
+MAX_BACKUP_SECONDS = 6 * 3600
 MAX_AGE_TRANSACTIONS = 50_000
 
 # Each query returns a description, an age in transactions, whether the snapshots of other sessions
@@ -38,16 +39,18 @@ _QUERIES = {
 }
 
 
-def find_old_snapshot(using: str) -> str:
+def find_old_snapshot(using: str, *, allow_backup: bool = False) -> str:
     """Describe the oldest snapshot in one line if it is too old. Otherwise return an empty string.
 
     Whatever the database doesn't let this user see is ignored, and so are database errors.
+    With `allow_backup`, a snapshot with few transactions behind it may be as old as a long backup.
     """
+    max_seconds = MAX_BACKUP_SECONDS if allow_backup else MAX_AGE_SECONDS
     old = [
         (transactions, is_origin, int(seconds or 0), name)
         for sql in _QUERIES.get(connections[using].vendor, ())
         for name, transactions, is_origin, seconds in _try_select(using, sql)
-        if transactions > MAX_AGE_TRANSACTIONS or (seconds or 0) > MAX_AGE_SECONDS
+        if transactions > MAX_AGE_TRANSACTIONS or (seconds or 0) > max_seconds
     ]
     if not old:
         return ""

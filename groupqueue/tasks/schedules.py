@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from dataclasses import replace
 from typing import Any, cast
@@ -14,6 +15,7 @@ from groupqueue.common.signatures import get_signature
 from groupqueue.core.periodic_schedules import SCHEDULE_OPTIONS, Schedule, build_schedule
 from groupqueue.core.task_results import TaskRecord
 from groupqueue.exceptions import ConfigurationError
+from groupqueue.handlers.discovery import is_startup_import
 from groupqueue.periodic import task_tick_published
 from groupqueue.tasks.compat import InvalidTask, Task, task_backends, task_enqueued
 from groupqueue.tasks.decorators import (
@@ -31,6 +33,8 @@ from groupqueue.tasks.serialization import (
     get_record_ms,
 )
 
+log = logging.getLogger("groupqueue")
+
 _declared: dict[str, tuple[Task[..., Any], Schedule]] = {}
 
 
@@ -46,6 +50,13 @@ def declare_schedule(task: Task[..., Any], alias: str) -> None:
     elif options:
         merged = get_options(task, alias)
         _declared[path] = task, _build_task_schedule(resolve_queue(task, merged), options, merged)
+        if not is_startup_import():
+            log.warning(
+                "Task %r has a schedule, but workers may not import its module. Define or import"
+                " it in an app's tasks module",
+                path,
+                extra={"action": "schedule_outside_tasks", "topic": path},
+            )
 
 
 def find_schedules() -> list[Schedule]:

@@ -37,6 +37,11 @@ def record(path: str, function: Callable[..., Any]) -> None:
     _own[path] = function.__module__, _digest(path) + _digest(parameters)
 
 
+def count() -> int:
+    """Return how many tasks this process has."""
+    return sum(module in sys.modules for module, _ in list(_own.values()))
+
+
 def share(queue: str, prefix: str) -> calls.Flow[None]:
     """Report this process's tasks, and read those of the queue's other workers."""
     # A module whose import failed halfway isn't in sys.modules.

@@ -368,6 +368,7 @@ class WorkerProcess:
             "name": self._name,
             "queues": ",".join(self._options.queues),
             "concurrency": self._options.concurrency,
+            "min_priority": self._options.min_priority,
             "started_at": self._started_at,
             "state": self._dispatcher.stop_reason or "working",
             "processed": self._table.processed,

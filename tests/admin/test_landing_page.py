@@ -21,7 +21,7 @@ def test_problems_are_shown_before_backlog_bars(
     page = get_page(viewer, admin_url(name), part="live")
 
     assert page.html.index("Halted groups: 1") < page.html.index("<rect")
-    assert "Nothing needs attention" not in page.html
+    assert "No problems" not in page.html
     segments = [
         (attrs["class"], attrs["x"], attrs["width"])
         for tag, attrs in page.tags
@@ -35,10 +35,11 @@ def test_problems_are_shown_before_backlog_bars(
     ]
 
 
-def test_idle_queues_need_no_attention(viewer: Client, two_queues: None, page_url: str) -> None:
+def test_idle_queues_have_no_problems(viewer: Client, two_queues: None, page_url: str) -> None:
     page = get_page(viewer, page_url)
 
-    assert "Nothing needs attention" in page.texts["problems"]
+    assert "No problems" in page.texts["problems"]
+    assert "aren't checked here" in page.texts["problems"]
     assert "invoices" in page.texts["tiers-1"]
 
 
@@ -61,8 +62,7 @@ def test_killed_worker_is_flagged_and_not_counted(
 def test_admin_and_doctor_list_the_same_problems(
     viewer: Client, shard: RedisTransport, name: str
 ) -> None:
-    shard.settle(Settlement.dead(publish_and_claim(shard, "order-1", 0, messages=1), "rejected"))
-    # Dead letters don't fail a check that passed before they were listed.
+    shard.settle(Settlement.dead(publish_and_claim(shard, "order-1", 0, messages=1), "skipped"))
     assert run_cli("doctor", "--fail-level=warning").code == 0
     fields = {"running": encode_running([("stock.sync", "<b>partner", 45 * 60)])}
     shard.perform(calls.worker.heartbeat(shard.prefix, "w", fields, retention_ms=600_000))

@@ -113,6 +113,8 @@ def test_all_options_are_parsed(settings: Settings, monkeypatch: pytest.MonkeyPa
         MAX_PAYLOAD_BYTES=100,
         CODEC=f"{__name__}.CustomCodec",
         HANDLER_TIMEOUT=0.5,
+        MAX_LATENESS="1h",
+        SILENCED_PROBLEMS=["halted"],
         PREFIX="shop-staging",
         MIDDLEWARE=[f"{__name__}.NoopMiddleware", noop_middleware],
         SHOW_PAYLOADS="builtins.min",
@@ -160,6 +162,7 @@ def test_all_options_are_parsed(settings: Settings, monkeypatch: pytest.MonkeyPa
     assert config.dedup_window == 60
     assert config.dedup_by == "key"
     assert config.handler_timeout == 0.5
+    assert (config.max_lateness, config.silenced_problems) == (3600, {"halted"})
     assert config.prefix == "shop-staging:{default:0}"
 
     monkeypatch.setenv(key_prefix_for_tests.VARIABLE, "test-1798124916-5f3a9c01")
@@ -199,6 +202,8 @@ def test_option_list_is_complete() -> None:
         "MAX_PAYLOAD_BYTES",
         "CODEC",
         "HANDLER_TIMEOUT",
+        "MAX_LATENESS",
+        "SILENCED_PROBLEMS",
         "MIDDLEWARE",
         "PREFIX",
         "SHARDS",

@@ -137,6 +137,7 @@ def _run_operator_scripts(transport: RedisTransport) -> None:
         transport.perform(
             calls.inspection.scan_messages(prefix, source, 9, calls.inspection.ScanPosition())
         )
+    transport.perform(calls.inspection.late(prefix, 0))
     transport.perform(calls.inspection.sample(prefix, 20, list))
     transport.perform(calls.history.open_receipts(prefix, [("d", "0" * 32)]))
     transport.perform(calls.inspection.message_status(prefix, [("d", "0" * 32)], list))

@@ -8,25 +8,29 @@ from pathlib import Path
 import pytest
 import yaml
 
+from groupqueue.actions.problems import SEVERITIES
 from tests.markdown import DOCS
 from tests.test_monitoring import PROMTOOL
 
 RULES = DOCS / "deploy" / "alerts.yaml"
 UP, QUEUE_UP = 'up{job="groupqueue"}', 'groupqueue_up{queue="q"}'
-DATA_LOST = 'groupqueue_data_lost_timestamp_seconds{queue="q"}'
+ERROR, WARNING, NOTICE = (
+    f'groupqueue_problems{{queue="q",id="any",level="{level}"}}' for level in SEVERITIES
+)
 # Each scenario has series with one sample a minute, and the alerts that fire at certain minutes.
 SCENARIOS = {
-    "healthy": ({UP: "1x20", QUEUE_UP: "1x20", DATA_LOST: "0x20"}, {20: []}),
-    "data lost": (
-        {UP: "1x20", QUEUE_UP: "1x20", DATA_LOST: "0 1798124916x5 0x13"},
-        {0: [], 1: ["GroupQueueDataLost"], 20: []},
+    "healthy": ({UP: "1x20", QUEUE_UP: "1x20", NOTICE: "1x20"}, {20: []}),
+    "brief warning": ({UP: "1x20", QUEUE_UP: "1x20", WARNING: "1 stale"}, {1: [], 3: []}),
+    "warning": (
+        {UP: "1x20", QUEUE_UP: "1x20", WARNING: "1x5 stale"},
+        {0: [], 3: ["GroupQueueWarning"], 20: []},
     ),
     "scrape fails while an alert fires": (
-        {UP: "1x4 0x14 1", QUEUE_UP: "0x4 stale _x14 1"},
+        {UP: "1x4 0x14 1", QUEUE_UP: "0x4 stale _x14 1", ERROR: "1x4 stale"},
         {
-            4: ["GroupQueueUnreachable"],
-            6: ["GroupQueueUnreachable"],
-            7: ["GroupQueueUnreachable", "GroupQueueScrapeFailing"],
+            4: ["GroupQueueError"],
+            6: ["GroupQueueError"],
+            7: ["GroupQueueError", "GroupQueueScrapeFailing"],
             19: ["GroupQueueScrapeFailing"],
             20: [],
         },

@@ -92,6 +92,7 @@ def test_signals_and_arguments_are_documented():
 
 def test_system_check_ids_are_documented():
     source = inspect.getsource(checks) + (PACKAGE / "tasks/checks.py").read_text()
+    source += (PACKAGE / "transport/diagnostics/preflight.py").read_text()
     declared = set(re.findall(r"\b[EW]\d{3}\b", source))
     table = [coded(identifier)[0] for identifier, _ in rows(DOCS / "reference/checks.md", "Checks")]
 

@@ -395,6 +395,8 @@ def test_project_without_a_relay_is_reported(default_client, monkeypatch) -> Non
     assert not default_client.keys("*:changes:*")
     assert "no-relay" not in find_problems()
     monkeypatch.setattr(status, "RECENT_MS", -1000)
+    assert "no-relay" not in find_problems()  # The only row is that of an unfinished message.
+    get_transport().ack(get_transport().claim("another project's worker", 60))
     assert "no-relay" in find_problems()
 
 

@@ -262,8 +262,9 @@ def test_halted_schedule_is_reported_until_resumed(
     hint = 'on_exhausted="dead_letter"'
     declare(JUST_NOW, overlap=overlap)
     make_tick_due(helper)
-    assert upcoming(helper.queue)[0].state == "active"
+    assert upcoming(helper.queue)[0].state == "overdue"
     make_scheduler(helper).publish_due()
+    assert upcoming(helper.queue)[0].state == "active"
     assert hint not in caplog.text
     helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "boom"))
     make_tick_due(helper)

@@ -29,7 +29,7 @@ def test_snooze_duration_is_measured_from_the_first_snooze(helper: QueueHelper) 
     helper.publish("sleepy", 1, 2)
     snooze(helper)
     assert run_cli("stats", "--json").document["snoozed"]["groups"] == 1
-    assert "sleepy" not in run_cli("doctor").stdout
+    assert "snoozing" not in run_cli("doctor").stdout
     assert not beat(helper).snoozes
 
     snooze(helper, hours_ago=3)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+import re
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any, NamedTuple
@@ -184,6 +186,25 @@ def test_metrics_omit_queue_wide_counters_while_a_shard_is_unavailable(
         assert (f"groupqueue_shard_dead_total{labels} 1.0" in text) == is_up
     [stats] = admin_client.get("/queues/stats.json").json()["queues"]
     assert stats.keys() >= {"error", "partial", "totals", "trend"}
+
+
+def test_problems_of_healthy_shards_are_reported_with_the_outage(
+    outage: Outage, admin_client: Client, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("groupqueue.monitoring.QUERY_TIMEOUT_SECONDS", 60)
+    settings.GROUPQUEUE = {"default": outage.setting | {"MAX_LATENESS": 0.001}}
+    handler("unreachable", every="1h", group=GROUPS[outage.down[0]])(lambda delivery: None)
+
+    text = admin_client.get("/queues/metrics").content.decode()
+    [report] = run_cli("doctor", "--json").document["queues"]
+
+    expected = {"unavailable": 1, "group-paused": len(outage.up)}
+    found = Counter(item["id"] for item in report["server"] if item["id"] != "no-answer")
+    assert found == expected
+    gauge = re.findall(r'problems\{id="(.+)",level="(?:error|warning)".* (\d+)', text)
+    assert {name: int(count) for name, count in gauge} == expected
+    assert 'groupqueue_due_work{queue="default"} 0.0' in text
+    assert "can't be read" in get_page(admin_client, admin_url("now")).texts["problems"]
 
 
 def test_admin_shows_groups_on_healthy_shards(outage: Outage, admin_client: Client) -> None:

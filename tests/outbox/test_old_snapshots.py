@@ -15,6 +15,7 @@ import psycopg
 import pytest
 from django.db import connection, connections, transaction
 
+from groupqueue.management.subcommands import doctor
 from groupqueue.outbox import old_snapshots
 from groupqueue.outbox.old_snapshots import find_old_snapshot
 from support import databases
@@ -77,6 +78,26 @@ def test_transaction_of_the_same_role_is_found_by_its_time(
 
         monkeypatch.setattr(old_snapshots, "MAX_AGE_SECONDS", 0)
         assert f"(pid {report.info.backend_pid})" in find_old_snapshot("default")
+
+
+def test_backup_is_a_warning_only_with_much_traffic_or_after_hours(
+    server: Any, admin: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def get_levels() -> list[str]:
+        return [problem.level for problem in doctor._check_databases("default")]
+
+    monkeypatch.setattr(doctor, "get_outbox_databases", lambda _: ["default"])
+    monkeypatch.setattr(old_snapshots, "MAX_AGE_SECONDS", 0)
+    with connect(server, user="site") as dump:
+        dump.execute(HOLD_SNAPSHOT)  # As pg_dump does.
+        assert get_levels() == ["notice"]
+        with monkeypatch.context() as patch:
+            patch.setattr(old_snapshots, "MAX_BACKUP_SECONDS", 0)
+            assert get_levels() == ["warning"]
+        pass_transactions(admin)
+        assert get_levels() == ["warning"]
+        dump.execute("COMMIT")
+        assert get_levels() == []
 
 
 @pytest.mark.parametrize(

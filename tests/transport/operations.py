@@ -295,6 +295,7 @@ OPERATIONS: dict[str, Prepare] = {
     "lookup": _script_call(
         lambda prefix: calls.inspection.lookup(prefix, calls.inspection.FIRST_CURSORS)
     ),
+    "late": _script_call(lambda prefix: calls.inspection.late(prefix, 0)),
     "sample": _script_call(lambda prefix: calls.inspection.sample(prefix, 20, len)),
     "move_history": _script_call(
         lambda prefix: calls.history.move_history(prefix, b"9 60000 1", [(1, b"0")])

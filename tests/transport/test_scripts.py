@@ -415,6 +415,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         },
         [],
     ),
+    "late": (calls.inspection.late("prefix", 60), {"age_ms": 60}, []),
     "sample": (calls.inspection.sample("prefix", 20, len), {"size": 20}, []),
     "move_history": (
         calls.history.move_history("prefix", b"9 9 1", [(7, b"new")], [b"old"]),
@@ -795,6 +796,7 @@ def test_only_scripts_that_add_messages_are_rejected_when_redis_is_out_of_memory
             "letters",
             "locate",
             "lookup",
+            "late",
             "sample",
             "scan_messages",
             "move_status",
@@ -866,7 +868,7 @@ def test_scripts_use_only_commands_with_bounded_cost():
         "scan_messages",
         "scan_kept",
         *("adopt", "errors", "find", "held", "inspect", "jobs", "locate", "purge", "rank"),
-        *("mark_migrating", "lookup", "move_status", "recover", "survey", "trend"),
+        *("mark_migrating", "late", "lookup", "move_status", "recover", "survey", "trend"),
         *("@count_messages", "@get_unhandled_topics", "@may_adopt", "@prune_watermarks"),
     }
     # read_hash is only used for the small counter hashes.

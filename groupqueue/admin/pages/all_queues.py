@@ -27,7 +27,7 @@ MAX_GRAPHS = 4
 def get_blocks(context: PageContext) -> list[Block]:
     """Return the summary, problems and backlog of all queues, and graphs for the first few."""
     rows: list[Row] = []
-    columns: list[Column] = []
+    columns = [Column(_("Error"))]  # Until a queue can be read.
     problems: list[tuple[PageContext, list[Problem]]] = []
     tiers: list[Block] = []
     graphs: list[Block] = []
@@ -48,8 +48,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             if not (isinstance(error, WrongShards) or is_on_known_node(name)):
                 unreachable[connection] = error
             rows.append(Row(header, [formatting.long_text(str(error))]))
-            failure = Problem("unavailable", "error", _("the queue can't be read"), str(error))
-            problems.append((current, [failure, *find_problems(queue, None, outbox)]))
+            problems.append((current, find_problems(queue, None, outbox, error=str(error))))
             continue
         if queue.skipped:
             header = replace(header, text=_("%(queue)s (partial)") % {"queue": name})

@@ -55,6 +55,7 @@ def _row(status: ScheduleStatus, context: PageContext) -> Row:
     }
     states = {
         "active": Cell(_("active")),
+        "overdue": Cell(_("overdue"), badge="badge warning"),
         "halted": Cell(_("halted"), badge="badge halted"),
         "paused": Cell(_("paused"), badge="badge paused"),
         "unavailable": Cell(_("unavailable"), badge="badge warning"),

@@ -142,6 +142,11 @@ def describe(prefix: str, groups: Sequence[str]) -> ScriptCall[Any]:
     return ScriptCall("describe", prefix, arguments, list, repeatable=True)
 
 
+def late(prefix: str, age_ms: int) -> ScriptCall[Any]:
+    """Read the state of the groups that are most likely to be late."""
+    return ScriptCall("late", prefix, (age_ms,), list, repeatable=True)
+
+
 def held(prefix: str, cursor: str, limit: int, decode: Callable[[Reply], T]) -> ScriptCall[T]:
     """Read a page of paused and halted groups."""
     arguments = (cursor, validate_limit(limit, MAX_GROUPS_LISTED_PER_CALL))

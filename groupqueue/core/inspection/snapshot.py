@@ -210,6 +210,8 @@ class Snapshot:
         replayed: Number of lost messages that a durable queue has restored. Each shard's count is
             reset after a day without any.
         paused_topics: The topics that are paused in any shard, oldest pause first.
+        scheduled: Number of scheduled messages.
+        overdue: Number of those that are due, but that no worker has seen yet.
     """
 
     taken_at: datetime.datetime
@@ -239,6 +241,8 @@ class Snapshot:
     data_lost_at: datetime.datetime | None = None
     replayed: int = 0
     paused_topics: tuple[PausedTopic, ...] = ()
+    scheduled: int = 0
+    overdue: int = 0
 
     @property
     def has_worker_registry(self) -> bool:
@@ -332,6 +336,8 @@ def snapshot_decoder(limit: int) -> Any:
             clock_back_seconds=clock_rollback_seconds(fields["last_token"], now_ms),
             data_lost_at=from_epoch_ms(data_lost_ms) if data_lost_ms else None,
             replayed=fields.get("replayed", 0),
+            scheduled=fields.get("scheduled", 0),
+            overdue=fields.get("overdue", 0),
             paused_topics=decode_pauses(
                 fields.get("topic_pauses", b""), pairs_to_dict(fields.get("pause_counts", ()))
             ),

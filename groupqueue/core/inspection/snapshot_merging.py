@@ -91,6 +91,8 @@ def merge_snapshots(
         clock_back_seconds=max(snapshot.clock_back_seconds for snapshot in snapshots),
         data_lost_at=max(filter(None, (shard.data_lost_at for shard in snapshots)), default=None),
         replayed=sum(snapshot.replayed for snapshot in snapshots),
+        scheduled=sum(snapshot.scheduled for snapshot in snapshots),
+        overdue=sum(snapshot.overdue for snapshot in snapshots),
         paused_topics=merge_pauses(pause for shard in snapshots for pause in shard.paused_topics),
         shards=tuple(snapshots),
         unavailable_shards=tuple(unavailable),

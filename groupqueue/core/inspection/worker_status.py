@@ -8,11 +8,18 @@ HEARTBEAT_TIMEOUT_SECONDS = 15.0
 """The heartbeat age at which a worker is unresponsive: three intervals, as in _constants.lua."""
 MAX_LOST_WORKERS = 100
 """The maximum number of lost workers that are recorded. Also defined in worker/_registry.lua."""
+TIMED_FIELD = "own_timeouts"
+"""The heartbeat field that lists the running topics and tasks that set their own timeout."""
 
 
 def is_unresponsive(worker: WorkerView) -> bool:
     """Return whether the worker has stopped sending heartbeats, leaving its details outdated."""
     return worker.silent_seconds >= HEARTBEAT_TIMEOUT_SECONDS
+
+
+def has_own_timeout(worker: WorkerView, name: str) -> bool:
+    """Return whether a topic or task that the worker is running sets its own timeout."""
+    return name in worker.fields.get(TIMED_FIELD, "").split("\n")
 
 
 def get_state(worker: WorkerView, snapshot: Snapshot) -> str:

@@ -18,6 +18,7 @@
 --   held_cursor      where `rank` can continue counting
 --   dead_letters     the number of dead letters
 --   scheduled        the number of scheduled messages
+--   overdue          the number of those that are due
 --   stopped          "<ms> <reason>" if the queue is stopped, or ""
 --   rate             the queue's rate override, or ""
 --   queue_free_us    when the queue's rate limit allows the next message, or ""
@@ -162,6 +163,7 @@ local _, data_lost_ms = read_data_loss(shard)
 return flatten({
   lost_workers = lost_workers, data_lost_ms = data_lost_ms, replayed = count_replayed(shard),
   scheduled = shard.size.scheduled, topic_pauses = read_topic_pauses(shard), pause_counts = pause_counts,
+  overdue = redis.call("ZCOUNT", prefix .. ":scheduled", "-inf", now),
   now_ms = shard.now_ms, tiers = tiers, waiting = waiting, leased = leased_rows, parked = parked, held = held,
   workers = workers, counters = redis.call("HGETALL", prefix .. ":stats"), leases_seen = scanned,
   halted = #halted, held_cursor = cursor, dead_letters = shard.size.dead, snoozed = summarize_snoozes(shard),

@@ -25,8 +25,9 @@ from groupqueue.management.output import (
     pluralize,
     redirect_to_devnull,
 )
+from groupqueue.periodic import describe_schedules
 from groupqueue.transport.connections import location
-from groupqueue.worker import child
+from groupqueue.worker import child, known_tasks
 from groupqueue.worker.logs import configure_logging
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import handle_signals, handle_signals_until_exit
@@ -279,6 +280,10 @@ def format_banner(options: WorkerOptions, registered: Mapping[str, Handler[Any]]
     lines += [
         f"  handler  {topic}: {handler.where}" for topic, handler in sorted(registered.items())
     ]
+    if count := known_tasks.count():
+        lines.append(f"  tasks    {count:,}")
+    schedules = describe_schedules(options.queues)
+    lines += [f"  schedule {topic}: {text}" for topic, text in sorted(schedules.items())]
     if not registered:
         lines.append("  no handlers: no installed app has a handlers.py or tasks.py with @handler")
     second = "Ctrl-C" if options.ignore_repeated_sigterm else "signal"

@@ -8,8 +8,9 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
+from groupqueue import conf
 from groupqueue.actions.base import ActionResult
-from groupqueue.actions.problems import Problem, find_problems
+from groupqueue.actions.problems import Problem, Severity, find_problems
 from groupqueue.core import json_output
 from groupqueue.core.inspection.partial_reads import describe_skipped
 from groupqueue.core.operations.integrity import Fault, IntegrityReport, Level
@@ -28,7 +29,7 @@ from groupqueue.outbox.backlog import get_backlog, get_outbox_databases
 from groupqueue.outbox.old_snapshots import find_old_snapshot
 from groupqueue.queues import Queue
 from groupqueue.transport.diagnostics import doctor
-from groupqueue.transport.diagnostics.preflight import Finding
+from groupqueue.transport.diagnostics.preflight import CHECK_IDS, Finding
 from groupqueue.transport.shard_placement import Placement, get_placement
 
 MAX_FAULTS_SHOWN = 50
@@ -72,17 +73,18 @@ class Report:
     def count(self, level: Level) -> int:
         """Return the number of findings and faults with the given level."""
         finding_count = sum(finding.level == level for finding in self.findings)
-        return finding_count + sum(fault.level == level for fault in self.faults)
+        silenced = conf.get_config(self.queue).silenced_problems
+        return finding_count + sum(f.level == level and f.code not in silenced for f in self.faults)
 
 
 def check(queue: Queue) -> Report:
     """Check the queue's server and data without changing anything."""
     view = queue.partial()
-    findings: list[Finding] = []
+    findings: list[Finding | Problem] = []
     audit, placement, outbox = None, None, get_backlog(queue.name)
     try:
         findings += _check_databases(queue.name)
-        findings += doctor.check_queue(queue.name)
+        findings += _check_servers(queue.name)
         audit = _audit(view)
         faults = audit.faults if audit else ()
         placement = get_placement(queue.name)
@@ -91,10 +93,11 @@ def check(queue: Queue) -> Report:
         problems = find_problems(view, view.snapshot(limit=1) if is_readable else None, outbox)
         failure = describe_skipped(view.skipped) if view.skipped else ""
     except GroupQueueError as error:
-        problems, failure = find_problems(view, None, outbox), str(error)
+        problems, failure = find_problems(view, None, outbox, error=str(error)), str(error)
+    silenced = conf.get_config(queue.name).silenced_problems
     return Report(
         queue=queue.name,
-        findings=[*findings, *problems],
+        findings=[finding for finding in (*findings, *problems) if finding.id not in silenced],
         audit=audit,
         error=failure,
         placement=placement,
@@ -114,14 +117,24 @@ def _audit(queue: Queue) -> IntegrityReport | None:
         raise
 
 
-def _check_databases(queue: str) -> Iterator[Finding]:
+def _check_servers(queue: str) -> Iterator[Finding | Problem]:
+    for finding in doctor.check_queue(queue):
+        if conf.is_silenced(CHECK_IDS.get(finding.id, "")):
+            continue
+        # Nothing is lost, and managed services often have no append-only file.
+        is_notice = finding.id == "snapshots-only"
+        yield Problem(finding.id, "notice", finding.text, finding.hint) if is_notice else finding
+
+
+def _check_databases(queue: str) -> Iterator[Problem]:
     for using in get_outbox_databases(queue):
         if text := find_old_snapshot(using):
+            level: Severity = "warning" if find_old_snapshot(using, allow_backup=True) else "notice"
             hint = (
                 "Publishing and relaying get slower until it ends and the tables are vacuumed. End"
                 " it unless it is a backup or report that will finish soon."
             )
-            yield Finding("old-snapshot", "warning", f"database {using!r}: {text}", hint)
+            yield Problem("old-snapshot", level, f"database {using!r}: {text}", hint)
 
 
 def _check_shards(shards: Shards, faults: Sequence[Fault]) -> Iterator[Finding]:
@@ -250,7 +263,7 @@ def _format_report(report: Report) -> str:
         ]
         parts.append(output.table(("primary", "count", "shards"), rows))
     parts += [
-        f"{finding.level}: {printable(f'{finding.text}. {finding.hint}')}"
+        f"{finding.level}: {printable(f'{finding.text}. {finding.hint}')} [{finding.id}]"
         for finding in report.findings
     ]
     if report.repaired and report.repaired.total:

@@ -25,6 +25,17 @@ from groupqueue.transport.error_translation import (
 from groupqueue.transport.redis import RedisTransport
 
 MIN_REDIS_VERSION, MIN_VALKEY_VERSION = (7, 0), (7, 2)
+CHECK_IDS = {
+    "old-server": "E101",
+    "eviction": "E102",
+    "replica": "E103",
+    "permissions": "E104",
+    "no-append-only-file": "W101",
+    "not-known": "W102",
+    "few-replicas": "W103",
+    "snapshots-only": "W104",
+    "no-answer": "W004",
+}
 
 Info = Mapping[str, object]
 # Maps each INFO field to its label and the requirement that it is used to check.

@@ -13,9 +13,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from groupqueue.core import calls
-from groupqueue.core.display_names import to_label
+from groupqueue.core.display_names import split_label, to_label
 from groupqueue.core.inspection import topic_pauses
 from groupqueue.core.inspection.snapshot import encode_running
+from groupqueue.core.inspection.worker_status import TIMED_FIELD
 from groupqueue.core.topic_statistics import encode_stats
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.handlers import has_variants
@@ -168,6 +169,9 @@ class HeartbeatSender:
             (to_label(delivery.topic, delivery.name), delivery.group, seconds)
             for delivery, seconds in select_running(longest)
         )
+        running = (call.handler for call in list(self._table.running) if call.queue.name == name)
+        timed = {split_label(handler.label)[1] for handler in running if handler.timeout_seconds}
+        fields[TIMED_FIELD] = "\n".join(sorted(timed))
         if not shard:
             fields |= self._dispatcher.rotations[name].get_peer_fields(
                 is_idle=self._dispatcher.has_free_thread

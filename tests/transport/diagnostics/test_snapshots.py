@@ -12,6 +12,7 @@ from django.core.checks import run_checks
 
 from groupqueue.transport.diagnostics import doctor, preflight
 from support.servers import Server, available_kinds, start_server, wait_until
+from tests.management.conftest import run_cli
 
 
 @pytest.fixture
@@ -43,6 +44,17 @@ def test_snapshots_are_reported_until_the_append_only_file_is_enabled(
 
     client.config_set("appendonly", "yes")
     assert get_ids() == []
+
+
+@pytest.mark.django_db
+def test_doctor_shows_a_notice_unless_the_check_is_silenced(
+    client: redis.Redis, settings: Any
+) -> None:
+    result = run_cli("doctor", "--fail-level=warning")
+    assert (result.code, "[snapshots-only]" in result.stdout) == (0, True)
+
+    settings.SILENCED_SYSTEM_CHECKS = ["groupqueue.W104"]
+    assert "no problems" in run_cli("doctor").stdout
 
 
 def test_saved_snapshot_is_reported_if_config_is_denied(client: redis.Redis) -> None:

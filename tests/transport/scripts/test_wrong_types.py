@@ -371,6 +371,11 @@ async def _scan_messages(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(call)
 
 
+async def _late(shard: Shard) -> Operation:
+    await _two_leases(shard)
+    return lambda: shard.transport.perform(calls.inspection.late(shard.prefix, 0))
+
+
 async def _sample(shard: Shard) -> Operation:
     await _two_leases(shard)
     return lambda: shard.transport.perform(calls.inspection.sample(shard.prefix, 20, len))
@@ -612,6 +617,7 @@ CASES = {
     "scan_ids": Case("scan_ids", _scan_ids),
     "lookup": Case("lookup", _lookup, ("history",)),
     "scan_messages": Case("scan_messages", _scan_messages),
+    "late": Case("late", _late),
     "sample": Case("sample", _sample),
     "move_history": Case("move_history", _move_history, ("history",)),
     "open_receipts": Case("open_receipts", _watch),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from groupqueue.core.inspection.worker_status import has_own_timeout
 from groupqueue.worker.services.call_reports import select_running
 from tests.management.conftest import run_cli
 from tests.worker.harness import WorkerHarness
@@ -81,6 +82,9 @@ def test_every_call_is_reported_with_its_stack(harness: WorkerHarness) -> None:
 
     [entry] = get_workers(harness)
     assert (entry["call_count"], entry["is_complete"]) == (14, True)
+    [view] = harness.snapshot().workers
+    assert [name for name in (*groups, "timed") if has_own_timeout(view, name)] == ["timed"]
+    assert view.fields["min_priority"] == "0"
     assert "sensitive" not in json.dumps(entry)
     worker.signal()
     worker.wait()

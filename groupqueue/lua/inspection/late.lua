@@ -1,0 +1,66 @@
+-- late: describe the groups that are most likely to be late.
+-- FLAGS no-writes
+-- KEYS[1] prefix  routing key of the shard
+-- ARGV[1] age_ms  integer  minimum age of a group's head, unless the group is first in its tier
+-- Reply {now_ms, {{group, the tail's header, recorded depth, head}, …}}
+--   group           {name, value, …}, see describe_group in inspection/_rows.lua
+--   recorded depth  the group's score in `deep`, or 0
+--   head            the first element, or "" if it is large
+-- Invariants: read-only. To bound the cost, a call scans about 20,000 errors and stops after 16 MB of messages. It
+-- examines about 100 groups of each kind: timed out, quarantined, largest, leased, and paused.
+--@include open_shard
+--@include try_read
+--@include describe_group
+--@include flatten
+--@include get_parent_group
+local MAX_GROUPS, MAX_ERROR_PAGES, MAX_HEAD_BYTES, MAX_READ_BYTES = 100, 20, 16384, 16777216
+
+local age_ms = tonumber(ARGV[1])
+local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
+  "unhandled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
+local prefix, rows, seen, bytes = shard.prefix, {}, {}, 0
+
+local function examine(group, is_first)
+  if not group or seen[group] or (bytes > MAX_READ_BYTES and not is_first) then return end
+  local head = try_read("LINDEX", prefix .. ":q:" .. group, "0") or ""
+  local published_ms = tonumber(string.sub(head, PUBLISHED_START, PUBLISHED_END))
+  seen[group], bytes = true, bytes + #head
+  if not published_ms or (shard.now_ms - published_ms < age_ms and not is_first) then return end
+  local tail = redis.call("LINDEX", prefix .. ":q:" .. group, "-1")
+  bytes = bytes + #tail
+  rows[#rows + 1] = { flatten(describe_group(shard, group)), string.sub(tail, 1, HEADER_LENGTH),
+    tonumber(try_read("ZSCORE", prefix .. ":deep", group) or "0"), #head <= MAX_HEAD_BYTES and head or "" }
+end
+
+local function read_first(name, ...)
+  local key = prefix .. ":" .. name
+  return try_read("ZCARD", key) and redis.call("ZRANGE", key, ...) or {}
+end
+
+for tier = 0, 4 do
+  -- Groups at the front have the score 0 and are claimed in order of name, so the last one waits longest.
+  examine(read_first("ready:" .. tier, "0", "-inf", "BYSCORE", "REV", "LIMIT", "0", "1")[1], true)
+  examine(read_first("ready:" .. tier, "(0", shard.now_ms, "BYSCORE", "LIMIT", "0", "1")[1], true)
+end
+local cursor, timeouts = "0", 0
+for _ = 1, MAX_ERROR_PAGES do
+  local page = redis.call("HSCAN", prefix .. ":errors", cursor, "COUNT", "1000")
+  for index = 2, #page[2], 2 do
+    if string.sub(page[2][index], 1, 16) == "HandlerTimeout: " and timeouts < MAX_GROUPS then
+      timeouts = timeouts + 1
+      examine(page[2][index - 1])
+    end
+  end
+  cursor = page[1]
+  if cursor == "0" then break end
+end
+for _, member in ipairs(read_first("quarantine", 0, MAX_GROUPS - 1)) do examine(string.sub(member, ID_LENGTH + 1)) end
+for _, group in ipairs(read_first("deep", 0, MAX_GROUPS - 1, "REV")) do examine(group) end
+for _, name in ipairs({ "holders", "paused" }) do
+  local page = redis.call("HSCAN", prefix .. ":" .. name, "0", "COUNT", MAX_GROUPS)[2]
+  for index = 1, #page, 2 do
+    examine(page[index])
+    examine(get_parent_group(page[index]))
+  end
+end
+return { shard.now_ms, rows }

@@ -1,0 +1,606 @@
+"""`doctor`, the admin and the gauge warn when, and only when, a person must act.
+
+Each state is set up with backdated timestamps. If it needs action, its function yields, and then
+removes the cause.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Iterator
+from inspect import getsource
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+from django.test import Client
+
+import groupqueue
+from groupqueue import handler, handlers, monitoring, publish
+from groupqueue.actions import problems
+from groupqueue.core import calls
+from groupqueue.core.calls import Settlement
+from groupqueue.core.inspection.snapshot import encode_running
+from groupqueue.core.inspection.worker_status import TIMED_FIELD
+from groupqueue.core.messages import Lease
+from groupqueue.core.topic_statistics import TopicStats, bin_durations
+from groupqueue.outbox import backlog
+from groupqueue.outbox.models import OutgoingMessage
+from groupqueue.periodic import run_now, upcoming
+from groupqueue.transport.diagnostics import preflight
+from groupqueue.worker.services.periodic_scheduler import Scheduler
+from support.servers import free_port
+from tests.admin.conftest import admin_url, get_page
+from tests.management.conftest import QueueHelper, run_cli
+from tests.markdown import DOCS, coded, rows
+
+MINUTE, HOUR = 60, 3600
+Steps = Iterator[None] | None
+
+
+class Site(QueueHelper):
+    """The default queue, with the priority and timeout of the production settings."""
+
+    def __init__(self, client: redis.Redis, settings: Any, patch: pytest.MonkeyPatch) -> None:
+        super().__init__(client)
+        self.settings, self.patch = settings, patch
+        self.configure(DEFAULT_PRIORITY=2, HANDLER_TIMEOUT="10m")
+
+    def configure(self, **options: object) -> None:
+        self.settings.GROUPQUEUE = {"default": self.settings.GROUPQUEUE["default"] | options}
+
+    def key(self, name: str) -> str:
+        return f"{self.queue.prefix}:{name}"
+
+    def fill(
+        self, group: str, count: int = 1, *, age: float, until: Any = None, tier: int = 2
+    ) -> None:
+        """Publish messages at even intervals, from `age` seconds ago `until` seconds ago."""
+        self.publish(group, *range(count), tier=tier)
+        self.backdate(group, age, age if until is None else until)
+        self.client.zadd(self.key(f"ready:{tier}"), {group: ms_ago(age)})
+
+    def backdate(self, group: str, age: float, until: float) -> None:
+        key = self.key(f"q:{group}")
+        elements = self.client.lrange(key, 0, -1)
+        for index, element in enumerate(elements):
+            published = ms_ago(age - (age - until) * index / max(1, len(elements) - 1))
+            self.client.lset(key, index, element[:32] + b"%013d" % published + element[45:])
+
+    def beat(self, *running: tuple[str, str, float], **fields: Any) -> None:
+        fields["running"] = encode_running(running)
+        self.queue.perform(
+            calls.worker.heartbeat(self.queue.prefix, "w", fields, retention_ms=10**6)
+        )
+
+    def report(self, *, seconds: float = 1, handled: int = 0, failed: int = 0) -> None:
+        stats = bin_durations([seconds]) + TopicStats(handled=handled, failed=failed)
+        self.queue.perform(calls.worker.report_metrics(self.queue.prefix, [("note", stats)]))
+
+    def count(self, **counters: int) -> None:
+        """Set the counters of the recent minutes, and of those that the test may reach."""
+        for minute in range(int(time.time() // 60) - 5, int(time.time() // 60) + 5):
+            self.client.hset(self.key(f"stats:{minute}"), mapping=counters)
+            self.client.expire(self.key(f"stats:{minute}"), HOUR)
+
+    def fail(self, group: str, count: int = 1, *, age: float) -> None:
+        self.fill(group, count, age=age, until=0 if count > 1 else None)
+        retry = Settlement.retry(self.claim(), HOUR, "ConnectionError: refused")
+        self.transport.settle(retry.with_details("note", ""))
+        self.client.hset(self.key("failures"), group, f"9 {ms_ago(age)}")
+
+    def run(self, group: str, *, seconds: float) -> Lease:
+        """Claim a group as if that had happened some time ago."""
+        lease = self.claim()
+        self.client.set(self.key(f"lock:{group}"), ms_ago(seconds) * 1000, keepttl=True)
+        return lease
+
+    def schedule(self, *, is_loaded: bool = True, **options: Any) -> None:
+        handler("report", **{"every": "365d"} | options)(lambda delivery: None)
+        if is_loaded:
+            self.tick()
+
+    def tick(self) -> None:
+        Scheduler("default", self.transport, send_signal=lambda *_, **__: None).publish_due()
+
+
+def ms_ago(seconds: float) -> int:
+    return round((time.time() - seconds) * 1000)
+
+
+STATES: dict[str, tuple[Callable[[Site], Steps], str, str]] = {}
+
+
+def state(warning: str = "", text: str = "") -> Callable[[Callable[[Site], Steps]], None]:
+    """Add a state to the table, with the id and text of its only warning or error, if any."""
+    return lambda function: STATES.update({function.__name__: (function, warning, text)})
+
+
+# Nobody needs to act --------------------------------------------------------------------------
+
+
+@state()
+def task_within_its_own_timeout(site: Site) -> None:
+    site.fill("export", 250, age=HOUR, until=0)
+    site.run("export", seconds=HOUR)
+    site.beat(("note", "export", HOUR), **{TIMED_FIELD: "note"})
+
+
+@state()
+def long_task_behind_another(site: Site) -> None:
+    site.fill("export", 3, age=2 * HOUR)
+    site.run("export", seconds=HOUR)
+    site.beat(("note", "export", HOUR), **{TIMED_FIELD: "note"})
+
+
+@state()
+def call_within_the_queue_timeout(site: Site) -> None:
+    site.configure(HANDLER_TIMEOUT="1h")
+    site.fill("export", 9, age=HOUR / 2)
+    site.run("export", seconds=HOUR / 2)
+    site.beat(("note", "export", HOUR / 2))
+
+
+@state()
+def mailing_at_a_slow_rate_limit(site: Site) -> None:
+    site.configure(RATE="1/h")
+    for number in range(3):
+        site.fill(f"mail-{number}", age=HOUR)
+    site.client.set(site.key("tat:"), f"{ms_ago(-HOUR)}000 {ms_ago(-HOUR)}000", ex=HOUR)
+
+
+@state()
+def mailing_at_a_fast_rate_limit(site: Site) -> None:
+    site.configure(RATE="100/s")
+    site.fill("mail", age=HOUR)
+    site.count(acked=5700)
+
+
+@state()
+def import_that_makes_progress(site: Site) -> None:
+    site.fill("import", 900, age=HOUR, tier=0)
+    site.report(handled=50)
+    site.count(acked=50)
+
+
+@state()
+def snoozing_until_the_shop_opens(site: Site) -> None:
+    site.fill("shop", 250, age=9 * HOUR, until=0)
+    lease = site.claim()
+    site.transport.settle(Settlement.snooze(lease, 10 * MINUTE))
+    site.client.zadd(site.key("snoozed"), {lease.id + "shop": ms_ago(9 * HOUR)})
+
+
+@state()
+def group_rate_limit(site: Site) -> None:
+    site.fill("partner", 250, age=HOUR, until=0)
+    site.queue.set_rate("1/m", group="partner")
+    site.claim()
+    site.report(handled=5)
+
+
+@state()
+def delayed_head(site: Site) -> None:
+    publish("note", 1, group="held", delay=HOUR, hold=True, on_commit=False)
+    site.publish("held", *range(250))
+    site.backdate("held", HOUR, 0)
+
+
+@state()
+def one_webhook_within_retry_for(site: Site) -> None:
+    site.fail("customer", 250, age=24 * HOUR)
+    site.report(failed=30)
+
+
+@state()
+def some_webhooks_fail_and_others_succeed(site: Site) -> None:
+    for number in range(6):
+        site.fail(f"customer-{number}", age=HOUR)
+    site.report(failed=30, handled=1)
+
+
+@state()
+def brief_outage_of_a_service(site: Site) -> None:
+    for number in range(6):
+        site.fail(f"customer-{number}", age=MINUTE)
+    site.report(failed=30)
+
+
+@state()
+def group_that_is_catching_up(site: Site) -> None:
+    site.fill("ledger", 830, age=HOUR, until=0)
+    site.client.zadd(site.key("deep"), {"ledger": 1000})
+    site.claim()
+    site.report(handled=300)
+
+
+@state()
+def new_topic_during_a_deploy(site: Site) -> None:
+    site.fill("new", age=1)
+    site.transport.settle(Settlement.unhandled(site.claim(), 60, "note"))
+
+
+@state()
+def message_skipped_by_an_operator(site: Site) -> None:
+    site.halt("order")
+    site.queue.skip("order", site.queue.peek("order").messages[0].id)
+
+
+@state()
+def scaled_to_zero_with_a_delayed_task(site: Site) -> None:
+    site.configure(OUTBOX=True, DURABLE=True)
+    publish("note", 1, group="later", delay=HOUR)
+    site.schedule()
+    site.client.delete(site.key("workers"))
+
+
+@state()
+def snapshots_without_an_append_only_file(site: Site) -> None:
+    site.configure(OUTBOX=True, DURABLE=True)
+    read_info = preflight.read_info
+    site.patch.setattr(redis.Redis, "config_get", lambda *_: {"save": "3600 1"})
+    site.patch.setattr(
+        preflight, "read_info", lambda *args: ({**read_info(*args)[0], "aof_enabled": 0}, "")
+    )
+    assert "notice: the server takes snapshots" in run_cli("doctor").stdout
+
+
+@state()
+def higher_limit_for_lateness(site: Site) -> None:
+    site.configure(MAX_LATENESS="2h")
+    site.fill("order", age=HOUR)
+
+
+@state()
+def silenced_problem(site: Site) -> None:
+    site.configure(SILENCED_PROBLEMS=["halted", "unknown-key"])
+    site.halt("order")
+    site.client.set(site.key("strange"), 1)
+
+
+# Somebody must act ----------------------------------------------------------------------------
+
+
+@state("group-behind", r"'ledger' .* 830 \(oldest: 20 min")
+def large_group_that_keeps_growing(site: Site) -> Steps:
+    site.fill("ledger", 830, age=20 * MINUTE, until=0)
+    site.claim()
+    yield
+    site.backdate("ledger", MINUTE, 0)
+
+
+@state("group-behind", r"'ledger' .* 30 \(oldest: 20 min")
+def small_group_with_a_slow_handler(site: Site) -> Steps:
+    site.fill("ledger", 30, age=20 * MINUTE, until=0)
+    site.claim()
+    site.report(seconds=100, handled=3)
+    site.beat(("note", "ledger", 1), **{TIMED_FIELD: "note"})
+    yield
+    for _ in range(2):
+        site.report(seconds=1, handled=1)
+
+
+@state("group-behind", "'wide'")
+def concurrent_group_with_a_slow_handler(site: Site) -> Steps:
+    for number in range(50):
+        publish("note", number, group="wide", width=2, on_commit=False)
+    site.backdate("wide", 20 * MINUTE, 0)
+    site.claim(), site.claim()
+    site.report(seconds=100, handled=6)
+    yield
+    publish("note", 1, group="wide", width=20, on_commit=False)
+
+
+@state("schedule-behind", r"'report' is 1 h 28 min behind; messages waiting: 88")
+def schedule_slower_than_its_period(site: Site) -> Steps:
+    site.schedule(every="1m")
+    site.queue.purge("report")
+    site.fill("report", 88, age=88 * MINUTE, until=0)
+    site.claim()
+    yield
+    site.queue.purge("report")
+
+
+@state("timed-out", r"'sync' .*oldest: 11 min")
+def call_that_timed_out(site: Site) -> Steps:
+    site.fill("sync", 2, age=11 * MINUTE)
+    site.transport.settle(Settlement.crash(site.claim(), 0, "HandlerTimeout: 'note' timed out"))
+    lease = site.claim()
+    yield
+    site.transport.ack(lease)
+
+
+@state("long-running", r"'note' .* 20 min .*'sync'")
+def call_without_a_timeout(site: Site) -> Steps:
+    site.configure(HANDLER_TIMEOUT=None)
+    site.beat(("note", "sync", 20 * MINUTE))
+    yield
+    site.beat()
+
+
+@state("topic-failing", r"'note' .*groups waiting: 213 \(for up to 6 min")
+def every_call_of_a_topic_fails(site: Site) -> Steps:
+    for number in range(213):
+        site.fail(f"customer-{number}", age=6 * MINUTE)
+    site.report(failed=400)
+    yield
+    site.report(handled=1)
+
+
+@state("schedule-overdue", r"'report' is overdue by (59 min|1 h)")
+def schedule_that_no_worker_runs(site: Site) -> Steps:
+    site.schedule(every="1m")
+    site.client.hset(site.key("schedule:report"), "tick", ms_ago(HOUR + 30))
+    site.client.delete(site.key("workers"))
+    assert upcoming(site.queue)[0].state == "overdue"
+    yield
+    site.beat()
+    site.tick()
+
+
+@state("schedule-overdue", "no worker has loaded schedule 'report'")
+def schedule_that_no_worker_has_loaded(site: Site) -> Steps:
+    site.schedule(is_loaded=False)
+    yield
+    site.tick()
+
+
+@state("import-failed", "shop.tasks")
+def broken_tasks_module(site: Site) -> Steps:
+    site.patch.setattr(problems, "get_unimported_modules", lambda: ["shop.tasks"])
+    yield
+    site.settings.SILENCED_SYSTEM_CHECKS = ["groupqueue.W014"]
+
+
+def make_overdue(site: Site) -> None:
+    message_id = publish("note", 1, group="reminder", delay=HOUR, on_commit=False)
+    site.client.zadd(site.key("scheduled"), {message_id: ms_ago(10 * MINUTE)})
+
+
+@state("no-worker", r"10 min .*reminder")
+def overdue_task_without_a_worker(site: Site) -> Steps:
+    make_overdue(site)
+    site.client.delete(site.key("workers"))
+    yield
+    site.claim()
+
+
+@state("long-wait", r"'reminder' .* 10 min")
+def overdue_task_with_busy_workers(site: Site) -> Steps:
+    make_overdue(site)
+    yield
+    site.claim()
+
+
+@state("schedule-failed", "'report'")
+def last_run_of_a_schedule_failed(site: Site) -> Steps:
+    site.patch.setattr(problems, "DEAD_LETTER_SECONDS", 0)
+    site.schedule()
+    run_now(site.queue, "report")
+    site.transport.settle(Settlement.dead(site.claim(), "max_attempts", "boom"))
+    yield
+    site.client.hset(site.key("schedule:report"), "tick", ms_ago(-1))
+
+
+@state("dead-letters", "'order'")
+def recent_dead_letter(site: Site) -> Steps:
+    site.dead_letter("order")
+    yield
+    site.patch.setattr(problems, "DEAD_LETTER_SECONDS", 0)
+
+
+@state("long-wait", r"'order' .* 6 min")
+def too_few_workers(site: Site) -> Steps:
+    site.fill("import", age=HOUR, tier=0)
+    site.fill("order", age=6 * MINUTE)
+    site.count(acked=50)
+    yield
+    site.queue.purge("order")
+
+
+@state("long-wait", "'mail'")
+def too_few_workers_for_the_rate_limit(site: Site) -> Steps:
+    site.configure(RATE="100/s")
+    site.fill("mail", age=HOUR)
+    site.count(acked=600)
+    yield
+    site.claim()
+
+
+@state("long-wait", "'mail'")
+def more_is_published_than_the_rate_limit_allows(site: Site) -> Steps:
+    site.configure(RATE="1/s")
+    site.fill("mail", age=HOUR)
+    site.count(acked=60, published=90)
+    yield
+    site.count(published=0)
+
+
+@state("long-wait", "'import'")
+def import_that_no_worker_accepts(site: Site) -> Steps:
+    site.fill("import", age=HOUR, tier=0)
+    site.count(acked=50)
+    site.beat(min_priority=2)
+    yield
+    site.beat(min_priority=0)
+
+
+@state("no-worker", r"2 min .*order")
+def no_worker(site: Site) -> Steps:
+    site.fill("order", age=2 * MINUTE)
+    site.client.delete(site.key("workers"))
+    yield
+    site.beat()
+
+
+@state("halted")
+def halted_group(site: Site) -> Steps:
+    site.halt("order")
+    yield
+    site.queue.resume("order")
+
+
+@state("group-paused", "'order'")
+def forgotten_pause(site: Site) -> Steps:
+    site.fill("order", age=HOUR)
+    site.queue.pause("order")
+    site.client.hset(site.key("paused"), "order", f"paused {ms_ago(HOUR)} ")
+    yield
+    site.queue.resume("order")
+
+
+@state("stopped")
+def stopped_queue(site: Site) -> Steps:
+    site.fill("order", age=HOUR)
+    site.queue.stop()
+    yield
+    site.queue.start()
+    site.claim()
+
+
+@state("unhandled", "'note'")
+def topic_without_a_handler(site: Site) -> Steps:
+    site.fill("new", age=HOUR)
+    site.transport.settle(Settlement.unhandled(site.claim(), 60, "note"))
+    site.client.hset(site.key("unhandled"), "new", f"{ms_ago(HOUR)} note")
+    yield
+    site.queue.purge("new")
+
+
+@state("outbox-waits")
+def unsent_outbox_row(site: Site) -> Steps:
+    site.configure(OUTBOX=True, MAX_GROUP_DEPTH=1)
+    for number in range(2):
+        publish("note", number, group="full")
+    OutgoingMessage.objects.update(published_ms=ms_ago(HOUR))
+    yield
+    site.transport.ack(site.claim())
+    run_cli("relay")
+
+
+@state("unavailable")
+def redis_is_down(site: Site) -> Steps:
+    url = site.settings.GROUPQUEUE["default"]["CONNECTION"]
+    site.configure(CONNECTION=f"redis://127.0.0.1:{free_port()}/0")
+    yield
+    site.configure(CONNECTION=url)
+
+
+@state("outbox", "connection refused")
+def database_is_down(site: Site) -> Steps:
+    def refuse(*_: object) -> None:
+        raise backlog.Error("connection refused")
+
+    site.configure(OUTBOX=True)
+    with site.patch.context() as patch:  # The admin's login still needs the database.
+        patch.setattr(backlog, "query_timeout", refuse)
+        yield
+
+
+# Tests ----------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def site(default_client: redis.Redis, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Site:
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(monitoring, "QUERY_TIMEOUT_SECONDS", 60)
+    site = Site(default_client, settings, monkeypatch)
+    site.beat()
+    return site
+
+
+def scrape(client: Client) -> str:
+    return client.get("/queues/metrics").content.decode()
+
+
+def check(client: Client) -> dict[str, str]:
+    """Return the text of each warning and error by id, and check that all three sources agree."""
+    result = run_cli("doctor", "--json", "--fail-level=warning")
+    found = result.document["queues"][0]["server"]
+    gauge = re.findall(r'groupqueue_problems\{id="(.+)",level="(error|warning)"', scrape(client))
+    page = get_page(client, admin_url("overview"))
+
+    assert bool(result.code) == bool(found)
+    assert sorted(gauge) == sorted((item["id"], item["level"]) for item in found)
+    assert len(re.findall('<li class="level-(?:error|warning)', page.html)) == len(found)
+    for item in found:
+        assert item["text"][1:20] in page.texts["problems"]
+    return {item["id"]: item["text"] for item in found}
+
+
+@pytest.mark.parametrize(
+    "name",
+    [  # A scrape reads the outbox in another thread, which only sees committed rows.
+        pytest.param(name, marks=pytest.mark.django_db(transaction="OUTBOX" in getsource(function)))
+        for name, (function, *_) in STATES.items()
+    ],
+)
+def test_only_states_that_need_action_warn(site: Site, admin_client: Client, name: str) -> None:
+    set_up, warning, text = STATES[name]
+    if steps := set_up(site):
+        next(steps)
+        found = check(admin_client)
+        assert list(found) == [warning]
+        assert re.search(text, found[warning])
+        next(steps, None)
+
+    assert check(admin_client) == {}
+
+
+@pytest.mark.django_db(transaction=True)
+def test_due_work_counts_what_needs_a_worker_now(site: Site, admin_client: Client) -> None:
+    def get_due_work() -> float:
+        return float(re.findall(r"groupqueue_due_work\{.*\} (.+)", scrape(admin_client))[0])
+
+    site.halt("halted")
+    site.park("parked")
+    site.schedule()
+    publish("note", 1, group="later", delay=HOUR, on_commit=False)
+    assert get_due_work() == 0
+
+    site.publish("running")
+    site.claim()
+    site.publish("due", 1, 2)
+    assert get_due_work() == 2
+    make_overdue(site)
+    assert get_due_work() == 3
+    site.queue.stop()
+    assert get_due_work() == 1
+    site.queue.start()
+    site.client.hset(site.key("schedule:report"), "tick", 1)
+    assert get_due_work() == 4
+    site.client.delete(site.key("schedule:report"))
+    assert get_due_work() == 4
+
+    site.configure(OUTBOX=True, MAX_GROUP_DEPTH=1)
+    publish("note", 1, group="halted")  # Stays in the outbox.
+    assert get_due_work() == 5
+
+
+def test_doctor_honours_both_ways_to_silence_a_server_check(site: Site) -> None:
+    def get_ids() -> list[str]:
+        return re.findall(r"\[(\S+)\]$", run_cli("doctor").stdout, re.MULTILINE)
+
+    site.patch.setattr(preflight, "MIN_REDIS_VERSION", (99, 0))
+    site.patch.setattr(preflight, "MIN_VALKEY_VERSION", (99, 0))
+    assert get_ids() == ["old-server"]
+
+    site.settings.SILENCED_SYSTEM_CHECKS = ["groupqueue.E101"]
+    assert (get_ids(), run_cli("doctor").code) == ([], 0)
+
+    site.settings.SILENCED_SYSTEM_CHECKS = []
+    site.configure(SILENCED_PROBLEMS=["old-server"])
+    assert (get_ids(), run_cli("doctor").code) == ([], 0)
+
+
+def test_every_problem_is_documented() -> None:
+    package = Path(groupqueue.__file__).parent
+    source = "".join(path.read_text() for path in package.rglob("*.py"))
+    ids = set(re.findall(r'\b(?:Problem|Finding|_report_groups)\(\s*"([a-z-]+)"', source))
+    table = rows(DOCS / "operations/doctor.md", "Problems")
+
+    ids.add("unchecked")
+    assert ids > set(preflight.CHECK_IDS)
+    assert sorted(name for row in table for name in coded(row[0])) == sorted(ids)
