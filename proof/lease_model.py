@@ -49,6 +49,8 @@ class DeliveryCounts:
 
     deliveries: int = 0
     failures: int = 0
+    crashes_at_stop: int | None = None
+    """The crash count when the message's worker was asked to stop, until the next claim."""
 
     def undo_delivery(self) -> None:
         self.deliveries = max(0, self.deliveries - 1)
@@ -175,6 +177,10 @@ class Leases:
         self.last_token = max(self.last_token, lease.token)
         count = self.counts[group]
         count.deliveries += 1
+        # A crash after a stop request is an interruption, unless a timeout was recorded.
+        if count.crashes_at_stop == lease.crashes == count.deliveries - count.failures - 2:
+            count.undo_delivery()
+        count.crashes_at_stop = None
         if (lease.deliveries, lease.failures) != (count.deliveries, count.failures):
             actual = f"{lease.deliveries} deliveries and {lease.failures} failures"
             text = f"message {lease.id} of {format_group(group)} was returned with {actual}"

@@ -212,6 +212,8 @@ class _Step:
                 self._report("I5", f"blame reported {subject} as held, but it is not")
             elif held is not None:
                 held.is_suspect = True
+                if self.args[6:7] == (b"stopping",):
+                    self.leases.counts[group].crashes_at_stop = held.crashes
         elif is_head and held is not None and held.token == token and held.is_active(self.at_us):
             self._report("I5", f"blame reported {subject} as lost, but it is active")
 

@@ -2,20 +2,33 @@
 
 A crash may count against any message in the process. The count alone therefore only makes a message
 a suspect, which must run alone. Before each stage of that run, the stage is stored in Redis, and
-a settlement deletes it. A timeout is stored in the same way. A message is exhausted only if its
-next delivery finds such evidence, or if its limit is one crash. Scripts can't read a handler's
+a settlement deletes it. A message is exhausted only if its next delivery finds a stage that is
+proven to have crashed or timed out, or if its limit is one crash. Scripts can't read a handler's
 options, so the worker checks that limit before the call, at the cost of one extra claim.
+
+docs/concepts/leases.md has the resulting rules.
 """
 
 from __future__ import annotations
 
 import enum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-DECODE, LOAD, COALESCE, CALL, TIMEOUT = "decode", "load", "coalesce", "call", "timeout"
-"""The stages that are stored. `INTERRUPTED` is followed by the number of interruptions."""
-INTERRUPTED = "interrupted-"
+DECODE, LOAD, COALESCE, CALL = "decode", "load", "coalesce", "call"
+"""The stages of a run in the isolation process."""
+QUARANTINED, TIMEOUT = "quarantined", "timeout"
+"""Stored instead of a stage if a message must run alone, or has caused a timeout."""
+
+# What it means if a lease ends without a settlement.
+UNKNOWN: Final = "unknown"
+PROVEN: Final = "proven"
+"""The supervisor saw the isolation process die, or nothing else was running in the worker."""
+STOPPING: Final = "stopping"
+"""The worker had been asked to stop, so the next claim counts an interruption, not a crash."""
+
 MAX_INTERRUPTIONS = 2
+"""From this interruption on, another call's timeout quarantines a message."""
+BASE_RESERVATION_SECONDS = 30.0
 
 
 class Verdict(enum.Enum):
@@ -30,49 +43,55 @@ class Verdict(enum.Enum):
 
 
 class Evidence(NamedTuple):
-    """What is known about a message, when its call times out or when it is claimed again."""
+    """What is known about a message when it is claimed again."""
 
     stage: str = ""
-    is_sole_message: bool = True
-    """Whether the call that timed out was handling this message and no other."""
-    is_delayed: bool = False
-    """Whether something else in the process may have kept that call from running."""
-    is_isolated: bool = False
-    """Whether that call ran in the isolation process."""
+    is_proven: bool = False
     crashes: int = 0
     has_timed_out: bool = False
     """Whether the message's last error is a timeout."""
-    limit: int = 1
-    """The handler's crash limit, or the queue's until the message has been decoded."""
-    highest_limit: int | None = None
-    """Until the message has been decoded, the highest limit that could apply to it."""
-    is_async: bool = False
 
 
-def judge(evidence: Evidence) -> Verdict:  # noqa: PLR0911 - a decision table
-    """Return the verdict on a message. Before decoding, RUN means that it is safe to decode."""
-    stage, crashes, limit = evidence.stage, evidence.crashes, evidence.limit
-    if stage == TIMEOUT:
-        had_time = evidence.is_isolated or not evidence.is_delayed
-        return Verdict.TIMED_OUT if evidence.is_sole_message and had_time else Verdict.RUN
-    is_starved = count_interruptions(stage) >= MAX_INTERRUPTIONS
-    if (highest := evidence.highest_limit) is not None:
-        if stage == DECODE and crashes >= limit:
-            return Verdict.POISON
-        is_decodable = stage in (LOAD, CALL) or (evidence.has_timed_out and crashes < highest)
-        is_suspect = not is_decodable and crashes >= max(2, highest - 1)
-        return Verdict.ISOLATE if is_suspect or is_starved else Verdict.RUN
-    if crashes >= limit and (stage in (LOAD, CALL) or limit == 1):
+def judge_undecoded(evidence: Evidence, limit: int, highest_limit: int) -> Verdict:
+    """Return whether a message is safe to decode, given the queue's and the highest crash limit."""
+    stage, is_proven, crashes, has_timed_out = evidence
+    if stage == DECODE and is_proven and crashes >= limit:
         return Verdict.POISON
-    if is_starved or stage in (DECODE, LOAD, COALESCE, CALL) or crashes >= limit:
+    if stage in (LOAD, CALL, TIMEOUT) or (has_timed_out and crashes < highest_limit):
+        return Verdict.RUN  # It has been decoded before.
+    is_suspect = stage == QUARANTINED or crashes >= max(2, highest_limit - 1)
+    return Verdict.ISOLATE if is_suspect else Verdict.RUN
+
+
+def judge(evidence: Evidence, limit: int, *, is_async: bool = False) -> Verdict:
+    """Return the verdict on a decoded message, given its handler's crash limit."""
+    stage, is_proven, crashes, has_timed_out = evidence
+    if stage == TIMEOUT:
+        return Verdict.TIMED_OUT
+    if crashes >= limit and (limit == 1 or (is_proven and stage in (LOAD, CALL))):
+        return Verdict.POISON
+    if stage in (DECODE, LOAD, COALESCE, CALL, QUARANTINED) or crashes >= limit:
         return Verdict.ISOLATE
-    if evidence.has_timed_out and evidence.is_async:
+    if has_timed_out and is_async:
         # Another timeout would be evidence enough, and cancelling it disturbs no other call.
         return Verdict.RUN
     return Verdict.ISOLATE if crashes >= max(1, limit - 1) else Verdict.RUN
 
 
-def count_interruptions(stage: str) -> int:
-    """Return how often other calls' timeouts have interrupted a message, given its stored stage."""
-    count = stage.removeprefix(INTERRUPTED)
-    return int(count) if stage.startswith(INTERRUPTED) and count.isdecimal() else 0
+def get_reservation_seconds(evidence: Evidence, limit: int) -> float:
+    """Return how long a suspect must have the whole worker to itself, or 0.
+
+    If a worker dies as a whole, only that can prove the cause. The time doubles with each crash, so
+    that a message that is slow to kill its worker is stopped too.
+    """
+    if evidence.is_proven or evidence.stage not in (DECODE, LOAD, CALL):
+        return 0.0
+    return BASE_RESERVATION_SECONDS * 2.0 ** min(max(0, evidence.crashes - limit), 20)
+
+
+def caused_timeout(*, is_sole_message: bool, is_delayed: bool, is_isolated: bool) -> bool:
+    """Return whether a message is known to be the cause of its call's timeout.
+
+    `is_delayed` says that something else in the process may have kept the call from running.
+    """
+    return is_sole_message and (is_isolated or not is_delayed)

@@ -137,6 +137,7 @@ class WorkerProcess:
             on_claimed=lambda remaining: self._report({"claims_left": remaining}),
             on_loop_ended=self._on_loop_ended,
             on_quarantined=lambda count: self._report({"quarantined": count}),
+            reserve=self._reserve if options.is_isolated else None,
         )
         self._bulk_jobs = BulkJobService(self.worker_id)
         # Nothing else that could crash the isolation process runs in it.
@@ -194,6 +195,7 @@ class WorkerProcess:
         self._relay: Relay | None = None
         self._report_lock = threading.Lock()
         self._commands: SimpleQueue[str] = SimpleQueue()
+        self._is_reserved = threading.Event()
 
     def run(self, commands: FileIO) -> int:
         """Handle messages until stopped, and return the exit code."""
@@ -308,6 +310,16 @@ class WorkerProcess:
             "event loop ended", lambda owned: bool(owned.handler and owned.handler.is_async)
         )
 
+    def _reserve(self, seconds: float) -> float:
+        """Wait until the other processes have exited. Return the time until which none runs."""
+        self._is_reserved.clear()
+        self._report({"reservation": seconds})
+        while seconds and not self._dispatcher.stop_reason:
+            if self._is_reserved.wait(SETTLED_CHECK_SECONDS):
+                return time.monotonic() + seconds
+            self._dispatcher.last_active_at = time.monotonic()
+        return 0.0
+
     def _deregister(self) -> None:
         self._stop_periodic_threads()
         self._heartbeats.deregister()
@@ -324,7 +336,7 @@ class WorkerProcess:
         """Process the supervisor's commands, SIGTERM and SIGHUP.
 
         Exit immediately on "stop" or, by default, a second SIGTERM. Any other command except
-        "defer" makes the process drain.
+        "defer" and "reserved" makes the process drain.
         """
         signals_seen = 0
         while True:
@@ -332,9 +344,12 @@ class WorkerProcess:
             signals_seen += command == "SIGTERM" and not self._options.ignore_repeated_sigterm
             if command == "stop" or signals_seen > 1:
                 self._shutdown.force()
-            if command == "defer" and self._recycling:
-                self._recycling.is_deferred = True
-                self._dispatcher.wake()
+            if command == "reserved":
+                self._is_reserved.set()
+            elif command == "defer":
+                if self._recycling:  # Retrying an import sets no limit.
+                    self._recycling.is_deferred = True
+                    self._dispatcher.wake()
             else:
                 reasons = {"drain": "asked to", "recycle": RECYCLING}
                 self._shutdown.drain(reasons.get(command, command))

@@ -170,13 +170,11 @@ class Shutdown:
         for call in list(self._table.running):
             if not call.timeout or call.is_committed:
                 continue
-            evidence = blame.Evidence(
-                blame.TIMEOUT,
+            if blame.caused_timeout(
                 is_sole_message=len(call.deliveries) == 1 and call.deliveries[0].is_head,
                 is_delayed=call.is_delayed or self._dispatcher.pool.loop.is_blocked_for(call),
                 is_isolated=call.leases[0].source.is_isolated,
-            )
-            if blame.judge(evidence) is blame.Verdict.TIMED_OUT:
+            ):
                 causes.append(call)
             else:
                 seconds = time.monotonic() - call.started_at

@@ -26,6 +26,8 @@ TIER_FIELDS = {
 }
 GROUP_FIELDS = {
     "group",
+    "interruptions",
+    "is_quarantined",
     "paused_topic",
     "tier",
     "state",

@@ -102,7 +102,7 @@ def _compare_counters(model: QueueModel, snapshot: Snapshot) -> None:
 
 def _compare_evidence_and_results(model: QueueModel, snapshot: Snapshot) -> None:
     evidence = {key: to_text(record) for key, record in snapshot.get_family("blame:").items()}
-    assert evidence == {key: " ".join(map(str, record)) for key, record in model.evidence.items()}
+    assert evidence == {key: str(record) for key, record in model.evidence.items()}
     results = {
         message_id: int(record[-1].split()[0])
         for message_id, record in snapshot.get_family("result:").items()

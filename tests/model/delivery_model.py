@@ -237,7 +237,7 @@ class DeliveryModel(State):
         if lease.is_alone and (evidence := self.evidence.pop(key, None)):
             is_unstarted = settlement.outcome == "release" and str(settlement.value)[:3] == "at "
             if is_unstarted and evidence.token == lease.token:
-                self.evidence[key] = Evidence(evidence.id, lease.token, "interrupted-2")
+                self.evidence[key] = Evidence(evidence.id, lease.token, "quarantined")
         if lease.rest or lease.is_alone:
             self._update_batch(key, settlement)
         unfinished = 1 + len(lease.rest) - settlement.done

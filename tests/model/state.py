@@ -134,6 +134,10 @@ class Evidence(NamedTuple):
     token: int
     stage: str
 
+    def __str__(self) -> str:
+        ending = "proven" if self.stage == "timeout" else "unknown"
+        return f"{self.id} {self.token} {self.stage}/{ending}/0"
+
 
 @dataclass
 class Suspension:

@@ -227,10 +227,19 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "blame": (
         calls.worker.blame(
-            "prefix", b"group-1", 7001, "an id", "run", error="boom", details="topic"
+            "prefix",
+            b"group-1",
+            7001,
+            "an id",
+            "run",
+            error="boom",
+            details="topic",
+            ending="proven",
+            interruptions=2,
         ),
         {"group": b"group-1", "token": 7001, "id": "an id"}
-        | {"stage": "run", "error": "boom", "details": b"topic"},
+        | {"stage": "run", "error": "boom", "details": b"topic"}
+        | {"ending": "proven", "count": 2},
         [],
     ),
     "extend": (

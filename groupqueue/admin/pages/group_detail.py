@@ -178,6 +178,8 @@ def _detail_rows(explanation: Explanation, queue: str) -> Iterator[tuple[str, Ce
         yield _("State"), state_cell(view)
         yield _("Tier"), Cell(str(view.tier))
         yield _("Deliveries of first message"), formatting.count(view.deliveries)
+        if view.interruptions:
+            yield _("Interruptions of first message"), formatting.count(view.interruptions)
         yield _("Failures of first message"), formatting.count(view.failures)
     if explanation.failed_at:
         yield _("Last failure"), formatting.timestamp(explanation.failed_at)

@@ -232,12 +232,16 @@ class Blame(NamedTuple):
         stage: The stage that is stored for this message, or "".
         error: The group's last error, or "".
         details: The topic and traceback of that error, in the format of `Settlement.details`.
+        ending: What it means if the lease that stored the stage has ended without a settlement.
+        interruptions: How often the message has been interrupted.
     """
 
     has_lease: bool
     stage: str
     error: str
     details: str
+    ending: str = "unknown"
+    interruptions: int = 0
 
 
 def blame(
@@ -249,12 +253,14 @@ def blame(
     *,
     error: str = "",
     details: str = "",
+    ending: Literal["", "unknown", "proven", "stopping"] = "",
+    interruptions: int | None = None,
 ) -> ScriptCall[Blame]:
     """Read and record evidence that a group's first message caused a crash.
 
-    `key` is `Lease.key`. A non-empty `stage` is kept for a week, or until the message is settled
-    with `Lease.is_alone` set or its lease is released. A non-empty `error` is stored with `details`
-    as it is for a retry.
+    `key` is `Lease.key`. Each of `stage`, `ending` and `interruptions` replaces the stored value if
+    it is given. They are kept for a week, or until the message is settled with `Lease.is_alone` set
+    or its lease is released. A non-empty `error` is stored with `details` as it is for a retry.
 
     Nothing is stored unless the message is first in its group. The lease must also be valid, unless
     `error` is given.
@@ -265,7 +271,8 @@ def blame(
         )
 
     def decode(reply: Reply) -> Blame:
-        return Blame(bool(reply[0]), *(text.decode(errors="replace") for text in reply[1:]))
+        stage, error, details, ending = (text.decode(errors="replace") for text in reply[1:5])
+        return Blame(bool(reply[0]), stage, error, details, ending, reply[5])
 
     arguments = (
         key,
@@ -274,6 +281,8 @@ def blame(
         stage,
         truncate_for_storage(error),
         details.encode(errors="replace"),
+        ending,
+        "" if interruptions is None else interruptions,
     )
     return ScriptCall("blame", prefix, arguments, decode, repeatable=True)
 
@@ -506,7 +515,7 @@ def is_last_message(row: LeaseRow) -> bool:
 
 
 def was_interrupted(row: LeaseRow) -> bool:
-    """Return whether a lease's reply row says that a timeout has interrupted its message."""
+    """Return whether a lease's reply row says that its message has been interrupted."""
     return len(row[3].split()) > 4
 
 

@@ -187,6 +187,8 @@ def describe_state(view: GroupView) -> str:
         return "no messages are waiting in the group"
     if view.paused_topic and view.state == "parked":
         return f"topic {view.paused_topic!r} has been paused"
+    if view.is_quarantined and view.state == "parked":
+        return "its first message is quarantined, and is waiting for an isolation process"
     failures = "1 failure" if view.failures == 1 else f"{view.failures} failures"
     return {
         "leased": _describe_lease(view)

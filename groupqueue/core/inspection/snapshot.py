@@ -85,6 +85,9 @@ class GroupView:
         started: Number of a concurrent group's messages that have started but not finished.
         halted: Number of a concurrent group's messages that are halted.
         is_started: Whether this is a subgroup: one claimed message of a concurrent group.
+        interruptions: How often a shutdown or another call's timeout has interrupted the head.
+            These runs aren't counted in `deliveries`.
+        is_quarantined: Whether the head is waiting for an isolation process.
     """
 
     group: str
@@ -117,6 +120,8 @@ class GroupView:
     halted: int
     is_started: bool
     paused_topic: str = ""
+    interruptions: int = 0
+    is_quarantined: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -452,6 +457,8 @@ def decode_group(row: list[Any], now_ms: int) -> GroupView:
         halted=fields["halted"],
         is_started=bool(subgroup_id),
         paused_topic=paused_topic,
+        interruptions=fields.get("interruptions", 0),
+        is_quarantined=bool(fields.get("is_quarantined")),
     )
 
 

@@ -8,6 +8,8 @@
 --   token, left_ms, holder  the lease's token, remaining time and worker
 --   heard_ms                the holder's last heartbeat, if it is registered
 --   deliveries, failures    the head's counters
+--   interruptions           how often the head has been interrupted
+--   is_quarantined          1 if the head is waiting for an isolation process
 --   error, error_kind       the head's last error and its normalised form; see normalize_error
 --   origin                  that error's class and where it was raised; see get_error_origin
 --   topic                   the head's topic, if it has failed
@@ -30,6 +32,7 @@
 --@include get_error_origin
 --@include get_subgroups
 --@include get_paused_topic
+--@include read_blame
 -- Return how many slots are kept for a paused topic, and one of their entries in `unhandled`.
 local function count_paused_slots(shard, group)
   local subgroups, count, found = has_flag(shard, "topics") and get_subgroups(shard, group, "1") or {}, 0, nil
@@ -56,7 +59,10 @@ local function describe_group(shard, group, tier, due)
   local started = width and try_read("ZCARD", slots_key)
   local paused_slots, pause_entry = 0, nil
   if started then paused_slots, pause_entry = count_paused_slots(shard, group) end
+  local id, blame = string.sub(head, 1, ID_LENGTH), read_blame(shard, group)
+  local is_quarantined = not is_leased and type(redis.pcall("ZSCORE", prefix .. ":quarantine", id .. group)) == "string"
   return {
+    interruptions = blame and blame.id == id and blame.count or 0, is_quarantined = is_quarantined and 1 or 0,
     group = group, tier = tier, due = due, depth = read("LLEN", prefix .. ":q:" .. group),
     head = string.sub(head, 1, HEADER_LENGTH), token = token,
     left_ms = is_leased and redis.call("PTTL", prefix .. ":lock:" .. group) or 0,
@@ -65,8 +71,7 @@ local function describe_group(shard, group, tier, due)
     error = last_error, error_kind = normalize_error(last_error), topic = string.match(details, "^%d+ ([^\n]*)") or "",
     origin = get_error_origin(last_error, details), unhandled = pause_entry or unhandled, paused = field("paused"),
     rate = has_flag(shard, "rates") and field("rates") or "", free_us = get_next_allowed_us(shard, group),
-    is_holding = shard.size.holding > 0
-      and redis.call("HEXISTS", prefix .. ":scheduled:held", string.sub(head, 1, ID_LENGTH)) or 0,
+    is_holding = shard.size.holding > 0 and redis.call("HEXISTS", prefix .. ":scheduled:held", id) or 0,
     width = width or 0, started = started or 0,
     in_flight = started and redis.call("ZCOUNT", slots_key, "1", "1") - paused_slots or 0,
     halted = started and redis.call("ZCOUNT", slots_key, "3", "3") or 0,

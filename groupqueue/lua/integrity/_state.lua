@@ -152,7 +152,7 @@ end
 --@include try_read
 local VALUE_FORMATS = { -- {maximum length, pattern, …}
   batch = { 40, "^[1-9]%d* %d+$", "^%-[1-9]%d*$" }, tat = { 40, "^%d+ %d+$" }, publisher = { 17, "^%d+$" },
-  gathering = { 60, "^%x+ %d+ %d+$" }, sweep = { 30, "^%d+ %d+$" }, blame = { 100, "^.* %d+ %S+$" },
+  gathering = { 60, "^%x+ %d+ %d+$" }, sweep = { 30, "^%d+ %d+$" }, blame = { 128, "^.* %d+ %S+$" },
   turn = { 17, "^%d+$" }, clock = { 80, "^%d+ %d+ [0-4] %d+ %d+$" },
   dedup = { 1000, "^" .. string.rep("%x", ID_LENGTH) },
 }

@@ -28,7 +28,7 @@
 --@include increment_stat
 --@include make_picker
 --@lazy make_suspect_picker
---@include mark_interrupted
+--@include review_leases
 --@lazy get_fair_share
 --@lazy handle_damaged_group
 --@include is_expired
@@ -173,7 +173,7 @@ local function claim(shard, request)
   end
   if revisit_count > 0 then wait_ms = 0 end
   if #leases > 0 then
-    if request.places then mark_interrupted(shard, leases) end
+    if request.places then review_leases(shard, leases) end
     redis.call("SET", shard.prefix .. ":fence", format_int(shard.token))
     increment_stat(shard, "delivered", shard.leased)
     if rate then consume_rate(shard, rate, shard.leased) end

@@ -48,17 +48,3 @@ local function make_suspect_picker(shard, request)
   end
   return pick, function() return has_removed and 0 or -1 end
 end
-
---@define mark_interrupted
--- Append a fifth number to the failures of each lease whose head has been interrupted, so that its worker reads the
--- evidence. An interruption doesn't count as a delivery, so nothing else shows it.
-local function mark_interrupted(shard, leases)
-  local keys, blame = {}, shard.prefix .. ":blame:"
-  for index, row in ipairs(leases) do keys[index] = blame .. row[1] end
-  for index, record in ipairs(redis.call("MGET", unpack(keys))) do
-    local row = leases[index]
-    if record and string.match(record, "^(.*) %d+ interrupted%-%d+$") == string.sub(row[6], 1, ID_LENGTH) then
-      row[4] = string.match(row[4] .. " 0 0 0", "^%d+ %d+ %d+ %d+") .. " 1"
-    end
-  end
-end

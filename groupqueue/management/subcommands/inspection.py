@@ -382,6 +382,7 @@ def _explanation_rows(explanation: Explanation) -> list[tuple[str, str]]:
         ("lease ends in", format_duration(view.lease_left_seconds) if view.token else ""),
         ("token", str(view.token or "")),
         ("deliveries", f"{view.deliveries:,}" if view.deliveries else ""),
+        ("interruptions", f"{view.interruptions:,}" if view.interruptions else ""),
         ("failures", f"{view.failures:,}" if view.failures else ""),
         ("last error", excerpt(view.last_error, 500)),
     ]

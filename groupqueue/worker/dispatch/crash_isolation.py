@@ -7,6 +7,9 @@ such process has taken it when the group is due again, the next claim quarantine
 from __future__ import annotations
 
 import logging
+import math
+import time
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
@@ -17,8 +20,8 @@ from groupqueue.core.calls.worker import Blame
 from groupqueue.core.settlements import Settlement
 from groupqueue.exceptions import StaleLease
 from groupqueue.handlers import Handler, registered
-from groupqueue.worker import timeouts
-from groupqueue.worker.blame import CALL, COALESCE, DECODE, LOAD, TIMEOUT, Evidence, Verdict, judge
+from groupqueue.worker import blame, timeouts
+from groupqueue.worker.blame import CALL, COALESCE, DECODE, LOAD, TIMEOUT, Evidence, Verdict
 from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.dispatch.message_coalescing import coalesce
 from groupqueue.worker.execution import failures
@@ -31,14 +34,21 @@ log = logging.getLogger("groupqueue.worker")
 
 PARKED_SECONDS = 10.0
 
+Reserve = Callable[[float], float]
+"""Reserves the whole worker for some seconds, and returns the monotonic time when that ends."""
+
 
 class Quarantine:
     """Reviews the messages that have crashed or been interrupted before."""
 
-    def __init__(self, table: LeaseTable, ready: list[HandlerCall] | None) -> None:
+    def __init__(
+        self, table: LeaseTable, ready: list[HandlerCall] | None, reserve: Reserve | None = None
+    ) -> None:
         """If `ready` is given, suspects run in this process, and their calls are added to it."""
         self._table = table
         self._ready = ready
+        self._reserve = reserve
+        self._reserved_until = math.inf
         self._unconfirmed: list[OwnedLease] = []
 
     def take_confirmed(self) -> int:
@@ -49,26 +59,28 @@ class Quarantine:
 
     def review(self, owned: OwnedLease) -> Flow[bool]:
         """Prepare a lease. Return False if it was finished or its call was made ready instead."""
-        stored = yield from _blame(owned)
+        stored = yield from self._blame(owned)
         policy = owned.source.queue.policy
         policies = [policy, *(handler.policy_for(policy) for handler in registered().values())]
         evidence = Evidence(
             stored.stage,
+            is_proven=stored.ending == blame.PROVEN,
             crashes=owned.lease.crashes,
             has_timed_out=timeouts.is_recorded(stored),
-            limit=policy.max_crashes,
         )
         highest = max(other.max_crashes for other in policies)
-        verdict = judge(evidence._replace(highest_limit=highest))
+        verdict = blame.judge_undecoded(evidence, policy.max_crashes, highest)
         if verdict is Verdict.POISON:
             self._exhaust(owned, None)
             return False
+        seconds = blame.get_reservation_seconds(evidence, policy.max_crashes)
+        self._reserved_until = self._reserve(seconds) if self._reserve else math.inf
         if not (yield from self._enter(owned, verdict, DECODE)):
             return False
         if not (handler := decode(self._table, owned)):
             return False
         limit = handler.policy_for(policy).max_crashes
-        verdict = judge(evidence._replace(limit=limit, is_async=handler.is_async))
+        verdict = blame.judge(evidence, limit, is_async=handler.is_async)
         if verdict is Verdict.POISON and stored.stage == LOAD:
             self._exhaust(owned, handler)
         elif (yield from self._enter(owned, verdict, LOAD)) and load(self._table, owned, handler):
@@ -77,20 +89,27 @@ class Quarantine:
             elif self._ready is not None and (
                 verdict is Verdict.ISOLATE or owned.source.is_isolated
             ):
-                # Coalescing decodes later messages, so a crash in that stage isn't this message's.
-                if handler.coalesce and stored.stage != COALESCE:
-                    yield from _blame(owned, COALESCE)
-                    yield from coalesce(self._table, [owned])
-                if owned.state is WAITING:
-                    yield from _blame(owned, CALL)
-                    self._ready.append(HandlerCall.of([owned]))
+                self._ready += yield from self._prepare_call(owned, handler, stored)
             else:
                 if handler.coalesce and owned.was_interrupted:  # The survivor inherits the count.
                     yield from coalesce(self._table, [owned])
                     if owned.state is WAITING:
-                        yield from _blame(owned, stored.stage)
+                        yield from self._blame(owned, interruptions=stored.interruptions)
                 return owned.state is WAITING
         return False
+
+    def _prepare_call(
+        self, owned: OwnedLease, handler: Handler[Any], stored: Blame
+    ) -> Flow[list[HandlerCall]]:
+        """Return the call of a suspect, unless coalescing has finished its lease."""
+        # Coalescing decodes later messages, so a crash in that stage isn't this message's.
+        if handler.coalesce and stored.stage != COALESCE:
+            yield from self._blame(owned, COALESCE)
+            yield from coalesce(self._table, [owned])
+        if owned.state is not WAITING:
+            return []
+        yield from self._blame(owned, CALL, stored.interruptions)
+        return [HandlerCall.of([owned])]
 
     def _enter(self, owned: OwnedLease, verdict: Verdict, stage: str) -> Flow[bool]:
         """Return whether a lease may enter a stage, and record that if it is running alone."""
@@ -103,10 +122,24 @@ class Quarantine:
             return False
         if verdict is Verdict.ISOLATE or owned.source.is_isolated:
             _clear_evidence_when_settled(owned)
-            yield from _blame(owned, stage)
+            yield from self._blame(owned, stage)
         return True
 
-    def _convict(self, owned: OwnedLease, blame: Blame) -> None:
+    def _blame(
+        self, owned: OwnedLease, stage: str = "", interruptions: int | None = None
+    ) -> Flow[Blame]:
+        """Return the evidence against a message, and replace the parts that are given."""
+        lease, is_reserved = owned.lease, time.monotonic() < self._reserved_until
+        stored: Blame = yield calls.worker.blame(
+            *(owned.source.prefix, lease.key, lease.token, lease.id, stage),
+            ending="" if not stage else blame.PROVEN if is_reserved else blame.UNKNOWN,
+            interruptions=interruptions,
+        )
+        if not stored.has_lease:
+            raise StaleLease(lease)
+        return stored
+
+    def _convict(self, owned: OwnedLease, stored: Blame) -> None:
         """Apply the policy to a prepared message that crashed or timed out, unless it committed."""
         call, config = HandlerCall.of([owned]), owned.source.queue
         handler = call.handler
@@ -130,15 +163,15 @@ class Quarantine:
             _clear_evidence_when_settled(owned)
             result = handler.get_result(call.deliveries[0]) if handler.get_result else None
             self._table.resolve(owned, Settlement.ack(owned.lease)._replace(result=result))
-        elif blame.stage == TIMEOUT:
-            self._report_timeout(owned, handler, blame)
+        elif stored.stage == TIMEOUT:
+            self._report_timeout(owned, handler, stored)
         else:
             self._exhaust(owned, handler)
 
-    def _report_timeout(self, owned: OwnedLease, handler: Handler[Any], blame: Blame) -> None:
+    def _report_timeout(self, owned: OwnedLease, handler: Handler[Any], stored: Blame) -> None:
         """Fail the earlier delivery, whose process had to exit before the call ended."""
         _clear_evidence_when_settled(owned)
-        lease, config, error = owned.lease, owned.source.queue, timeouts.restore(blame)
+        lease, config, error = owned.lease, owned.source.queue, timeouts.restore(stored)
         settlement = failures.timeout_settlement(lease, handler, config, lease.crashes, error)
         seconds, retry_seconds = handler.timeout_for(config) or 0.0, None
         if settlement.outcome == "crash":  # It has already been counted.
@@ -181,17 +214,6 @@ def _log_quarantined(queue: str, group: str, message_id: str, crashes: int) -> N
             "message_quarantined", None, message_id=message_id, group=group, queue=queue
         ),
     )
-
-
-def _blame(owned: OwnedLease, stage: str = "") -> Flow[Blame]:
-    """Return the evidence against a message, and replace it if `stage` is given."""
-    lease = owned.lease
-    blame: Blame = yield calls.worker.blame(
-        owned.source.prefix, lease.key, lease.token, lease.id, stage
-    )
-    if not blame.has_lease:
-        raise StaleLease(lease)
-    return blame
 
 
 def _clear_evidence_when_settled(owned: OwnedLease) -> None:

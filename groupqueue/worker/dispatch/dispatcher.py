@@ -15,6 +15,7 @@ from groupqueue.common.thread_state import activate_startup_state
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import exhausts_on_first_crash
+from groupqueue.worker.dispatch.crash_isolation import Reserve
 from groupqueue.worker.dispatch.handler_pool import HandlerPool
 from groupqueue.worker.dispatch.planner import Planner
 from groupqueue.worker.dispatch.prefetch import Prefetch
@@ -56,6 +57,7 @@ class Dispatcher:
         on_claimed: Callable[[int], None],
         on_loop_ended: Callable[[], None],
         on_quarantined: Callable[[int], None] | None = None,
+        reserve: Reserve | None = None,
     ) -> None:
         """Initialise the dispatcher with a client for the first shard of each queue.
 
@@ -88,7 +90,10 @@ class Dispatcher:
             on_loop_ended=on_loop_ended,
         )
         self._planner = Planner(
-            table, use_windows=not options.burst, runs_suspects=not self._on_quarantined
+            table,
+            use_windows=not options.burst,
+            runs_suspects=not self._on_quarantined,
+            reserve=reserve,
         )
         self._fetcher = Fetcher(list(self.rotations.values()), self._events.put)
         self._fetch_lock = threading.Lock()

@@ -15,7 +15,7 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
 from groupqueue.worker.dispatch.batching_windows import open_windows
-from groupqueue.worker.dispatch.crash_isolation import Quarantine
+from groupqueue.worker.dispatch.crash_isolation import Quarantine, Reserve
 from groupqueue.worker.dispatch.cross_group_batching import CrossGroupBatcher, is_mixable
 from groupqueue.worker.dispatch.message_coalescing import coalesce
 from groupqueue.worker.execution.preparation import prepare
@@ -31,13 +31,18 @@ class Planner:
     """Holds each lease from its claim until its call is taken, or finishes it without a call."""
 
     def __init__(
-        self, table: LeaseTable, *, use_windows: bool, runs_suspects: bool = False
+        self,
+        table: LeaseTable,
+        *,
+        use_windows: bool,
+        runs_suspects: bool = False,
+        reserve: Reserve | None = None,
     ) -> None:
         self._table = table
         self._use_windows = use_windows
         self._ready: list[HandlerCall] = []
         self.batcher = CrossGroupBatcher()
-        self.quarantine = Quarantine(table, self._ready if runs_suspects else None)
+        self.quarantine = Quarantine(table, self._ready if runs_suspects else None, reserve)
 
     @property
     def may_claim(self) -> bool:

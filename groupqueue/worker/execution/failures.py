@@ -147,13 +147,11 @@ def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: floa
 def _is_cause_known(call: HandlerCall, error: BaseException, finished: Sequence[Delivery]) -> bool:
     """Return whether the first unfinished message must have caused an error."""
     if isinstance(error, HandlerTimeout):  # The finished messages may have used up the time.
-        evidence = blame.Evidence(
-            blame.TIMEOUT,
+        return blame.caused_timeout(
             is_sole_message=len(call.deliveries) == 1,
             is_delayed=call.is_delayed,
             is_isolated=call.leases[0].source.is_isolated,
         )
-        return blame.judge(evidence) is blame.Verdict.TIMED_OUT
     # A handler that acknowledges messages as it goes has failed on the next one. With `once`, only
     # the inbox's acknowledgements survive the rollback, and they say nothing about that.
     return len(call.deliveries) - len(finished) == 1 or bool(finished and not call.handler.once)

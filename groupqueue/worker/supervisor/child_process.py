@@ -38,9 +38,13 @@ class ChildProcess:
     consecutive_crashes: int = 0
     consecutive_failed_starts: int = 0
     restart_at: float | None = None
+    kill_at: float | None = None
+    """The monotonic time at which to kill the process, once it has been told to stop."""
     entry_point: EntryPoint | None = None
     """The script that the process runs, or None if it only calls `django.setup()`."""
     is_done: bool = field(default=False)
+    is_suspended: bool = False
+    """Whether the process must stay stopped while an isolation process has reserved the worker."""
     is_retiring: bool = False
     """Whether the process is draining before it is replaced."""
     is_replaced: bool = False

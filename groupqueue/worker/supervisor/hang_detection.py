@@ -53,14 +53,12 @@ def kill_if_hung(child: ChildProcess) -> None:
         error = timeouts.describe(entries, frames)
         next_step = "killed its unresponsive process"
         log_thread.call(partial(timeouts.report, error, queue, entries[0], frames, next_step))
-        evidence = blame.Evidence(
-            blame.TIMEOUT,
+        is_cause = blame.caused_timeout(
             is_sole_message=entries[0].activity is Activity.RUNNING,
             # Another call may hold the GIL. Without a dump, the process was suspended.
             is_delayed=len(active) > 1 or not dump,
             is_isolated=child.options.is_isolated,
         )
-        is_cause = blame.judge(evidence) is blame.Verdict.TIMED_OUT
         hangs += [(entry, error, is_cause) for entry in entries]
     child.hangs = hangs
 

@@ -11,8 +11,10 @@ import contextlib
 import logging
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
+from typing import Literal
 
 from groupqueue import conf
 from groupqueue.core import calls
@@ -60,6 +62,29 @@ class Reaper:
         except RuntimeError:
             process.end_work()
 
+    def record_ending(self, child: ChildProcess, ending: Literal["unknown", "stopping"]) -> None:
+        """Store what it would mean if the worker died during a process's current calls."""
+        shards: defaultdict[tuple[int, int], list[Entry]] = defaultdict(list)
+        recorded = child.status.setdefault("endings", set())
+        for entry in child.board.read_all() if child.board else ():
+            if (key := (*_identify(entry), ending)) not in recorded:
+                recorded.add(key)
+                shards[entry.queue, entry.shard].append(entry)
+
+        def record(queue: str, shard: int, entries: Sequence[Entry]) -> None:
+            prefix = conf.get_config(queue).shards.prefix(shard)
+            with (
+                contextlib.suppress(GroupQueueError, OSError),  # The process reports outages.
+                contextlib.closing(new_transport(queue, fail_fast=True)) as transport,
+            ):
+                for entry in entries:
+                    transport.perform(_build_blame(prefix, entry, ending))
+
+        for (index, shard), entries in shards.items():
+            with contextlib.suppress(RuntimeError):  # The thread limit has been reached.
+                step = partial(record, self._queues[index], shard, entries)
+                self._threads.start(step, step, name="groupqueue-reaper-endings")
+
     def wait(self, seconds: float) -> None:
         """Wait up to `seconds` for pending cleanups to finish."""
         self._threads.join(seconds)
@@ -91,6 +116,7 @@ class _DeadProcess:
         self._has_work_ended = threading.Event()
         self._entries = child.board.read_all() if child.board else []
         self._is_forced = "exit" in child.status
+        self._is_proof = child.options.is_isolated and not child.is_suspended
         self._exit: ForcedExit | None = None
         """None if the process had no board, in which case all of its leases count as crashes."""
         if self._is_forced:
@@ -120,7 +146,7 @@ class _DeadProcess:
         queue = self._options.queues[index]
         config = conf.get_config(queue)
         prefix = config.shards.prefix(shard)
-        crashed, interrupted, is_timeout = self._exit or ((), (), False)
+        crashed, interrupted, _ = self._exit or ((), (), False)
         tokens = [token for *source, token in crashed if source == [index, shard]]
         has_report = self._exit and not shard
         report = _build_report(self.crashed, index) if has_report else calls.worker.NO_REPORT
@@ -131,10 +157,13 @@ class _DeadProcess:
                     if (entry.queue, entry.shard) == (index, shard):
                         record = timeouts.record(prefix, entry, timeout, is_cause=is_cause)
                         transport.perform(record)
+                for entry in self.crashed if self._is_proof else ():
+                    if (entry.queue, entry.shard) == (index, shard):
+                        transport.perform(_build_blame(prefix, entry, blame.PROVEN))
                 released = 0
                 for lease in interrupted:
                     if (lease.queue, lease.shard) == (index, shard):
-                        if (is_timeout or self._options.is_isolated) and not lease.done:
+                        if not lease.done:
                             lease = self._count_interruption(transport, prefix, lease)  # noqa: PLW2901
                         call = lease.settle(prefix, self.worker_id, config.rates)
                         released += transport.perform(call).settled[0].word == "ok"
@@ -185,18 +214,22 @@ class _DeadProcess:
     def _count_interruption(
         self, transport: RedisTransport, prefix: str, lease: Interruption
     ) -> Interruption:
-        """Count an interruption, unless there is other evidence. Return the lease to release."""
+        """Count an interruption. Return the lease to release."""
         call = partial(
             calls.worker.blame, prefix, lease.key.encode("latin-1"), lease.token, lease.ids[0]
         )
-        count = blame.MAX_INTERRUPTIONS  # A quarantined message stays quarantined.
-        if not self._options.is_isolated:
-            stage = transport.perform(call()).stage
-            if stage and not blame.count_interruptions(stage):
-                return lease
-            count = blame.count_interruptions(stage) + 1
-        transport.perform(call(f"{blame.INTERRUPTED}{count}"))
+        stored = transport.perform(call())
+        count = stored.interruptions + 1
+        is_starved = self._exit and self._exit.is_timeout and count >= blame.MAX_INTERRUPTIONS
+        is_quarantined = self._options.is_isolated or (is_starved and not stored.stage)
+        transport.perform(call(blame.QUARANTINED if is_quarantined else "", interruptions=count))
         return lease._replace(is_alone=False)  # Otherwise the release would delete the count.
+
+
+def _build_blame(
+    prefix: str, entry: Entry, ending: Literal["unknown", "proven", "stopping"]
+) -> calls.ScriptCall[calls.worker.Blame]:
+    return calls.worker.blame(prefix, entry.key, entry.token, entry.message_id, ending=ending)
 
 
 def _identify(entry: Entry) -> tuple[int, int, int]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+import math
 import os
 import selectors
 import signal
@@ -23,8 +24,8 @@ from dataclasses import dataclass, replace
 from groupqueue import integrations
 from groupqueue.handlers import registered
 from groupqueue.periodic import DIFFERING_HINT, describe_schedules
+from groupqueue.worker import blame, log_thread, subprocesses
 from groupqueue.worker import child as child_main
-from groupqueue.worker import log_thread, subprocesses
 from groupqueue.worker.board import Board
 from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_TIMEOUT, FINAL_STOP_REASONS
 from groupqueue.worker.logs import describe_stop_reason
@@ -88,12 +89,14 @@ class Supervisor:
         ]
         self.health = Health(self._children)
         self._recycler = Recycler(self._children, start=self._start, send=self._send)
-        self._isolation = Isolation(self._children, options, self._start)
         self._summary = Summary()
         self._reaper = Reaper(options.queues)
+        self._isolation = Isolation(
+            self._children, options, self._reaper, start=self._start, send=self._send
+        )
         self._commands_sent: list[str] = []
-        self._kill_at: float | None = None
-        """The monotonic time at which to kill processes that haven't stopped."""
+        self._exit_at = math.inf
+        """The monotonic time by which the worker should have exited."""
         self._reconnect_warnings: set[tuple[str, str]] = set()
         self._mismatched_topics: set[str] = set()
         self._mismatched_schedules: set[str] = set()
@@ -126,8 +129,10 @@ class Supervisor:
                 while not all(child.is_done for child in self._children):
                     self._wait()
                     self._process_signals()
-                    self._kill_after_deadline()
                     for child in self._children:
+                        if self._commands_sent:  # On every pass, as a call may just have started.
+                            self._reaper.record_ending(child, blame.STOPPING)
+                        _kill_after_deadline(child)
                         hang_detection.kill_if_hung(child)
                         self._check_process(child)
                     subprocesses.reap_orphans([s.process.pid for s in self._children if s.process])
@@ -136,9 +141,7 @@ class Supervisor:
                         self._isolation.step()
             finally:
                 self._stop_all()
-                seconds = EXIT_GRACE_SECONDS
-                if self._commands_sent:
-                    seconds = min(seconds, max(0, (self._kill_at or 0) - time.monotonic()))
+                seconds = min(EXIT_GRACE_SECONDS, max(0, self._exit_at - time.monotonic()))
                 self._reaper.wait(seconds + REAPER_TIMEOUT_SECONDS)
         self._summary.seconds = time.monotonic() - self._started_at
         # A stop signal takes precedence over a reload.
@@ -157,12 +160,15 @@ class Supervisor:
         exit immediately.
         """
         self._commands_sent.append(command)
-        timeout = self._options.shutdown_timeout if command == "drain" else 0.0
-        self._kill_at = time.monotonic() + timeout + EXIT_GRACE_SECONDS
+        self._exit_at = self._get_deadline(command)
         for child in self._children:
             if child.restart_at is not None:
                 child.restart_at, child.is_done = None, True
             self._send(child, command)
+
+    def _get_deadline(self, command: str) -> float:
+        timeout = self._options.shutdown_timeout if command == "drain" else 0.0
+        return time.monotonic() + timeout + EXIT_GRACE_SECONDS
 
     def _on_signal(self, number: int, *_: object) -> None:
         # Only count the signal, because it may have interrupted a write to a child. SIGHUP is never
@@ -199,6 +205,9 @@ class Supervisor:
         if child.options.max_messages == 0 or self._commands_sent:
             child.is_done = True
             return
+        if self._isolation.holder not in (None, child):
+            child.is_done, child.is_suspended, child.restart_at = True, True, None
+            return
         # The script may not be able to run twice (if it binds a port, say), so skip it on every
         # other attempt.
         child.entry_point = None if child.consecutive_failed_starts % 2 else self._entry_point
@@ -217,7 +226,7 @@ class Supervisor:
             return
         self._selector.register(child.report_fd, selectors.EVENT_READ, child)
         child.status, child.partial_line, child.hangs = {}, b"", ()
-        child.started_at, child.restart_at = time.monotonic(), None
+        child.started_at, child.restart_at, child.kill_at = time.monotonic(), None, None
         startup = {
             "path": import_path(),
             "report_to": report_to,
@@ -254,12 +263,16 @@ class Supervisor:
         process = child.process
         if process is None or process.stdin is None or process.poll() is not None:
             return
+        if line in ("drain", "stop"):
+            child.kill_at = min(child.kill_at or math.inf, self._get_deadline(line))
         with contextlib.suppress(BrokenPipeError):
             process.stdin.write(line.encode() + b"\n")
             process.stdin.flush()
 
     def _wait(self) -> None:
-        deadlines = [child.restart_at for child in self._children] + [self._kill_at]
+        deadlines = [
+            child.kill_at if child.process else child.restart_at for child in self._children
+        ]
         now = time.monotonic()
         nearest = min([now + hang_detection.CHECK_SECONDS, *filter(None, deadlines)])
         timeout = max(0.0, nearest - now)
@@ -284,6 +297,8 @@ class Supervisor:
                         self.health.add_metrics(*fields["work"])
                     elif "quarantined" in fields:
                         self._isolation.requests += fields["quarantined"]
+                    elif "reservation" in fields:
+                        child.status |= fields | {"reserved_until": None}
                     elif "initial_bytes" in fields:
                         self._recycler.warn_about_initial_memory(fields["initial_bytes"])
                     elif "topics" in fields:
@@ -333,23 +348,6 @@ class Supervisor:
         with contextlib.suppress(KeyError):
             self._selector.unregister(report_fd)
 
-    def _kill_after_deadline(self) -> None:
-        """Kill the processes that haven't exited by their deadline.
-
-        This can happen if a process is suspended, or if a handler is holding the GIL.
-        """
-        if self._kill_at is None or time.monotonic() < self._kill_at:
-            return
-        self._kill_at = None
-        for child in self._children:
-            if child.process is not None and child.process.poll() is None:
-                _report_death(
-                    "Worker process did not exit in time; killing it. Its messages will be"
-                    " redelivered",
-                    extra={"action": "process_killed", "pid": child.process.pid},
-                )
-                child.process.kill()
-
     def _check_process(self, child: ChildProcess) -> None:
         if child.restart_at is not None and time.monotonic() >= child.restart_at:
             self._start(child)
@@ -366,7 +364,7 @@ class Supervisor:
         if has_finished or self._commands_sent:
             child.is_done = True
         elif child.is_retiring:
-            child.is_done = True
+            child.is_done, child.is_suspended = True, False
             if code or "reason" not in child.status:
                 _report_death(
                     "Worker process died (%s) while it was being replaced",
@@ -374,6 +372,8 @@ class Supervisor:
                     extra={"action": "retiring_process_died", "exit_code": code},
                 )
             self._recycler.replace(child)
+        elif child.is_suspended:
+            child.is_done = True
         elif messages_left == 0:
             child.is_done = True
             _report_death(
@@ -450,7 +450,7 @@ class Supervisor:
 
     def _stop_all(self) -> None:
         """Stop all remaining processes, even if the supervisor is exiting on an error."""
-        deadline = time.monotonic() + self._options.shutdown_timeout + EXIT_GRACE_SECONDS
+        deadline = self._get_deadline("drain")
         for child in self._children:
             if child.process is None:
                 continue
@@ -505,6 +505,19 @@ def _start_child(
         threading.Thread(target=wait, daemon=True).start()
         cleanup.pop_all()
     return process, read_fd, write_fd, board
+
+
+def _kill_after_deadline(child: ChildProcess) -> None:
+    """Kill a process that hasn't exited in time, as when a handler is holding the GIL."""
+    if child.kill_at is None or time.monotonic() < child.kill_at:
+        return
+    child.kill_at = None
+    if child.process is not None and child.process.poll() is None:
+        _report_death(
+            "Worker process did not exit in time; killing it. Its messages will be redelivered",
+            extra={"action": "process_killed", "pid": child.process.pid},
+        )
+        child.process.kill()
 
 
 def _restart_delay_seconds(consecutive_crashes: int) -> float:

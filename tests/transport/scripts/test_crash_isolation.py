@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import pytest
 
@@ -13,7 +14,7 @@ from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.messages import Lease
 from groupqueue.core.operations.integrity import audit_queue, repair_queue
 from groupqueue.exceptions import InvalidArgument
-from groupqueue.worker.blame import INTERRUPTED, MAX_INTERRUPTIONS
+from groupqueue.worker.blame import QUARANTINED
 from tests.transport.envelopes import audit, concurrent, send, stat
 from tests.transport.shards import Shard
 
@@ -35,7 +36,7 @@ async def drain(shard: Shard) -> list[tuple[int, bool, int]]:
     return seen
 
 
-async def blame(shard: Shard, lease: Lease, stage: str = "", **options: str) -> Blame:
+async def blame(shard: Shard, lease: Lease, stage: str = "", **options: Any) -> Blame:
     return await shard.perform(
         calls.worker.blame, lease.key, lease.token, lease.id, stage, **options
     )
@@ -59,7 +60,7 @@ async def test_crash_parks_the_group_and_counts_no_failure(shard: Shard):
     shard.make_due("group", 0)
     [lease] = (await shard.turn(batch=9)).leases
     assert (lease.crashes, lease.failures, lease.is_alone) == (1, 0, False)
-    assert await blame(shard, lease) == (True, "", "hung", "topic\nstack")
+    assert await blame(shard, lease) == Blame(True, "", "hung", "topic\nstack")
     assert stat(shard, "retried") == 1
 
 
@@ -158,8 +159,12 @@ async def test_blame_returns_the_state_before_the_call(shard: Shard):
     second = await blame(shard, lease, "timeout", error="é" * 2000, details="topic\n\udcffstack")
     third = await blame(shard, lease)
 
-    assert (first, second) == ((True, "", "", ""), (True, "alone", "", ""))
-    assert third == await blame(shard, lease) == (True, "timeout", "é" * 1000, "topic\n?stack")
+    assert (first, second) == (Blame(True, "", "", ""), Blame(True, "alone", "", ""))
+    assert (
+        third
+        == await blame(shard, lease)
+        == Blame(True, "timeout", "é" * 1000, "topic\n?stack", "proven")
+    )
     assert 6 * DAY_SECONDS < shard.redis.ttl(shard.named("blame:group")) <= 7 * DAY_SECONDS
 
 
@@ -168,9 +173,9 @@ async def test_blame_needs_the_token_unless_it_reports_an_error(shard: Shard):
     shard.expire_lease("group")
 
     await blame(shard, lease, "alone")
-    assert await blame(shard, lease, "timeout", error="hung") == (False, "", "", "")
+    assert await blame(shard, lease, "timeout", error="hung") == Blame(False, "", "", "")
 
-    assert await blame(shard, await shard.claim()) == (True, "timeout", "hung", "")
+    assert await blame(shard, await shard.claim()) == Blame(True, "timeout", "hung", "", "proven")
 
 
 async def test_blame_only_applies_to_the_head(shard: Shard):
@@ -183,7 +188,7 @@ async def test_blame_only_applies_to_the_head(shard: Shard):
 
     assert not wrong_id.has_lease
     assert shard.dump() == before
-    assert await blame(shard, lease) == (True, "", "", "")
+    assert await blame(shard, lease) == Blame(True, "", "", "")
 
 
 async def test_evidence_is_deleted_only_once_the_message_is_cleared(shard: Shard):
@@ -239,7 +244,76 @@ async def test_suspect_that_is_given_back_unstarted_stays_quarantined(shard: Sha
     await shard.transport.settle(Settlement.unclaim(lease._replace(is_alone=True), b"1"))
 
     [lease] = (await shard.turn()).leases
-    assert (await blame(shard, lease)).stage == f"{INTERRUPTED}{MAX_INTERRUPTIONS}"
+    assert (await blame(shard, lease)).stage == QUARANTINED
+
+
+async def claim_as_worker(shard: Shard) -> Lease:
+    options = {"visibility_ms": 60_000, "with_places": True}
+    return (await shard.perform(calls.worker.fetch, "worker", [], 1, **options)).leases[0]
+
+
+async def test_lease_that_ends_after_a_stop_request_is_an_interruption(shard: Shard):
+    await lease_batch(shard, 1)
+    shard.expire_lease("group")
+    lease = await claim_as_worker(shard)
+
+    for count in (1, 2, 3):
+        await blame(shard, lease, ending="stopping")
+        shard.expire_lease("group")
+        lease = await claim_as_worker(shard)
+        assert (lease.crashes, (await blame(shard, lease)).interruptions) == (1, count)
+
+    shard.expire_lease("group")
+    assert (await claim_as_worker(shard)).crashes == 2
+
+
+async def test_stop_request_does_not_excuse_other_endings(shard: Shard):
+    async def time_out(lease: Lease) -> None:
+        await blame(shard, lease, "timeout", error="hung")
+        await blame(shard, lease, ending="stopping")
+        shard.expire_lease("group")
+
+    async def crash_later(lease: Lease) -> None:
+        await shard.transport.settle(Settlement.release(lease))
+        await claim_as_worker(shard)
+        shard.expire_lease("group")
+
+    for end, expected in [
+        (time_out, (1, 0)),
+        (shard.transport.nack, (0, 1)),
+        (crash_later, (1, 0)),
+    ]:
+        with shard.row(end.__name__):
+            lease = await lease_batch(shard, 1)
+            await blame(shard, lease, ending="stopping")
+
+            await end(lease)
+
+            shard.make_due("group", 0)
+            lease = await claim_as_worker(shard)
+            assert (lease.crashes, lease.failures) == expected
+            assert (await blame(shard, lease)).interruptions == 0
+
+
+async def test_stop_request_overrides_the_proof_against_a_suspect(shard: Shard):
+    lease = await lease_batch(shard, 1)
+    await blame(shard, lease, ending="stopping")
+    await blame(shard, lease, "call", ending="proven")
+    shard.expire_lease("group")
+
+    lease = await claim_as_worker(shard)
+
+    assert lease.crashes == 0
+    assert await blame(shard, lease) == Blame(True, QUARANTINED, "", "", "unknown", 1)
+
+
+async def test_records_of_earlier_releases_are_read(shard: Shard):
+    lease = await lease_batch(shard, 1)
+    records = {"call": ("call", 0), "interrupted-1": ("", 1), "interrupted-2": (QUARANTINED, 2)}
+    for text, (stage, count) in records.items():
+        shard.redis.set(shard.named("blame:group"), f"{lease.id} 1 {text}")
+
+        assert await blame(shard, lease) == Blame(True, stage, "", "", "unknown", count)
 
 
 async def test_evidence_follows_a_message_into_its_subgroup(shard: Shard):
@@ -250,8 +324,8 @@ async def test_evidence_follows_a_message_into_its_subgroup(shard: Shard):
     first, second, _ = (await shard.turn()).leases
 
     assert first.lane
-    assert await blame(shard, first) == (True, "alone", "", "")
-    assert await blame(shard, second, "alone") == (True, "", "", "")
+    assert await blame(shard, first) == Blame(True, "alone", "", "")
+    assert await blame(shard, second, "alone") == Blame(True, "", "", "")
     await shard.perform(calls.operations.purge, ["group"])
     assert not has_evidence(shard)
 
@@ -260,7 +334,7 @@ async def test_evidence_of_the_wrong_type_is_replaced(shard: Shard):
     lease = await lease_batch(shard, 1)
     shard.redis.rpush(shard.named("blame:group"), "foreign")
 
-    assert await blame(shard, lease, "alone") == (True, "", "", "")
+    assert await blame(shard, lease, "alone") == Blame(True, "", "", "")
     assert (await blame(shard, lease)).stage == "alone"
 
 

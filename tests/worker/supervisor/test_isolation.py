@@ -13,6 +13,7 @@ from tests.worker.test_charging import ALWAYS, lose_host
 from tests.worker.traces import wait_until
 
 PARKED = "groupqueue.worker.dispatch.crash_isolation.PARKED_SECONDS"
+BUSY = "groupqueue.worker.supervisor.isolation.BUSY_SECONDS"
 UNRESPONSIVE = "groupqueue.worker.watchdog.UNRESPONSIVE_SECONDS"
 
 pytestmark = pytest.mark.long
@@ -28,6 +29,7 @@ def scenario(harness: WorkerHarness) -> Scenario:
 
 def test_suspects_run_oldest_first_in_one_extra_process(scenario: Scenario) -> None:
     harness = scenario.harness
+    harness.config.constants[BUSY] = 3600
     scenario.publish("steps", "busy", "hang")
     worker = scenario.start_worker("--concurrency", 2)
     busy = scenario.wait_for_hang("busy")
@@ -99,17 +101,19 @@ def test_message_that_keeps_losing_its_lease_is_exhausted(harness: WorkerHarness
     scenario.publish("steps", "g", "hang", times=ALWAYS)
     lose_host(harness, "g")
     worker = scenario.start_worker()
-    scenario.wait_for_hang("g")
 
     queue = get_queue(harness.queue)
-    queue.stop()
-    harness.expire_lease("g")
-    harness.open_gate("g")
-    worker.wait_for_logged("outcome was discarded")
-    queue.start()
+    for run in (1, 2):  # Only the second run has the whole worker to itself.
+        scenario.wait_for_hang("g", run)
+        queue.stop()
+        harness.expire_lease("g")
+        harness.open_gate("g")
+        worker.wait_for_logged("outcome was discarded", times=run)
+        (harness.directory / "gate-g").unlink()
+        queue.start()
 
     assert scenario.wait_until_halted("g").held_reason == "poison"
-    assert scenario.counts("g") == [(1, 1)]
+    assert scenario.counts("g") == [(1, 1), (1, 2)]
 
 
 # Interruptions ----------------------------------------------------------------------------
