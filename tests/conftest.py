@@ -7,6 +7,7 @@ injection, and `default_server` is the one configured in the test settings.
 from __future__ import annotations
 
 import gc
+import os
 import shutil
 import signal
 import uuid
@@ -149,6 +150,14 @@ def _restore_signal_handlers() -> Iterator[None]:
     yield
     for number, handler in previous.items():
         signal.signal(number, handler)
+
+
+@pytest.fixture(autouse=True)
+def _restore_settings_module() -> Iterator[None]:
+    """Restore the name of the settings module, which decides where tasks may be imported from."""
+    previous = os.environ["DJANGO_SETTINGS_MODULE"]
+    yield
+    os.environ["DJANGO_SETTINGS_MODULE"] = previous
 
 
 @pytest.fixture(params=available_kinds())

@@ -1,7 +1,8 @@
 """Tests for compatibility with outbox rows, inbox rows, task results and jobs of earlier releases.
 
 `store_rows.py` (commit ce9bbe3), `store_records.py` (commit 1a460bf0), `store_kept.py` and
-`store_recovery.py` (commit 10a58a04) generated the data and describe each group.
+`store_recovery.py` (commit 10a58a04) and `store_controls.py` (commit 6ef0ffe8) generated the data
+and describe each group.
 """
 
 from __future__ import annotations
@@ -54,6 +55,14 @@ from_10a58a04 = pytest.mark.parametrize(
     ("migration", "file"),
     [pytest.param(KEPT_MESSAGES, Path(__file__).with_name("release-10a58a04.json"), id="10a58a04")],
 )
+from_6ef0ffe8 = pytest.mark.parametrize(
+    ("migration", "file"),
+    [
+        pytest.param(
+            "0005_waiting_indexes", Path(__file__).with_name("release-6ef0ffe8.json"), id="6ef0ffe8"
+        )
+    ],
+)
 
 Handled = dict[str, list[Any]]
 
@@ -76,7 +85,7 @@ def shift_ms(
 ) -> int:
     """Restore the Redis keys as if they were old enough for all leases to have expired."""
     queue = {"CONNECTION": default_server.url}
-    outbox = {"OUTBOX": True, "DURABLE": migration == KEPT_MESSAGES}
+    outbox = {"OUTBOX": True, "DURABLE": migration >= KEPT_MESSAGES}
     settings.GROUPQUEUE = {
         "default": queue | outbox,
         "tasks": queue,
@@ -129,6 +138,8 @@ def load_row(row: dict[str, Any], shift_ms: int) -> dict[str, Any]:
         times |= dict.fromkeys(("committed_ms", "due_ms"), shift_ms)
         shifts = {name: shift for name, shift in times.items() if row[name]}
         binary = ["envelope", "group_name", *(["dead"] if row["dead"] else [])]
+    if "name_key" in row:  # A mirrored control.
+        binary = ["name"]
     return (
         {name: value for name, value in row.items() if name != "id"}
         | {name: row[name] + shift for name, shift in shifts.items() if name in row}
@@ -358,3 +369,36 @@ def test_history_and_audit_log_are_readable() -> None:
     ] * 2
     assert (action.action, action.target, action.count) == ("purge", "finished", 2)
     assert (action.user, action.reason) == ("ada", "obsolete")
+
+
+@from_6ef0ffe8
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_paused_topics_and_groups_stay_paused(
+    handled: Handled, default_client: redis.Redis, *, is_flushed: bool
+) -> None:
+    queue = get_queue()
+    if is_flushed:  # The database is a new one too, so the rows look like a copy.
+        default_client.flushdb()
+        call_command("group_queues", "kept-rows", "adopt", "--yes", stdout=io.StringIO())
+    TableRelay("default", "default", "relay", get_transport()).poll(leader_only=False)
+
+    run_until_empty()
+    assert not handled
+    assert queue.explain("waiting").reason.endswith("has been paused by ada: outage")
+    assert queue.explain("paused").group.held_reason == "audit"
+
+    queue.resume_topic("promises.once")
+    queue.resume("paused")
+    run_until_empty()
+    assert handled == {"waiting": [1, 2], "paused": [1]}
+
+
+@from_6ef0ffe8
+@pytest.mark.usefixtures("shift_ms")
+def test_interruptions_are_readable() -> None:
+    queue = get_queue("workers")
+
+    views = [queue.explain(group).group for group in ("interrupted", "quarantined")]
+
+    assert [(view.interruptions, view.is_quarantined) for view in views] == [(1, False), (2, True)]
+    assert queue.audit().faults == ()
