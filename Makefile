@@ -7,6 +7,7 @@ SECONDS ?= 60
 ORDER := $(if $(SEED),--randomly-seed=$(SEED))
 SEED ?= 1
 COUNT ?= 40
+DEPLOYS ?= 4
 SERVER ?= valkey
 EXAMPLES ?= 1000
 TIMES ?= 20
@@ -31,7 +32,7 @@ TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-admin test test-all test-long test-browser model mutants fuzz soak commits cluster matrix matrix-corners lint format reference docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
+.PHONY: help install demo demo-admin test test-all test-long test-browser model mutants fuzz soak commits deploys cluster matrix matrix-corners lint format reference docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
 .NOTPARALLEL:
 
 help: ## List the available targets
@@ -84,6 +85,9 @@ soak: $(TEST) ## Run the fault-injection soak test (SECONDS=3600 SEED=7 SERVER=r
 commits: $(TEST) ## Test all features end to end under faults (SECONDS=600 SEED=7 DURABLE=1 LOSSES=1 PIPELINE=1)
 	@$(RUN) -m proof.commits --seconds $(SECONDS) --seed $(SEED) $(if $(KEEP),--keep) \
 		$(if $(DURABLE),--durable) $(if $(LOSSES),--losses) $(if $(PIPELINE),--pipeline)
+
+deploys: $(TEST) ## Run a site through deploys, pauses and kills (SEED=7 DEPLOYS=10)
+	DEPLOYS_SEED=$(SEED) DEPLOYS_COUNT=$(DEPLOYS) $(RUN) -m pytest -m long tests/worker/test_ordinary_day.py
 
 cluster: $(TEST) ## Test slot migration and failover (requires redis-server)
 	@$(RUN) -m proof.cluster --seed $(SEED) $(if $(KEEP),--keep)

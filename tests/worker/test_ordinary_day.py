@@ -134,6 +134,16 @@ class Site:
         self.project.write(Block("python", MODELS.format(release=number)))
         self.project.run("django-admin makemigrations shop --no-input")
 
+    def migrate(self) -> None:
+        self.project.run("django-admin migrate")
+
+    def wait_for_schema_error(self) -> None:
+        """Wait until another task has failed because its code doesn't match the database."""
+        log = self._directory / "workers.log"
+        before = log.read_text().count("flag_")
+        self.run(600, until=lambda: log.read_text().count("flag_") > before)
+        assert log.read_text().count("flag_") > before
+
     def enqueue(self, **counts: int) -> None:
         """Enqueue messages for groups that are named after their task, such as `short_1`."""
         code = "from shop import tasks\n"
@@ -219,7 +229,7 @@ def test_only_poison_messages_are_halted(site: Site) -> None:
     rng = random.Random(SEED)
     batch = {"short_1": 20, "short_2": 20, "once_1": 10, "once_2": 10, "long_1": 1, "long_2": 1}
     site.release()
-    site.project.run("django-admin migrate")
+    site.migrate()
     for slot in (0, 1):
         site.replace(slot)
     site.project.shell(
@@ -233,13 +243,17 @@ def test_only_poison_messages_are_halted(site: Site) -> None:
         steps: list[Callable[[], Any]] = [
             lambda slot=slot: site.replace(slot, rng.choice(GRACE_SECONDS)) for slot in (0, 1)
         ]
-        steps.insert(2 * (deploy % 2), lambda: site.project.run("django-admin migrate"))
+        if deploy % 2:
+            steps += [site.wait_for_schema_error, site.migrate]
+        else:
+            steps[:0] = [site.migrate, site.wait_for_schema_error]
         steps.append(lambda: site.kill(rng.randrange(2)))
         if deploy == paused_deploy:
             call = "from groupqueue import get_queue; get_queue().{}_topic('shop.tasks.short')"
             steps.insert(0, lambda call=call: site.project.shell(call.format("pause")))
             steps.append(lambda call=call: site.project.shell(call.format("resume")))
         site.enqueue(**batch)
+        site.run(600, until=lambda: len(site.read_effects().get("short_2", ())) > 20 * deploy)  # noqa: B023
         for step in steps:
             site.run(rng.uniform(1, 4))
             step()
