@@ -116,7 +116,7 @@ class Site:
         (first / "shop/migrations/__init__.py").touch()
         settings = first / "mysite/settings.py"
         settings.write_text(
-            f"SECRET_KEY = 'test'\nDATABASES = {{'default': {database.settings()}}}\n"
+            f"BASE_DIR = '.'\nSECRET_KEY = 'test'\nDATABASES = {{'default': {database.settings()}}}\n"
             "DEFAULT_AUTO_FIELD = 'django.db.models.BigAutoField'\nINSTALLED_APPS = ['shop']\n"
         )
         self.project.write(get_settings(PRODUCTION), Block("python", TASKS))
