@@ -25,8 +25,7 @@ import redis
 
 from support.servers import Server, guardian, start_server
 from tests.docs.project import Project
-from tests.docs.test_production import PRODUCTION, get_settings
-from tests.markdown import Block
+from tests.markdown import DOCS, Block, blocks
 from tests.worker.databases import PostgreSQL, requires_postgresql
 
 SEED = int(os.environ.get("DEPLOYS_SEED", "1"))
@@ -119,7 +118,8 @@ class Site:
             f"BASE_DIR = '.'\nSECRET_KEY = 'test'\nDATABASES = {{'default': {database.settings()}}}\n"
             "DEFAULT_AUTO_FIELD = 'django.db.models.BigAutoField'\nINSTALLED_APPS = ['shop']\n"
         )
-        self.project.write(get_settings(PRODUCTION), Block("python", TASKS))
+        production = blocks((DOCS / "production.md").read_text(), "python")[0]
+        self.project.write(production, Block("python", TASKS))
 
     def release(self) -> None:
         """Create the next release, with a migration that hasn't been applied."""
