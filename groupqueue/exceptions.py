@@ -283,6 +283,10 @@ class HandlerTimeout(GroupQueueError, TimeoutError):
         super().__init__(message)
 
 
+class TaskCancelled(GroupQueueError):
+    """The task was cancelled."""
+
+
 class CallEnded(GroupQueueError):
     """An asyncio task queried the database or published after its handler call had ended.
 

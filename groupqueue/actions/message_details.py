@@ -39,7 +39,7 @@ from groupqueue.queues import PartialQueue
 
 State = Literal[
     "waiting", "running", "retrying", "halted", "scheduled", "dead", "outbox", "rejected", "kept",
-    "handled", "superseded", "expired", "unknown",
+    "handled", "superseded", "expired", "cancelled", "unknown",
 ]  # fmt: skip
 
 MAX_HISTORY_ENTRIES = 20
@@ -201,8 +201,8 @@ def _describe_retention(queue: str, details: MessageDetails) -> str:
     else:
         history = _("The history is empty; workers need a restart after HISTORY is set.")
     others = _(
-        "RESULT_RETENTION keeps task results, and DEAD_RETENTION limits dead letters. Deleted and"
-        " cancelled messages appear only in the audit log."
+        "RESULT_RETENTION keeps task results, and DEAD_RETENTION limits dead letters. Deleted"
+        " messages appear only in the audit log."
     )
     return " ".join((_("It wasn't found, and there is no record of its outcome."), history, others))
 
@@ -345,6 +345,8 @@ class _Lookup:
         if isinstance(fields := record.progress and decode(record.progress).payload, list):
             is_visible = self._config.show_payloads is True
             details.progress = Progress(*fields[: 3 if is_visible else 2])
+        if record.cancelled_ms:
+            details.state = "cancelled"
         if record.state == "SUCCESSFUL":
             details.task_result = decode(record.entries[-1].detail)
             details.state = "handled" if details.state == "unknown" else details.state

@@ -6,6 +6,7 @@ available options are defined in `conf.schema`.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
@@ -35,6 +36,7 @@ from groupqueue.conf.schema import (
 )
 from groupqueue.core import validators
 from groupqueue.core.codec import Codec, JSONCodec
+from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.keys import shard_prefix
 from groupqueue.core.message_history import HistoryLimits
 from groupqueue.core.messages import DedupBy
@@ -234,6 +236,23 @@ def task_options(alias: str) -> TaskOptions:
         for name, key in TASK_KEYS.items()
     }
     return TaskOptions(**cleaned)
+
+
+def get_backend_options(payload: Mapping[str, Any]) -> TaskOptions:
+    """Return the OPTIONS of a message's backend, with the task's own result retention."""
+    options = task_options(payload["using"]["backend"])
+    seconds = payload.get("result_retention")
+    if isinstance(seconds, (int, float)) and 0 <= seconds <= validators.MAX_DURATION_SECONDS:
+        return options._replace(result_retention=seconds)
+    return options
+
+
+def get_result_ms(topic: str, payload: Any) -> int | None:
+    """Return how long to keep a finished task's result, or None if the message isn't a task."""
+    if topic in TASK_TOPICS:
+        with contextlib.suppress(LookupError, TypeError):  # The payload is malformed.
+            return get_backend_options(payload).get_retention_ms(is_finished=True)
+    return None
 
 
 def get_task_errors(aliases: Iterable[str]) -> Iterator[SettingProblem]:

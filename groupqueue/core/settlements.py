@@ -50,7 +50,7 @@ class Settlement(NamedTuple):
         error: Error message shown to operators.
         done: Number of leading messages to acknowledge.
         note: For a retry, "outage" if the error was transient. For a release, the topic that the
-            worker has no handler for, "snooze" or "split".
+            worker has no handler for, "snooze", "split" or "cancel".
         details: The topic on the first line, followed by the traceback.
         unused: Number of leased messages that no handler saw. They are refunded to the rate limits.
         result: A task's result. It is stored if the lease's first message is still first in its
@@ -217,6 +217,11 @@ class Settlement(NamedTuple):
     def is_split(self) -> bool:
         """Whether this was created by `split()`, rather than for a topic of that name."""
         return self.note == "split" and not self.error
+
+    @property
+    def is_cancel(self) -> bool:
+        """Whether this removes a task that has stopped because it was cancelled."""
+        return self.note == "cancel" and not self.error
 
     @property
     def span(self) -> str:

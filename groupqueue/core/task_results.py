@@ -55,6 +55,8 @@ class TaskRecord(NamedTuple):
     """Whether the message was not found. In a long group, only the first messages are searched."""
     progress: bytes = b""
     """The encoded fields of the last `Progress`, if any."""
+    cancelled_ms: int = 0
+    """When the task was cancelled, if that is why it has failed."""
 
     def events_with_state(self, state: TaskState) -> list[TaskEvent]:
         """Return the transitions into the given state."""
@@ -92,6 +94,6 @@ def _derive_state(events: Sequence[TaskEvent], location: str, token: int) -> Tas
     latest = events[-1] if events else None
     if latest and (not location or latest.state == "SUCCESSFUL" or latest.token == token):
         return latest.state
-    if location in ("halted", "gone"):
+    if location in ("halted", "gone", "cancelled"):
         return "FAILED"
     return "READY"

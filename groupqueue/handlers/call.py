@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from groupqueue.core.delivery import Delivery
     from groupqueue.handlers.base import Handler
 
-CallOutcome = Literal["handled", "retried", "snoozed", "exhausted"]
+CallOutcome = Literal["handled", "retried", "snoozed", "exhausted", "cancelled"]
 
 
 @dataclass(slots=True, eq=False, kw_only=True)

@@ -81,14 +81,16 @@ def has_row(queue: str, message_id: str) -> bool:
     return False
 
 
-def find_unfinished(queue: str, message_id: str) -> tuple[Envelope, bool] | None:
+def find_unfinished(
+    queue: str, message_id: str, databases: Sequence[str] = ()
+) -> tuple[Envelope, bool] | None:
     """Return a durable queue's message that has a row, and whether it is a dead letter."""
     if not (conf.get_config(queue).durable and message_id.isascii() and message_id.isalnum()):
         return None
     from groupqueue.outbox import queries  # noqa: PLC0415 - imports models
     from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415 - likewise
 
-    for using in get_outbox_databases(queue):
+    for using in databases or get_outbox_databases(queue):
         # Look here first, because a row moves to the other table.
         for data, name, reason in queries.find(using, [message_id], "envelope, queue, refused"):
             if name == queue and not reason:

@@ -17,8 +17,12 @@ if TYPE_CHECKING:
     from groupqueue.tasks.backends import ImmediateBackend as ImmediateBackend
     from groupqueue.tasks.decorators import GroupTask as GroupTask
     from groupqueue.tasks.decorators import task as task
+    from groupqueue.tasks.progress import araise_if_cancelled as araise_if_cancelled
+    from groupqueue.tasks.progress import raise_if_cancelled as raise_if_cancelled
     from groupqueue.tasks.progress import report_progress as report_progress
+    from groupqueue.tasks.results import acancel as acancel
     from groupqueue.tasks.results import aget_progress as aget_progress
+    from groupqueue.tasks.results import cancel as cancel
     from groupqueue.tasks.results import get_progress as get_progress
 
 export_lazily(
@@ -26,7 +30,7 @@ export_lazily(
     {
         "backends": "DummyBackend GroupQueueBackend ImmediateBackend",
         "decorators": "GroupTask task",
-        "progress": "Progress report_progress",
-        "results": "aget_progress get_progress",
+        "progress": "Progress araise_if_cancelled raise_if_cancelled report_progress",
+        "results": "acancel aget_progress cancel get_progress",
     },
 )

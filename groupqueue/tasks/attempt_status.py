@@ -29,7 +29,6 @@ from groupqueue.tasks.serialization import (
     build_result,
     deserialize_task,
     encode_return_value,
-    get_backend_options,
     serialize_error,
 )
 
@@ -44,7 +43,7 @@ class Attempt:
     def __init__(self, delivery: Delivery) -> None:
         self._delivery = delivery
         self._config = conf.get_config(delivery.queue)
-        self._options = get_backend_options(delivery.payload)
+        self._options = conf.get_backend_options(delivery.payload)
         self._entries: tuple[TaskEvent, ...] = ()
         self._result: TaskResult[..., Any] | None = None
         self._detail = b""

@@ -1,4 +1,4 @@
-"""Let a running task report its progress."""
+"""Let a running task report its progress, and learn whether it was cancelled."""
 
 from __future__ import annotations
 
@@ -6,8 +6,11 @@ import contextlib
 import math
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from functools import partial
+
+from asgiref.sync import sync_to_async
 
 from groupqueue import conf
 from groupqueue.common.fork_safety import after_fork
@@ -15,17 +18,19 @@ from groupqueue.common.service_threads import ServiceThread, mark_busy, mark_idl
 from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.task_results import Progress
-from groupqueue.exceptions import GroupQueueError, InvalidArgument
-from groupqueue.tasks.serialization import get_backend_options
+from groupqueue.exceptions import GroupQueueError, InvalidArgument, TaskCancelled
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.deadlines import time_limit
 
-INTERVAL_SECONDS = 0.25
+INTERVAL_SECONDS = CHECK_SECONDS = 0.25
 TIMEOUT_SECONDS = 2.0
 MAX_TEXT_LENGTH = 200
 
 current_delivery: ContextVar[Delivery | None] = ContextVar("groupqueue_task", default=None)
 """The delivery of the task that is running in this context."""
+
+# Not the event loop's default executor, which tasks can fill with `to_thread()`.
+redis_threads = ThreadPoolExecutor(thread_name_prefix="groupqueue-results")
 
 _unsent: set[Reporter] = set()
 _has_work = threading.Event()
@@ -48,9 +53,39 @@ def report_progress(done: float, total: float | None = None, text: str = "") -> 
         InvalidArgument: If `done` or `total` is not a finite, non-negative number.
     """
     done, total = _to_number("done", done), None if total is None else _to_number("total", total)
-    if (delivery := current_delivery.get()) is not None:
-        reporter = delivery.reporter = delivery.reporter or Reporter(delivery)
+    if reporter := get_reporter():
         reporter.update(Progress(done, total, str(text)[:MAX_TEXT_LENGTH]))
+
+
+def raise_if_cancelled() -> None:
+    """Stop the running task if it has been cancelled. Outside a worker, this does nothing.
+
+    It asks Redis at most four times a second. If Redis is unavailable, the task continues.
+
+    Raises:
+        TaskCancelled: If the task has been cancelled. Let it propagate.
+    """
+    if reporter := get_reporter():
+        if time.monotonic() >= reporter.next_check_at:
+            reporter.check()
+        reporter.raise_if_cancelled()
+
+
+async def araise_if_cancelled() -> None:
+    """Async version of `raise_if_cancelled`."""
+    if reporter := get_reporter():
+        if time.monotonic() >= reporter.next_check_at:
+            await sync_to_async(reporter.check, thread_sensitive=False, executor=redis_threads)()
+        reporter.raise_if_cancelled()
+
+
+def get_reporter() -> Reporter | None:
+    """Return the reporter of the task that is running in this context, creating it if necessary."""
+    if (delivery := current_delivery.get()) is None:
+        return None
+    reporter: Reporter = delivery.reporter or Reporter(delivery)
+    delivery.reporter = reporter
+    return reporter
 
 
 def flush() -> None:
@@ -61,18 +96,20 @@ def flush() -> None:
 
 
 class Reporter:
-    """Sends the reports of one attempt to Redis."""
+    """Sends the reports of one attempt to Redis, and reads whether it was cancelled."""
 
     def __init__(self, delivery: Delivery) -> None:
         self.latest: tuple[int, Progress | None] = (0, None)
         """The number of reports so far, and the last one."""
+        self.next_check_at = 0.0
+        self.has_raised = self._is_cancelled = False
         self._sent = 0
         self._lease, self._topic = delivery.lease, delivery.topic
         self._config, self._transport = (
             conf.get_config(delivery.queue),
             get_transport(delivery.queue),
         )
-        self._retention_ms = get_backend_options(delivery.payload).get_retention_ms(
+        self._retention_ms = conf.get_backend_options(delivery.payload).get_retention_ms(
             is_finished=True
         )
         self._is_open = self._retention_ms > 0
@@ -87,11 +124,25 @@ class Reporter:
         """Store the latest report. After an error, it is sent again until the attempt ends."""
         number, progress = self.latest
         if progress and number != self._sent and self._retention_ms:
-            with contextlib.suppress(GroupQueueError), time_limit(TIMEOUT_SECONDS):
-                self._store(number, progress)
+            # Lone surrogates, which can occur in file names, cannot be encoded.
+            fields = [*progress[:2], progress.text.encode(errors="replace").decode()]
+            if self._perform(number, self._config.codec.encode(self._topic, fields, None)):
                 self._sent = number
         _unsent.discard(self)
         self._track()
+
+    def check(self) -> None:
+        """Read whether the task was cancelled. In an outage, this takes a tenth of its time."""
+        started_at = time.monotonic()
+        self._perform(0, b"")
+        now = time.monotonic()
+        self.next_check_at = now + max(CHECK_SECONDS, 9 * (now - started_at))
+
+    def raise_if_cancelled(self) -> None:
+        """Raise TaskCancelled if a check or a report has found that the task was cancelled."""
+        if self._is_cancelled:
+            self.has_raised = True
+            raise TaskCancelled
 
     def close(self) -> None:
         """Store the last report before the attempt's outcome."""
@@ -103,18 +154,21 @@ class Reporter:
             _unsent.add(self)
             _wake_thread()
 
-    def _store(self, number: int, progress: Progress) -> None:
-        # Lone surrogates, which can occur in file names, cannot be encoded.
-        fields = [progress.done, progress.total, progress.text.encode(errors="replace").decode()]
+    def _perform(self, number: int, progress: bytes) -> bool:
+        """Run `report_task`, and return whether Redis has replied."""
         report = partial(
             calls.tasks.report_task,
             lease=self._lease,
             number=number,
-            progress=self._config.codec.encode(self._topic, fields, None),
+            progress=progress,
             retention_ms=self._retention_ms,
         )
         flow = self._config.shards.run_for_group(self._lease.group, report)
-        calls.run_flow(flow, self._transport.perform, time.sleep)
+        with contextlib.suppress(GroupQueueError), time_limit(TIMEOUT_SECONDS):
+            if calls.run_flow(flow, self._transport.perform, time.sleep):
+                self._is_cancelled = True
+            return True
+        return False
 
 
 def _to_number(name: str, value: float) -> float:

@@ -8,9 +8,12 @@ from __future__ import annotations
 from typing import Any
 
 from groupqueue import conf
+from groupqueue.actions.cancellation import cancel_message
 from groupqueue.common.sync_calls import call_sync
 from groupqueue.core.task_results import Progress
 from groupqueue.core.validators import validate_string
+from groupqueue.publishing import sending
+from groupqueue.queues import get_queue
 from groupqueue.tasks import progress
 from groupqueue.tasks.backends import GroupQueueBackend, read_record
 from groupqueue.tasks.compat import TaskResult, task_backends
@@ -39,6 +42,39 @@ def get_progress(result: TaskResult[..., Any] | str) -> Progress | None:
 async def aget_progress(result: TaskResult[..., Any] | str) -> Progress | None:
     """Async version of `get_progress`."""
     return await call_sync(get_progress, result)
+
+
+def cancel(result: TaskResult[..., Any] | str) -> bool:
+    """Cancel a task. One that a worker has claimed is only asked to stop.
+
+    A cancelled task has the status FAILED, and its last error is `TaskCancelled`. Rolling back the
+    caller's transaction doesn't undo this.
+
+    Args:
+        result: The task's result, or the result's id.
+
+    Returns:
+        True if the task was waiting and will never start, or an earlier call has returned True.
+        False if it is running, has ended or is unknown.
+
+    Raises:
+        GroupQueueError: If Redis or the outbox's database is unavailable. Call it again.
+    """
+    result_id, queues = _get_id_and_queues(result)
+    group = getattr(getattr(result, "task", None), "group", None)
+    for queue in (name for name in queues if not sending.is_captured(name)):
+        hint = group if isinstance(group, str) else ""
+        status = cancel_message(get_queue(queue), result_id, hint, is_task=True)
+        if status == "leased" and (reporter := progress.get_reporter()):
+            reporter.next_check_at = 0.0  # In a test, the task may be the caller.
+        if status != "gone":
+            return status == "ok"
+    return False
+
+
+async def acancel(result: TaskResult[..., Any] | str) -> bool:
+    """Async version of `cancel`."""
+    return await call_sync(cancel, result)
 
 
 def _get_id_and_queues(result: TaskResult[..., Any] | str) -> tuple[str, list[str]]:

@@ -7,7 +7,6 @@ import inspect
 import sys
 import traceback
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NoReturn
@@ -23,7 +22,13 @@ from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import get_name
 from groupqueue.core.exception_chains import get_message
 from groupqueue.core.task_results import Unrecorded
-from groupqueue.exceptions import GroupQueueError, HandlerError, HandlerTimeout, UnknownTask
+from groupqueue.exceptions import (
+    GroupQueueError,
+    HandlerError,
+    HandlerTimeout,
+    TaskCancelled,
+    UnknownTask,
+)
 from groupqueue.handlers import Handler, handler
 from groupqueue.tasks import checks, options  # noqa: F401 - registers a system check
 from groupqueue.tasks.attempt_status import Attempt, recover_result, store_result
@@ -34,7 +39,7 @@ from groupqueue.tasks.compat import (
     task_started,
 )
 from groupqueue.tasks.loading import load_task
-from groupqueue.tasks.progress import current_delivery
+from groupqueue.tasks.progress import current_delivery, redis_threads
 from groupqueue.tasks.schedules import find_schedules
 from groupqueue.tasks.serialization import ASYNC_TOPIC, TOPIC
 
@@ -44,8 +49,6 @@ ON_ERROR: Any = {UnknownTask: {"max_attempts": 20}}
 
 _LAZY_TYPES = (CoroutineType, GeneratorType, AsyncGeneratorType)
 
-# Not the event loop's default executor, which tasks can fill with `to_thread()`.
-_redis_threads = ThreadPoolExecutor(thread_name_prefix="groupqueue-results")
 _variants: dict[tuple[str, str, str], tuple[Task[..., Any], Handler[Any]]] = {}
 
 
@@ -117,8 +120,8 @@ def _run(
         token = current_delivery.set(delivery)
         try:
             value = task.call(*args, **kwargs)
-        except TypeError as error:
-            _check_type_error(task, args, kwargs, error)
+        except Exception as error:
+            _translate_error(task, args, kwargs, error)
             raise
         finally:
             current_delivery.reset(token)
@@ -129,7 +132,12 @@ def _run(
         attempt.keep((value,))  # Before the commit, since a commit hook may fail or hang.
         return True
 
-    if not (once(call, delivery) if once else call(delivery)):
+    try:
+        has_run = once(call, delivery) if once else call(delivery)
+    except TaskCancelled as error:
+        _record_failure(delivery, error, None)
+        raise
+    if not has_run:
         attempt.skip()
     attempt.succeed(sender)
 
@@ -150,8 +158,8 @@ async def _arun(
         current_delivery.set(delivery)
         try:
             value = await task.acall(*args, **kwargs)
-        except TypeError as error:
-            _check_type_error(task, args, kwargs, error)
+        except Exception as error:
+            _translate_error(task, args, kwargs, error)
             raise
         finally:
             current_delivery.set(None)  # reset() fails if the coroutine is garbage collected.
@@ -162,7 +170,12 @@ async def _arun(
         attempt.keep((value,))
         return True
 
-    if not await (once(call, delivery) if once else call(delivery)):
+    try:
+        has_run = await (once(call, delivery) if once else call(delivery))
+    except TaskCancelled as error:
+        await sync_to_async(_record_failure)(delivery, error, None)
+        raise
+    if not has_run:
         await _call_sync(attempt.skip, uses_redis=attempt.stores_result, has_receivers=False)
     await _call_sync(
         partial(attempt.succeed, sender),
@@ -179,7 +192,7 @@ async def _call_sync(function: Callable[[], Any], *, uses_redis: bool, has_recei
     if has_receivers:
         return await sync_to_async(function)()
     if uses_redis:
-        return await sync_to_async(function, thread_sensitive=False, executor=_redis_threads)()
+        return await sync_to_async(function, thread_sensitive=False, executor=redis_threads)()
     return function()
 
 
@@ -196,6 +209,17 @@ def _check_has_run(task: Task[..., Any], value: Any) -> None:
         raise HandlerError(
             f"the task {task.module_path!r} must not be a generator: its body would never run"
         )
+
+
+def _translate_error(
+    task: Task[..., Any], args: list[Any], kwargs: dict[str, Any], error: Exception
+) -> None:
+    """Raise another error if the task has wrapped TaskCancelled, or has different parameters."""
+    reporter = (delivery := current_delivery.get()) and delivery.reporter
+    if reporter and reporter.has_raised and not isinstance(error, TaskCancelled):
+        raise TaskCancelled from error
+    if isinstance(error, TypeError):
+        _check_type_error(task, args, kwargs, error)
 
 
 def _check_type_error(

@@ -320,6 +320,8 @@ class _InlineWorker:
                 self._unhandled.add(owned.lease.key)
             has_error = error is not None or settlement.error
             is_given_back = settlement.outcome == "release" and not has_error
+            if settlement.is_cancel:
+                return None
             if settlement.outcome == "ack" or settlement.is_split or is_given_back:
                 return None
         failure = _build_failure(owned, settlement, settled, error)

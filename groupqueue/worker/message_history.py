@@ -31,9 +31,11 @@ def _encode_entries(owned: OwnedLease, settlement: Settlement) -> bytes:
         encode_entry(
             lease.group,
             lease.rest[index - 1].id if index else lease.id,
-            b"handled" if index < done else b"dead",
+            b"handled" if index < done else b"cancelled" if settlement.is_cancel else b"dead",
             1 if index else lease.deliveries,
             timings[index] if index < len(timings) else untimed,
         )
-        for index in range(done + (settlement.outcome in ("dead", "dead_group")))
+        for index in range(
+            done + (settlement.outcome in ("dead", "dead_group") or settlement.is_cancel)
+        )
     )

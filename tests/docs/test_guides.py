@@ -7,16 +7,25 @@ import pytest
 from tests.docs.project import Project
 from tests.markdown import DOCS, PAGES, Block, blocks
 
-# These recipes need other packages or a view, so tests/tasks and tests/worker run them.
-TESTED_ELSEWHERE = {"task-results", "tenants", "wagtail"}
+# These recipes need other packages or a view, so they have tests of their own.
+TESTED_ELSEWHERE = {"export-page", "tenants", "wagtail"}
 RECIPES = sorted(page for page in DOCS.glob("recipes/*.md") if page.stem not in TESTED_ELSEWHERE)
 GUIDES = [
     page
     for page in PAGES
-    if page not in RECIPES
+    if page.parent.name != "recipes"
     and page.stem != "migrate-from-celery"  # See test_celery_guide.py.
     and any(Path(block.path or "").match("test_*.py") for block in blocks(page.read_text()))
 ]
+SITE_SETTINGS = """# mysite/settings.py, at the end
+INSTALLED_APPS += [f"django.contrib.{app}" for app in ("auth", "contenttypes", "sessions")]
+MIDDLEWARE = [
+    "django.contrib.sessions.middleware.SessionMiddleware",
+    "django.contrib.auth.middleware.AuthenticationMiddleware",
+]
+TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}]
+ROOT_URLCONF = "shop.urls"
+"""
 
 
 def test_guides_are_discovered():
@@ -49,3 +58,15 @@ def test_recipe_examples_pass(project: Project):
 
     assert all("def test_" in page.read_text() for page in RECIPES)
     assert project.run_tests() >= sum(example.text.count("def test_") for example in examples)
+
+
+@pytest.mark.timeout(600)
+def test_export_page_works_with_the_production_settings(project: Project):
+    text = (DOCS / "recipes/export-page.md").read_text()
+    project.create_from_manual()
+    project.write(*blocks(text, "python"), Block("python", SITE_SETTINGS))
+    template = project.directory / "shop/templates/shop/export.html"
+    template.parent.mkdir(parents=True)
+    template.write_text(blocks(text, "html")[0].text)
+
+    assert project.run_tests() == text.count("def test_")

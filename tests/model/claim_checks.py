@@ -131,6 +131,7 @@ def _apply_lease(model: QueueModel, request: FetchRequest, lease: Lease, allowan
     is_alone = limit > 1 and group.key in model.batches
     expected = _get_expected_batch(model, group, 1 if is_alone else limit)
     head, *rest = expected
+    assert head.id not in model.cancelled_tasks, "a cancelled task was delivered"
     assert head.expires != "passed", "an expired message was delivered"
     assert [message.id for message in lease.rest] == [message.id for message in rest]
     assert [message.payload for message in lease.rest] == [message.body for message in rest]

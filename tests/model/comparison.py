@@ -13,6 +13,7 @@ from tests.model.state import DAY_MS, TASK_RESULT, TOLERANCE_MS, Group
 BATCH_TTL_FACTOR = 10
 """Minimum lifetime of a batch record, as a multiple of the visibility timeout."""
 NO_EXPIRY, FORCED_EXPIRY = b"0" * 13, b"0" * 12 + b"1"
+CANCELLED_EXPIRY = b"0" * 12 + b"2"
 
 
 def compare(model: QueueModel, snapshot: Snapshot) -> None:
@@ -55,7 +56,7 @@ def _compare_elements(model: QueueModel, snapshot: Snapshot) -> None:
         )
         assert model.start_ms < published <= snapshot.now_ms, f"{name} was published at {published}"
         ttl_ms = int(expires) - published
-        is_valid = expires in (NO_EXPIRY, FORCED_EXPIRY) or ttl_ms in (0, DAY_MS)
+        is_valid = expires in (NO_EXPIRY, FORCED_EXPIRY, CANCELLED_EXPIRY) or ttl_ms in (0, DAY_MS)
         assert is_valid, f"{name} has an unexpected TTL of {ttl_ms} ms"
 
 

@@ -47,6 +47,8 @@ class DeliveryModel(State):
         for index, message in enumerate(messages):
             if message.dedup_key:
                 record = (message.id, message.digest)
+                if dedup.get(message.dedup_key, ("",))[0] in self.cancelled_tasks:
+                    del dedup[message.dedup_key]
                 original = dedup.setdefault(message.dedup_key, record)
                 if original[1] != message.digest and not message.by_key:
                     raise DedupConflict(message.dedup_key, original[0])
@@ -174,6 +176,11 @@ class DeliveryModel(State):
         claimed_step = group.lease.due_step
         if settlement.unused:
             self.refund_rates(group.name, settlement.unused)
+        if outcome in ("retry", "crash", "release") and (
+            settlement.is_cancel or group.messages[done].id in self.cancelled_tasks
+        ):
+            self._settle_cancelled(group, settlement)
+            return
         self._count_settlement(settlement)
         self._update_isolation(group.key, settlement)
         if outcome != "ack" and done:
@@ -209,6 +216,15 @@ class DeliveryModel(State):
         if value.startswith("at "):
             group.due_step = claimed_step
 
+    def _settle_cancelled(self, group: Group, settlement: Settlement) -> None:
+        self._count_settlement(settlement)
+        self.counts[COUNTERS[settlement.outcome]] -= 1
+        self.counts["cancelled"] += 1
+        # The cancelled message is gone, so it needs no isolation.
+        self._update_isolation(group.key, settlement, isolates=False)
+        self._remove_messages(group, settlement.done + 1)
+        self.end_lease(group)
+
     def _record_unhandled(self, group: Group, topic: str | None) -> None:
         if not group.unhandled:
             group.unhandled_since = self.step
@@ -232,7 +248,7 @@ class DeliveryModel(State):
             self.counts[COUNTERS[outcome]] += 1
         self.counts["released"] += max(0, 1 + len(lease.rest) - done - (outcome != "ack"))
 
-    def _update_isolation(self, key: str, settlement: Settlement) -> None:
+    def _update_isolation(self, key: str, settlement: Settlement, *, isolates: bool = True) -> None:
         lease = settlement.lease
         if lease.is_alone and (evidence := self.evidence.pop(key, None)):
             is_unstarted = settlement.outcome == "release" and str(settlement.value)[:3] == "at "
@@ -241,7 +257,8 @@ class DeliveryModel(State):
         if lease.rest or lease.is_alone:
             self._update_batch(key, settlement)
         unfinished = 1 + len(lease.rest) - settlement.done
-        if settlement.note == "split" or (settlement.outcome == "crash" and unfinished > 1):
+        is_batch_crash = settlement.outcome == "crash" and unfinished > 1
+        if isolates and (settlement.note == "split" or is_batch_crash):
             self.batches.setdefault(key, -unfinished)
 
     def _update_batch(self, key: str, settlement: Settlement) -> None:

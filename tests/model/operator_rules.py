@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.tasks import Cancellation
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.messages import Lease
@@ -258,6 +259,32 @@ class OperatorRules(BaseRules):
         message_id = self.model.groups[name].head.id
         call = calls.dead_letters.skip(self.prefix, name, message_id)
         self._assert_applied_once(call, self.model.skip(name, message_id), lose_reply=lose_reply)
+
+    @step(
+        weight=3,
+        when=lambda self: self.model.all_ids() and "operators" in self.features,
+        target_index=choices,
+        is_task=st.sampled_from((True, True, False)),
+        may_stop=st.sampled_from((True, True, False)),
+        lose_reply=st.booleans(),
+    )
+    def cancel_message(
+        self, *, target_index: int, is_task: bool, may_stop: bool, lose_reply: bool
+    ) -> None:
+        """Cancel a message in any state, favouring leased ones and heads."""
+        model, groups = self.model, self.model.groups.values()
+        messages = [*model.scheduled.values(), *(letter.message for letter in model.dead)]
+        for group in groups:
+            messages += (
+                group.messages + 2 * group.messages[: group.lease.size if group.lease else 1]
+            )
+        message = self._pick_uniformly(messages, target_index)
+        request = Cancellation(message.group, message.id, DAY_MS if is_task else None, may_stop)
+        call = calls.tasks.cancel_message(self.prefix, request)
+        expected = model.cancel_message(message, is_task=is_task, may_stop=may_stop)
+        assert self._perform(call, lose_reply=lose_reply)[0] == expected
+        if expected == "ok":
+            self._record_call(call)
 
     def _release(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
         """Release one or all of a group's leases."""

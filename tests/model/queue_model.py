@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 
 from tests.model.delivery_model import DeliveryModel
-from tests.model.state import DeadLetter, Group, Suspension, get_subgroup_key
+from tests.model.state import DeadLetter, Group, Message, Suspension, get_subgroup_key
 
 
 @dataclass
@@ -81,6 +81,36 @@ class QueueModel(DeliveryModel):
         self.clear_halt(group.key)
         group.has_slot = False
         self.requeue(group)
+        return "ok"
+
+    def cancel_message(self, message: Message, *, is_task: bool, may_stop: bool) -> str:
+        """Remove a message that no lease covers, or else mark a task so that it can't run again."""
+        groups = self.with_subgroups(message.group)
+        group = next((group for group in groups if message in group.messages), None)
+        if message.id in self.results or not (group or message.id in self.scheduled):
+            return "gone"
+        if group and group.lease and message in group.messages[: group.lease.size]:
+            if is_task and may_stop:
+                message.expires = "passed"
+                self.cancelled_tasks.add(message.id)
+            return "leased"
+        is_scheduled = message.id in self.scheduled or message.id in self.held_messages
+        if is_scheduled and self.dedup.get(message.dedup_key, ("",))[0] == message.id:
+            del self.dedup[message.dedup_key]
+        if group:
+            is_head = group.head is message
+            group.messages.remove(message)
+            self._remove_from_failure(group.key, [message.id])
+            if is_head:
+                group.reset_head_state()
+                self.clear_halt(group.key)
+                group.has_slot = False
+                self.requeue(group)
+        self.unschedule(message)
+        self.removed_ids.add(message.id)
+        self.counts["cancelled"] += 1
+        if is_task:
+            self.cancelled_tasks.add(message.id)
         return "ok"
 
     def set_tier(self, name: str, tier: int) -> bool:

@@ -209,6 +209,8 @@ class State:
     dedup: dict[str, tuple[str, str]] = field(default_factory=dict)
     dead: list[DeadLetter] = field(default_factory=list)
     removed_ids: set[str] = field(default_factory=set)
+    cancelled_tasks: set[str] = field(default_factory=set)
+    """The tasks that `cancel_message` has removed or asked to stop. None is ever claimed again."""
     published: dict[str, int] = field(default_factory=dict)
     """Publish times, read from the server."""
     start_ms: float = 0

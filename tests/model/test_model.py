@@ -153,6 +153,7 @@ def test_model_steps_call_every_script_of_a_plain_queue(
         claim,
         lambda lose_reply: machine.supersede(target_index=1, position=2),
         lambda lose_reply: machine.open_window(target_index=1, size=0),
+        partial(machine.cancel_message, target_index=0, is_task=True, may_stop=True),
     ]
 
     for step in steps:

@@ -165,6 +165,8 @@ class WorkerRules(BaseRules):
             return Settlement.unclaim(lease, self.places[lease.token])
         if kind != "release":
             return Settlement.split(lease, done=done)
+        if self.rng.randrange(5) == 0:
+            return Settlement.release(lease, done=done)._replace(note="cancel")
         if self.rng.randrange(2):
             return Settlement.snooze(lease, delay, done=done)
         return Settlement.release(lease, delay, "", done=done)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from groupqueue import Retry
-from groupqueue.tasks import compat, report_progress, task
+from groupqueue.tasks import compat, raise_if_cancelled, report_progress, task
 from groupqueue.tasks.compat import TaskContext
 
 calls: list[Any] = []
@@ -91,9 +91,10 @@ async def async_step(value: int) -> float:
 
 @task(group="busy")
 def export(gate: str) -> None:
-    """Report progress, and wait for a file."""
+    """Report progress, and wait for a file or to be cancelled."""
     for done in range(4):
         report_progress(done, 4, "waiting")
     while not Path(gate).exists():
+        raise_if_cancelled()
         time.sleep(0.005)
     report_progress(4, 4)

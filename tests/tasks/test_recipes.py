@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
 from django.contrib.auth.models import Group
-from django.db import connection
-from django.test import Client
 
-from groupqueue import get_queue
 from groupqueue.tasks import compat
 from groupqueue.tasks.checks import check_task_options
-from groupqueue.testing import arun_until_empty, run_until_empty
+from groupqueue.testing import run_until_empty
 from tests.markdown import DOCS, blocks
 from tests.tasks.conftest import Define
 
@@ -21,29 +17,6 @@ if TYPE_CHECKING:
     from pytest_django import Settings
 
 pytestmark = [pytest.mark.usefixtures("default_client"), pytest.mark.django_db(transaction=True)]
-
-
-def test_view_can_wait_for_task_result(
-    define: Define, settings: Settings, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    tasks, views = blocks((DOCS / "recipes/task-results.md").read_text(), "python")
-    define(tasks.text, "shop.tasks")
-    urls = define(views.text, "shop.urls")
-    settings.ROOT_URLCONF, browser = "shop.urls", Client()
-    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
-    urls.asyncio = SimpleNamespace(sleep=lambda _: arun_until_empty())
-
-    assert browser.post("/orders/17/quote/").json() == {"order": 17, "cents": 250}
-
-    urls.WAIT_SECONDS = 0
-    late, purged = browser.post("/orders/18/quote/"), browser.post("/orders/19/quote/")
-    get_queue().purge("order:19")
-    run_until_empty()
-
-    assert late.status_code == 202
-    assert browser.get(late.json()["url"]).json()["order"] == 18
-    assert browser.get(purged.json()["url"]).status_code == 500
-    assert browser.get("/quotes/unknown/").status_code == 404
 
 
 def test_wagtail_tasks_for_a_deleted_object_are_dead_lettered(

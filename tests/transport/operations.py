@@ -180,6 +180,13 @@ async def _report(shard: Shard) -> Operation:
     return lambda shard: shard.transport.perform(call)
 
 
+async def _cancel_message(shard: Shard) -> Operation:
+    lease = await _leased(shard)
+    request = calls.tasks.Cancellation(lease.group, lease.id, 9000, may_stop=True)
+    call = calls.tasks.cancel_message(shard.prefix, request)
+    return lambda shard: shard.transport.perform(call)
+
+
 async def _record(shard: Shard) -> Operation:
     call = calls.tasks.record_task(shard.prefix, await _leased(shard), "RUNNING", retention_ms=9000)
     return lambda shard: shard.transport.perform(call)
@@ -316,6 +323,7 @@ OPERATIONS: dict[str, Prepare] = {
     "record_task": _record,
     "progress": _progress,
     "report_task": _report,
+    "cancel_message": _cancel_message,
     "result": _script_call(lambda prefix: calls.tasks.result(prefix, "0" * 32)),
     "heartbeat": _script_call(
         lambda prefix: calls.worker.heartbeat(prefix, "worker", {"pid": 1}, retention_ms=9000)

@@ -551,6 +551,22 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         },
         [],
     ),
+    "cancel_message": (
+        calls.tasks.cancel_message(
+            "prefix", calls.tasks.Cancellation("g", "an id", 9, True, "outbox", "db", b"b"), "7 v"
+        ),
+        {
+            "group": "g",
+            "id": "an id",
+            "retention_ms": 9,
+            "may_stop": 1,
+            "source": "outbox",
+            "database": "db",
+            "body": b"b",
+            "cursor": "7 v",
+        },
+        [],
+    ),
     "result": (calls.tasks.result("prefix", "an id"), {"id": "an id"}, []),
     "heartbeat": (
         calls.worker.heartbeat(
@@ -859,6 +875,7 @@ def test_scripts_use_only_commands_with_bounded_cost():
     ranges = {
         "purge_to_cutoff",
         "cancel",
+        "cancel_message",
         "locate",
         "pack",
         "peek",

@@ -9,6 +9,7 @@ import pytest
 
 from groupqueue import Delivery, get_queue, handler, publish
 from groupqueue.core.settlements import TaskSuccess
+from groupqueue.exceptions import TaskCancelled
 from tests import settings
 from tests.worker.harness import WorkerHarness
 from tests.worker.local_worker import LocalWorker
@@ -220,3 +221,31 @@ def test_progress_reaches_views_and_heartbeats_while_the_task_runs(
     gate.touch()
     wait_until(lambda: result.refresh() or result.is_finished, "the result")
     assert get_progress(result) == (4, 4, "")
+
+
+@pytest.mark.parametrize("options", [(), ("--batch", 32)])
+def test_cancelled_task_stops_and_its_group_continues(
+    harness: WorkerHarness, tmp_path: Path, options: tuple[object, ...]
+) -> None:
+    from groupqueue.tasks import cancel, get_progress
+    from tests.tasks.shop import export, step
+
+    harness.configure(HISTORY={"count": 100})
+    quick, slow = (task.using(queue_name=harness.queue) for task in (step, export))
+    results = [quick.enqueue(1), slow.enqueue(str(tmp_path / "no")), *map(quick.enqueue, (2, 4))]
+    worker = harness.start_worker("--burst", *options)
+    wait_until(lambda: get_progress(results[1]), "the slow task")
+
+    assert cancel(results[2]) is not bool(options)  # With --batch, the lease covers it.
+    assert cancel(results[1]) is False
+
+    assert worker.wait() == 0
+    finished = [step.get_backend().get_result(result.id) for result in results]
+    assert [(result.status, result.attempts) for result in finished] == [
+        *(("SUCCESSFUL", 1), ("FAILED", 1), ("FAILED", 0), ("SUCCESSFUL", 1))
+    ]
+    errors = [error.exception_class for result in finished for error in result.errors]
+    assert errors == [TaskCancelled] * 2
+    history = get_queue(harness.queue).history("busy").entries
+    assert {entry.id: entry.outcome for entry in history}[results[1].id] == "cancelled"
+    assert len(history) == 4

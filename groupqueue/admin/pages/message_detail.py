@@ -103,6 +103,7 @@ def _state_notice(details: MessageDetails, context: PageContext) -> Notice:
         "handled": (_("The message was handled."), "success"),
         "superseded": (_("The message was superseded by a newer one."), "quiet"),
         "expired": (_("The message expired."), "warning"),
+        "cancelled": (_("The message was cancelled."), "quiet"),
         "unknown": (_("The message's state is unknown."), "warning"),
     }[details.state]
     reason = printable(describe_message(context.queue, details))

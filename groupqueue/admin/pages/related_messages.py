@@ -98,6 +98,7 @@ def _history_row(entry: HistoryEntry, context: PageContext) -> Row:
         "handled": _("handled"),
         "superseded": _("superseded"),
         "expired": _("expired"),
+        "cancelled": _("cancelled"),
         "dead": _("dead-lettered"),
         "skipped": _("skipped"),
     }

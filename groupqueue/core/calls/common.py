@@ -25,6 +25,8 @@ class OperatorAction:
     """Whether the purge spares the messages that the operator hasn't seen."""
     cancelled_id: str = ""
     rescheduled_id: str = ""
+    is_immediate: bool = False
+    """Whether to record it without waiting for the caller's transaction, if that is possible."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,10 +1,18 @@
-"""Script calls that store and read task results."""
+"""Script calls that store and read task results, and cancel messages."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
-from groupqueue.core.calls.common import Argument, Reply, ScriptCall, decode_success, encode_name
+from groupqueue.core.calls.common import (
+    Argument,
+    OperatorAction,
+    Reply,
+    ScriptCall,
+    decode_success,
+    encode_name,
+)
 from groupqueue.core.messages import Lease
 from groupqueue.core.settlements import TaskSuccess
 from groupqueue.core.task_results import TaskRecord, TaskState, Unrecorded, decode_record
@@ -12,8 +20,18 @@ from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import InvalidArgument, StaleLease
 
 _MAX_RETENTION_MS = 10**15
-MIN_REPORT_TTL_MS = 86_400_000
-"""A task may run for much longer than its result is kept."""
+
+
+class Cancellation(NamedTuple):
+    """The arguments of the `cancel_message` script."""
+
+    group: str
+    id: str
+    retention_ms: int | None = None
+    may_stop: bool = False
+    source: str = ""
+    database: str = ""
+    body: bytes = b""
 
 
 def record_published(
@@ -70,11 +88,29 @@ def progress(prefix: str, lease: Lease, results: Sequence[TaskSuccess]) -> Scrip
 def report_task(
     prefix: str, lease: Lease, number: int, progress: bytes, *, retention_ms: int
 ) -> ScriptCall[bool]:
-    """Store a running task's encoded progress. `number` orders the reports of an attempt."""
-    ttl_ms = max(retention_ms, MIN_REPORT_TTL_MS)
-    arguments = (lease.id, encode_name(lease.group), ttl_ms, lease.token, number, progress)
+    """Store a task's progress, unless `number` is 0. The result is whether it was cancelled."""
+    arguments = (lease.id, encode_name(lease.group), retention_ms, lease.token, number, progress)
+    return ScriptCall("report_task", prefix, arguments, any, repeatable=True, fail_fast=True)
+
+
+def cancel_message(prefix: str, request: Cancellation, cursor: str = "") -> ScriptCall[list[str]]:
+    """Cancel a message. The result is a status code, and the cursor for the next call."""
+    group, message_id, retention_ms, may_stop = request[:4]
+    retention = "" if retention_ms is None else retention_ms
     return ScriptCall(
-        "report_task", prefix, arguments, decode_success, repeatable=True, fail_fast=True
+        "cancel_message",
+        prefix,
+        (
+            encode_name(group),
+            encode_name(message_id),
+            retention,
+            int(may_stop),
+            *request[4:],
+            cursor,
+        ),
+        lambda reply: [part.decode() for part in reply],
+        repeatable=True,
+        action=OperatorAction(cancelled_id=message_id, is_immediate=True),
     )
 
 
@@ -114,11 +150,12 @@ def result(prefix: str, message_id: str) -> ScriptCall[TaskRecord | None]:
     validate_string("task id", message_id)
 
     def decode(reply: Reply) -> TaskRecord | None:
-        location, token, error, report, *parts = reply
+        location, token, error, report, cancelled_ms, *parts = reply
         if not parts:
             return None
         record = decode_record(parts, location.decode(), int(token or 0), error)
-        return record._replace(progress=report)
+        is_cancelled = location == b"cancelled" and record.state == "FAILED"
+        return record._replace(progress=report, cancelled_ms=is_cancelled and int(cancelled_ms))
 
     return ScriptCall("result", prefix, (encode_name(message_id),), decode, repeatable=True)
 

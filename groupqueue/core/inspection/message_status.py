@@ -25,10 +25,11 @@ State = Literal[
     "handled",
     "superseded",
     "expired",
+    "cancelled",
     "gone",
     "unknown",
 ]
-FINAL_OUTCOMES = ("handled", "superseded", "expired")
+FINAL_OUTCOMES = ("handled", "superseded", "expired", "cancelled")
 """Final outcomes. Dead-lettering isn't final, because the message can be redriven."""
 
 
@@ -38,8 +39,8 @@ class MessageStatus:
 
     Attributes:
         state: "waiting", "trying" (being handled), "retried" (waiting for a retry), "halted",
-            "dead", "handled", "superseded", "expired", "gone" (not in its group, and there is no
-            record of its outcome) or "unknown" (the search was incomplete).
+            "dead", "handled", "superseded", "expired", "cancelled", "gone" (not in its group, and
+            there is no record of its outcome) or "unknown" (the search was incomplete).
         error: The last error message, if any.
     """
 

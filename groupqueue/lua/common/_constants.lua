@@ -11,6 +11,8 @@
 --@const TIMESTAMP_LENGTH 13
 --@const TIMESTAMP_FORMAT "%013d"
 --@const NO_EXPIRY "0000000000000"
+-- The expiry time of a task that was cancelled while it was leased.
+--@const CANCELLED_EXPIRY "0000000000002"
 
 -- A worker counts as alive for three heartbeat intervals.
 --@const HEARTBEAT_TIMEOUT_MS 15000

@@ -134,7 +134,8 @@ end
 
 --@define record_removed
 -- Record up to 1,000 leading messages that left a group without a handler call, in the history and in their
--- receipts. Call this before clear_head_state, which deletes the attempts of the first.
+-- receipts. Call this before clear_head_state, which deletes the attempts of the first. With `is_behind`,
+-- they weren't at the front.
 --@include get_parent_group
 --@include try_read
 --@include open_history
@@ -142,13 +143,13 @@ end
 --@include trim_history
 --@include save_history
 --@include write_receipts
-local function record_removed(shard, group, elements, outcome)
+local function record_removed(shard, group, elements, outcome, is_behind)
   if #elements == 0 or shard.has_no_records then return end
   local is_watched, history = try_read("GET", shard.prefix .. ":watched"), open_history(shard)
   shard.has_no_records = not (is_watched or history)
   if is_watched then write_receipts(shard, elements, outcome) end
   if not history then return end
-  local attempts = redis.call("HGET", shard.prefix .. ":attempts", group) or "0"
+  local attempts = not is_behind and redis.call("HGET", shard.prefix .. ":attempts", group) or "0"
   local entries, start = {}, "\253" .. (get_parent_group(group) or group)
   for index, element in ipairs(elements) do
     local id = string.sub(element, 1, ID_LENGTH)

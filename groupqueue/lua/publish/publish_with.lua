@@ -87,6 +87,10 @@ local function find_original(message)
     and message.window_end <= math.min(shard.now_ms, tonumber(string.sub(stored, 1, 12), 16) or 0) then
     stored = nil
   end
+  -- Cancelling a task frees its key, which only the publisher knew.
+  if stored and redis.pcall("HEXISTS", prefix .. ":task:" .. string.sub(stored, 1, ID_LENGTH), "cancel") == 1 then
+    stored = nil
+  end
   if not stored and not (earlier and earlier.window_end > message.window_end) then
     seen[message.dedup_key] = message
   end

@@ -1,4 +1,6 @@
 -- Read and write stored task results.
+-- `task:<id>` is kept for at least this long, because a task may run for longer than its result is kept.
+--@const MIN_TASK_TTL_MS 86400000
 
 --@define read_task_record
 -- Return a task's record: its group, its message body and up to 100 status entries; see `record_task`. To tolerate a
@@ -18,6 +20,21 @@ local function create_task_record(shard, id, group, body, ttl_ms)
   if shard.move then mark_for_migration(shard, group, "key result:" .. id) end
   redis.call("RPUSH", key, group, body)
   redis.call("PEXPIRE", key, ttl_ms)
+end
+
+--@define mark_cancelled
+-- Set the `cancel` field of an existing `task:<id>`: "asked" while the task is leased, "stopped" once that lease has
+-- ended, or "removed" if it wasn't leased. The last two start the retention of its result.
+--@include format_int
+local function mark_cancelled(shard, id, state)
+  local key = shard.prefix .. ":task:" .. id
+  local retention_ms = tonumber(redis.pcall("HGET", key, "retention"))
+  if not retention_ms then return end
+  redis.call("HSET", key, "cancel", state, "cancelled", format_int(shard.now_ms))
+  redis.call("PEXPIRE", key, format_int(math.max(retention_ms, MIN_TASK_TTL_MS)))
+  if state ~= "asked" and retention_ms > 0 then
+    redis.call("PEXPIRE", shard.prefix .. ":result:" .. id, format_int(retention_ms))
+  end
 end
 
 --@define format_start_entry

@@ -1,26 +1,27 @@
--- report_task: store the progress of a running task.
+-- report_task: store the progress of a running task, and read whether it was asked to stop.
 -- FLAGS allow-oom
 -- KEYS[1] prefix    routing key of the shard
 -- ARGV[1] id        string   the task's message id
 -- ARGV[2] group     string
--- ARGV[3] ttl_ms    integer  how long to keep the report
+-- ARGV[3] ttl_ms    integer  result retention
 -- ARGV[4] token     integer  fencing token
--- ARGV[5] number    integer  the report's number within its attempt
+-- ARGV[5] number    integer  the report's number within its attempt; 0 stores nothing
 -- ARGV[6] progress  bytes    the encoded report
--- Reply {"ok"}
+-- Reply {1 if the task was cancelled, otherwise 0}
 -- Invariants: a report never replaces a later one, or one of a later lease. Retries are idempotent.
 --@include init_shard
 --@include read
+--@include format_int
 --@lazy mark_for_migration
 local id, group, ttl_ms = ARGV[1], ARGV[2], ARGV[3]
 local token, number, progress = ARGV[4], ARGV[5], ARGV[6]
 local shard = init_shard(KEYS[1])
 local key = shard.prefix .. ":task:" .. id
-local stored = read("HMGET", key, "token", "number")
+local stored = read("HMGET", key, "token", "number", "cancel")
 local lead = tonumber(token) - (tonumber(stored[1]) or 0)
-if lead > 0 or (lead == 0 and tonumber(number) > (tonumber(stored[2]) or 0)) then
+if number ~= "0" and (lead > 0 or (lead == 0 and tonumber(number) > (tonumber(stored[2]) or 0))) then
   if shard.move then mark_for_migration(shard, group, "key task:" .. id) end
   redis.call("HSET", key, "group", group, "token", token, "number", number, "progress", progress)
-  redis.call("PEXPIRE", key, ttl_ms)
+  redis.call("PEXPIRE", key, format_int(math.max(tonumber(ttl_ms), MIN_TASK_TTL_MS)))
 end
-return { "ok" }
+return { stored[3] and 1 or 0 }

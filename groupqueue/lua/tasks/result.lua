@@ -2,9 +2,9 @@
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] id      string  the task's message id
--- Reply {location, lease token or "", last error of the head or "", progress or "", group, body, entry, …}; see
--- `record_task` and `report_task`
---   location  "head", "halted" (head of a halted group), "behind", "gone" or "unknown"
+-- Reply {location, lease token or "", last error of the head or "", progress or "", time of cancellation or "", group,
+-- body, entry, …}; see `record_task` and `report_task`
+--   location  "head", "halted" (head of a halted group), "behind", "gone", "cancelled" or "unknown"
 -- Invariants: read-only. At most the first 1,000 messages of the group are searched.
 --@include open_shard
 --@lazy check_id_route
@@ -26,10 +26,11 @@ if #record == 0 then
   -- An ungrouped task has no record until it runs. Its group is named after its id.
   local element = try_read("LINDEX", prefix .. ":q:" .. id, 0)
     or string.sub(redis.call("HGET", prefix .. ":scheduled:data", id) or "", 11 + ID_LENGTH)
-  if id == "" or string.sub(element, 1, ID_LENGTH) ~= id then return { "unknown", "", "", "" } end
+  if id == "" or string.sub(element, 1, ID_LENGTH) ~= id then return { "unknown", "", "", "", "" } end
   record = { id, string.sub(element, BODY_START) }
 end
-local progress = unpack(try_read("HMGET", prefix .. ":task:" .. id, "progress") or {})
+local progress, cancel, cancelled_ms =
+  unpack(try_read("HMGET", prefix .. ":task:" .. id, "progress", "cancel", "cancelled") or {})
 
 local function get_location(group)
   local element = try_read("LINDEX", prefix .. ":q:" .. group, 0) or ""
@@ -49,7 +50,9 @@ local function get_location(group)
 end
 local group = get_lease_name(shard, record[1], id)
 local token, last_error = try_read("GET", prefix .. ":lock:" .. group), redis.call("HGET", prefix .. ":errors", group)
-local location = get_location(group)
+local location = cancel and cancel ~= "asked" and "cancelled" or get_location(group)
+-- If its worker died, a claim has dropped the task as expired.
+if cancel and location == "gone" and not string.find(record[#record], "^%d+ FAILED ") then location = "cancelled" end
 -- To save a round trip, workers record a first delivery only when it ends.
 if location == "head" and tonumber(token or "") and (try_read("HGET", prefix .. ":attempts", group) or "1") == "1" then
   local latest = record[3] and record[#record] or ""
@@ -57,4 +60,4 @@ if location == "head" and tonumber(token or "") and (try_read("HGET", prefix .. 
     table.insert(record, format_start_entry(shard, token, try_read("HGET", prefix .. ":holders", group)))
   end
 end
-return { location, token or "", last_error or "", progress or "", unpack(record) }
+return { location, token or "", last_error or "", progress or "", cancelled_ms or "", unpack(record) }

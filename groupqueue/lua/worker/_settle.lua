@@ -12,7 +12,8 @@
 --               the next one
 --   value       the delay in ms (retry, crash, release) or the reason (dead, dead_group, halt). A retry may
 --               append "outage" for a transient error, and a release the topic that has no handler. A release
---               without an error may append "snooze", "quarantine", "split" to isolate the unfinished messages, or
+--               without an error may append "snooze", "quarantine", "split" to isolate the unfinished messages,
+--               "cancel" to remove a task that has stopped, or
 --               "<label>\npaused <topic>" if the topic is paused. Instead of
 --               a delay, a release may have "front", which makes the group due since its head was published,
 --               or "at <score>", which restores the score that the group had when it was claimed
@@ -39,7 +40,7 @@
 --@lazy match_any_head
 --@lazy record_task_results
 local COUNTERS = { ack = "acked", retry = "retried", crash = "retried", release = "released", dead = "dead",
-  dead_group = "dead", halt = "halted" }
+  dead_group = "dead", halt = "halted", cancel = "cancelled" }
 
 -- Return the initial results, and the settlements whose token and head id match.
 local function validate_settlements(shard, settlements, is_strict)
@@ -66,6 +67,7 @@ local function validate_settlements(shard, settlements, is_strict)
       seen[group] = true
       accepted[#accepted + 1], groups[#groups + 1] = settlement, group
       if settlement.task then settlement.task.head = head end
+      if settlement.outcome ~= "ack" then settlement.head = head end
     end
   end
   if #groups > 0 then
@@ -106,7 +108,7 @@ local function settle(shard, settlements, is_strict)
     results[number * 2 - 1], results[number * 2] = "ok", remaining
     if popped > 0 then heads[#heads + 1] = settlement.group end
     if popped + acked > 0 then
-      if shard.removed then shard.removed[number] = popped + acked end
+      if shard.removed then shard.removed[number] = acked + (settlement.is_recorded and 0 or popped) end
       removed[settlement.tier] = (removed[settlement.tier] or 0) + popped + acked
     end
     count(COUNTERS[settlement.outcome], popped > 1 and popped or 1)
@@ -170,6 +172,7 @@ end
 --@lazy isolate_unfinished
 --@lazy add_suspect
 --@lazy park_for_pause
+--@lazy settle_cancelled
 local outcomes = {}
 
 function outcomes.retry(shard, settlement)
@@ -269,7 +272,29 @@ function outcomes.dead_group(shard, settlement)
 end
 
 local function settle_unacked(shard, settlement)
+  local outcome = settlement.outcome
+  if outcome == "retry" or outcome == "crash" or outcome == "release" then
+    local head = (settlement.done or "0") == "0" and settlement.head or redis.call("LINDEX", settlement.list, "0") or ""
+    local has_stopped = outcome == "release" and settlement.value == "0 cancel" and settlement.error == ""
+    if has_stopped or string.sub(head, EXPIRES_START, HEADER_LENGTH) == CANCELLED_EXPIRY then
+      return settle_cancelled(shard, settlement, head, has_stopped)
+    end
+  end
   return outcomes[settlement.outcome](shard, settlement)
+end
+
+--@define settle_cancelled
+-- Remove a cancelled head instead of delivering it again. Its worker has a history entry only if the task has stopped.
+--@include record_removed
+--@include record_changes
+--@include mark_cancelled
+local function settle_cancelled(shard, settlement, head, has_stopped)
+  settlement.outcome, settlement.is_recorded = "cancel", not has_stopped
+  if not has_stopped then record_removed(shard, settlement.group, { head }, "cancelled") end
+  record_changes(shard, "F", { head })
+  mark_cancelled(shard, string.sub(head, 1, ID_LENGTH), "stopped")
+  redis.call("LPOP", settlement.list)
+  return 1, settlement.now
 end
 
 --@define park_for_pause

@@ -100,6 +100,9 @@ local function supersede(group, token, position, id, limit, window_ms, deliverie
   if not survivor or string.sub(survivor, 1, ID_LENGTH) ~= id then return { "moved" } end
   if position > 0 then
     if is_expired(shard, survivor) or get_width(shard, group) then return { "moved" } end
+    -- A redrive and a cancellation together can leave the survivor in its place. Candidates were never redriven.
+    local second = position > 1 and string.sub(redis.call("LINDEX", prefix .. ":q:" .. group, "1"), 1, ID_LENGTH)
+    if second and redis.call("EXISTS", prefix .. ":redriven:" .. second) == 1 then return { "moved" } end
     remove_superseded(group, position, id, deliveries)
     if window_ms > 0 then save_gathering(shard, group, { id = id, due_ms = 0, checked = 0 }, window_ms) end
   end

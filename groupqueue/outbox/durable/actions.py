@@ -45,11 +45,22 @@ def perform_action(queue: str, call: ScriptCall[T], perform: Callable[[ScriptCal
     Raises:
         ServerUnavailable: If a database is unavailable, or Redis lost data in the meantime.
     """
-    if any(_has_manual_commits(using) for using in get_outbox_databases(queue)):
+    databases, is_immediate = get_outbox_databases(queue), call.action and call.action.is_immediate
+    if any(map(_has_manual_commits, databases)) or (is_immediate and _can_bypass(databases)):
         # Use other connections, since committing the caller's transaction is up to the caller.
         with ThreadPoolExecutor(1, "groupqueue-action") as pool:
             return pool.submit(_perform_with_autocommit, queue, call, perform).result()
     return _perform(queue, call, perform)
+
+
+def _can_bypass(databases: Sequence[str]) -> bool:
+    """Return whether transactions are open, and other connections can write in spite of them."""
+    busy = [connections[using] for using in databases if connections[using].in_atomic_block]
+    return bool(busy) and not any(
+        connection.vendor == "sqlite"
+        or getattr(connection.atomic_blocks[0], "_from_testcase", False)
+        for connection in busy
+    )
 
 
 def _has_manual_commits(using: str) -> bool:

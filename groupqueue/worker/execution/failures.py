@@ -19,7 +19,15 @@ from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
 from groupqueue.core.settlements import Settlement
 from groupqueue.core.text_formatting import format_error, format_traceback
 from groupqueue.database import failover, pending_migrations
-from groupqueue.exceptions import HandlerTimeout, Reject, Retry, Snooze, StaleLease, UnknownTask
+from groupqueue.exceptions import (
+    HandlerTimeout,
+    Reject,
+    Retry,
+    Snooze,
+    StaleLease,
+    TaskCancelled,
+    UnknownTask,
+)
 from groupqueue.handlers import Handler
 from groupqueue.worker import blame, known_tasks
 from groupqueue.worker.call import CallResult, HandlerCall
@@ -45,6 +53,9 @@ def get_failure_result(
     seconds, unfinished = time.monotonic() - call.started_at, call.get_unfinished(finished)
     if call.is_abandoned:  # The error may be due to the worker killing the handler's subprocesses.
         return CallResult((), seconds, Settlement.release(call.leases[0].lease))
+    if isinstance(error, TaskCancelled) and call.handler.get_result and not call.is_committed:
+        cancel = Settlement.release(call.deliveries[0].lease)._replace(note="cancel")
+        return CallResult((), seconds, cancel, error)
     if unfinished and isinstance(error, UnknownTask):
         first = unfinished[0]
         if known_tasks.is_known_elsewhere(first):

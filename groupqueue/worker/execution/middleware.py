@@ -81,7 +81,9 @@ class CallMiddleware(MiddlewareStack):
             view.outcome = None
             return
         view.outcome = "retried" if result.is_split else _CALL_OUTCOMES[settlement.outcome]
-        if view.outcome == "exhausted":
+        if settlement.is_cancel:
+            view.outcome = "cancelled"
+        elif view.outcome == "exhausted":
             view.reason = settlement.value
         else:
             view.retry_seconds = int(settlement.value) / 1000

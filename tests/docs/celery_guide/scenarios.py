@@ -21,11 +21,18 @@ from django.db import transaction  # noqa: E402
 from django.test import override_settings  # noqa: E402
 from mysite.celery import forward_receipt  # noqa: E402
 from shop import bank, handlers, orders, tasks  # noqa: E402
-from shop.models import Export, SavedResult, Schedule  # noqa: E402
+from shop.models import SavedResult, Schedule  # noqa: E402
 
 from groupqueue import get_queue  # noqa: E402
-from groupqueue.exceptions import ServerUnavailable  # noqa: E402
-from groupqueue.tasks import compat  # noqa: E402
+from groupqueue.exceptions import (  # noqa: E402
+    ServerUnavailable,
+    TaskCancelled,
+)
+from groupqueue.tasks import (  # noqa: E402
+    cancel,
+    compat,
+    get_progress,
+)
 from support.servers import wait_until  # noqa: E402
 
 LOG, FINISHED = Path("worker.log"), Path("finished.jsonl")
@@ -117,10 +124,10 @@ def test_unavailable_server(tmp_path):
     expected = nullcontext() if queue["OUTBOX"] else pytest.raises(ServerUnavailable)
 
     with override_settings(GROUPQUEUE={"default": queue}), expected, transaction.atomic():
-        export = Export.objects.create()
+        saved = SavedResult.objects.create(pk="committed")
         tasks.ship.enqueue("unavailable")
 
-    assert Export.objects.filter(pk=export.pk).exists()
+    assert SavedResult.objects.filter(pk=saved.pk).exists()
 
 
 def test_failure_hook_is_called():
@@ -137,23 +144,20 @@ def test_result_is_saved():
 
 
 def test_running_task_reports_progress_and_is_cancelled():
-    export = Export.objects.create()
-    row = Export.objects.filter(pk=export.pk)
-    result = tasks.export_orders.enqueue(export.pk, 10)
-    wait(lambda: row.get().pages_done == bank.GATED_PAGE)
+    result = tasks.export_orders.enqueue(1_000_000)
+    wait(lambda: get_progress(result) == (bank.GATED_PAGE, 1_000_000, ""))
 
-    row.update(is_cancelled=True)
+    assert not cancel(result)
     Path("gate").touch()
 
-    assert finish(result).return_value == "stopped"
+    assert finish(result).errors[-1].exception_class is TaskCancelled
 
 
 def test_soft_time_limit(monkeypatch):
     monkeypatch.setattr(tasks, "time", SimpleNamespace(monotonic=count(step=200).__next__))
-    export = Export.objects.create()
 
-    assert tasks.export_orders.call(export.pk, 2) == "stopped"
-    assert Export.objects.get(pk=export.pk).pages_done == 1
+    assert tasks.export_orders.call(1) == "finished"
+    assert tasks.export_orders.call(2) == "stopped"
 
 
 def test_delayed_and_waiting_tasks_are_revoked():
@@ -162,8 +166,8 @@ def test_delayed_and_waiting_tasks_are_revoked():
     delayed, waiting, kept = orders.remind(1), orders.pay(2), orders.pay(3)
     assert queue.scheduled().total == 1
 
-    orders.revoke(delayed.id, "mail")
-    orders.revoke(waiting.id, "mail")
+    assert cancel(delayed.id)
+    assert cancel(waiting.id)
     queue.start()
 
     assert finish(kept).status == "SUCCESSFUL"

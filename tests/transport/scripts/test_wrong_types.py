@@ -438,6 +438,13 @@ async def _report(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(call)
 
 
+async def _cancel_message(shard: Shard) -> Operation:
+    await shard.publish("second", b"1", b"2")
+    message_id = shard.redis.lindex(shard.named("q:second"), 0)[:32].decode()
+    request = calls.tasks.Cancellation("second", message_id, 9000, True, "durable", "db")
+    return lambda: shard.transport.perform(calls.tasks.cancel_message(shard.prefix, request))
+
+
 async def _record(shard: Shard) -> Operation:
     call = calls.tasks.record_published(
         shard.prefix, "0" * 32, "second", b"body", retention_ms=9000
@@ -630,6 +637,9 @@ CASES = {
     "record_task": Case("record_task", _record, ("result:" + "0" * 32,)),
     "progress": Case("progress", _progress, ("holders", "lock:first", "q:first")),
     "report_task": Case("report_task", _report, ("task:" + "0" * 32,)),
+    "cancel_message": Case(
+        "cancel_message", _cancel_message, ("q:second", "relayed:db", "kept:db")
+    ),
     "result": Case("result", _result, ("result:" + "0" * 32,)),
     "heartbeat": Case("heartbeat", _heartbeat, ("worker:w",)),
     "layout": Case("layout", _layout, ("layout",)),

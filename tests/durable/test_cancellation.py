@@ -1,0 +1,106 @@
+"""Tests that a cancelled task stays cancelled when Redis loses its data."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from django.db import transaction
+
+from groupqueue import get_queue
+from groupqueue.exceptions import GroupQueueError
+from groupqueue.outbox.senders.commit import CommitSender
+from groupqueue.tasks import cancel, raise_if_cancelled
+from groupqueue.testing import run_until_empty
+from tests.durable.conftest import (
+    ALL_DATABASES,
+    ALL_SERVERS,
+    ON_POSTGRESQL,
+    Configure,
+    Snapshots,
+    count_rows,
+    relay,
+    unavailable,
+)
+from tests.durable.test_task_results import _task_handlers  # noqa: F401
+from tests.tasks import shop
+
+
+def enqueue_three() -> list[Any]:
+    shop.calls.clear()
+    return [shop.charge.enqueue(17, cents) for cents in range(3)]
+
+
+def assert_only_others_run(index: int = 1) -> None:
+    relay()
+    run_until_empty()
+    assert shop.calls == [(17, cents) for cents in range(3) if cents != index]
+    assert count_rows() == (0, 0)
+
+
+@ALL_DATABASES
+@pytest.mark.parametrize("index", [1, 2])
+@pytest.mark.parametrize("row", ["unsent", "sent", "sent and lost", "kept", "kept and lost"])
+def test_cancelled_task_is_not_restored(
+    snapshots: Snapshots, monkeypatch: pytest.MonkeyPatch, row: str, index: int
+) -> None:
+    with monkeypatch.context() as patch:
+        if row == "unsent":
+            patch.setattr(CommitSender, "send", lambda *_: {})
+        results = enqueue_three()
+    if row.startswith("kept"):
+        relay()
+    assert count_rows() == ((0, 3) if row.startswith("kept") else (3, 0))
+    if row.endswith("lost"):
+        snapshots.flush()
+
+    assert cancel(results[index].id)
+
+    assert sum(count_rows()) == 2
+    results[index].refresh()
+    assert results[index].errors[-1].exception_class_path.endswith(".TaskCancelled")
+    if index == 1:
+        snapshots.flush()
+    assert_only_others_run(index)
+
+
+@ALL_SERVERS
+def test_loss_during_the_callers_transaction_does_not_undo_it(snapshots: Snapshots) -> None:
+    results = enqueue_three()
+
+    with transaction.atomic():
+        assert cancel(results[1])
+        snapshots.flush()
+        transaction.set_rollback(True)
+
+    assert_only_others_run()
+
+
+@ON_POSTGRESQL
+def test_row_that_is_deferred_to_the_commit(configure: Configure, snapshots: Snapshots) -> None:
+    configure(PIPELINE_COMMIT=True)
+
+    with transaction.atomic():
+        assert cancel(enqueue_three()[1].id)
+        snapshots.flush()
+
+    assert sum(count_rows()) == 2
+    assert_only_others_run()
+
+
+def test_row_of_a_task_that_has_stopped_is_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    result = shop.charge.enqueue(17)
+    monkeypatch.setattr(shop, "charge_hooks", [lambda: cancel(result), raise_if_cancelled])
+
+    assert run_until_empty().processed == 0
+
+    assert count_rows() == (0, 0)
+
+
+def test_nothing_changes_while_the_database_is_unavailable() -> None:
+    results = enqueue_three()
+
+    with unavailable(), pytest.raises(GroupQueueError):
+        cancel(results[1])
+
+    assert get_queue().peek("order:17").depth == 3
