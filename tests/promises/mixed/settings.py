@@ -1,4 +1,4 @@
-"""Settings that turn on DURABLE if the release has it."""
+"""Settings that turn on DURABLE and PIPELINE_COMMIT if the release has them."""
 
 from __future__ import annotations
 
@@ -22,5 +22,6 @@ GROUPQUEUE = {
         # No lease may expire on a slow machine, because that would repeat a message.
         "VISIBILITY_TIMEOUT": 600,
         **({"DURABLE": True, "RELAY_INTERVAL": 0.1} if "DURABLE" in KEYS else {}),
+        **({"PIPELINE_COMMIT": True} if "PIPELINE_COMMIT" in KEYS else {}),
     }
 }
