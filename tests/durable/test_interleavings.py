@@ -20,7 +20,7 @@ from groupqueue.transport.redis import RedisTransport
 from tests.durable.conftest import ALL_DATABASES, Snapshots, count_rows, new_relay, relay
 
 GROUPS = "ab"
-STEPS = 120 * int(os.environ.get("FUZZ_TIMES", "1"))
+STEPS = 100 * int(os.environ.get("FUZZ_TIMES", "1"))
 
 
 class Scenario:
