@@ -23,7 +23,7 @@ from groupqueue.outbox import queries
 from groupqueue.outbox.durable.checking import Checker
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.inbox.pruning import InboxPruner
-from groupqueue.outbox.models import InboxRecord, KeptMessage
+from groupqueue.outbox.models import HandledMessages, InboxRecord, KeptMessage
 from groupqueue.outbox.relay import Relay, TableRelay
 from groupqueue.outbox.senders.backlog import BacklogSender
 from groupqueue.queues import get_queue
@@ -603,3 +603,25 @@ def test_finished_rows_are_deleted_while_redis_is_full(default_client) -> None:
         default_client.config_set("maxmemory", 0)
 
     assert count_rows() == (1, 0)
+
+
+@ALL_DATABASES
+def test_inbox_rows_that_are_refreshed_during_pruning_are_kept() -> None:
+    record(once=True)
+    publish_range(1)
+    run_until_empty()
+    relay()
+
+    def prune(model: Any, field: str) -> None:
+        def perform(call: calls.ScriptCall[Any]) -> Any:
+            if call.script == "scan_ids":
+                model.objects.update(**{field: queries.now_ms()})
+            return get_transport().perform(call)
+
+        model.objects.update(**{field: 0})
+        calls.run_flow(InboxPruner("default", "default").full_pass(), perform, lambda _: None)
+
+    prune(InboxRecord, "seen_ms")
+    prune(HandledMessages, "handled_ms")
+
+    assert (InboxRecord.objects.count(), HandledMessages.objects.count()) == (1, 1)

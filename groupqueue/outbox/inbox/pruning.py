@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from django.db import connections
-from django.db.models import F, Q, QuerySet
+from django.db.models import BigIntegerField, ExpressionWrapper, F, Q, QuerySet
 from django.db.models.functions import Substr
 
 from groupqueue import conf
@@ -79,10 +79,10 @@ class InboxPruner:
     ) -> Flow[None]:
         cutoff_ms = inbox_queries.now_ms() - round(self._retention_seconds * 1000)
         expired = table.using(self._using).filter(**{f"{time_field}__lt": cutoff_ms})
-        # In this form, the time can't be looked up in its index, so the primary key is used.
-        unchanged = (
-            table.using(self._using).alias(time=F(time_field) + 0).filter(time__lt=cutoff_ms)
-        )
+        # In this form, the time can't be looked up in its index, so the primary key is used. Django
+        # would take the sum for a 32-bit integer, and omit the comparison as always true.
+        time_ms = ExpressionWrapper(F(time_field) + 0, BigIntegerField())
+        unchanged = table.using(self._using).alias(time=time_ms).filter(time__lt=cutoff_ms)
         ordered = expired.order_by(time_field, "pk")
         columns = ordered.values_list(time_field, "pk", group_field, ids_field)
         unread, has_more = Q(), True
