@@ -160,6 +160,7 @@ def describe_job(job: BulkJob) -> str:
     operations = {
         "resume": _("Resume halted groups"),
         "retry": _("Retry failing groups"),
+        "cancel": _("Cancel waiting messages"),
         "redrive": _("Redrive dead letters"),
         "drop": _("Delete dead letters"),
     }

@@ -45,8 +45,9 @@ State = Literal[
 MAX_HISTORY_ENTRIES = 20
 
 _ID = re.compile(r"[0-9a-f]{32}")
+_CANCELLABLE = ("waiting", "retrying", "halted", "scheduled", "outbox", "rejected", "kept")
 _ACTIONS = {
-    "scheduled": ("reschedule", "cancel"),
+    "scheduled": ("reschedule",),
     "outbox": ("outbox-retry", "outbox-delete"),
     "rejected": ("outbox-retry", "outbox-delete"),
 }
@@ -121,6 +122,11 @@ class MessageDetails:
     @property
     def actions(self) -> tuple[str, ...]:
         """The names of the subcommands that apply to the message."""
+        is_task = self.message is not None and self.message.topic in TASK_TOPICS
+        may_cancel = self.state in _CANCELLABLE or (is_task and self.state == "running")
+        return (*self._get_other_actions(), *["cancel"] * may_cancel)
+
+    def _get_other_actions(self) -> tuple[str, ...]:
         if self.dead_letter:
             return ("redrive", "drop")
         if self.head and self.state in _HEAD_ACTIONS:

@@ -16,15 +16,6 @@ from groupqueue.periodic import run_now, upcoming
 from groupqueue.queues import Queue
 
 
-def cancel(context: ActionContext, message_id: str) -> ActionResult:
-    """Cancel a scheduled message."""
-    groups = _find_groups(context.queue, message_id)
-    if not context.queue.cancel(message_id):
-        return _not_scheduled(message_id)
-    result = make_result("ok", _("Cancelled message %(id)s."), id=message_id)
-    return context.record(result, message_id, count=1, groups=groups)
-
-
 def reschedule(
     context: ActionContext,
     message_id: str,
@@ -33,7 +24,7 @@ def reschedule(
     eta: datetime.datetime | None,
 ) -> ActionResult:
     """Change when a scheduled message is due."""
-    groups = _find_groups(context.queue, message_id)
+    groups = find_groups(context.queue, message_id)
     if not context.queue.reschedule(message_id, delay=delay, eta=eta):
         return _not_scheduled(message_id)
     due = eta.isoformat(" ", "seconds") if eta else _("in %s") % format_duration(to_seconds(delay))
@@ -56,8 +47,8 @@ def run_periodic(context: ActionContext, topic: str) -> ActionResult:
     return context.record(result, count=1, groups=[envelope.group])
 
 
-def _find_groups(queue: Queue, message_id: str) -> list[str]:
-    """Return the group of a scheduled message, if there is one, for the audit log."""
+def find_groups(queue: Queue, message_id: str) -> list[str]:
+    """Return the group of a scheduled message, if there is one."""
     codec = conf.get_config(queue.name).codec
     flow = queue.shards.run_for_message(
         message_id,

@@ -1,4 +1,4 @@
-"""Actions that pause, resume or retry a topic."""
+"""Actions that pause, resume, retry or cancel a topic."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.topic_pauses import WORKER_FIELD
 from groupqueue.core.inspection.worker_status import is_unresponsive
 from groupqueue.core.message_validation import validate_topic
+from groupqueue.core.operations.bulk_jobs import JobKind
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.handlers import get_handler
 from groupqueue.queues import Queue
@@ -37,11 +38,13 @@ def resume(context: ActionContext, topic: str) -> ActionResult:
     return context.record(make_result("ok", _("Resumed topic %(topic)s."), topic=topic))
 
 
-def retry(context: ActionContext, topic: str, *, per_second: float | None = None) -> ActionResult:
-    """Submit a bulk job that ends the backoff of the groups whose message of a topic has failed."""
+def submit_job(
+    context: ActionContext, kind: JobKind, topic: str, *, per_second: float | None = None
+) -> ActionResult:
+    """Submit a bulk job that retries a topic's failing groups, or cancels its waiting messages."""
     selection = HaltFilter(topic=validate_topic(topic))
     warning = _check_spelling(context.queue, topic)
-    result = bulk.submit_job(context, "retry", selection, per_second=per_second)
+    result = bulk.submit_job(context, kind, selection, per_second=per_second)
     return result.with_warning(warning) if warning else result
 
 

@@ -13,6 +13,7 @@ from django.utils.translation import gettext as _
 
 from groupqueue.actions import (
     bulk,
+    cancellation,
     edit_payload,
     groups,
     outbox,
@@ -144,6 +145,13 @@ def _job_action(kind: JobKind) -> AdminAction:
     return AdminAction(submit, "act_in_bulk")
 
 
+def _topic_job_action(kind: JobKind) -> AdminAction:
+    def submit(context: ActionContext, form: ActionForm) -> ActionResult:
+        return topics.submit_job(context, kind, form.topic, per_second=form.per_second)
+
+    return AdminAction(submit, "act_in_bulk")
+
+
 Actions = Mapping[str, AdminAction]
 GROUP_ACTIONS: Actions = {
     "pause": AdminAction(
@@ -180,10 +188,8 @@ QUEUE_ACTIONS: Actions = {
     "resume-topic": AdminAction(
         lambda context, form: topics.resume(context, form.topic), "act_in_bulk"
     ),
-    "retry-topic": AdminAction(
-        lambda context, form: topics.retry(context, form.topic, per_second=form.per_second),
-        "act_in_bulk",
-    ),
+    "retry-topic": _topic_job_action("retry"),
+    "cancel-topic": _topic_job_action("cancel"),
     "resume-many": _job_action("resume"),
     "redrive": _job_action("redrive"),
     "drop": _job_action("drop"),
@@ -201,7 +207,7 @@ QUEUE_ACTIONS: Actions = {
     ),
     "reschedule": AdminAction(_reschedule),
     "cancel": AdminAction(
-        lambda context, form: scheduled_messages.cancel(context, form.get_required("id")),
+        lambda context, form: cancellation.cancel(context, form.get_required("id"), form.group),
         "act_in_bulk",
     ),
     "run-now": AdminAction(

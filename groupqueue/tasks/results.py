@@ -65,10 +65,10 @@ def cancel(result: TaskResult[..., Any] | str) -> bool:
     for queue in (name for name in queues if not sending.is_captured(name)):
         hint = group if isinstance(group, str) else ""
         status = cancel_message(get_queue(queue), result_id, hint, is_task=True)
-        if status == "leased" and (reporter := progress.get_reporter()):
+        if status == "asked" and (reporter := progress.get_reporter()):
             reporter.next_check_at = 0.0  # In a test, the task may be the caller.
         if status != "gone":
-            return status == "ok"
+            return status in ("ok", "removed")
     return False
 
 

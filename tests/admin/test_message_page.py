@@ -25,12 +25,12 @@ pytestmark = pytest.mark.django_db
 ACTIONS = {
     "handled": [],
     "dead": ["redrive", "drop"],
-    "halted": ["retry", "skip"],
-    "retrying": ["retry", "skip"],
+    "halted": ["retry", "skip", "cancel"],
+    "retrying": ["retry", "skip", "cancel"],
     "running": ["release"],
-    "waiting": [],
+    "waiting": ["cancel"],
     "scheduled": ["reschedule", "cancel"],
-    "outbox": ["outbox-retry", "outbox-delete"],
+    "outbox": ["cancel", "outbox-retry", "outbox-delete"],
 }
 
 
@@ -131,7 +131,8 @@ def test_actions_return_to_the_message(ids: dict[str, str], admin_client: Client
         ("retrying", "skip", "dead"),
         ("running", "release", "waiting"),
         ("dead", "redrive", "waiting"),
-        ("scheduled", "cancel", "unknown"),
+        ("scheduled", "cancel", "cancelled"),
+        ("waiting", "cancel", "cancelled"),
     ]:
         page = get_page(admin_client, admin_url("message"), id=ids[state])
         [form] = (form for form in page.forms if form.name() == action)

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 from django.db import transaction
 
-from groupqueue import get_queue
+from groupqueue import BulkJob, HaltFilter, JSONCodec, get_queue
+from groupqueue.core.operations.bulk_runner import run_job
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.senders.commit import CommitSender
 from groupqueue.tasks import cancel, raise_if_cancelled
@@ -104,3 +105,14 @@ def test_nothing_changes_while_the_database_is_unavailable() -> None:
         cancel(results[1])
 
     assert get_queue().peek("order:17").depth == 3
+
+
+def test_messages_that_a_job_cancels_are_not_restored(snapshots: Snapshots) -> None:
+    enqueue_three()
+    queue = get_queue()
+    job_id = queue.submit(BulkJob(kind="cancel", filter=HaltFilter(topic=shop.charge.module_path)))
+
+    queue.run(run_job(queue.shards, JSONCodec(), job_id, "worker"))
+
+    snapshots.flush()
+    assert (relay(), count_rows()) == (0, (0, 0))

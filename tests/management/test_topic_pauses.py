@@ -174,7 +174,10 @@ def test_waiting_message_has_no_retry_or_due_time() -> None:
     get_queue().pause_topic("crm")
     run_until_empty()
 
-    assert json.loads(run_cli("message", message_id, "--json").stdout)["actions"] == ["skip"]
+    assert json.loads(run_cli("message", message_id, "--json").stdout)["actions"] == [
+        "skip",
+        "cancel",
+    ]
     assert "\ndue " not in run_cli("explain", "a").stdout
     assert "topic is paused" in run_cli("retry", "a").stderr
 

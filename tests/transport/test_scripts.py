@@ -553,7 +553,10 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "cancel_message": (
         calls.tasks.cancel_message(
-            "prefix", calls.tasks.Cancellation("g", "an id", 9, True, "outbox", "db", b"b"), "7 v"
+            "prefix",
+            calls.tasks.Cancellation("g", "an id", 9, True, "outbox", "db", b"b"),
+            "7 v",
+            operation="once",
         ),
         {
             "group": "g",
@@ -564,6 +567,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             "database": "db",
             "body": b"b",
             "cursor": "7 v",
+            "operation": "once",
         },
         [],
     ),

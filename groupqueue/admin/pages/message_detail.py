@@ -191,6 +191,9 @@ def _buttons(details: MessageDetails, context: PageContext) -> Iterator[Button]:
         yield replace(group_tables.skip_button(details.head.group), label=_("Skip"))
     if details.scheduled:
         yield from scheduled.message_buttons(details.scheduled, context)
+    elif context.permissions.act_in_bulk:
+        is_running = details.state == "running"
+        yield scheduled.cancel_button(details.id, details.group, context, is_running=is_running)
     if details.row:
         yield from outbox.row_buttons([details.row], context)
     if details.dead_letter and context.permissions.act_in_bulk and not context.queue.skipped:

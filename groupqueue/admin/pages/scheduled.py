@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from urllib.parse import quote
 
 from django.utils import timezone
 from django.utils.translation import gettext as _
@@ -82,12 +83,22 @@ def message_buttons(scheduled: Scheduled, context: PageContext) -> Iterator[Butt
             is_safe=True,
         )
     if context.permissions.act_in_bulk:
-        yield Button(
-            action="cancel",
-            queue=context.queue_name,
-            label=_("Cancel message"),
-            description=_("Cancel message %(id)s") % params,
-            confirmation=_("The message will be permanently deleted without being delivered."),
-            fields=[reason_field()],
-            hidden=hidden,
-        )
+        yield cancel_button(scheduled.id, scheduled.group, context)
+
+
+def cancel_button(
+    message_id: str, group: str, context: PageContext, *, is_running: bool = False
+) -> Button:
+    """Return the button that cancels a waiting message or a running task."""
+    confirmation = _("The message will be permanently deleted without being delivered.")
+    if is_running:
+        confirmation = _("The task will be asked to stop, and won't be retried.")
+    return Button(
+        action="cancel",
+        queue=context.queue_name,
+        label=_("Cancel message"),
+        description=_("Cancel message %(id)s") % {"id": formatting.identifier(message_id).text},
+        confirmation=confirmation,
+        fields=[reason_field()],
+        hidden={"id": message_id, "group": quote(group, errors="replace"), "back": "scheduled"},
+    )

@@ -46,7 +46,7 @@ def get_blocks(context: PageContext) -> list[Block]:
         DefinitionList(id="summary", caption=_("Summary"), rows=_summary(details, context))
     )
     if context.permissions.act_in_bulk and not queue.skipped:
-        blocks.append(Controls(buttons=list(_buttons(details))))
+        blocks.append(Controls(buttons=[*_buttons(details), _cancel_button(details.name)]))
     if details.minutes:
         blocks += (_periods_table(details), topic_graph(context, details))
     errors = errors_table(details.errors, HaltFilter(topic=name), context)
@@ -117,6 +117,20 @@ def _dead_letters_table(details: TopicDetails, context: PageContext) -> Table:
         table = replace(table, note=note, empty=_("No matches among the scanned dead letters."))
     link = Cell(_("All dead letters of this topic"), link=context.url("dead", topic=details.name))
     return replace(table, next_link=link) if scan.letters or scan.cursor else table
+
+
+def _cancel_button(topic: str) -> Button:
+    return Button(
+        action="cancel-topic",
+        label=_("Cancel waiting messages"),
+        description=_("Cancel all waiting messages of topic %s") % formatting.plain(topic).text,
+        confirmation=_(
+            "A worker will permanently delete this topic's queued, delayed, retrying and halted"
+            " messages. Those that are running or still in the outbox are kept."
+        ),
+        fields=[rate_field(), reason_field()],
+        hidden={"topic": quote(topic, safe=""), "back": "jobs"},
+    )
 
 
 def _buttons(details: TopicDetails) -> Iterator[Button]:

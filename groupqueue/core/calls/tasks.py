@@ -13,6 +13,7 @@ from groupqueue.core.calls.common import (
     decode_success,
     encode_name,
 )
+from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Lease
 from groupqueue.core.settlements import TaskSuccess
 from groupqueue.core.task_results import TaskRecord, TaskState, Unrecorded, decode_record
@@ -93,21 +94,17 @@ def report_task(
     return ScriptCall("report_task", prefix, arguments, any, repeatable=True, fail_fast=True)
 
 
-def cancel_message(prefix: str, request: Cancellation, cursor: str = "") -> ScriptCall[list[str]]:
+def cancel_message(
+    prefix: str, request: Cancellation, cursor: str = "", *, operation: str = ""
+) -> ScriptCall[list[str]]:
     """Cancel a message. The result is a status code, and the cursor for the next call."""
     group, message_id, retention_ms, may_stop = request[:4]
     retention = "" if retention_ms is None else retention_ms
+    message = (encode_name(group), encode_name(message_id), retention, int(may_stop), *request[4:])
     return ScriptCall(
         "cancel_message",
         prefix,
-        (
-            encode_name(group),
-            encode_name(message_id),
-            retention,
-            int(may_stop),
-            *request[4:],
-            cursor,
-        ),
+        (*message, cursor, operation or new_id()),
         lambda reply: [part.decode() for part in reply],
         repeatable=True,
         action=OperatorAction(cancelled_id=message_id, is_immediate=True),

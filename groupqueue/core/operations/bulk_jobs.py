@@ -22,7 +22,7 @@ from groupqueue.core.shard_router import Shards
 from groupqueue.core.validators import validate_choice
 from groupqueue.exceptions import GroupQueueError, InvalidArgument
 
-JobKind = Literal["resume", "retry", "redrive", "drop"]
+JobKind = Literal["resume", "retry", "redrive", "drop", "cancel"]
 JobState = Literal["waiting", "running", "stopped", "done", "failed"]
 
 
@@ -32,11 +32,11 @@ class BulkJob:
     """A bulk operation for workers to run in the background. Pass it to `Queue.submit()`.
 
     Attributes:
-        kind: "resume" for halted groups, "retry" for groups that are waiting for a retry, or
-            "redrive" or "drop" for dead letters.
-        filter: A `HaltFilter` for "resume", a `HaltFilter` with only a `topic` for "retry",
-            otherwise a `DeadLetterFilter`.
-        per_second: Maximum number of groups or dead letters per second, or None for no limit.
+        kind: "resume" for halted groups, "retry" for groups that are waiting for a retry,
+            "cancel" for waiting messages, or "redrive" or "drop" for dead letters.
+        filter: A `HaltFilter` for "resume", a `HaltFilter` with only a `topic` for "retry" and
+            "cancel", otherwise a `DeadLetterFilter`.
+        per_second: Maximum number of groups or messages per second, or None for no limit.
             Unless `to_tail` is set, all of a group's dead letters are redriven at once, so the
             limit only holds on average.
         user: The user who requested the job.
@@ -66,8 +66,10 @@ class BulkJob:
                 f"a {self.kind} job requires a {_get_filter_class(self.kind).__name__}, got"
                 f" {self.filter!r}"
             )
-        if self.kind == "retry" and self.filter != HaltFilter(topic=self.filter.topic or ""):
-            raise InvalidArgument(f"a retry job selects groups by topic alone, got {self.filter!r}")
+        if self.kind in ("retry", "cancel") and self.filter != HaltFilter(
+            topic=self.filter.topic or ""
+        ):
+            raise InvalidArgument(f"a {self.kind} job selects by topic alone, got {self.filter!r}")
         calls.common.validate_per_second(self.per_second)
         if self.to_tail and self.kind != "redrive":
             raise InvalidArgument(f"to_tail requires kind='redrive', got {self.kind!r}")
@@ -184,7 +186,7 @@ def _current_entry_id(prefix: str) -> calls.ScriptCall[str]:
 
 
 def _get_filter_class(kind: JobKind) -> type[HaltFilter | DeadLetterFilter]:
-    return HaltFilter if kind in ("resume", "retry") else DeadLetterFilter
+    return HaltFilter if kind in ("resume", "retry", "cancel") else DeadLetterFilter
 
 
 def encode_job(job: BulkJob) -> str:

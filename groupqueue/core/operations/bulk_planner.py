@@ -1,4 +1,4 @@
-"""Divide a bulk resume, retry, redrive or drop into steps.
+"""Divide a bulk resume, retry, cancel, redrive or drop into steps.
 
 `foreground_bulk_runner` runs the steps in the calling process, and `bulk_runner` runs them in a
 worker.
@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
+from groupqueue.core.calls.tasks import Cancellation
 from groupqueue.core.inspection.explanations import Explanation, decode_explanation
 from groupqueue.core.inspection.snapshot import (
     GroupView,
@@ -19,6 +20,7 @@ from groupqueue.core.inspection.snapshot import (
     decode_group,
     decode_held_groups,
 )
+from groupqueue.core.operations import cancellation
 from groupqueue.core.operations.bulk_jobs import BulkJob
 from groupqueue.core.operations.dead_letter_reader import DeadLetterRef
 from groupqueue.core.operations.error_summary import find_retrying
@@ -61,6 +63,19 @@ def plan_retries(prefix: str, topic: str, failed_ms: int) -> Flow[list[Step]]:
                 run = partial(_retry, get_stored_name(view), failed_ms)
                 steps.append(Step(run, 1, [(view.group, view.head_id)], [view.group]))
     return steps
+
+
+def plan_cancellations(messages: Iterable[tuple[Cancellation, bytes]]) -> list[Step]:
+    """Return a step for each result of `find_messages`. A leased message is left alone."""
+    cursors: dict[bytes, str] = {}  # So that each group is searched only once.
+
+    def run(request: Cancellation, name: bytes, prefix: str) -> Flow[int]:
+        status, cursor = yield from cancellation.cancel(prefix, request, cursors.get(name, ""))
+        if name and status != "gone":
+            cursors[name] = cursor
+        return int(status == "ok")
+
+    return [Step(partial(run, *message), 1, groups=[message[0].group]) for message in messages]
 
 
 def plan_dead_letters(

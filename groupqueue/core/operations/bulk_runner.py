@@ -29,10 +29,12 @@ from groupqueue.core.operations.bulk_planner import (
     PAUSE_REASON,
     Step,
     find_paused_groups,
+    plan_cancellations,
     plan_dead_letters,
     plan_resume,
     plan_retries,
 )
+from groupqueue.core.operations.cancellation import GetResultMs, find_messages
 from groupqueue.core.operations.dead_letter_reader import DeadLetterReader
 from groupqueue.core.operations.error_summary import find_retrying
 from groupqueue.core.operations.halted_group_search import HaltFilter, find_halted
@@ -64,6 +66,7 @@ def run_job(
     *,
     should_hand_over: Callable[[], bool] = lambda: False,
     now: datetime.datetime | None = None,
+    get_result_ms: GetResultMs = lambda _topic, _payload: None,
 ) -> Flow[None]:
     """Run a job unless another live worker has claimed it.
 
@@ -78,8 +81,11 @@ def run_job(
             is left for another worker.
         now: The current time. Used to estimate how long other workers have already tracked the
             job's messages.
+        get_result_ms: Tells a job that cancels tasks how long to keep their results.
     """
-    runner = _JobRunner(shards, codec, job_id, worker_id, should_hand_over)
+    runner = _JobRunner(
+        shards, codec, job_id, worker_id, should_hand_over, get_result_ms=get_result_ms
+    )
     with contextlib.suppress(_JobLost):
         try:
             yield from runner.run(now)
@@ -102,6 +108,8 @@ class _JobRunner:
         job_id: str,
         worker_id: str,
         should_hand_over: Callable[[], bool],
+        *,
+        get_result_ms: GetResultMs,
     ) -> None:
         self.error = ""
         self._shards = shards
@@ -109,6 +117,7 @@ class _JobRunner:
         self._job_id = job_id
         self._worker_id = worker_id
         self._should_hand_over = should_hand_over
+        self._get_result_ms = get_result_ms
         self._progress = Progress()
         self._tracked: dict[str, str] = {}
         """Maps the id of each message whose outcome is still unknown to the message's group."""
@@ -258,9 +267,14 @@ class _JobRunner:
             # `job.since` uses shard 0's clock. The cutoff has the time on the other shards.
             entry = self._cutoffs.get(shard) if shard else None
             since = from_epoch_ms(entry_sort_key(entry)[0]) if entry else job.since
+            topic, since_ms = definition.filter.topic or "", round(since.timestamp() * 1000)
             if definition.kind == "retry":
-                failed_ms = self._cutoff_times[prefix] = round(since.timestamp() * 1000)
-                steps = yield from plan_retries(prefix, definition.filter.topic or "", failed_ms)
+                self._cutoff_times[prefix] = since_ms
+                steps = yield from plan_retries(prefix, topic, since_ms)
+            elif definition.kind == "cancel":
+                self._shards.check_not_resharding("a job")  # The scan would miss moving groups.
+                found = find_messages(prefix, self._codec, topic, since_ms, self._get_result_ms)
+                steps = plan_cancellations((yield from found))
             else:
                 halted = yield from find_halted(prefix, self._codec, definition.filter)
                 steps = [
@@ -269,7 +283,7 @@ class _JobRunner:
                     if group.held_since and group.held_since <= since
                 ]
             return [
-                (step, self._shards.run_for_group(step.messages[0][0], step.run)) for step in steps
+                (step, self._shards.run_for_group(min(step.groups), step.run)) for step in steps
             ]
         self._check_layout()
         reader = DeadLetterReader(prefix, self._codec, definition.filter.in_shard(shard))

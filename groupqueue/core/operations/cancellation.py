@@ -2,18 +2,51 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
+from groupqueue.core.calls.inspection import MessageSource, ScanPosition
 from groupqueue.core.calls.tasks import Cancellation
+from groupqueue.core.codec import Codec
+from groupqueue.core.inspection.stored_messages import decode_message
+from groupqueue.core.messages import split_element, split_subgroup
+
+GetResultMs = Callable[[str, Any], int | None]
+"""Returns a task's result retention, given its topic and payload, or None for other messages."""
+
+# Messages move from the first to the second. Halted heads come last, because removing one lets the
+# rest of its group run.
+_SOURCES: tuple[MessageSource, ...] = ("scheduled", "queued", "halted")
 
 
-def cancel(prefix: str, request: Cancellation, cursors: dict[str, str] | None = None) -> Flow[str]:
-    """Return "ok", "leased" or "gone".
-
-    To search a group only once, cancel its messages from last to first, with the same `cursors`.
-    """
-    cursors, status = {} if cursors is None else cursors, "more"
+def cancel(prefix: str, request: Cancellation, cursor: str = "") -> Flow[tuple[str, str]]:
+    """Return the last status of `cancel_message`, and a cursor for earlier messages."""
+    status = "more"
     while status == "more":
-        call = calls.tasks.cancel_message(prefix, request, cursors.get(request.group, ""))
-        status, cursors[request.group] = yield call
-    return status
+        status, cursor = yield calls.tasks.cancel_message(prefix, request, cursor)
+    return status, cursor
+
+
+def find_messages(
+    prefix: str, codec: Codec, topic: str, until_ms: int, get_result_ms: GetResultMs
+) -> Flow[list[tuple[Cancellation, bytes]]]:
+    """List a shard's messages of a topic or task that were published until the given time.
+
+    Each comes with the name of its list, if it was queued. A list's messages are in reverse order.
+    """
+    found: dict[str, tuple[Cancellation, bytes]] = {}
+    for source in _SOURCES:
+        position: ScanPosition | None = ScanPosition()
+        while position:
+            limit = calls.common.MAX_LISTED_PER_CALL
+            rows, position = yield calls.inspection.scan_messages(prefix, source, limit, position)
+            for name, element, _ in rows:
+                message = decode_message(element, codec)
+                if topic in (message.topic, message.name) and split_element(element)[1] <= until_ms:
+                    group = split_subgroup(name)[0].decode(errors="surrogateescape")
+                    retention_ms = get_result_ms(message.topic, message.payload)
+                    request = Cancellation(group, message.id, retention_ms)
+                    found.setdefault(message.id, (request, name if source == "queued" else b""))
+    return list(found.values())

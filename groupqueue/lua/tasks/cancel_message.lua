@@ -10,7 +10,8 @@
 -- ARGV[6] database      string   name of the database that has the row, or ""
 -- ARGV[7] body          bytes    the message's body if there is a `source`, or ""
 -- ARGV[8] cursor        string   from the last reply for this message or a later one of its group; "" at first
--- Reply {"ok" | "leased" | "gone" | "more", cursor}
+-- ARGV[9] operation     string   unique id, used to detect retries
+-- Reply {"ok" | "removed" (a task, by an earlier call) | "leased" | "gone" | "more", cursor}
 -- Invariants: see "Cancellation" in README.md. Retries are idempotent. The group is searched backwards, about 2,000
 -- messages or 4 MB per call, so that removing other messages skips nothing.
 --@include open_shard
@@ -41,13 +42,13 @@
 local CHUNK_SIZE = 16 -- Small, because messages can be large.
 
 local group, id, retention_ms, may_stop = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4] == "1"
-local source, database, body, cursor = ARGV[5], ARGV[6], ARGV[7], ARGV[8]
+local source, database, body, cursor, operation = ARGV[5], ARGV[6], ARGV[7], ARGV[8], ARGV[9]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "meta",
   "scheduled", "scheduled:data", "scheduled:dedup", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix, name = shard.prefix, get_lease_name(shard, group, id)
 local list, relayed = prefix .. ":q:" .. name, prefix .. ":relayed:" .. database
-local state = read("HMGET", prefix .. ":task:" .. id, "cancel")[1]
-if state == "removed" or is_repeated(shard, "cancel-" .. id, "1") then return { "ok", cursor } end
+if is_repeated(shard, operation, "1") then return { "ok", cursor } end
+if read("HMGET", prefix .. ":task:" .. id, "cancel")[1] == "removed" then return { "removed", cursor } end
 if string.find(read("LINDEX", prefix .. ":result:" .. id, "-1") or "", "^%d+ SUCCESSFUL ") then return { "gone", "" } end
 local is_unsent = source ~= "" and not read("ZSCORE", relayed, id)
   and not read("HMGET", prefix .. ":kept:" .. database, id)[1]
@@ -75,7 +76,8 @@ local function search()
 end
 
 local function mark(new_state, element)
-  if not retention_ms then return record_call(shard, "cancel-" .. id, "1") end
+  if new_state == "removed" then record_call(shard, operation, "1") end
+  if not retention_ms then return end
   if retention_ms > 0 then
     create_task_record(shard, id, group, element and string.sub(element, BODY_START) or body, ARGV[3])
   end

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from django.core.management.base import CommandParser
 
-from groupqueue.actions import bulk, groups, queues, scheduled_messages, topics
+from groupqueue.actions import bulk, cancellation, groups, queues, scheduled_messages, topics
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY
 from groupqueue.core.operations.groups import count_purgeable
@@ -56,7 +56,12 @@ def _resume_topic(context: ActionContext, options: Options) -> ActionResult:
 
 @action_handler
 def _retry_topic(context: ActionContext, options: Options) -> ActionResult:
-    return topics.retry(context, options["topic"], per_second=options["per_second"])
+    return topics.submit_job(context, "retry", options["topic"], per_second=options["per_second"])
+
+
+@action_handler
+def _cancel_topic(context: ActionContext, options: Options) -> ActionResult:
+    return topics.submit_job(context, "cancel", options["topic"], per_second=options["per_second"])
 
 
 @action_handler
@@ -102,7 +107,7 @@ def _purge(context: ActionContext, options: Options) -> ActionResult:
 
 @action_handler
 def _cancel(context: ActionContext, options: Options) -> ActionResult:
-    return scheduled_messages.cancel(context, options["id"])
+    return cancellation.cancel(context, options["id"], options["group"] or "")
 
 
 @action_handler
@@ -184,7 +189,11 @@ def _purge_prompt(queue: Queue, options: Options) -> str:
 
 
 def _cancel_prompt(_: Queue, options: Options) -> str:
-    return f"Permanently cancel scheduled message {identifier(options['id'])}?"
+    return f"Permanently cancel message {identifier(options['id'])}?"
+
+
+def _cancel_topic_prompt(_: Queue, options: Options) -> str:
+    return f"Permanently cancel all waiting messages of {identifier(options['topic'])}?"
 
 
 def _drop_prompt(queue: Queue, options: Options) -> str:
@@ -251,12 +260,18 @@ def _add_retry_topic_arguments(parser: CommandParser) -> None:
     arguments.add_per_second(parser, "Retry at most N groups per second.")
 
 
-def _add_message_id(parser: CommandParser) -> None:
-    parser.add_argument("id", metavar="ID", help="Id of the scheduled message.")
+def _add_cancel_topic_arguments(parser: CommandParser) -> None:
+    arguments.add_topic(parser)
+    arguments.add_per_second(parser, "Cancel at most N messages per second.")
+
+
+def _add_cancel_arguments(parser: CommandParser) -> None:
+    parser.add_argument("id", metavar="ID", help="Id of the message or task.")
+    parser.add_argument("--group", help="The message's group. Without it, all groups are searched.")
 
 
 def _add_reschedule_arguments(parser: CommandParser) -> None:
-    _add_message_id(parser)
+    parser.add_argument("id", metavar="ID", help="Id of the scheduled message.")
     due = parser.add_mutually_exclusive_group(required=True)
     due.add_argument(
         "--delay",
@@ -342,6 +357,13 @@ WRITE_SUBCOMMANDS = (
         add_arguments=_add_retry_topic_arguments,
     ),
     Subcommand(
+        name="cancel-topic",
+        help="Submit a bulk job that cancels the waiting messages of a topic or task.",
+        handle=_cancel_topic,
+        add_arguments=_add_cancel_topic_arguments,
+        get_prompt=_cancel_topic_prompt,
+    ),
+    Subcommand(
         name="stop",
         help="Stop delivery for the whole queue.",
         handle=_stop,
@@ -396,9 +418,9 @@ WRITE_SUBCOMMANDS = (
     ),
     Subcommand(
         name="cancel",
-        help="Cancel a scheduled message.",
+        help="Cancel a waiting message, or ask a running task to stop.",
         handle=_cancel,
-        add_arguments=_add_message_id,
+        add_arguments=_add_cancel_arguments,
         get_prompt=_cancel_prompt,
     ),
     Subcommand(

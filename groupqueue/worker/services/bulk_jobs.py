@@ -89,6 +89,7 @@ class BulkJobService:
                     self._worker_id,
                     should_hand_over=self._new_handover_check(),
                     now=datetime.datetime.now(datetime.UTC),
+                    get_result_ms=conf.get_result_ms,
                 )
                 try:
                     calls.run_flow(flow, perform, wait)
