@@ -63,6 +63,11 @@ def query_timeout(connection: BaseDatabaseWrapper) -> AbstractContextManager[Non
     return timeout
 
 
+def get_tag(connection: BaseDatabaseWrapper) -> str:
+    """Return the prefix that lets a timeout cancel a statement that bypasses Django's cursor."""
+    return getattr(query_timeout(connection), "_tag", "")
+
+
 def is_usable(connection: BaseDatabaseWrapper) -> bool:
     """Run Django's health check with a timeout. Near a deadline, only report known failures."""
     if deadlines.is_past_deadline(2 * GRACE_SECONDS):

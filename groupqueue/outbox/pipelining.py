@@ -19,7 +19,7 @@ from django.db import Error, OperationalError, connections
 
 from groupqueue import conf
 from groupqueue.database.connection_recovery import discard_if_broken
-from groupqueue.database.query_timeouts import query_timeout
+from groupqueue.database.query_timeouts import get_tag, query_timeout
 from groupqueue.outbox import pending_rows, queries, sql
 from groupqueue.outbox.durable import state
 from groupqueue.outbox.pending_rows import Listing
@@ -250,7 +250,7 @@ def _commit(connection: Any, listed: Sequence[NewRow], query: str, values: Seque
 
     session, listed_at = connection.connection, time.monotonic()
     encoding, pgconn = session.info.encoding, session.pgconn
-    data = ClientCursor(session).mogrify(query, values).encode(encoding)
+    data = ClientCursor(session).mogrify(get_tag(connection) + query, values).encode(encoding)
     # Like any commit, the application's own has no time limit.
     with (
         query_timeout(connection) if session.autocommit else contextlib.nullcontext(),

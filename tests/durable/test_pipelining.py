@@ -26,12 +26,14 @@ from groupqueue import Outgoing, apublish, get_queue, handler, publish, publish_
 from groupqueue.outbox import commit_times, pipelining, queries
 from groupqueue.outbox.models import KeptMessage, OutgoingMessage
 from groupqueue.testing import run_until_empty
+from groupqueue.transport.deadlines import time_limit
+from support.servers import wait_until
 from tests.durable.conftest import ALL_DATABASES, ON_POSTGRESQL, payloads, relay
 from tests.durable.test_query_costs import other_session, run
 from tests.outbox.test_databases import SERVERS
 from tests.worker.databases import PostgreSQL, migrate_outbox
 
-FUNCTION = "groupqueue_outbox_list_groups"
+FUNCTION, TABLE = "groupqueue_outbox_list_groups", OutgoingMessage._meta.db_table
 WITH_PGBOUNCER = pytest.mark.parametrize("database", [SERVERS[0], SERVERS[-1]], indirect=True)
 
 
@@ -249,7 +251,7 @@ def test_serialization_failure_discards_the_messages() -> None:
 
 @ON_POSTGRESQL
 def test_ignored_failure_of_a_deferred_insert_fails_the_commit() -> None:
-    run(f"ALTER TABLE {OutgoingMessage._meta.db_table} ADD CHECK (size < 500)")
+    run(f"ALTER TABLE {TABLE} ADD CHECK (size < 500)")
 
     with pytest.raises(IntegrityError), transaction.atomic():  # noqa: PT012
         publish("t", "x" * 500, group="group")
@@ -318,7 +320,7 @@ def test_proxy_of_the_drivers_connection_sees_the_commit(is_transparent, monkeyp
 def test_failure_raises_and_leaves_the_connection_usable(failing) -> None:
     run("CREATE TABLE late (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
     if failing != "commit":
-        run(f"ALTER TABLE {OutgoingMessage._meta.db_table} ADD CHECK (size < 500)")
+        run(f"ALTER TABLE {TABLE} ADD CHECK (size < 500)")
     block = contextlib.nullcontext() if failing == "autocommit" else transaction.atomic()
 
     with pytest.raises(IntegrityError), block:  # noqa: PT012
@@ -364,6 +366,20 @@ def test_slow_listing_counts_towards_the_time_limit_of_the_commit(monkeypatch) -
     assert (relay(), payloads()) == (1, [0])
 
 
+@ON_POSTGRESQL
+def test_overdue_insert_is_cancelled_even_if_the_driver_cannot_do_that(monkeypatch) -> None:
+    monkeypatch.setattr(connection.Database, "capabilities", None, raising=False)
+    waiting = f"SELECT 1 FROM pg_locks WHERE relation = '{TABLE}'::regclass AND NOT granted"
+    with other_session() as other, connected_with():
+        other.execute(f"BEGIN; LOCK {TABLE}")
+        run("SELECT 1")
+        with pytest.raises(OperationalError), time_limit(0.5):
+            publish("t", 0, group="group")
+        connection.close()
+
+        wait_until(lambda: not run(waiting), "the insert to be cancelled")
+
+
 @WITH_PGBOUNCER
 def test_blocked_listing_does_not_block_the_commit() -> None:
     with other_session() as other:
@@ -384,7 +400,7 @@ def test_wrappers_of_the_commit_run_around_it(monkeypatch) -> None:
         with other_session() as other:
             for step in (lambda: None, lambda: commit(self)):
                 step()
-                other.execute(f"SELECT count(*) FROM {OutgoingMessage._meta.db_table}")
+                other.execute(f"SELECT count(*) FROM {TABLE}")
                 seen.append(other.fetchone()[0])
 
     monkeypatch.setattr(wrapper, "_commit", wrap)
