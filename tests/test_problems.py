@@ -144,6 +144,11 @@ def call_within_the_queue_timeout(site: Site) -> None:
 
 
 @state()
+def long_task_interrupted_by_one_deploy(site: Site) -> None:
+    interrupt(site, 1)
+
+
+@state()
 def mailing_at_a_slow_rate_limit(site: Site) -> None:
     site.configure(RATE="1/h")
     for number in range(3):
@@ -312,6 +317,41 @@ def call_that_timed_out(site: Site) -> Steps:
     site.transport.ack(lease)
 
 
+def interrupt(site: Site, times: int) -> Lease:
+    """Kill a worker that has been asked to stop, and claim its message again."""
+    site.fill("export", age=HOUR)
+    fetch = calls.worker.fetch(
+        site.queue.prefix, "w", [], 1, visibility_ms=60_000, with_places=True
+    )
+    lease = site.queue.perform(fetch).leases[0]
+    for _ in range(times):
+        site.queue.perform(
+            calls.worker.blame(
+                site.queue.prefix, lease.key, lease.token, lease.id, "", ending="stopping"
+            )
+        )
+        site.client.delete(site.key("lock:export"))
+        site.client.zadd(site.key("ready:2"), {"export": 1})
+        lease = site.queue.perform(fetch).leases[0]
+    assert site.queue.explain("export").group.interruptions == times
+    return lease
+
+
+@state("interrupted", r"'export' .*oldest: 1 h")
+def message_that_is_repeatedly_interrupted(site: Site) -> Steps:
+    lease = interrupt(site, 2)
+    yield
+    site.transport.ack(lease)
+
+
+@state("interrupted", r"'suspect' .*oldest: 6 min")
+def long_wait_in_quarantine(site: Site) -> Steps:
+    site.fill("suspect", age=6 * MINUTE)
+    site.transport.settle(Settlement.release(site.claim(), HOUR)._replace(note="quarantine"))
+    yield
+    site.backdate("suspect", 2 * MINUTE, 0)
+
+
 @state("long-running", r"'note' .* 20 min .*'sync'")
 def call_without_a_timeout(site: Site) -> Steps:
     site.configure(HANDLER_TIMEOUT=None)
@@ -359,7 +399,7 @@ def make_overdue(site: Site) -> None:
     site.client.zadd(site.key("scheduled"), {message_id: ms_ago(10 * MINUTE)})
 
 
-@state("no-worker", r"10 min .*reminder")
+@state("no-worker", r"'reminder' \(note\) .* 10 min")
 def overdue_task_without_a_worker(site: Site) -> Steps:
     make_overdue(site)
     site.client.delete(site.key("workers"))
@@ -427,7 +467,7 @@ def import_that_no_worker_accepts(site: Site) -> Steps:
     site.beat(min_priority=0)
 
 
-@state("no-worker", r"2 min .*order")
+@state("no-worker", r"'order' \(note\) .* 2 min")
 def no_worker(site: Site) -> Steps:
     site.fill("order", age=2 * MINUTE)
     site.client.delete(site.key("workers"))

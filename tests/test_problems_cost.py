@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 
 import pytest
@@ -22,14 +23,15 @@ def settle(site: Site, count: int, build: Callable[[Lease], Settlement]) -> None
 
 
 @pytest.mark.long
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("failing", "halted", "paused"), [(0, 0, 0), (213, 40, 15_000), (20_000, 10_000, 15_000)]
 )
 def test_large_queue_takes_few_round_trips(
-    site: Site,
+    site: Site,  # noqa: F811
     failing: int,
     halted: int,
-    paused: int,  # noqa: F811
+    paused: int,
 ) -> None:
     site.configure(MAX_LATENESS=0.001)  # Every check has something to read.
     site.schedule()
@@ -65,7 +67,9 @@ def test_large_queue_takes_few_round_trips(
     site.patch.setattr(RedisTransport, "_evaluate", measure)
     problems = find_problems(site.queue, site.queue.snapshot(limit=1), None)
 
-    print(f"{len(spent)} round trips, {sum(ms for _, ms in spent)} ms of server CPU: {spent}")
+    sys.stdout.write(
+        f"{len(spent)} round trips, {sum(ms for _, ms in spent)} ms of server CPU: {spent}\n"
+    )
     assert len(spent) <= 20
     warnings = {problem.id for problem in problems if problem.level == "warning"}
     assert ("long-wait" in warnings, "topic-failing" in warnings) == (True, bool(failing))

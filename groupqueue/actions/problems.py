@@ -54,6 +54,7 @@ RECENT_MINUTES = 5
 """The most statistics that are read, and how long a topic must have had no success."""
 MIN_FAILURES, MIN_FAILING_GROUPS = 20, 5
 """With fewer failing groups, the fault may be theirs, as with one customer's webhook."""
+MIN_INTERRUPTIONS = 2
 MIN_RATE_SHARE = 0.7
 """A queue that delivers this share of its rate limit counts as limited by it."""
 DEAD_LETTER_SECONDS, DEAD_LETTERS_READ = 3600, 50
@@ -83,7 +84,7 @@ def find_problems(
     """Return a queue's problems that aren't silenced, most severe first.
 
     Args:
-        queue: The queue. Given a snapshot, this makes up to eight more calls to each shard.
+        queue: The queue. Given a snapshot, this makes about ten more calls to each shard.
         snapshot: The queue's snapshot, or None if Redis couldn't be read.
         outbox: The outbox backlog, or None if the queue has no outbox.
         error: Why Redis couldn't be read.
@@ -276,18 +277,20 @@ def _check_messages(queue: PartialQueue, snapshot: Snapshot) -> Iterator[Problem
     yield from schedules
     yield from _check_topics(queue, snapshot, topics)
     yield from _check_blocked(config, snapshot, groups)
-    seconds = max(tier.longest_wait_seconds for tier in snapshot.tiers)
-    group = snapshot.waiting[0].group if snapshot.waiting else ""
-    delayed = queue.scheduled(limit=1).messages if snapshot.overdue else ()
-    overdue = [(_age(snapshot, message.due_at), message.group) for message in delayed]
+    overdue = [
+        (_age(snapshot, item.due_at), _label(item.group, item.message.name if item.message else ""))
+        for item in (queue.scheduled(limit=1).messages if snapshot.overdue else ())
+    ]
     if snapshot.has_worker_registry and not snapshot.workers_alive:
-        if group or overdue or seconds:
-            seconds, group = max([(seconds, group), *overdue])
-            text = _("no workers are running, and groups have been waiting for up to %s")
-            text = text % _duration(seconds) + (f" ({_name(group)})" if group else "")
-            level = _warn_if(seconds > config.grace_seconds)
+        due = [late for late in groups if late.view.state == "due"]
+        if waits := [*overdue, *map(_get_wait, due)]:
+            seconds, label = max(waits)
+            text = _("no workers are running, and group %(group)s has been waiting %(time)s")
+            text %= {"group": label, "time": _duration(seconds)}
             hint = _("Start a worker with run_group_workers.")
-            yield Problem("no-worker", level, text, hint, "workers")
+            yield Problem(
+                "no-worker", _warn_if(seconds > config.grace_seconds), text, hint, "workers"
+            )
     elif not snapshot.stopped_since:
         reported = {problem.params.get("group") for problem in schedules}
         yield from _check_throughput(queue, snapshot, groups, overdue, minutes)
@@ -404,6 +407,17 @@ def _check_blocked(
     timed_out = [late for late in active if late.view.last_error.startswith("HandlerTimeout: ")]
     hint = _("Run `group_queues explain` to see where it hung. Fix that, or raise its timeout.")
     yield from _report_groups("timed-out", timed_out, _("waits for a call that timed out"), hint)
+    interrupted = [
+        late
+        for late in active
+        if late.view.is_quarantined or late.view.interruptions >= MIN_INTERRUPTIONS
+        if late.head_age_seconds > config.max_lateness
+    ]
+    hint = _(
+        "Run `group_queues explain` to see why. Let its call finish before the next deploy or"
+        " split it up. If it is quarantined, check for slow calls in the isolation processes."
+    )
+    yield from _report_groups("interrupted", interrupted, _("is interrupted or quarantined"), hint)
 
 
 def _check_throughput(
@@ -415,7 +429,7 @@ def _check_throughput(
 ) -> Iterator[Problem]:
     """Check for groups that are due but that no worker claims."""
     config = get_config(queue.name)
-    waiting = [late.view for late in groups if late.view.wait_seconds > config.max_lateness]
+    waiting = [late for late in groups if late.view.wait_seconds > config.max_lateness]
     waits = [wait for wait in overdue if wait[0] > config.max_lateness]
     if not (waiting or waits):
         return
@@ -428,15 +442,16 @@ def _check_throughput(
     is_growing = all(row.published > row.finished for row in counts[:-1])
     tiers = {worker.fields.get("min_priority", "0") for worker in _get_alive(snapshot)}
     due = [tier.tier for tier in snapshot.tiers if tier.due]
-    for view in () if is_limited and not is_growing else waiting:
+    for late in () if is_limited and not is_growing else waiting:
+        view = late.view
         is_served = str(view.tier) >= min(tiers, default="0") and any(calls)
         is_served &= config.priority_share < 1 or view.tier >= max(due, default=0)
         is_served |= any(tier.leased for tier in snapshot.tiers if tier.tier == view.tier)
         if view.tier >= config.default_priority or not is_served:
-            waits.append((view.wait_seconds, view.group))
-    seconds, group = max(waits or [(view.wait_seconds, view.group) for view in waiting])
-    text = _("group '%(group)s' has been waiting %(time)s for a worker")
-    text %= {"group": _name(group), "time": _duration(seconds)}
+            waits.append(_get_wait(late))
+    seconds, label = max(waits or map(_get_wait, waiting))
+    text = _("group %(group)s has been waiting %(time)s for a worker")
+    text %= {"group": label, "time": _duration(seconds)}
     hint = _("Check for slow handlers and rate limits, or add workers.")
     yield Problem("long-wait", _warn_if(bool(waits)), text, hint, "groups")
 
@@ -478,8 +493,8 @@ def _report_groups(
     problem_id: str, groups: Sequence[LateGroup], state: str, hint: str
 ) -> Iterator[Problem]:
     for late in groups[:MAX_LISTED]:
-        text = _("group '%(group)s' %(state)s; messages: %(count)s (oldest: %(time)s)") % {
-            "group": _name(late.view.group),
+        text = _("group %(group)s %(state)s; messages: %(count)s (oldest: %(time)s)") % {
+            "group": _label(late.view.group, late.name),
             "state": state,
             "count": _number(late.view.depth),
             "time": _duration(late.head_age_seconds),
@@ -630,6 +645,10 @@ def _count_stored(snapshot: Snapshot) -> int:
     return queued + snapshot.scheduled + snapshot.dead_letters
 
 
+def _get_wait(late: LateGroup) -> tuple[float, str]:
+    return late.view.wait_seconds, _label(late.view.group, late.name)
+
+
 def _get_alive(snapshot: Snapshot) -> list[WorkerView]:
     return [worker for worker in snapshot.workers if not is_unresponsive(worker)]
 
@@ -647,6 +666,10 @@ def _warn_if(condition: object) -> Severity:
 
 def _age(snapshot: Snapshot, since: datetime.datetime | None) -> float:
     return max(0.0, (snapshot.taken_at - since).total_seconds()) if since else 0.0
+
+
+def _label(group: str, name: str) -> str:
+    return f"'{_name(group)}'" + ("" if name in ("", group) else f" ({_name(name)})")
 
 
 def _name(text: str) -> str:

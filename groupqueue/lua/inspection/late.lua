@@ -12,6 +12,7 @@
 --@include try_read
 --@include describe_group
 --@include flatten
+--@include format_score
 --@include get_parent_group
 local MAX_GROUPS, MAX_ERROR_PAGES, MAX_HEAD_BYTES, MAX_READ_BYTES = 100, 20, 16384, 16777216
 
@@ -23,9 +24,9 @@ local prefix, rows, seen, bytes = shard.prefix, {}, {}, 0
 local function examine(group, is_first)
   if not group or seen[group] or (bytes > MAX_READ_BYTES and not is_first) then return end
   local head = try_read("LINDEX", prefix .. ":q:" .. group, "0") or ""
-  local published_ms = tonumber(string.sub(head, PUBLISHED_START, PUBLISHED_END))
+  local published_ms = tonumber(string.sub(head, PUBLISHED_START, PUBLISHED_END)) or shard.now_ms
   seen[group], bytes = true, bytes + #head
-  if not published_ms or (shard.now_ms - published_ms < age_ms and not is_first) then return end
+  if head == "" or (shard.now_ms - published_ms < age_ms and not is_first) then return end
   local tail = redis.call("LINDEX", prefix .. ":q:" .. group, "-1")
   bytes = bytes + #tail
   rows[#rows + 1] = { flatten(describe_group(shard, group)), string.sub(tail, 1, HEADER_LENGTH),
@@ -40,7 +41,7 @@ end
 for tier = 0, 4 do
   -- Groups at the front have the score 0 and are claimed in order of name, so the last one waits longest.
   examine(read_first("ready:" .. tier, "0", "-inf", "BYSCORE", "REV", "LIMIT", "0", "1")[1], true)
-  examine(read_first("ready:" .. tier, "(0", shard.now_ms, "BYSCORE", "LIMIT", "0", "1")[1], true)
+  examine(read_first("ready:" .. tier, "(0", format_score(shard.now), "BYSCORE", "LIMIT", "0", "1")[1], true)
 end
 local cursor, timeouts = "0", 0
 for _ = 1, MAX_ERROR_PAGES do
