@@ -159,6 +159,14 @@ def find_message(
     return queue.run(_Lookup(queue, details, max_calls).run(entry))
 
 
+def find_by_id(queue: PartialQueue, text: str, *, max_calls: int) -> MessageDetails | None:
+    """Return the message whose full id is a search's text, if anything is known about it."""
+    if not _ID.fullmatch(text := text.lower()):
+        return None
+    details = find_message(queue, text, max_calls=max_calls)
+    return details if details.state != "unknown" or details.message else None
+
+
 def describe_message(queue: PartialQueue, details: MessageDetails) -> str:
     """Explain why a message is in its state."""
     if details.row and details.state in ("outbox", "rejected"):

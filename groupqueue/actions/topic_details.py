@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
-from groupqueue import conf
+from groupqueue import conf, handlers
 from groupqueue.actions.problems import describe_paused, describe_unhandled
 from groupqueue.actions.topics import describe_older_workers
 from groupqueue.core.calls import Flow
@@ -19,9 +19,11 @@ from groupqueue.core.inspection.running_calls import CallReport, read_reports
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.core.inspection.snapshot_merging import read_snapshot
 from groupqueue.core.inspection.topic_backlog import estimate_backlog
+from groupqueue.core.inspection.topic_messages import WaitingMessage, read_runs, read_waiting
 from groupqueue.core.inspection.topic_pauses import PausedTopic
 from groupqueue.core.inspection.trends import read_topic_minutes
 from groupqueue.core.inspection.worker_status import is_unresponsive
+from groupqueue.core.message_history import History
 from groupqueue.core.message_validation import validate_topic
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.dead_letter_reader import (
@@ -33,6 +35,7 @@ from groupqueue.core.operations.error_summary import ErrorPage, read_errors
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.topic_statistics import TopicStats, decode_stats, percentile
 from groupqueue.queues import PartialQueue
+from groupqueue.worker import known_tasks
 
 PERIODS = {"hour": 60, "day": 24 * 60}
 """The length in minutes of each period that is summarized."""
@@ -68,6 +71,10 @@ class TopicDetails:
     reports: list[tuple[WorkerView, CallReport]]
     """The workers that are running the topic, each with only those calls."""
     dead_letters: DeadLetterScan
+    history: History | None
+    """The newest finished messages, or None if HISTORY is disabled."""
+    waiting: list[WaitingMessage]
+    has_all_waiting: bool
 
     def summarize(self, minutes: int) -> PeriodSummary | None:
         """Summarize the last minutes, including the current one."""
@@ -98,8 +105,9 @@ class TopicDetails:
 def read_topic(
     queue: PartialQueue, name: str, *, max_calls: int, make_key: Callable[[bytes], str] = bytes.hex
 ) -> Flow[TopicDetails]:
-    """Read a topic's details. `max_calls` bounds the scans of errors and dead letters."""
-    shards, skipped, codec = queue.shards, queue.skipped, conf.get_config(queue.name).codec
+    """Read a topic's details. `max_calls` bounds each scan."""
+    config = conf.get_config(queue.name)
+    shards, skipped, codec = queue.shards, queue.skipped, config.codec
     validate_topic(name)
     snapshot = yield from read_snapshot(shards, 1, skipped, count_halted=False)
     minutes: Mapping[int, str] = {}
@@ -131,6 +139,10 @@ def read_topic(
         lambda scanned, _matches: scanned >= scan_limit,
         skipped=skipped,
     )
+    waiting, has_all_waiting = yield from read_waiting(shards, name, codec, max_calls, skipped)
+    history = None
+    if config.history:
+        history = yield from read_runs(shards, name, config.history, max_calls, skipped)
     names = {name, *(estimate.topic for estimate in backlog)}
     return TopicDetails(
         name=name,
@@ -141,7 +153,17 @@ def read_topic(
         errors=errors,
         reports=reports,
         dead_letters=dead_letters,
+        history=history,
+        waiting=waiting,
+        has_all_waiting=has_all_waiting,
     )
+
+
+def find_topics(queue: str, text: str) -> list[str]:
+    """Return a queue's declared tasks and topics whose names contain a text, ignoring case."""
+    topics = [item.topic for item in handlers.registered().values() if item.queue == queue]
+    names = {*topics, *known_tasks.get_paths(queue)}.difference(TASK_TOPICS)
+    return sorted(name for name in names if text.casefold() in name.casefold())
 
 
 def describe_topic(details: TopicDetails) -> Iterator[str]:

@@ -106,6 +106,8 @@ class AdminAction(NamedTuple):
     permission: Literal["act", "act_in_bulk", "edit_payloads"] = "act"
     follows_message: bool = False
     """Whether to go from the group's page to that of the retried message after the action."""
+    links_message: bool = True
+    """False if the id in the action's result is that of a job."""
 
 
 def _outdated_form() -> InvalidArgument:
@@ -142,7 +144,7 @@ def _job_action(kind: JobKind) -> AdminAction:
             context, kind, form.get_selection(kind), per_second=form.per_second, count=count
         )
 
-    return AdminAction(submit, "act_in_bulk")
+    return AdminAction(submit, "act_in_bulk", links_message=False)
 
 
 def _topic_job_action(kind: JobKind) -> AdminAction:
@@ -194,7 +196,9 @@ QUEUE_ACTIONS: Actions = {
     "redrive": _job_action("redrive"),
     "drop": _job_action("drop"),
     "stop-job": AdminAction(
-        lambda context, form: bulk.stop_job(context, form.get_text("job")), "act_in_bulk"
+        lambda context, form: bulk.stop_job(context, form.get_text("job")),
+        "act_in_bulk",
+        links_message=False,
     ),
     "outbox-retry": AdminAction(
         lambda context, form: outbox.retry(context, form.get_required("ids").split())

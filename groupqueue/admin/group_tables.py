@@ -94,6 +94,8 @@ def _name_cell(group: GroupView, context: PageContext) -> Cell:
     For a concurrent group, the cell also shows how many messages are being handled. If the row
     describes one of those messages, the cell shows the message's id instead.
     """
+    if group.group == group.head_id:  # An ungrouped message.
+        return context.message_cell(group.head_id, group.group)
     name = context.group_cell(group.group)
     if group.is_started:
         message = context.message_cell(group.head_id, group.group)

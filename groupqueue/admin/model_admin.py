@@ -24,6 +24,7 @@ from django.http import (
 )
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
+from django.utils.html import format_html
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
@@ -275,7 +276,12 @@ class GroupQueueAdmin(_ModelAdmin):
             self.message_user(request, printable(str(error)), messages.ERROR)
             return None
         level = messages.SUCCESS if result.succeeded else messages.WARNING
-        self.message_user(request, result.text, level)
+        text, message_id = result.text, result.data.get("id") or form.message_id
+        if action.links_message and message_id.isalnum() and message_id in text:
+            before, _id, after = text.partition(message_id)
+            url = self._page_url(context.queue.name, "message", id=message_id)
+            text = format_html('{}<a href="{}">{}</a>{}', before, url, message_id, after)
+        self.message_user(request, text, level)
         for warning in result.warnings:
             self.message_user(request, warning, messages.WARNING)
         return result

@@ -10,6 +10,7 @@ from django.utils.translation import gettext as _
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Text
 from groupqueue.admin.request_state import PageContext
+from groupqueue.core.display_names import format_payload
 from groupqueue.core.text_formatting import printable, truncate
 from groupqueue.payloads import visibility
 from groupqueue.payloads.visibility import Message
@@ -45,7 +46,7 @@ def payload_preview(message: Message, context: PageContext) -> formatting.Cell:
         return formatting.Cell(_("hidden"), style="quiet")
     if not message.topic:
         return formatting.Cell(_("unreadable"), style="quiet")
-    text = printable(truncate(json.dumps(data["payload"], ensure_ascii=False), MAX_PREVIEW_LENGTH))
+    text = printable(truncate(format_payload(message.topic, data["payload"]), MAX_PREVIEW_LENGTH))
     return formatting.Cell(truncate(text, formatting.MAX_TEXT_LENGTH), text, "long-text preview")
 
 

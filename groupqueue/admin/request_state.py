@@ -39,8 +39,10 @@ class PageContext:
     draft: Mapping[str, str] = field(default_factory=dict)
     """The submitted data, if a form is being reviewed or redisplayed."""
 
-    def group_cell(self, group: str) -> Cell:
-        """Return a cell that links to a group's page."""
+    def group_cell(self, group: str, message_id: str = "") -> Cell:
+        """Return a cell that links to a group's page, or a dash if the message is ungrouped."""
+        if message_id and group == message_id:
+            return formatting.plain("")
         return formatting.identifier(group, link=group and self.url("group", group=group))
 
     def topic_cell(self, name: str) -> Cell:

@@ -6,6 +6,8 @@ details have no payload, so they store the topic and name in one string, called 
 
 from __future__ import annotations
 
+import json
+from functools import partial
 from typing import Any
 
 from groupqueue.core.messages import MAX_TOPIC_LENGTH
@@ -24,6 +26,18 @@ def get_name(topic: str, payload: Any) -> str:
         return topic
     is_valid = isinstance(name, str) and name and name.isprintable()
     return str(name)[:MAX_TOPIC_LENGTH] if is_valid else topic
+
+
+def format_payload(topic: str, payload: Any) -> str:
+    """Format a payload of JSON types on one line. A task looks like `send(17, to="eve")`."""
+    dumps = partial(json.dumps, ensure_ascii=False)
+    match payload:
+        case {"task": str(path), "args": list(args), "kwargs": dict(kwargs)} if (
+            topic in TASK_TOPICS
+        ):
+            parts = [*map(dumps, args), *(f"{key}={dumps(item)}" for key, item in kwargs.items())]
+            return f"{path.rpartition('.')[2]}({', '.join(parts)})"
+    return dumps(payload)
 
 
 def to_label(topic: str, name: str) -> str:

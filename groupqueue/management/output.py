@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import datetime
 import itertools
-import json
 import os
 import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,6 +16,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from groupqueue.common.time_formats import format_duration
+from groupqueue.core.display_names import format_payload
 from groupqueue.core.text_formatting import printable, truncate
 
 Cell = str | int
@@ -92,11 +92,11 @@ def excerpt(text: str, max_length: int = MAX_EXCERPT_LENGTH) -> str:
     return truncate(printable(" ".join(text.split())), max_length)
 
 
-def payload_excerpt(data: Mapping[str, Any]) -> str:
-    """Format the "payload" of a serialized message as one line of JSON."""
+def payload_excerpt(topic: str, data: Mapping[str, Any]) -> str:
+    """Format the "payload" of a serialized message on one line."""
     if "payload" not in data:
         return "(hidden)"
-    text = truncate(json.dumps(data["payload"], ensure_ascii=False), MAX_PAYLOAD_LENGTH)
+    text = truncate(format_payload(topic, data["payload"]), MAX_PAYLOAD_LENGTH)
     return truncate(printable(text), MAX_PAYLOAD_LENGTH)
 
 

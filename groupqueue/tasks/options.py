@@ -46,7 +46,8 @@ def record_declaration(task: Task[..., Any]) -> None:
     declared = vars(task.func).setdefault(_DECLARED, {})
     if task.module_path not in declared:
         vars(task.func)[_DECLARED] = {task.module_path: options}
-        known_tasks.record(task.module_path, task.func)
+        queue = get_options(task, task.backend).get("queue_name", task.queue_name)
+        known_tasks.record(task.module_path, task.func, queue)
     if has_time_limit(options):
         _time_limited_tasks.setdefault(task.module_path, task)
     if once := options.get("once"):

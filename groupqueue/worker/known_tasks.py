@@ -26,26 +26,32 @@ class _Others(NamedTuple):
     observed_since: float = 0.0
 
 
-_own: dict[str, tuple[str, str]] = {}
-"""The module and the digest of each task, by path."""
+_own: dict[str, tuple[str, str, str]] = {}
+"""The module, the digest and the queue of each task, by path."""
 _others: dict[str, _Others] = {}
 
 
-def record(path: str, function: Callable[..., Any]) -> None:
+def record(path: str, function: Callable[..., Any], queue: str) -> None:
     """Record that this process has a task."""
     parameters = " ".join(get_signature(function).parameters)
-    _own[path] = function.__module__, _digest(path) + _digest(parameters)
+    _own[path] = function.__module__, _digest(path) + _digest(parameters), queue
+
+
+def get_paths(queue: str) -> list[str]:
+    """Return the paths of this process's tasks that use a queue by default."""
+    tasks = list(_own.items())
+    return [path for path, (module, _, name) in tasks if name == queue and module in sys.modules]
 
 
 def count() -> int:
     """Return how many tasks this process has."""
-    return sum(module in sys.modules for module, _ in list(_own.values()))
+    return sum(module in sys.modules for module, *_ in list(_own.values()))
 
 
 def share(queue: str, prefix: str) -> calls.Flow[None]:
     """Report this process's tasks, and read those of the queue's other workers."""
     # A module whose import failed halfway isn't in sys.modules.
-    own = {digest for module, digest in list(_own.values()) if module in sys.modules}
+    own = {digest for module, digest, _ in list(_own.values()) if module in sys.modules}
     incomplete = {_INCOMPLETE} if get_unimported_modules() else set()
     now, last = time.monotonic(), _others.get(queue, _Others())
     lists = yield calls.worker.share_tasks(prefix, " ".join(sorted(own | incomplete)))

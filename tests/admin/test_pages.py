@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from django.test import Client
+from django.utils.html import strip_tags
 
 from groupqueue import Delivery, handler, handlers, publish
 from groupqueue.admin.pages import search
@@ -110,7 +111,9 @@ def test_search_finds_groups_and_messages(admin_client: Client, halted: str) -> 
     page = get_page(admin_client, admin_url("find"), text=head.id[:20])
     row = page.tables["messages-default"][0]
     assert (row["Message"].text, row["Status"].text) == (head.id, "first in its group")
-    assert "No matching groups" in get_page(admin_client, admin_url("find"), text="x").html
+    assert (
+        "No matching groups" in get_page(admin_client, admin_url("find"), text="no such name").html
+    )
     assert "Enter a message id" in get_page(admin_client, admin_url("find"), text=" ").html
 
 
@@ -219,7 +222,7 @@ def test_running_a_schedule_requires_permission(
     html = operator.post(run.action, run.fields, follow=True).content.decode()
 
     [message] = get_queue().peek("reports").messages
-    assert f"Published message {message.id}" in html
+    assert f"Published message {message.id}" in strip_tags(html)
 
 
 def test_payload_previews_honour_permissions_and_redaction(

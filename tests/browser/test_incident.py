@@ -69,11 +69,11 @@ def test_short_message_id_is_copied_in_full(sign_in: SignIn) -> None:
     message_id = cell.get_attribute("title")
 
     cell.get_by_role("button").click()
-    page.get_by_role("searchbox", name="Group or message").press("ControlOrMeta+v")
+    page.get_by_role("searchbox", name="Task, group or id").press("ControlOrMeta+v")
 
     assert message_id is not None
     assert len(message_id) == 32
-    expect(page.get_by_role("searchbox", name="Group or message")).to_have_value(message_id)
+    expect(page.get_by_role("searchbox", name="Task, group or id")).to_have_value(message_id)
     assert cell.locator("code").evaluate("code => code.offsetWidth") < 100
 
 

@@ -27,7 +27,7 @@ def root(sign_in: SignIn) -> Page:
 
 def search(page: Page, text: str) -> None:
     """Submit the search form."""
-    page.get_by_label("Group or message").fill(text)
+    page.get_by_label("Task, group or id").fill(text)
     page.keyboard.press("Enter")
 
 

@@ -210,7 +210,7 @@ def _row(dead_letter: DeadLetter, context: PageContext) -> Row:
     message = context.message_cell(dead_letter.message.id, dead_letter.group, dead_letter.entry)
     cells = (
         context.topic_cell(dead_letter.message.name),
-        context.group_cell(dead_letter.group),
+        context.group_cell(dead_letter.group, dead_letter.message.id),
         formatting.plain(dead_letter.reason),
         formatting.long_text(dead_letter.error),
         payload_display.payload_preview(dead_letter.message, context),

@@ -53,7 +53,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             raise
         raise Http404(str(error)) from error
     last_error, traceback = details.failure
-    blocks: list[Block] = [_state_notice(details, context)]
+    blocks: list[Block] = [state_notice(details, context)]
     if last_error:
         blocks.append(Notice(text=_("Last error: %s") % printable(last_error), style="quiet"))
     if not (details.is_complete or details.group):
@@ -89,7 +89,8 @@ def get_blocks(context: PageContext) -> list[Block]:
     return blocks
 
 
-def _state_notice(details: MessageDetails, context: PageContext) -> Notice:
+def state_notice(details: MessageDetails, context: PageContext) -> Notice:
+    """Return a notice that explains a message's state."""
     text, style = {
         "waiting": (_("The message is waiting to be delivered."), "quiet"),
         "running": (_("The message is being handled."), "quiet"),
@@ -112,7 +113,7 @@ def _state_notice(details: MessageDetails, context: PageContext) -> Notice:
 
 def _detail_rows(details: MessageDetails, context: PageContext) -> Iterator[tuple[str, Cell]]:
     yield _("Id"), formatting.message_id(details.id)
-    if details.group:
+    if details.group not in ("", details.id):
         yield _("Group"), context.group_cell(details.group)
     if details.name:
         yield _("Topic"), context.topic_cell(details.name)

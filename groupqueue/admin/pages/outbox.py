@@ -82,7 +82,7 @@ def _table(
             Row(
                 context.message_cell(row.id, row.group),
                 (
-                    context.group_cell(row.group),
+                    context.group_cell(row.group, row.id),
                     context.topic_cell(row.topic),
                     formatting.timestamp(row.published_at),
                     payload_display.payload_preview(contents[row], context),

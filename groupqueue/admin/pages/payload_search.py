@@ -11,6 +11,7 @@ from groupqueue.admin import payload_display
 from groupqueue.admin.components import Block, Column, Field, Filter, Notice, Row, Table
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
+from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.payloads.search import Match, get_source_labels, search_payloads
@@ -71,10 +72,11 @@ def _row(match: Match, context: PageContext) -> Row:
         "scheduled": _("scheduled"),
     }
     preview = payload_display.payload_preview(match.message, context)
+    is_whole = match.message.topic in TASK_TOPICS and preview.text == preview.title
     cells = (
         Cell(statuses[match.source]),
         context.topic_cell(match.message.name),
-        context.group_cell(match.group),
-        replace(preview, text=printable(match.excerpt)),
+        context.group_cell(match.group, match.message.id),
+        preview if is_whole else replace(preview, text=printable(match.excerpt)),
     )
     return Row(context.message_cell(match.message.id, match.group, match.entry), cells)

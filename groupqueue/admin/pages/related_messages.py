@@ -57,7 +57,7 @@ def _outbox_table(rows: Sequence[OutboxRow], context: PageContext) -> Table:
                 (
                     context.message_cell(row.id, row.group),
                     context.topic_cell(row.topic),
-                    context.group_cell(row.group),
+                    context.group_cell(row.group, row.id),
                     formatting.long_text(
                         _("rejected: %s") % row.rejection if row.rejection else _("waiting")
                     ),
@@ -105,7 +105,7 @@ def _history_row(entry: HistoryEntry, context: PageContext) -> Row:
     cells = (
         context.message_cell(entry.id, entry.group),
         context.topic_cell(entry.name),
-        context.group_cell(entry.group),
+        context.group_cell(entry.group, entry.id),
         formatting.plain(outcomes.get(entry.outcome, entry.outcome)),
         formatting.count(entry.attempts),
         Cell(formatting.EMPTY_VALUE, style="number quiet")

@@ -45,7 +45,7 @@ def _row(scheduled: Scheduled, context: PageContext) -> Row:
     cells = (
         context.message_cell(scheduled.id, scheduled.group),
         context.topic_cell(message.name if message else ""),
-        context.group_cell(scheduled.group),
+        context.group_cell(scheduled.group, scheduled.id),
         payload_display.payload_preview(message, context) if message else formatting.plain(""),
     )
     return Row(

@@ -1,8 +1,9 @@
-"""The search page, which finds groups and messages in all queues."""
+"""The search page, which finds groups, topics and messages in all queues."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from dataclasses import replace
 
 from django.utils.translation import gettext as _
@@ -10,10 +11,13 @@ from django.utils.translation import pgettext
 
 from groupqueue import conf
 from groupqueue.actions.inactive_messages import find_related
+from groupqueue.actions.message_details import MessageDetails, find_by_id
+from groupqueue.actions.topic_details import find_topics
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Controls, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import state_cell
+from groupqueue.admin.pages.message_detail import state_notice
 from groupqueue.admin.pages.payload_search import search_links
 from groupqueue.admin.pages.related_messages import incomplete_notice, related_tables
 from groupqueue.admin.request_state import PageContext
@@ -33,7 +37,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     # Tables abbreviate ids with an ellipsis.
     text = re.sub(r"\A(?:…|\.\.\.)(?=[0-9a-f]{8,32}\Z)", "", context.params["text"].strip())
     if not text:
-        return [Notice(text=_("Enter a message id or part of a group name."))]
+        return [Notice(text=_("Enter a message id, or part of a group, task or topic name."))]
     names = sorted(conf.configured_queues(), key=lambda name: name != context.queue_name)
     blocks: list[Block] = []
     is_complete = True
@@ -46,21 +50,24 @@ def get_blocks(context: PageContext) -> list[Block]:
             result = queue_context.queue.find(
                 text, limit=MAX_RESULTS, max_calls=max_calls - related.calls
             )
+            is_found = text in related.ids or any(item.id == text for item in result.messages)
+            details = None if is_found else find_by_id(queue_context.queue, text, max_calls=1)
         except GroupQueueError as error:
             is_complete = False
             blocks.append(Notice(text=f"{name}: {printable(str(error))}", style="error"))
             continue
         is_complete = is_complete and result.is_complete and not related.incomplete
+        blocks += _name_tables(details, find_topics(name, text), queue_context)
         blocks += _tables(result, queue_context)
         blocks += (
             replace(table, id=f"{table.id}-{name}", caption=f"{table.caption} ({name})")
             for table in related_tables(related, queue_context)
         )
-        if text in related.ids or any(location.id == text for location in result.messages):
+        if is_found or details:
             break  # Message ids are unique.
         blocks += incomplete_notice(related, queue_context)
     if not any(isinstance(block, Table) and block.rows for block in blocks):
-        notice = _("No matching groups or message ids were found.")
+        notice = _("No matching groups, tasks, topics or message ids were found.")
         if not all(conf.get_config(name).history for name in names):
             notice += " " + _(
                 "Finished messages are only recorded for queues that have the HISTORY setting"
@@ -74,6 +81,34 @@ def get_blocks(context: PageContext) -> list[Block]:
         blocks.insert(0, Notice(text=notice))
     topic = Cell(_("Open as a topic"), link=context.url("topic", topic=text))
     return [Controls(buttons=(), links=[*search_links(text, context), topic]), *blocks]
+
+
+def _name_tables(
+    details: MessageDetails | None, topics: list[str], context: PageContext
+) -> Iterator[Table]:
+    """Yield tables of the message with the full id, and of the matching topics."""
+    queue = {"queue": context.queue_name}
+    if details:
+        cells = (
+            context.topic_cell(details.name),
+            context.group_cell(details.group, details.id),
+            Cell(state_notice(details, context).text),
+        )
+        yield Table(
+            id=f"message-{context.queue_name}",
+            caption=_("Messages in queue %(queue)s") % queue,
+            columns=list(map(Column, (_("Message"), _("Topic"), _("Group"), _("Status")))),
+            rows=[Row(context.message_cell(details.id, details.group), cells)],
+        )
+    if topics:
+        yield Table(
+            id=f"topics-{context.queue_name}",
+            caption=_("Tasks and topics in queue %(queue)s") % queue,
+            columns=[Column(_("Name"))],
+            rows=[
+                Row(replace(context.topic_cell(name), text=printable(name)), ()) for name in topics
+            ],
+        )
 
 
 def _tables(result: SearchResult, context: PageContext) -> list[Block]:
@@ -135,7 +170,7 @@ def _message_row(location: MessageLocation, context: PageContext) -> Row:
         "dead": _("dead-lettered"),
     }
     cells = (
-        context.group_cell(location.group),
+        context.group_cell(location.group, location.id),
         Cell(labels[location.kind]),
         formatting.count(location.ahead),
     )

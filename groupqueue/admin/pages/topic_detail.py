@@ -28,7 +28,9 @@ from groupqueue.admin.graphs import topic_graph
 from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.admin.pages.dead_letters import dead_letters_table
 from groupqueue.admin.pages.error_summary import errors_table, make_key
+from groupqueue.admin.pages.related_messages import history_table
 from groupqueue.admin.pages.workers import call_blocks
+from groupqueue.admin.payload_display import payload_preview
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.operations.halted_group_search import HaltFilter
 
@@ -38,7 +40,7 @@ MAX_RUNNING_CALLS = 20
 
 
 def get_blocks(context: PageContext) -> list[Block]:
-    """Return a topic's state, actions, activity, errors, running calls and dead letters."""
+    """Return a topic's state, actions, activity, errors, runs, messages and dead letters."""
     name, queue = context.params["topic"], context.queue
     details = queue.run(read_topic(queue, name, max_calls=MAX_CALLS, make_key=make_key))
     blocks: list[Block] = [Notice(text=text) for text in describe_topic(details)]
@@ -56,7 +58,13 @@ def get_blocks(context: PageContext) -> list[Block]:
     blocks.append(errors)
     if details.reports:
         blocks += call_blocks(details.reports, details.snapshot, context, MAX_RUNNING_CALLS)
-    return [*blocks, _dead_letters_table(details, context)]
+    if details.history:
+        blocks.append(replace(history_table(details.history, context), caption=_("Recent runs")))
+    else:
+        blocks.append(
+            Notice(text=_("Enable the HISTORY setting to list recent runs."), style="quiet")
+        )
+    return [*blocks, _waiting_table(details, context), _dead_letters_table(details, context)]
 
 
 def _summary(details: TopicDetails, context: PageContext) -> list[tuple[str, Cell]]:
@@ -104,6 +112,34 @@ def _periods_table(details: TopicDetails) -> Table:
     ]
     columns = (Column(_("Period")), *map(numeric, headings))
     return Table(id="periods", caption=_("Attempts and durations"), columns=columns, rows=rows)
+
+
+def _waiting_table(details: TopicDetails, context: PageContext) -> Table:
+    statuses = {"halted": _("halted"), "scheduled": _("scheduled"), "queued": _("queued")}
+    rows = [
+        Row(
+            context.message_cell(message.id, group),
+            (
+                Cell(statuses[source]),
+                context.group_cell(group, message.id),
+                payload_preview(message, context),
+                formatting.timestamp(message.published_at),
+            ),
+        )
+        for source, group, message in details.waiting
+    ]
+    labels = (_("Message"), _("Status"), _("Group"), _("Payload"), _("Published"))
+    note = (
+        "" if details.has_all_waiting else _("There may be more: only part of the queue was read.")
+    )
+    return Table(
+        id="waiting",
+        caption=_("Waiting and running messages"),
+        columns=list(map(Column, labels)),
+        rows=rows,
+        note=note if rows else "",
+        empty=f"{_('No messages were found.')} {note}".rstrip(),
+    )
 
 
 def _dead_letters_table(details: TopicDetails, context: PageContext) -> Table:

@@ -97,6 +97,10 @@ def topic(queue: Queue, options: Options) -> Output:
         (identifier(letter.message.id), identifier(letter.group), excerpt(letter.error))
         for letter in dead.letters[:MAX_DEAD_LETTERS]
     ]
+    waiting = [
+        {"id": item.message.id, "group": item.group, "state": item.source}
+        for item in details.waiting
+    ]
     parts = (
         *describe_topic(details),
         f"backlog (estimate): {details.backlog:,}",
@@ -105,6 +109,12 @@ def topic(queue: Queue, options: Options) -> Output:
         ),
         format_errors(details.errors),
         output.table(("group", "running for", "worker"), calls, empty="no running calls"),
+        output.table(
+            ("unfinished", "group", "state"),
+            [tuple(map(identifier, item.values())) for item in waiting],
+        ),
+        "" if details.has_all_waiting else "there may be more unfinished messages",
+        format_history(details.history) if details.history else "",
         output.table(("dead letter", "group", "error"), letters),
         f"dead letters: {len(dead.letters):,}"
         + (f" among the newest {dead.scanned:,} of {dead.total:,}" if dead.cursor else ""),
@@ -117,6 +127,8 @@ def topic(queue: Queue, options: Options) -> Output:
             **{name: summary and json_output.to_dict(summary) for name, summary in periods.items()},
             "errors": list(map(json_output.to_dict, details.errors.overview.kinds)),
             "running": [json_output.to_dict(call) | {"worker": name} for name, call in running],
+            "waiting": waiting,
+            "history": details.history and json_output.history_to_dict(details.history),
             "dead_letters": list(
                 map(json_output.dead_letter_to_dict, dead.letters[:MAX_DEAD_LETTERS])
             ),

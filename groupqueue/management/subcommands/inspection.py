@@ -398,7 +398,9 @@ def _message_cells(message: StoredMessage) -> tuple[str | int, ...]:
 
 
 def _format_payload(message: StoredMessage) -> str:
-    return output.payload_excerpt(json_output.message_to_dict(message, with_payload=True))
+    return output.payload_excerpt(
+        message.topic, json_output.message_to_dict(message, with_payload=True)
+    )
 
 
 def _dead_letter_row(dead_letter: DeadLetter) -> tuple[str | int, ...]:

@@ -49,7 +49,7 @@ def _list(queue: Queue, options: Options) -> Output:
             format_time(row.published_at),
             row.state,
             excerpt(reasons[row]),
-            *([output.payload_excerpt(data[row])] if data else []),
+            *([output.payload_excerpt(row.topic, data[row])] if data else []),
         )
         for row in rows
     ]
@@ -75,7 +75,8 @@ def _read_payloads(queue: Queue, rows: Sequence[OutboxRow]) -> dict[OutboxRow, d
 def _delete_prompt(queue: Queue, options: Options) -> str:
     rows = list_rows(queue.name, ids=options["ids"], limit=MAX_PROMPT_ROWS).rows
     lines = [
-        f"{identifier(row.id)}  {identifier(row.topic)}  {output.payload_excerpt(data)}\n"
+        f"{identifier(row.id)}  {identifier(row.topic)}  "
+        f"{output.payload_excerpt(row.topic, data)}\n"
         for row, data in _read_payloads(queue, rows).items()
     ]
     count = pluralize(len(set(options["ids"])), "message")

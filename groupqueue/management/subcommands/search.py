@@ -7,6 +7,8 @@ import datetime
 from django.core.management.base import CommandError, CommandParser
 
 from groupqueue.actions.inactive_messages import find_related
+from groupqueue.actions.message_details import find_by_id
+from groupqueue.actions.topic_details import find_topics
 from groupqueue.common.compat import with_old_keys
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
@@ -42,7 +44,7 @@ _ERROR_COLUMNS = ("topic", "error", "retrying", "halted", "first seen", "last se
 
 @allow_partial
 def find(queue: Queue, options: Options) -> Output:
-    """Search for groups by partial name and for messages by id or payload."""
+    """Search for groups and topics by partial name and for messages by id or payload."""
     if options["payloads"]:
         return _find_in_payloads(queue, options)
     if options["source"] or options["cursor"]:
@@ -50,7 +52,14 @@ def find(queue: Queue, options: Options) -> Output:
     query = Query(options["text"], options["limit"], is_search=True, max_calls=MAX_LOOKUP_CALLS)
     related = find_related(queue, query)
     result = queue.find(options["text"], limit=options["limit"])
+    text, topics = options["text"], find_topics(queue.name, options["text"])
+    is_found = text in related.ids or any(location.id == text for location in result.messages)
+    details = None if is_found else find_by_id(queue.partial(), text, max_calls=1)
+    fields = ("id", "state", "name", "group")
+    message = {name: getattr(details, name) for name in fields} if details else None
     parts = [
+        output.table(fields, [tuple(map(identifier, message.values()))] if message else []),
+        output.table(("task or topic",), [(printable(name),) for name in topics]),
         group_table(result.groups, datetime.datetime.now(datetime.UTC), empty=""),
         output.table(_MESSAGE_COLUMNS, list(map(_message_row, result.messages))),
         ""
@@ -58,12 +67,14 @@ def find(queue: Queue, options: Options) -> Output:
         else f"scanned {result.scanned:,} groups; there may be more matches",
         format_related(related),
     ]
-    has_matches = bool(result.groups or result.messages or related.ids)
+    has_matches = bool(result.groups or result.messages or related.ids or message or topics)
     return Output(
         document=with_old_keys(type(result), result._asdict())
         | {
             "groups": list(map(json_output.to_dict, result.groups)),
             "messages": list(map(json_output.to_dict, result.messages)),
+            "message": message,
+            "topics": topics,
             "related": related.to_dict(),
             "is_complete": result.is_complete and not related.incomplete,
         },
@@ -184,7 +195,9 @@ def _incomplete_scan_lines(overview: ErrorOverview) -> list[str]:
 
 def _add_find_arguments(parser: CommandParser) -> None:
     parser.add_argument(
-        "text", metavar="TEXT", help="Part of a group name, or the start or end of a message id."
+        "text",
+        metavar="TEXT",
+        help="Part of a group, task or topic name, or the start or end of a message id.",
     )
     arguments.add_limit(parser, "groups and messages")
     parser.add_argument(
@@ -207,7 +220,7 @@ def _add_errors_arguments(parser: CommandParser) -> None:
 
 FIND = Subcommand(
     name="find",
-    help="Search for groups by name and for messages by id or payload.",
+    help="Search for groups and topics by name, and for messages by id or payload.",
     handle=find,
     add_arguments=_add_find_arguments,
 )

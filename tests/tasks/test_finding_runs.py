@@ -1,0 +1,195 @@
+"""Tests for finding a task and its runs in the admin and with `group_queues`."""
+
+from __future__ import annotations
+
+import datetime
+from typing import Any
+
+import pytest
+from django.test import Client
+from django.utils import timezone
+from django.utils.html import escape
+
+from groupqueue import get_queue, handler, handlers, publish
+from groupqueue.core.inspection import topic_messages
+from groupqueue.testing import run_until_empty
+from tests.admin.conftest import act_url, admin_url, control_url, get_page
+from tests.management.conftest import run_cli
+from tests.tasks.conftest import Define
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("default_client")]
+
+SEND = "tests.jobs.sendMail"
+HISTORY = {"count": 1000}
+
+
+@pytest.fixture
+def jobs(define: Define, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
+    monkeypatch.setattr(handlers.registry, "_handlers", dict(handlers.registered()))
+    settings.GROUPQUEUE = dict.fromkeys(("default", "slow"), settings.GROUPQUEUE["default"])
+    return define("""
+        @task(max_attempts=1, on_exhausted="halt_named")
+        def sendMail(number, to=""): return 1 / number
+
+        @task
+        def sendMailLater(): ...
+
+        @task(queue_name="slow", every="1h")
+        def archive_mail(): ...
+    """)
+
+
+def configure(settings: Any, **options: object) -> None:
+    settings.GROUPQUEUE = {name: keys | options for name, keys in settings.GROUPQUEUE.items()}
+
+
+def column(rows: Any, name: str) -> list[str]:
+    return [row[name].text for row in rows]
+
+
+@pytest.mark.parametrize("queue", ["default", "slow"])
+def test_finished_task_is_found_by_id_without_a_history(
+    jobs: Any, admin_client: Client, queue: str
+) -> None:
+    message_id = jobs.sendMail.using(queue_name=queue).enqueue(1).id
+    run_until_empty(queue)
+
+    page = get_page(admin_client, admin_url("find"), text=message_id)
+    found = run_cli("find", message_id.upper(), "--queue", queue, "--json").document
+
+    [row] = page.tables[f"message-{queue}"]
+    assert (row["Topic"].text, row["Group"].text) == (SEND, "—")
+    assert "handled" in row["Status"].text
+    assert escape(f"message/?queue={queue}&id={message_id}") in page.html
+    assert found["message"] == {
+        "id": message_id,
+        "state": "handled",
+        "name": SEND,
+        "group": message_id,
+    }
+    assert SEND in run_cli("find", message_id, "--queue", queue).stdout
+    assert run_cli("find", "0" * 32, "--json").document["message"] is None
+
+
+def test_tasks_and_topics_are_found_by_part_of_their_name(jobs: Any, admin_client: Client) -> None:
+    handler("mail.bounced")(lambda _: None)
+
+    page = get_page(admin_client, admin_url("find"), text="MAIL")
+
+    names = ["mail.bounced", SEND, f"{SEND}Later"]
+    assert column(page.tables["topics-default"], "Name") == names
+    assert column(page.tables["topics-slow"], "Name") == ["tests.jobs.archive_mail"]
+    assert escape("topic/?queue=slow&topic=tests.jobs.archive_mail") in page.html
+    assert run_cli("find", "mail", "--json").document["topics"] == names
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_topic_page_lists_only_its_own_runs_and_waiting_messages(
+    jobs: Any, admin_client: Client, settings: Any, shards: int
+) -> None:
+    configure(settings, HISTORY=HISTORY, SHARDS=shards)
+    jobs.sendMail.using(group="order").enqueue(1)
+    jobs.sendMail.enqueue(0)
+    jobs.sendMail.using(group="halted").enqueue(0)
+    jobs.sendMailLater.using(group=SEND).enqueue()
+    run_until_empty(raise_errors=False)
+    jobs.sendMail.enqueue(17, to="<é>")
+    jobs.sendMail.using(run_after=timezone.now() + datetime.timedelta(days=1)).enqueue(2)
+    jobs.sendMailLater.enqueue()
+
+    page = get_page(admin_client, admin_url("topic"), topic=SEND)
+    document = run_cli("topic", SEND, "--json").document
+
+    runs = {(row["Group"].text, row["Outcome"].text) for row in page.tables["history"]}
+    assert runs == {("order", "handled"), ("—", "dead-lettered")}
+    assert [
+        [row[name].text for name in ("Status", "Group", "Payload")]
+        for row in page.tables["waiting"]
+    ] == [
+        ["halted", "halted", "sendMail(0)"],
+        ["queued", "—", 'sendMail(17, to="<é>")'],
+        ["scheduled", "—", "sendMail(2)"],
+    ]
+    assert "<é>" not in page.html
+    assert (len(document["history"]["entries"]), len(document["waiting"])) == (2, 3)
+    assert len(run_cli("topic", "django.tasks", "--json").document["history"]["entries"]) == 3
+
+
+def test_topic_page_shows_the_newest_runs_and_admits_that_there_are_more(
+    jobs: Any, admin_client: Client, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    configure(settings, HISTORY=HISTORY)
+    monkeypatch.setattr(topic_messages, "MAX_ROWS", 2)
+    ids = [jobs.sendMail.using(group="g").enqueue(1).id for _ in range(3)]
+    page = get_page(admin_client, admin_url("topic"), topic=SEND)
+    assert (len(page.tables["waiting"]), "There may be more" in page.html) == (2, True)
+    run_until_empty()
+
+    history = run_cli("topic", SEND, "--json").document["history"]
+
+    assert [entry["id"] for entry in history["entries"]] == ids[:0:-1]
+    assert not history["is_complete"]
+
+
+def test_old_run_is_found_behind_those_of_a_similar_name(
+    jobs: Any, settings: Any, default_client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    configure(settings, HISTORY=HISTORY)
+    monkeypatch.setattr(topic_messages, "FIRST_READ_BYTES", 1)
+    message_id = jobs.sendMail.enqueue(1).id
+    run_until_empty()
+    key = f"{get_queue().prefix}:history"
+    [(page, score)] = default_client.zrange(key, 0, -1, withscores=True)
+    others = (page.replace(SEND.encode(), f"{SEND}{n}".encode()) for n in range(200))
+    default_client.zadd(key, {other: score + n for n, other in enumerate(others, 1)})
+
+    history = run_cli("topic", SEND, "--json").document["history"]
+
+    assert ([entry["id"] for entry in history["entries"]], history["is_complete"]) == (
+        [message_id],
+        True,
+    )
+
+
+@pytest.mark.parametrize(
+    ("show", "expected"),
+    [
+        (True, 'sendMail(17, to="secret")'),
+        (lambda _, payload: payload | {"kwargs": {"to": "…"}}, 'sendMail(17, to="…")'),
+        (lambda _, payload: payload | {"args": None, "kwargs": None, "using": None}, '{"task": '),
+        (False, "hidden"),
+    ],
+)
+def test_rows_show_calls_subject_to_redaction(
+    jobs: Any, admin_client: Client, settings: Any, show: Any, expected: str
+) -> None:
+    configure(settings, SHOW_PAYLOADS=show)
+    jobs.sendMail.using(group="g").enqueue(17, to="secret")
+    publish("note", {"task": "a.b", "args": [], "kwargs": {}}, group="g")
+
+    page = get_page(admin_client, admin_url("group"), group="g")
+
+    call, other = column(page.tables["messages"], "Payload")
+    assert call.startswith(expected)
+    assert not other.startswith("b(")
+    assert ("secret" in page.html) == (show is True)
+    assert 'sendMail(17, to="secret")' in run_cli("peek", "g", "--payloads").stdout
+
+
+def test_run_now_banner_links_to_the_message(jobs: Any, admin_client: Client) -> None:
+    data = {"queue": "slow", "topic": "tests.jobs.archive_mail", "back": "periodic"}
+
+    response = admin_client.post(control_url("run-now"), data, follow=True)
+
+    [message] = get_queue("slow").peek("tests.jobs.archive_mail").messages
+    link = f'message/?queue=slow&amp;id={message.id}">{message.id}</a>'
+    assert link in response.content.decode()
+
+
+def test_banner_with_a_link_escapes_the_group_name(jobs: Any, admin_client: Client) -> None:
+    message_id = jobs.sendMail.using(group="<b>g").enqueue(1).id
+    data = {"queue": "default", "group": "<b>g", "message": message_id}
+
+    html = admin_client.post(act_url("skip"), data, follow=True).content.decode()
+
+    assert (f'">{message_id}</a>' in html, "<b>g" in html) == (True, False)
