@@ -13,11 +13,11 @@ from functools import partial
 
 from django.db import Error, connection, transaction
 
-from groupqueue import get_queue
+from groupqueue import get_queue, tasks
 from groupqueue.actions import edit_payload
 from groupqueue.actions.base import ActionContext
 from groupqueue.exceptions import GroupQueueError
-from proof.commits.message_kinds import ACTION_KINDS, AFTER_ACTION
+from proof.commits.message_kinds import ACTION_KINDS, AFTER_ACTION, BEFORE_ACTION
 from proof.commits.oracle import EDITED, WITHDRAWN
 from proof.commits.state import PUBLISHING_PAUSED, record, record_crash
 
@@ -61,6 +61,13 @@ class MessageOperator(threading.Thread):
             self._edit_halted()
         elif action == "advance":
             self._reschedule(action, publish())
+        elif action == "cancel_queued_task":
+            # The task waits in the middle of its group, whose other messages must keep their order.
+            with transaction.atomic():
+                BEFORE_ACTION.publish(group, delay=DELAY_SECONDS)
+                message_id = ACTION_KINDS[action].publish(group, defect=WITHDRAWN)
+                AFTER_ACTION.publish(group)
+            self._withdraw(action, group, message_id)
         elif action.startswith("postpone"):
             self._reschedule(action, publish(delay=DELAY_SECONDS))
         else:
@@ -75,6 +82,8 @@ class MessageOperator(threading.Thread):
                 has_succeeded = self._queue.purge(group) > 0
             elif action == "cancel":
                 has_succeeded = self._queue.cancel(message_id)
+            elif action.endswith("_task"):
+                has_succeeded = tasks.cancel(message_id)
             else:
                 record("dead_lettered", id=message_id)
                 has_succeeded = self._queue.skip(group, message_id) == "ok"

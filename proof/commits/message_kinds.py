@@ -168,12 +168,17 @@ ACTION_KINDS = {
     "purge": Kind("purged", WITHDRAWN, "once", _publish_held, order="none"),
     "skip": Kind("skipped", WITHDRAWN, "once", _publish_held, order="none"),
     "cancel": Kind("cancelled", WITHDRAWN, "once", order="none"),
+    "cancel_task": Kind("cancelled_task", WITHDRAWN, "once_task", enqueue, order="none"),
+    "cancel_queued_task": Kind(
+        "cancelled_queued_task", WITHDRAWN, "once_task", enqueue, order="none"
+    ),
     "postpone": Kind("postponed", "rescheduled", "once", order="none"),
     "postpone_held": Kind("postponed_held", "rescheduled", "once", _publish_held),
     "advance": Kind("advanced", "rescheduled", "once", _publish_distant, order="none"),
     "edit": Kind("edited", EDITED, "editable"),
 }
 """The kind of message that each operator action is applied to."""
+BEFORE_ACTION = Kind("before_action", WITHDRAWN, "once", _publish_held)
 AFTER_ACTION = Kind("after_action", WITHDRAWN, "once")
 AROUND_CRASH = Kind("around_crash", "crashed", "once", partial(_publish, expires_in=86_400))
 """Its expiry makes the publisher move the row at once."""
