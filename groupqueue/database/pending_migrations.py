@@ -119,7 +119,8 @@ class _MigrationState:
             fields = {"action": "migration_check_failed", "database": self._using}
             text = "Could not check the migrations of database %r: %s"
             log.warning(text, self._using, error, extra=fields)
-            if is_outage(error):
+            # A newer release's migration may refer to code that this process hasn't loaded.
+            if is_outage(error) or schema_changes.get_added_files():
                 self.changed_until = None
             else:  # `migrate` would fail too.
                 self.migrated_at, self.changed_until = -math.inf, {}

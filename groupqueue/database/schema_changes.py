@@ -36,12 +36,16 @@ def record_migration_files() -> None:
     _startup_files.update(_list_migration_files())
 
 
+def get_added_files() -> set[tuple[str, str]]:
+    """Return the app and name of each migration that has been added since startup."""
+    return _list_migration_files() - _startup_files if _startup_files else set()
+
+
 def get_migrated_models(executor: Any) -> list[Any]:
     """Return the models that have a table once this code's migrations have been applied."""
     from django.db.migrations.state import ProjectState  # noqa: PLC0415 - slow import
 
-    loader = executor.loader
-    added = _list_migration_files() - _startup_files if _startup_files else set()
+    loader, added = executor.loader, get_added_files()
     state = ProjectState(real_apps=loader.unmigrated_apps)
     for migration, _ in executor.migration_plan(loader.graph.leaf_nodes(), clean_start=True):
         if migration.replaces or (migration.app_label, migration.name) not in added:

@@ -60,6 +60,19 @@ def test_new_task_waits_briefly_without_using_attempts(
     assert queue.explain(result.id).group.failures == 1
 
 
+def test_missing_task_does_not_use_up_its_own_attempts(define: Define) -> None:
+    queue, source = get_queue(), "@task(max_attempts=2)\ndef job(): raise ValueError"
+    result = define(source).job.enqueue()
+    switch_release(define, "")
+    run_until_empty(raise_errors=False, advance_parked=False)
+    switch_release(define, source)
+
+    run_until_empty(raise_errors=False, advance_parked=True)
+
+    view = queue.explain(result.id).group
+    assert (view.state, view.failures) == ("halted", 3)
+
+
 @pytest.mark.parametrize(
     "case",
     ["deleted", "declared", "broken", "broken elsewhere", "enqueued", "new", "outage"],

@@ -115,7 +115,8 @@ class Site:
         (first / "shop/migrations/__init__.py").touch()
         settings = first / "mysite/settings.py"
         settings.write_text(
-            f"BASE_DIR = '.'\nSECRET_KEY = 'test'\nDATABASES = {{'default': {database.settings()}}}\n"
+            "BASE_DIR = '.'\nSECRET_KEY = 'test'\n"
+            f"DATABASES = {{'default': {database.settings()}}}\n"
             "DEFAULT_AUTO_FIELD = 'django.db.models.BigAutoField'\nINSTALLED_APPS = ['shop']\n"
         )
         production = blocks((DOCS / "production.md").read_text(), "python")[0]

@@ -73,9 +73,10 @@ class Quarantine:
         if verdict is Verdict.POISON:
             self._exhaust(owned, None)
             return False
-        seconds = blame.get_reservation_seconds(evidence, policy.max_crashes)
-        self._reserved_until = self._reserve(seconds) if self._reserve else math.inf
-        if not (yield from self._enter(owned, verdict, DECODE)):
+        seconds = blame.get_reservation_seconds(evidence, highest)
+        if not (
+            self._await_worker(owned, seconds) and (yield from self._enter(owned, verdict, DECODE))
+        ):
             return False
         if not (handler := decode(self._table, owned)):
             return False
@@ -97,6 +98,15 @@ class Quarantine:
                         yield from self._blame(owned, interruptions=stored.interruptions)
                 return owned.state is WAITING
         return False
+
+    def _await_worker(self, owned: OwnedLease, seconds: float) -> bool:
+        """Reserve the worker if necessary. Release the lease if this process is stopped first."""
+        self._reserved_until = self._reserve(seconds) if self._reserve else math.inf
+        if seconds and not self._reserved_until:
+            lease = owned.lease._replace(is_alone=False)  # Keep the evidence.
+            self._table.resolve(owned, Settlement.release(lease))
+            return False
+        return True
 
     def _prepare_call(
         self, owned: OwnedLease, handler: Handler[Any], stored: Blame

@@ -151,7 +151,9 @@ def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: floa
             lease, policy, reason, text, queue=call.queue.name, label=call.handler.label
         )
     else:
-        settlement = Settlement.retry(lease, retry_seconds, text, is_outage=is_outage)
+        settlement = Settlement.retry(
+            lease, retry_seconds, text, is_outage=is_outage or isinstance(error, UnknownTask)
+        )
     return settlement.with_details(call.handler.label, _format_traceback(error))
 
 
@@ -198,8 +200,10 @@ def _decide_retry(
     """Return `("", delay_seconds)` to retry the message, or `(reason, None)` to stop retrying."""
     if isinstance(error, Reject):
         return str(error.reason), None
-    # Transient errors are counted separately from other failures.
-    failures = 1 + (lease.outages if is_outage else lease.failures - lease.outages)
+    # Transient errors are counted separately from other failures. So is a missing task, although
+    # it has an attempt limit of its own.
+    is_separate = is_outage or isinstance(error, UnknownTask)
+    failures = 1 + (lease.outages if is_separate else lease.failures - lease.outages)
     if not is_outage and policy.is_exhausted(failures):
         return "max_attempts", None
     remaining = policy.block_left_seconds(_seconds_since(lease.failing_since_ms, lease, seconds))

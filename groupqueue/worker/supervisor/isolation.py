@@ -75,8 +75,7 @@ class Isolation:
         now = time.monotonic()
         if holder := self.holder:
             is_over = now >= (holder.status.get("reserved_until") or now + 1)
-            if is_over:
-                self._reaper.record_ending(holder, blame.UNKNOWN)
+            if is_over and self._reaper.record_ending(holder, blame.UNKNOWN):
                 holder.status.update(reservation=0, reserved_until=None)
             if not _wants_reservation(holder):
                 self.holder = None

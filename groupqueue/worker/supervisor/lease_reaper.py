@@ -62,13 +62,15 @@ class Reaper:
         except RuntimeError:
             process.end_work()
 
-    def record_ending(self, child: ChildProcess, ending: Literal["unknown", "stopping"]) -> None:
-        """Store what it would mean if the worker died during a process's current calls."""
+    def record_ending(self, child: ChildProcess, ending: Literal["unknown", "stopping"]) -> bool:
+        """Store what it would mean if the worker died during a process's current calls.
+
+        This doesn't block. Repeat it until it returns True, which means that all are stored.
+        """
         shards: defaultdict[tuple[int, int], list[Entry]] = defaultdict(list)
-        recorded = child.status.setdefault("endings", set())
+        recorded = child.status.setdefault(f"recorded as {ending}", set())
         for entry in child.board.read_all() if child.board else ():
-            if (key := (*_identify(entry), ending)) not in recorded:
-                recorded.add(key)
+            if _identify(entry) not in recorded:
                 shards[entry.queue, entry.shard].append(entry)
 
         def record(queue: str, shard: int, entries: Sequence[Entry]) -> None:
@@ -79,11 +81,13 @@ class Reaper:
             ):
                 for entry in entries:
                     transport.perform(_build_blame(prefix, entry, ending))
+                    recorded.add(_identify(entry))
 
         for (index, shard), entries in shards.items():
             with contextlib.suppress(RuntimeError):  # The thread limit has been reached.
                 step = partial(record, self._queues[index], shard, entries)
-                self._threads.start(step, step, name="groupqueue-reaper-endings")
+                self._threads.start((child, index, shard, ending), step, name="groupqueue-endings")
+        return not shards
 
     def wait(self, seconds: float) -> None:
         """Wait up to `seconds` for pending cleanups to finish."""

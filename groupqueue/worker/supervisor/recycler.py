@@ -98,7 +98,7 @@ class Recycler:
 
 def _schedule_import_retry(child: ChildProcess) -> None:
     """Retry failed imports in a new process, because a module may not be able to run twice."""
-    if "started" in child.status:
+    if "started" in child.status and not child.options.is_isolated:
         child.unimported = child.status.get("unimported", ())
         delay = BASE_IMPORT_RETRY_SECONDS * 2.0 ** min(child.import_retries, 60)
         retry_at = time.monotonic() + min(delay, MAX_IMPORT_RETRY_SECONDS)

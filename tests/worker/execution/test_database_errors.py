@@ -268,6 +268,23 @@ def test_migration_that_was_deployed_in_place_belongs_to_the_next_release(
     assert not is_retried(lambda: execute("SELECT 1 FROM groupqueue_outbox_queuestate"))
 
 
+@pytest.mark.parametrize("database", [SQLite], indirect=True)
+@pytest.mark.parametrize("is_new", [False, True])
+@pytest.mark.usefixtures("migrated")
+def test_unloadable_migration_excuses_errors_only_if_it_is_new(
+    monkeypatch: pytest.MonkeyPatch, *, is_new: bool
+) -> None:
+    def fail(_: object) -> None:
+        raise AttributeError("module 'shop.models' has no attribute 'new_token'")
+
+    files = sorted(schema_changes._list_migration_files())
+    monkeypatch.setattr(schema_changes, "_startup_files", set(files[is_new:]))
+    monkeypatch.setattr("django.db.migrations.loader.MigrationLoader.load_disk", fail)
+    execute(f"DROP TABLE {TABLE}")
+
+    assert is_retried(read_rows) is is_new
+
+
 class ExcludingRouter:
     def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool:
         return False

@@ -113,6 +113,46 @@ def test_other_processes_return_when_a_reservation_runs_out(scenario: Scenario) 
     assert scenario.counts("report") == [(1, 1), (1, 2), (1, 3)]
 
 
+@pytest.mark.long
+def test_suspect_keeps_its_evidence_if_a_deploy_cancels_the_reservation(scenario: Scenario) -> None:
+    harness, queue = scenario.harness, get_queue(scenario.harness.queue)
+    scenario.publish("steps", "neighbour", "hang")
+    worker = scenario.start_worker("--concurrency", 2, "--shutdown-timeout", 3600)
+    scenario.wait_for_hang("neighbour")
+    queue.pause("upload")
+    key, message_id = harness.keys.named("blame:upload"), scenario.publish("steps", "upload")
+    harness.client.hset(harness.keys.named("attempts"), "upload", "2")
+    harness.client.set(key, record := f"{message_id} 1 call/unknown/0")
+    queue.resume("upload")
+    worker.wait_for_logged("is stopping")
+
+    worker.request_stop()
+    worker.wait_for_logged("is stopping", times=2)
+    harness.open_gate("neighbour")
+    worker.wait()
+
+    assert (harness.client.get(key), scenario.runs("upload")) == (record.encode(), [])
+
+
+@pytest.mark.long
+def test_stop_request_is_recorded_after_an_error(scenario: Scenario) -> None:
+    harness = scenario.harness
+    scenario.publish("steps", "export", "hang")
+    worker = scenario.start_worker("--shutdown-timeout", 3600)
+    scenario.wait_for_hang("export")
+    harness.client.set(errors := harness.keys.named("errors"), "wrong type")
+
+    def count_errors() -> int:
+        return sum(row["count"] for row in harness.client.info("errorstats").values())
+
+    before = count_errors()
+    worker.request_stop()
+    wait_until(lambda: count_errors() > before + 3, "some failed calls")
+    harness.client.delete(errors)
+
+    wait_for_ending(scenario, "export", "stopping")
+
+
 def test_long_suspect_does_not_block_the_others(scenario: Scenario) -> None:
     harness = scenario.harness
     harness.config.constants |= {f"{ISOLATION}.BUSY_SECONDS": 0.05, f"{ISOLATION}.MAX_PROCESSES": 2}
