@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
@@ -19,7 +20,12 @@ from groupqueue.core.inspection.running_calls import CallReport, read_reports
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.core.inspection.snapshot_merging import read_snapshot
 from groupqueue.core.inspection.topic_backlog import estimate_backlog
-from groupqueue.core.inspection.topic_messages import WaitingMessage, read_runs, read_waiting
+from groupqueue.core.inspection.topic_messages import (
+    MAX_ROWS,
+    WaitingMessage,
+    read_runs,
+    read_waiting,
+)
 from groupqueue.core.inspection.topic_pauses import PausedTopic
 from groupqueue.core.inspection.trends import read_topic_minutes
 from groupqueue.core.inspection.worker_status import is_unresponsive
@@ -121,8 +127,6 @@ def read_topic(
     ):
         if calls := tuple(call for call in report.calls if name in (call.topic, call.name)):
             reports.append((worker, CallReport(calls=calls, call_count=len(calls))))
-    estimates = yield from estimate_backlog(shards, codec, skipped)
-    backlog = [estimate for estimate in estimates if name in (estimate.topic, estimate.name)]
     errors = yield from read_errors(
         shards,
         skipped,
@@ -139,23 +143,33 @@ def read_topic(
         lambda scanned, _matches: scanned >= scan_limit,
         skipped=skipped,
     )
-    waiting, has_all_waiting = yield from read_waiting(shards, name, codec, max_calls, skipped)
+    has_halted = bool(errors.halted) or not errors.overview.is_complete
+    waiting, is_complete = yield from read_waiting(
+        shards, name, codec, max_calls, skipped, has_halted=has_halted
+    )
+    backlog = Counter(item.message.topic for item in waiting if item.source != "scheduled")
+    if not is_complete:
+        estimates = yield from estimate_backlog(shards, codec, skipped)
+        backlog.clear()
+        for estimate in estimates:
+            if name in (estimate.topic, estimate.name):
+                backlog[estimate.topic] += estimate.messages
     history = None
     if config.history:
         history = yield from read_runs(shards, name, config.history, max_calls, skipped)
-    names = {name, *(estimate.topic for estimate in backlog)}
+    names = {name, *backlog}
     return TopicDetails(
         name=name,
         snapshot=snapshot,
         pauses=tuple(pause for pause in snapshot.paused_topics if pause.topic in names),
         minutes=minutes,
-        backlog=sum(estimate.messages for estimate in backlog),
+        backlog=backlog.total(),
         errors=errors,
         reports=reports,
         dead_letters=dead_letters,
         history=history,
-        waiting=waiting,
-        has_all_waiting=has_all_waiting,
+        waiting=waiting[:MAX_ROWS],
+        has_all_waiting=is_complete and len(waiting) <= MAX_ROWS,
     )
 
 

@@ -10,7 +10,7 @@ from django.test import Client
 from django.utils import timezone
 from django.utils.html import escape
 
-from groupqueue import get_queue, handler, handlers, publish
+from groupqueue import Outgoing, get_queue, handler, handlers, publish, publish_many
 from groupqueue.core.inspection import topic_messages
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import act_url, admin_url, control_url, get_page
@@ -116,19 +116,30 @@ def test_topic_page_lists_only_its_own_runs_and_waiting_messages(
 
 
 def test_topic_page_shows_the_newest_runs_and_admits_that_there_are_more(
-    jobs: Any, admin_client: Client, settings: Any, monkeypatch: pytest.MonkeyPatch
+    jobs: Any, admin_client: Client, settings: Any
 ) -> None:
     configure(settings, HISTORY=HISTORY)
-    monkeypatch.setattr(topic_messages, "MAX_ROWS", 2)
-    ids = [jobs.sendMail.using(group="g").enqueue(1).id for _ in range(3)]
+    ids = [jobs.sendMail.using(group="g").enqueue(1).id for _ in range(21)]
     page = get_page(admin_client, admin_url("topic"), topic=SEND)
-    assert (len(page.tables["waiting"]), "There may be more" in page.html) == (2, True)
+    assert (len(page.tables["waiting"]), "There may be more" in page.html) == (20, True)
     run_until_empty()
 
     history = run_cli("topic", SEND, "--json").document["history"]
 
     assert [entry["id"] for entry in history["entries"]] == ids[:0:-1]
     assert not history["is_complete"]
+
+
+@pytest.mark.parametrize("page_size", [500, 1])
+def test_backlog_is_counted_even_if_the_scan_stops_early(
+    jobs: Any, monkeypatch: pytest.MonkeyPatch, page_size: int
+) -> None:
+    monkeypatch.setattr(topic_messages, "MAX_LISTED_PER_CALL", page_size)
+    publish_many(Outgoing("note", 1, group="g") for _ in range(100))
+
+    document = run_cli("topic", "note", "--json").document
+
+    assert (document["backlog"], len(document["waiting"])) == (100, 20)
 
 
 def test_old_run_is_found_behind_those_of_a_similar_name(

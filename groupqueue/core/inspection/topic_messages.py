@@ -16,7 +16,6 @@ from groupqueue.core.message_history import History, HistoryEntry, HistoryLimits
 from groupqueue.core.messages import from_epoch_ms, split_subgroup
 from groupqueue.core.shard_router import Shards
 
-WAITING_SOURCES: tuple[MessageSource, ...] = ("halted", "scheduled", "queued")
 MAX_ROWS = 20
 FIRST_READ_BYTES = 64 * 1024
 """Enough history for a frequent topic, all of whose pages the server would return."""
@@ -65,7 +64,13 @@ def read_runs(
 
 
 def read_waiting(
-    shards: Shards, name: str, codec: Codec, max_calls: int, skipped: SkippedShards
+    shards: Shards,
+    name: str,
+    codec: Codec,
+    max_calls: int,
+    skipped: SkippedShards,
+    *,
+    has_halted: bool,
 ) -> Flow[tuple[list[WaitingMessage], bool]]:
     """Return unfinished messages of a topic or task, oldest first, and whether that is all."""
     found: dict[str, WaitingMessage] = {}  # Pages may overlap.
@@ -84,8 +89,8 @@ def read_waiting(
         return not position
 
     is_complete = True
-    for source in WAITING_SOURCES:
+    sources: list[MessageSource] = ["scheduled", "queued", "halted"]
+    for source in sources if has_halted else sources[:-1]:
         ends = yield from read_shards(shards, partial(scan, source=source), skipped)
         is_complete &= all(ends.values())
-    messages = [found[message_id] for message_id in sorted(found)[:MAX_ROWS]]
-    return messages, is_complete and len(found) <= MAX_ROWS and not skipped
+    return [found[message_id] for message_id in sorted(found)], is_complete and not skipped
