@@ -21,7 +21,7 @@ T = TypeVar("T")
 INSPECTIONS = (
     *("peek", "explain", "message_status", "list_scheduled", "letters", "audit_log", "jobs"),
     *("held", "survey", "inspect", "integrity", "repair", "errors", "trend", "find", "rank"),
-    *("scan_ids", "scan_messages", "lookup", "sample", "running"),
+    *("scan_ids", "scan_messages", "lookup", "sample", "running", "late"),
 )
 
 
@@ -47,6 +47,17 @@ class InspectionRules(BaseRules):
         ]
         call = calls.inspection.running(self.prefix, WORKERS, max_bytes=page_size)
         assert self.transport.perform(call) == expected
+
+    def _check_late(self, _name: str, _page_size: int) -> None:
+        _, rows = self.transport.perform(calls.inspection.late(self.prefix, 0))
+        names = [to_text(calls.common.pairs_to_dict(row[0])["group"]) for row in rows]
+        assert len(names) == len(set(names))
+        assert set(names) >= {key for key, group in self.model.groups.items() if group.lease}
+        for name, (row, tail, _depth, head) in zip(names, rows, strict=True):
+            group = self.model.groups[name]
+            assert calls.common.pairs_to_dict(row)["depth"] == len(group.messages)
+            assert get_message_id(tail) == group.messages[-1].id
+            assert not head or get_message_id(head) == group.head.id
 
     def _check_peek(self, name: str, page_size: int) -> None:
         model = self.model
