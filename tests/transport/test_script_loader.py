@@ -63,6 +63,8 @@ def test_constants_match_their_python_counterparts():
         "TIMESTAMP_LENGTH": TIMESTAMP_LENGTH,
         "TIMESTAMP_FORMAT": f"%0{TIMESTAMP_LENGTH}d",
         "NO_EXPIRY": "0" * TIMESTAMP_LENGTH,
+        "CANCELLED_EXPIRY": "2".zfill(TIMESTAMP_LENGTH),
+        "MIN_TASK_TTL_MS": 86_400_000,
         "HEARTBEAT_TIMEOUT_MS": HEARTBEAT_TIMEOUT_SECONDS * 1000,
     }
 
