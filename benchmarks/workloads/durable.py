@@ -143,7 +143,7 @@ def _measure_replay(count: int) -> Iterator[Row]:
             os.killpg(pid, signal.SIGCONT)
             _wait_for(queue, "published", count)
         memory = {queue: _get_peak_megabytes(pid) for queue, pid in pids.items()}
-    yield Row(f"Relaying or replaying {count:,} {RATE}", rates)
+    yield Row(f"Relaying or restoring {count:,} {RATE}", rates)
     yield Row(f"Peak memory for {count:,} (MB)", memory)
     polls = {queue: _measure_idle_poll(queue) for queue in QUEUES}
     for index, unit in enumerate(("queries", "kept rows read", "ms")):

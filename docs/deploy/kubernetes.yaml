@@ -46,6 +46,8 @@ spec:
           readinessProbe:
             httpGet: {path: /readyz, port: http}
           env:
+            - name: PYTHONUNBUFFERED
+              value: "1"
             - name: REDIS_URL
               valueFrom:
                 secretKeyRef:
