@@ -20,6 +20,7 @@ from groupqueue.worker import log_escaping
 log = logging.getLogger("groupqueue.worker")
 
 _LEVELS = {0: logging.WARNING, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
+_DEFAULT_HANDLER = "groupqueue-default"
 
 LOG_INTERVAL_SECONDS = 30.0
 # A shard without leases may not get another heartbeat for minutes.
@@ -49,6 +50,7 @@ def configure_logging(verbosity: int) -> None:
     root = logging.getLogger("groupqueue")
     if not root.hasHandlers():
         handler = logging.StreamHandler()
+        handler.name = _DEFAULT_HANDLER
         handler.setFormatter(logging.Formatter("%(asctime)s %(process)d %(levelname)s %(message)s"))
         root.addHandler(handler)
     if root.level == logging.NOTSET:
@@ -63,6 +65,12 @@ def configure_logging(verbosity: int) -> None:
     # These two fire for every message, so they are only connected at DEBUG level.
     _connect(signals.message_started, _log_started, logging.DEBUG)
     _connect(signals.message_succeeded, _log_succeeded, logging.DEBUG)
+
+
+def is_routed_by_project() -> bool:
+    """Return whether the project's own log handlers receive the worker's INFO records."""
+    names = [handler.name for handler in logging.getLogger("groupqueue").handlers]
+    return log.isEnabledFor(logging.INFO) and _DEFAULT_HANDLER not in names
 
 
 def _connect(signal: Signal, receiver: Any, level: int) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import logging
 import math
 import re
 import sys
@@ -28,7 +29,7 @@ from groupqueue.management.output import (
 from groupqueue.periodic import describe_schedules
 from groupqueue.transport.connections import location
 from groupqueue.worker import child, known_tasks
-from groupqueue.worker.logs import configure_logging
+from groupqueue.worker.logs import configure_logging, is_routed_by_project, log
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import handle_signals, handle_signals_until_exit
 from groupqueue.worker.supervisor import autoreload, probes
@@ -233,6 +234,12 @@ class Command(BaseCommand):
         style: Callable[[str], str] = str,
     ) -> None:
         if not options.verbosity:
+            return
+        # Plain text would corrupt a stream of JSON records, for example.
+        if self._entry_point and is_routed_by_project() and not stream.isatty():
+            level = logging.WARNING if stream is self.stderr else logging.INFO
+            for line in text.splitlines():
+                log.log(level, "%s", line.strip(), extra={"action": "worker_output"})
             return
         try:
             stream.write(style(escape_output(text)))

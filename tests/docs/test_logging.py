@@ -1,0 +1,44 @@
+"""Run a failing task with the manual's LOGGING setting."""
+
+from __future__ import annotations
+
+import re
+
+from support.servers import Server
+from tests.docs.project import Project
+from tests.markdown import DOCS, Block, blocks, section
+
+SETTINGS = """# mysite/settings.py, at the end
+TASKS = {"default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend"}}
+ADMINS = [("Ada", "ada@example.com")] if __import__("django").VERSION < (6,) else ["a@example.com"]
+LOGGING["handlers"]["console"] |= {"stream": "ext://sys.stdout", "formatter": "marked"}
+LOGGING["formatters"] = {"marked": {"format": "LOG %(message)s"}}
+LOGGING["handlers"]["mail"]["class"] = "shop.mail.Handler"
+"""
+MAIL = """# shop/mail.py
+from django.utils.log import AdminEmailHandler
+
+class Handler(AdminEmailHandler):
+    def send_mail(self, subject, *args, **kwargs):
+        print("LOG mail:", subject[:20])
+"""
+TASKS = """# shop/tasks.py
+from groupqueue.tasks import task
+
+@task(max_attempts=1)
+def fail():
+    raise ValueError
+"""
+
+
+def test_failure_is_logged_and_mailed_once(project: Project, default_server: Server) -> None:
+    project.create(CONNECTION=default_server.url, PREFIX="logging")
+    project.write(*blocks(section(DOCS / "operations/workers.md", "Logging"), "python"))
+    project.write(*(Block("python", text) for text in (SETTINGS, MAIL, TASKS)))
+    project.shell("from shop.tasks import fail; fail.enqueue()")
+
+    output = project.run("django-admin run_group_workers --burst")
+
+    assert (output.count("Traceback (most"), output.count("LOG mail:")) == (1, 1)
+    assert "LOG groupqueue: 0 processed, 1 failed" in output
+    assert set(re.findall(r"^\w+", output, re.MULTILINE)) == {"LOG", "Traceback", "ValueError"}
