@@ -248,6 +248,9 @@ class ServerRefused(GroupQueueError):
 class WrongKeyType(GroupQueueError):
     """One of the queue's keys has an unexpected Redis type; nothing was written."""
 
+    key = ""
+    """The name of the key, if the server reported it."""
+
 
 MAX_DELAY_SECONDS = 10**9
 

@@ -146,7 +146,7 @@ def purge(context: ActionContext, group: str, cutoff: str | None = None) -> Acti
             "%d messages in the outbox were not deleted and will still be sent.",
             backlog.waiting,
         )
-        result = replace(result, data={**result.data, "outbox": backlog._asdict()})
+        result = replace(result, data={**result.data, "outbox": backlog.to_dict()})
         result = result.with_warning(backlog.trouble or warning % backlog.waiting)
     if backlog and backlog.refused:
         warning = _("Rejected messages that remain in the outbox: %d.")

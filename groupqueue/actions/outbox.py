@@ -51,7 +51,7 @@ def relay(context: ActionContext, rejected: Literal["retry", "drop"] | None) -> 
     text = _("Messages sent: %d.") % sent
     if deleted:
         text += " " + _("Rejected messages deleted: %d.") % deleted
-    result = ActionResult("ok", text, {"sent": sent, "outbox": remaining._asdict()})
+    result = ActionResult("ok", text, {"sent": sent, "outbox": remaining.to_dict()})
     return context.record(result, count=sent + deleted)
 
 

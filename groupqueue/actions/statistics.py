@@ -18,7 +18,7 @@ def serialize_stats(queue: Queue, snapshot: Snapshot, backlog: Backlog | None) -
     if layout.phase:
         document["resharding"] = {"from": layout.former, "to": layout.shards, "phase": layout.phase}
     if backlog is not None:
-        document["outbox"] = backlog._asdict() | {"kept": backlog.kept}
+        document["outbox"] = backlog.to_dict() | {"kept": backlog.kept}
     return document
 
 

@@ -7,9 +7,11 @@ import threading
 import time
 from collections.abc import Callable
 from types import MethodType
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from groupqueue.common.trace_suppression import suppress_tracing
+
+T = TypeVar("T", bound=threading.Thread)
 
 _PREFIX = "groupqueue-"
 
@@ -71,6 +73,30 @@ class ServiceThread(threading.Thread):
             del vars(self)["run"]  # Break the reference cycle.
             if not self.has_died:
                 _threads.discard(self)
+
+
+class LazyThread:
+    """A `ServiceThread` that starts when it is first needed."""
+
+    def __init__(self, name: str, target: Callable[[], object]) -> None:
+        self.thread: ServiceThread | None = None
+        self._name, self._target = name, target
+        self._lock = threading.Lock()
+
+    def start(self) -> bool:
+        """Start the thread if necessary, and return whether it is running."""
+        with self._lock:
+            self.thread = self.thread or try_start(ServiceThread(self._name, self._target))
+        return self.thread is not None
+
+
+def try_start(thread: T) -> T | None:
+    """Start a thread. Return None if the thread limit has been reached or Python is exiting."""
+    try:
+        thread.start()
+    except RuntimeError:
+        return None
+    return thread
 
 
 def mark_busy(expected_seconds: float = 0.0) -> None:

@@ -5,6 +5,8 @@ would also apply to the project's queries. Instead, a thread shuts down the sock
 query, which makes every driver raise an error.
 """
 
+# ruff: noqa: S608 - the statements only contain numbers and a random tag
+
 from __future__ import annotations
 
 import contextlib
@@ -24,7 +26,7 @@ from django.db import OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from groupqueue.common import fork_safety
-from groupqueue.common.service_threads import mark_progress
+from groupqueue.common.service_threads import mark_progress, try_start
 from groupqueue.transport import deadlines
 
 TIMEOUT_SECONDS = 15.0
@@ -34,13 +36,6 @@ GRACE_SECONDS = 0.05
 
 _ATTRIBUTE = "groupqueue_query_timeout"
 _OUT_OF_TIME = "the database did not respond before the operation's deadline"
-# A session's id never leaves the server, since a proxy could send it to another one.
-_CANCEL_BY_TAG = {
-    "postgresql": "SET LOCAL ROLE NONE; "  # A default role can't see its user's sessions.
-    "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE query LIKE '{}%'",
-    "mysql": "SET @cancel = (SELECT CONCAT('KILL QUERY ', id) FROM information_schema.processlist"
-    " WHERE info LIKE '{}%' LIMIT 1); PREPARE cancel FROM @cancel; EXECUTE cancel",
-}
 
 
 def query_timeout(connection: BaseDatabaseWrapper) -> AbstractContextManager[None]:
@@ -96,6 +91,30 @@ def separate_connection(connection: Any) -> Iterator[Any]:
     other = connection.Database.connect(**params)
     with contextlib.closing(other), _Timeout(lambda: other):
         yield other
+
+
+def interrupt(driver: Any, vendor: str, condition: str, *, end_sessions: bool) -> bool:
+    """End the statements or sessions that match an SQL condition. Return whether any still exists.
+
+    The server finds and ends them in one step, since a proxy could send an id to another server.
+    """
+    if vendor == "postgresql":
+        function = "pg_terminate_backend" if end_sessions else "pg_cancel_backend"
+        rows = f"pg_stat_activity WHERE usename = session_user AND ({condition})"
+        # If the user has a default role, that role can't see the user's sessions.
+        statements = ["SET LOCAL ROLE NONE", f"SELECT {function}(pid) FROM {rows}"]
+    else:
+        verb = "KILL" if end_sessions else "KILL QUERY"
+        rows = f"information_schema.processlist WHERE ({condition})"
+        kill = f"SELECT CONCAT('{verb} ', id) FROM {rows} AND command <> 'Killed' LIMIT 1"
+        statements = [f"SET @kill = COALESCE(({kill}), 'DO 0')", "PREPARE k FROM @kill"]
+        statements += ["EXECUTE k", f"SELECT id FROM {rows}"]
+    with driver.cursor() as cursor:
+        for sql in statements:
+            cursor.execute(sql)
+        remaining = cursor.fetchall()
+    driver.rollback()  # PostgreSQL caches pg_stat_activity until the transaction ends.
+    return bool(remaining)
 
 
 class _Timeout:
@@ -232,12 +251,7 @@ fork_safety.after_fork(_Monitor.reset)
 
 
 def _start_thread(target: Callable[[], None]) -> threading.Thread | None:
-    thread = threading.Thread(target=target, name="groupqueue-query-timeout", daemon=True)
-    try:
-        thread.start()
-    except RuntimeError:  # The thread limit has been reached, or the interpreter is exiting.
-        return None
-    return thread
+    return try_start(threading.Thread(target=target, name="groupqueue-query-timeout", daemon=True))
 
 
 def _check_deadline() -> float:
@@ -363,6 +377,6 @@ def _cancel(connection: Any, session: Any, tag: str) -> None:
         if not tag:
             session.cancel_safe(timeout=CANCEL_TIMEOUT_SECONDS)
             return
-        with separate_connection(connection) as other, other.cursor() as cursor:
-            for sql in _CANCEL_BY_TAG[connection.vendor].format(tag).split("; "):
-                cursor.execute(sql)
+        column = "query" if connection.vendor == "postgresql" else "info"
+        with separate_connection(connection) as other:
+            interrupt(other, connection.vendor, f"{column} LIKE '{tag}%'", end_sessions=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import Error, connections, transaction
 from django.db.models import Count, Min, Q
@@ -21,22 +21,26 @@ if TYPE_CHECKING:
     from groupqueue.outbox.durable.status import KeptStatus
 
 
-class _BacklogFields(NamedTuple):
+class Backlog(NamedTuple):
+    """Outbox statistics for a queue, summed over its databases."""
+
     waiting: int = 0
     longest_wait_seconds: float = 0.0
     refused: int = 0
     """The number of messages that the queue rejected."""
     trouble: str = ""
     """The error message if a database could not be queried."""
+    statuses: tuple[KeptStatus, ...] = ()
+    """The state of the kept rows in each database."""
 
+    @property
+    def kept(self) -> int:
+        """The number of sent rows that a durable queue keeps."""
+        return sum(status.rows for status in self.statuses)
 
-class Backlog(_BacklogFields):
-    """Outbox statistics for a queue, summed over its databases."""
-
-    kept: int = 0
-    """The number of sent rows that a durable queue keeps. It is not part of the tuple."""
-    statuses: Sequence[KeptStatus] = ()
-    """The state of the kept rows in each database. It is not part of the tuple either."""
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields that appear in JSON output."""
+        return {name: value for name, value in self._asdict().items() if name != "statuses"}
 
     @property
     def text(self) -> str:
@@ -60,15 +64,13 @@ def get_backlog(queue: str, group: str | None = None) -> Backlog | None:
     if not databases:
         return None
     backlogs = [_query_backlog(using, queue, group) for using in databases]
-    total = Backlog(
+    return Backlog(
         sum(backlog.waiting for backlog in backlogs),
         max(backlog.longest_wait_seconds for backlog in backlogs),
         sum(backlog.refused for backlog in backlogs),
         "; ".join(backlog.trouble for backlog in backlogs if backlog.trouble),
+        tuple(status for backlog in backlogs for status in backlog.statuses),
     )
-    total.statuses = [status for backlog in backlogs for status in backlog.statuses]
-    total.kept = sum(status.rows for status in total.statuses)
-    return total
 
 
 def has_row(queue: str, message_id: str) -> bool:
@@ -145,9 +147,8 @@ def _query_backlog(using: str, queue: str, group: str | None) -> Backlog:
         if not was_open:  # This may be a short-lived thread, which would leak the connection.
             connections[using].close()
     age_seconds = time.time() - (totals["since_ms"] or 0) / 1000 if totals["waiting"] else 0.0
-    backlog = Backlog(totals["waiting"], round(max(0.0, age_seconds), 3), totals["rejected"])
-    backlog.statuses = [status._replace(rows=status.rows + sent) for status in statuses]
-    return backlog
+    kept = tuple(status._replace(rows=status.rows + sent) for status in statuses)
+    return Backlog(totals["waiting"], round(max(0.0, age_seconds), 3), totals["rejected"], "", kept)
 
 
 def _get_statuses(using: str, queue: str) -> list[KeptStatus]:

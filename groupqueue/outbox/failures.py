@@ -34,9 +34,8 @@ FORGET_SECONDS = 600.0
 
 def is_about_group(error: Exception) -> bool:
     """Return whether Redis rejected a call because of one group, rather than the whole shard."""
-    return isinstance(error, WrongKeyType) and any(
-        name in str(error) for name in ("}:q:", "}:dedup:")
-    )
+    name = error.key.partition("}:")[2] if isinstance(error, WrongKeyType) else ""
+    return name.startswith(("q:", "dedup:"))
 
 
 class _Record(NamedTuple):

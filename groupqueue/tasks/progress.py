@@ -14,7 +14,12 @@ from asgiref.sync import sync_to_async
 
 from groupqueue import conf
 from groupqueue.common.fork_safety import after_fork
-from groupqueue.common.service_threads import ServiceThread, mark_busy, mark_idle, mark_progress
+from groupqueue.common.service_threads import (
+    LazyThread,
+    mark_busy,
+    mark_idle,
+    mark_progress,
+)
 from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.task_results import Progress
@@ -34,8 +39,6 @@ redis_threads = ThreadPoolExecutor(thread_name_prefix="groupqueue-results")
 
 _unsent: set[Reporter] = set()
 _has_work = threading.Event()
-_started = threading.Lock()
-"""Acquired for good by the caller that starts the thread."""
 
 
 def report_progress(done: float, total: float | None = None, text: str = "") -> None:
@@ -182,11 +185,7 @@ def _to_number(name: str, value: float) -> float:
 
 def _wake_thread() -> None:
     _has_work.set()
-    if _started.acquire(blocking=False):
-        try:
-            ServiceThread("groupqueue-task-reports", _run).start()
-        except RuntimeError:  # No thread is available. The attempt's last report is still sent.
-            _started.release()
+    _thread.start()  # At the thread limit, the attempt's last report is still sent.
 
 
 def _run() -> None:
@@ -199,4 +198,5 @@ def _run() -> None:
             mark_idle()
 
 
+_thread = LazyThread("groupqueue-task-reports", _run)
 after_fork(_unsent.clear)

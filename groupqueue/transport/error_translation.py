@@ -75,10 +75,12 @@ def translate_error(error: Exception) -> GroupQueueError:
     if isinstance(error, NoCredentials):
         return CommandNotExecuted(detail)
     if "WRONGKEY " in text or "WRONGTYPE " in text:
-        return WrongKeyType(
+        wrong_type = WrongKeyType(
             f"a key holds a value of the wrong type; nothing was written: {detail}. Check whether"
             " another program writes keys with the queue's prefix, then delete or rename the key"
         )
+        wrong_type.key = text.partition("WRONGKEY ")[2].rpartition(" is a ")[0]
+        return wrong_type
     if isinstance(error, driver.OutOfMemoryError) or "OOM " in text or " OOM" in text:
         return ServerOutOfMemory(f"Redis has reached maxmemory: {detail}")
     if "unexpected symbol near '#'" in text:

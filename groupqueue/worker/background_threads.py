@@ -8,9 +8,10 @@ import threading
 import time
 from collections.abc import Callable, Hashable, Iterator
 from functools import partial
+from queue import SimpleQueue
 
 from groupqueue import conf
-from groupqueue.common.service_threads import ServiceThread, mark_busy
+from groupqueue.common.service_threads import LazyThread, ServiceThread, mark_busy, try_start
 from groupqueue.common.trace_suppression import suppress_tracing
 
 log = logging.getLogger("groupqueue.worker")
@@ -44,6 +45,31 @@ class PeriodicThread(ServiceThread):
             self._stopped.wait(self._seconds if seconds is None else min(seconds, self._seconds))
 
 
+class CallQueue(LazyThread):
+    """Passes functions to `run` in a thread of its own, in the order they were queued."""
+
+    def __init__(self, name: str, run: Callable[[Callable[[], object]], None]) -> None:
+        super().__init__(name, self._serve)
+        self.pending: SimpleQueue[tuple[Callable[[], object], threading.Event]] = SimpleQueue()
+        self._run = run
+
+    def put(self, function: Callable[[], object]) -> threading.Event:
+        """Queue a function, and return an event that is set once it has run."""
+        self.pending.put((function, done := threading.Event()))
+        self.start()
+        return done
+
+    def flush(self, seconds: float | None = None) -> bool:
+        """Wait for the queued functions, and return whether they have finished."""
+        return self.thread is None or self.put(lambda: None).wait(seconds)
+
+    def _serve(self) -> None:
+        while True:
+            function, done = self.pending.get()
+            self._run(function)
+            done.set()
+
+
 class ThreadGroup:
     """A set of daemon threads, with at most one running per key. Thread-safe."""
 
@@ -62,19 +88,17 @@ class ThreadGroup:
         thread = self._threads.get(key)
         return thread is not None and thread.is_alive()
 
-    def start(self, key: Hashable, target: Callable[[], object], *, name: str) -> threading.Thread:
-        """Start a thread and return it, or return the one already running for the key.
-
-        Raises:
-            RuntimeError: If the system's thread limit has been reached.
-        """
+    def start(
+        self, key: Hashable, target: Callable[[], object], *, name: str
+    ) -> threading.Thread | None:
+        """Return the key's thread, starting one if necessary, or None at the thread limit."""
         with self._lock:
             self._threads = {k: thread for k, thread in self._threads.items() if thread.is_alive()}
-            if key not in self._threads:
-                thread = ServiceThread(name, target, is_replaceable=True)
-                thread.start()
+            if key not in self._threads and (
+                thread := try_start(ServiceThread(name, target, is_replaceable=True))
+            ):
                 self._threads[key] = thread
-            return self._threads[key]
+            return self._threads.get(key)
 
     def join(self, seconds: float | None = None) -> None:
         """Wait for the running threads to finish. `seconds` optionally limits the total wait."""
@@ -104,12 +128,10 @@ class ShardThreads:
             function()
             return
         name = f"groupqueue-{self._name}-{queue}-{shard}"
-        try:
-            thread = self._threads.start((queue, shard), partial(self._call, function), name=name)
-        except RuntimeError:  # The thread limit has been reached.
+        if thread := self._threads.start((queue, shard), partial(self._call, function), name=name):
+            thread.join(MAX_WAIT_SECONDS / shards)
+        else:
             function()
-            return
-        thread.join(MAX_WAIT_SECONDS / shards)
 
     def join(self) -> None:
         """Wait for all running calls to finish."""

@@ -42,7 +42,7 @@ class LeaseRenewer(PeriodicThread):
         *,
         outages: Mapping[tuple[str, int], OutageLogger],
         send_signal: Callable[..., None],
-        defer: Callable[[Callable[[], None]], None],
+        defer: Callable[[Callable[[], None]], object],
     ) -> None:
         seconds = max(min(source.visibility_seconds for source in sources) / 6, MIN_TICK_SECONDS)
         super().__init__("lease-renewer", self._renew_due, min(seconds, MAX_TICK_SECONDS))

@@ -14,11 +14,11 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextvars import copy_context
 from functools import partial
-from queue import SimpleQueue
 
 from django.db import connections
 
 from groupqueue.common.service_threads import ServiceThread
+from groupqueue.worker.background_threads import CallQueue
 
 WAIT_SECONDS, FLUSH_SECONDS = 1.0, 5.0
 MAX_BACKLOG = 1000
@@ -27,34 +27,32 @@ _LOGGERS = ("groupqueue", "groupqueue.worker")
 _FATAL_ACTIONS = ("pump_failed", "event_loop_ended")
 
 
-class _LogThread:
-    def __init__(self) -> None:
-        self.thread: threading.Thread | None = None
-        self.is_behind = False
-        self.pending: SimpleQueue[tuple[Callable[[], object], threading.Event]] = SimpleQueue()
-        self.start_lock = threading.Lock()
-
-    def run(self) -> None:
-        while True:
-            function, done = self.pending.get()
-            try:
-                function()
-                connections.close_all()  # A log handler may write to a database.
-            except BaseException:
-                traceback.print_exc()
-            self.is_behind &= not self.pending.empty()
-            done.set()
+def _run(function: Callable[[], object]) -> None:
+    try:
+        function()
+        connections.close_all()  # A log handler may write to a database.
+    except BaseException:
+        traceback.print_exc()
+    if _queue.pending.empty():
+        _is_behind.clear()
 
 
-_state = _LogThread()
+_queue, _is_behind = CallQueue("groupqueue-log", _run), threading.Event()
 
 
 def call(function: Callable[[], object]) -> None:
     """Call a function that logs. It is dropped if too many others are still waiting."""
     if not _should_divert():
         function()
-    elif _state.pending.qsize() < MAX_BACKLOG:
-        _wait_for(function, 0 if _state.is_behind else WAIT_SECONDS)
+    elif _queue.pending.qsize() < MAX_BACKLOG:
+        done = _queue.put(partial(copy_context().run, function))
+        if not (_is_behind.is_set() or done.wait(WAIT_SECONDS)):
+            _is_behind.set()
+
+
+def flush(seconds: float) -> bool:
+    """Wait for the queued records, and return whether they have been emitted."""
+    return _queue.flush(seconds)
 
 
 @contextlib.contextmanager
@@ -75,22 +73,10 @@ def divert_records(*, is_supervisor: bool) -> Iterator[None]:
     finally:
         for name in _LOGGERS:
             logging.getLogger(name).removeFilter(divert)
-        if _state.thread and not _wait_for(lambda: None, FLUSH_SECONDS):
+        if not flush(FLUSH_SECONDS):
             atexit.unregister(logging.shutdown)  # It would wait for the blocked log handler.
 
 
 def _should_divert() -> bool:
     """Start the log thread if necessary, and return whether it can take this thread's work."""
-    with _state.start_lock, contextlib.suppress(RuntimeError):  # The thread limit may be reached.
-        if _state.thread is None:
-            thread = threading.Thread(target=_state.run, name="groupqueue-log", daemon=True)
-            thread.start()
-            _state.thread = thread
-    return _state.thread not in (None, threading.current_thread())
-
-
-def _wait_for(function: Callable[[], object], seconds: float) -> bool:
-    done = threading.Event()
-    _state.pending.put((partial(copy_context().run, function), done))
-    _state.is_behind = not done.wait(seconds)
-    return done.is_set()
+    return _queue.start() and _queue.thread is not threading.current_thread()

@@ -166,7 +166,7 @@ class WorkerProcess:
             sources,
             outages=outages,
             send_signal=self._signal_thread.send_signal,
-            defer=self._signal_thread.defer,
+            defer=self._signal_thread.put,
         )
         self._maintenance = PeriodicThread(
             "maintenance", self._heartbeats.send_heartbeat_if_due, TICK_SECONDS

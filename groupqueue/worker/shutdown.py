@@ -18,7 +18,7 @@ from functools import partial
 from typing import NoReturn
 
 from groupqueue import integrations, signals
-from groupqueue.common.service_threads import ServiceThread
+from groupqueue.common.service_threads import ServiceThread, try_start
 from groupqueue.core.settlements import Settlement
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker import blame, log_thread, subprocesses, timeouts
@@ -126,12 +126,13 @@ class Shutdown:
 
     def force(self, has_crashed: Callable[[OwnedLease], bool] = lambda _: False) -> NoReturn:
         """Exit within `MAX_EXIT_SECONDS`, whatever the handlers and the servers do."""
-        thread = ServiceThread("groupqueue-exit", partial(self._exit, has_crashed))
         try:
-            thread.start()
-            thread.join(MAX_EXIT_SECONDS)
-        except RuntimeError:  # The thread limit has been reached.
-            self._exit(has_crashed)
+            if thread := try_start(
+                ServiceThread("groupqueue-exit", partial(self._exit, has_crashed))
+            ):
+                thread.join(MAX_EXIT_SECONDS)
+            else:
+                self._exit(has_crashed)
         finally:
             os._exit(self.exit_code)
 
@@ -146,6 +147,7 @@ class Shutdown:
             self._dispatcher.close(FINAL_FETCH_SECONDS)
             causes = self._find_causes()
             self._signal_thread.flush(SIGNAL_FLUSH_SECONDS)
+            log_thread.flush(SIGNAL_FLUSH_SECONDS)  # It reports timeouts.
             integrations.flush(TELEMETRY_FLUSH_SECONDS)
             self._leave_leases(has_crashed, causes)
             self._deregister()

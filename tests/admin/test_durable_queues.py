@@ -38,7 +38,7 @@ def get_metrics(*names: str) -> list[float]:
 def test_kept_rows_are_not_a_backlog(viewer: Client) -> None:
     outbox = run_cli("stats", "--json").document["outbox"]
 
-    assert outbox == Backlog()._asdict() | {"kept": 12}
+    assert outbox == Backlog().to_dict() | {"kept": 12}
     assert "kept in the database: 12" in run_cli("stats").stdout
     assert "Kept in the database" in viewer.get(admin_url("now")).text
     assert get_metrics("outbox_kept_messages", "outbox_messages") == [12, 0]

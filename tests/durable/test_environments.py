@@ -121,7 +121,7 @@ def test_copy_waits_for_an_operator(configure, copy_database, caplog, choice, fi
 
     assert (handled, count_rows()) == (["new c"], (3, 1))
     assert not get_queue().blocked_groups().groups
-    assert "rows_inherited" in logged_actions(caplog)
+    assert logged_actions(caplog).count("rows_inherited") == 1
     assert run_cli("kept-rows", choice, "--yes").code == 0
     relay(table)
     run_until_empty()

@@ -19,7 +19,7 @@ from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import queries
-from groupqueue.outbox.backlog import get_backlog
+from groupqueue.outbox.backlog import Backlog, get_backlog
 from groupqueue.outbox.inbox.pruning import InboxPruner
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.outbox.relay import Relay, TableRelay
@@ -235,7 +235,7 @@ def test_queue_names_are_case_sensitive(settings: Any) -> None:
     publish("t", 4, group="group")
 
     assert (relay(), queries.delete_rejected("default", "default"), payloads()) == (0, 0, [4])
-    assert get_backlog("default") == (0, 0, 0, "")
+    assert get_backlog("default") == Backlog()
     assert run_cli("relay", "--queue", "Default", "--rejected", "drop").code == 0
     assert [message.payload for message in get_queue("Default").peek("group").messages] == [1, 3]
 

@@ -61,7 +61,7 @@ class KeptEnvelope(NamedTuple):
     due_ms: int
     dead: bytes
     """The encoded fields of its dead letter, if it is one."""
-    doomed_by: str = ""
+    failed_head: str = ""
     """The id of the failed message behind which it is to be dead-lettered, if any."""
 
 
@@ -162,7 +162,7 @@ def restore(
     """
     encoded = controls.encode() if controls else ""
     arguments: list[Argument] = [*marker.advance(), database, arrival, rest, encoded, len(rows)]
-    for envelope, position, committed_ms, due_ms, dead, doomed_by in rows:
+    for envelope, position, committed_ms, due_ms, dead, failed_head in rows:
         options = envelope.options or EnvelopeOptions()
         is_scheduled = due_ms > committed_ms and not options.hold
         published_ms = committed_ms if is_scheduled else position // 1000
@@ -171,7 +171,7 @@ def restore(
         arguments += (
             encode_name(envelope.group),
             f"{position} {envelope.tier} {due_ms} {options.hold:d} {options.width or 0}"
-            f" {window_end_ms} {doomed_by} {options.digest}",
+            f" {window_end_ms} {failed_head} {options.digest}",
             f"{envelope.id}{published_ms:013d}{expires_ms:013d}".encode() + envelope.body,
             options.dedup_key,
             dead,

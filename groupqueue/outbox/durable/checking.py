@@ -61,7 +61,7 @@ class Checker:
         # Adopting rows changes the checkpoint, so reading it first invalidates an outdated pass.
         checkpoint = checkpoints.read(rows)
         stored = state.read(rows.using, rows.config.name, [state.ORIGIN, state.RELAYED_AT])
-        origin, was_inherited = stored.get(state.ORIGIN), self._inherited
+        origin = stored.get(state.ORIGIN)
         was_waiting, self._is_waiting = self._is_waiting, self._watch.is_loading(origin)
         if self._is_waiting:
             if not was_waiting:
@@ -75,8 +75,8 @@ class Checker:
             return
         self._checkpoint = checkpoint or checkpoints.create(rows)
         self._inherited = yield from origins.check(rows, origin)
-        if origins.get_inherited(origin) and not was_inherited:
-            origins.report(rows)
+        if self._inherited:
+            origins.report(rows, self._inherited)
         with contextlib.suppress(_Outdated):
             yield from self._verify_tokens()
             self._record_presence(origin, stored.get(state.RELAYED_AT, 0))

@@ -32,6 +32,8 @@ conf.on_reset(_accepted.clear)
 _seen: set[tuple[str, str]] = set()
 """The queues and databases for which this process has seen an origin."""
 conf.on_reset(_seen.clear)
+_reported: set[tuple[str, str, Inherited]] = set()
+conf.on_reset(_reported.clear)
 
 
 class Inherited(NamedTuple):
@@ -73,8 +75,8 @@ def check(rows: KeptRows, stored: Any, own_ids: Collection[str] = ()) -> Flow[In
                 origin["inherited"] = [checkpoints.get_last_key(rows.using), pending]
         if state.replace(rows.using, rows.config.name, state.ORIGIN, stored, origin):
             stored = origin
-            if "inherited" in origin:
-                report(rows)
+            if inherited := get_inherited(origin):
+                report(rows, inherited)
             break
         stored = read(rows)
     return get_inherited(stored)
@@ -119,8 +121,11 @@ def describe_problem(rows: KeptRows) -> str:
     )
 
 
-def report(rows: KeptRows) -> None:
-    """Log that there are inherited rows."""
+def report(rows: KeptRows, inherited: Inherited) -> None:
+    """Log that there are inherited rows, unless this process already has."""
+    if (key := (rows.config.name, rows.using, inherited)) in _reported:
+        return
+    _reported.add(key)
     fields = {"action": "rows_inherited", "queue": rows.config.name, "database": rows.using}
     log.error("Not restoring any messages: %s", describe_problem(rows), extra=fields)
 

@@ -13,7 +13,7 @@ from groupqueue.core.calls.durable import MAX_KEPT_PER_CALL, Controls, Marker
 from groupqueue.exceptions import ServerOutOfMemory
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable import controls, origins, state
-from groupqueue.outbox.durable.rows import Doom, KeptRows, Listed
+from groupqueue.outbox.durable.rows import GroupFailure, KeptRows, Listed
 from groupqueue.outbox.failures import Failures
 
 log = logging.getLogger("groupqueue")
@@ -25,7 +25,7 @@ class _Context(NamedTuple):
     prefix: str
     marker: Marker
     controls: Controls | None
-    dooms: dict[str, Doom]
+    failures: dict[str, GroupFailure]
 
 
 class Restorer:
@@ -139,17 +139,17 @@ class Restorer:
 
     def _read_context(self, prefix: str, marker: Marker, groups: Sequence[str]) -> _Context:
         rows, shard = self._rows, self._rows.config.shards.number(prefix)
-        names = [state.get_name(state.DOOM, group) for group in groups]
+        names = [state.get_name(state.GROUP_FAILURE, group) for group in groups]
         stored = state.read(rows.using, rows.config.name, names)
-        dooms = {state.get_subject(name): Doom(*value) for name, value in stored.items()}
+        failures = {state.get_subject(name): GroupFailure(*value) for name, value in stored.items()}
         mirrored = controls.read_for_groups(self._mirror, shard, groups) if self._mirror else None
-        return _Context(prefix, marker, mirrored, dooms)
+        return _Context(prefix, marker, mirrored, failures)
 
     def _send(self, context: _Context, page: Sequence[Listed], *, has_more: bool) -> Flow[None]:
         status, arrival = "later", self._rows.config.arrival
         while status == "later":
             # Read after the marker's last step, so that the marker also limits the rows' age.
-            messages = self._rows.read(page, context.dooms)
+            messages = self._rows.read(page, context.failures)
             call = calls.durable.restore(
                 context.prefix,
                 context.marker,

@@ -72,7 +72,7 @@ class Listed(NamedTuple):
     position: int
 
 
-class Doom(NamedTuple):
+class GroupFailure(NamedTuple):
     """Says that the messages that were in a group at some time are to be dead-lettered."""
 
     time_us: int
@@ -180,7 +180,9 @@ class KeptRows:
         """Return a group's next rows."""
         return [Listed._make(row) for row in self._page_group(group, "size, place", after, limit)]
 
-    def read(self, listed: Sequence[Listed], dooms: Mapping[str, Doom]) -> list[KeptEnvelope]:
+    def read(
+        self, listed: Sequence[Listed], failures: Mapping[str, GroupFailure]
+    ) -> list[KeptEnvelope]:
         """Return the messages of the rows that still exist, in the same order."""
         keys = [row.key for row in listed]
         table, condition, values = sql.by_keys(self.using, KeptMessage, keys, "gq_kept_message")
@@ -191,10 +193,12 @@ class KeptRows:
         found = {}
         for key, data, joins, changed_us, dead, position, committed_ms, due_ms in rows:
             envelope = queries.deserialize(bytes(data))
-            doom = dooms.get(envelope.group)
-            doomed_by = doom.head_id if doom and max(joins, changed_us) <= doom.time_us else ""
+            failure = failures.get(envelope.group)
+            failed_head = (
+                failure.head_id if failure and max(joins, changed_us) <= failure.time_us else ""
+            )
             found[key] = KeptEnvelope(
-                envelope, position, committed_ms, due_ms, bytes(dead or b""), doomed_by
+                envelope, position, committed_ms, due_ms, bytes(dead or b""), failed_head
             )
         return [found[row.key] for row in listed if row.key in found]
 

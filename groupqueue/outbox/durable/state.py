@@ -19,7 +19,7 @@ from groupqueue.outbox import queries, sql
 from groupqueue.outbox.models import QueueState
 
 # Followed by a group. The scripts use the same letters.
-PAUSE, GROUP_RATE, DOOM = b"P", b"R", b"G"
+PAUSE, GROUP_RATE, GROUP_FAILURE = b"P", b"R", b"G"
 # Followed by a shard number.
 STOP, TOPIC_PAUSES, QUEUE_RATE, TOKEN = b"S", b"N", b"Q", b"T"
 ORIGIN, RELAYED_AT, CONFLICT_AT = b"O", b"H", b"C"

@@ -24,6 +24,7 @@ import redis.asyncio
 from redis.sentinel import MasterNotFoundError
 
 from groupqueue.common import fork_safety
+from groupqueue.common.service_threads import try_start
 from groupqueue.common.trace_suppression import suppress_tracing
 from groupqueue.transport.deadlines import limit_timeout
 from groupqueue.transport.error_translation import CommandNotExecuted
@@ -159,9 +160,9 @@ class SentinelMonitor:
             sentinel.asked_at, sentinel.is_pending = now, True
             # An empty context, so that the caller's deadline doesn't apply to the query.
             run, arguments = contextvars.Context().run, (self._query, sentinel, now)
-            try:
-                threading.Thread(None, run, "groupqueue-sentinel", arguments, daemon=True).start()
-            except RuntimeError:  # Out of threads, or shutting down.
+            if not try_start(
+                threading.Thread(None, run, "groupqueue-sentinel", arguments, daemon=True)
+            ):
                 self._query(sentinel, now)
 
     @suppress_tracing()

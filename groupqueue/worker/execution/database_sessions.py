@@ -51,7 +51,7 @@ class Session(NamedTuple):
     alias: str
     address: tuple[str, ...]
     """The values of `ADDRESS_SETTINGS`."""
-    token: str
+    tag: str
     """Identifies the process in statement comments."""
     identity: Identity | None
 
@@ -61,8 +61,8 @@ def read_sessions(memory: mmap.mmap, offsets: range) -> list[Session]:
     sessions = []
     for offset in itertools.takewhile(memory.__getitem__, offsets[::RECORD_BYTES]):
         with contextlib.suppress(ValueError, TypeError):  # The process died while writing.
-            alias, address, token, identity = json.loads(memory[offset : offset + RECORD_BYTES])
-            sessions.append(Session(alias, tuple(address), token, identity and Identity(*identity)))
+            alias, address, tag, identity = json.loads(memory[offset : offset + RECORD_BYTES])
+            sessions.append(Session(alias, tuple(address), tag, identity and Identity(*identity)))
     return sessions
 
 
@@ -72,7 +72,7 @@ class SessionRecorder:
     def __init__(self, memory: mmap.mmap, offsets: range) -> None:
         self._memory = memory
         self._pid = os.getpid()
-        self._token = secrets.token_hex(8)
+        self._tag = secrets.token_hex(8)
         self._free = list(reversed(offsets[::RECORD_BYTES]))
         self._offsets: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._reused: weakref.WeakKeyDictionary[Any, Identity | None] = weakref.WeakKeyDictionary()
@@ -86,7 +86,7 @@ class SessionRecorder:
             return False
         address = tuple(str(connection.settings_dict[name] or "") for name in ADDRESS_SETTINGS)
         identity = self._identify(connection, address, is_new=is_new)
-        record = json.dumps((connection.alias, address, self._token, identity)).encode()
+        record = json.dumps((connection.alias, address, self._tag, identity)).encode()
         try:
             if (offset := self._offsets.get(connection)) is None:
                 offset = self._offsets[connection] = self._free.pop()
@@ -102,7 +102,7 @@ class SessionRecorder:
             sql = sql.as_string(arguments[-1]["cursor"].cursor)
         if isinstance(sql, str) and (start := _STATEMENT_START.match(sql)):
             # Servers only show the start of a long statement.
-            sql = f"{start[0]} /* groupqueue {self._token} */{sql[start.end() :]}"
+            sql = f"{start[0]} /* groupqueue {self._tag} */{sql[start.end() :]}"
         return execute(sql, *arguments)
 
     def _identify(

@@ -1,7 +1,5 @@
 """End the SQL statements that a dead worker process has left running."""
 
-# ruff: noqa: S608 - the statements only contain numbers and a random token
-
 from __future__ import annotations
 
 import logging
@@ -14,7 +12,7 @@ from typing import Any
 from django.db import connections
 from django.db.utils import load_backend
 
-from groupqueue.database.query_timeouts import separate_connection
+from groupqueue.database.query_timeouts import interrupt, separate_connection
 from groupqueue.worker.background_threads import ThreadGroup
 from groupqueue.worker.board import Board
 from groupqueue.worker.execution.database_sessions import ADDRESS_SETTINGS, Session, read_sessions
@@ -48,10 +46,10 @@ class SessionTerminator:
             databases.setdefault((session.alias, *session.address), []).append(session)
         for key, sessions in databases.items():
             self._unconfirmed[key] = "the database did not respond"
-            try:
-                self._threads.start(key, partial(self._run, key, sessions), name="groupqueue-sql")
-            except RuntimeError as error:  # The thread limit has been reached.
-                self._unconfirmed[key] = str(error)
+            if not self._threads.start(
+                key, partial(self._run, key, sessions), name="groupqueue-sql"
+            ):
+                self._unconfirmed[key] = "the thread limit has been reached"
 
     def wait(self) -> None:
         """Wait until the sessions have ended, or log a warning `TIMEOUT_SECONDS` after creation."""
@@ -104,13 +102,10 @@ def _is_pgpool(driver: Any) -> bool:
 
 
 def _terminate(driver: Any, vendor: str, sessions: Sequence[Session]) -> bool:
-    """Tell the server to end the sessions, and return whether any still exists.
-
-    The server finds and ends them in one step, since a proxy could send an id to another server.
-    """
+    """Tell the server to end the sessions, and return whether any still exists."""
     identities = [session.identity for session in sessions if session.identity]
     # The comment is split, so that these statements don't match each other.
-    comment = f"CONCAT('%/* groupqueue ', '{sessions[0].token} */%')"
+    comment = f"CONCAT('%/* groupqueue ', '{sessions[0].tag} */%')"
     if vendor == "postgresql":
         conditions, now = [f"state = 'active' AND query LIKE {comment}"], time.monotonic()
         for pid, earliest, latest in identities:
@@ -119,19 +114,7 @@ def _terminate(driver: Any, vendor: str, sessions: Sequence[Session]) -> bool:
                 f"pid = {pid} AND extract(epoch FROM clock_timestamp() - backend_start)"
                 f" BETWEEN {now - latest - error} AND {now - earliest + error}"
             )
-        rows = f"pg_stat_activity WHERE usename = session_user AND ({' OR '.join(conditions)})"
-        # If the user has a default role, that role can't see the user's sessions.
-        statements = ["SET LOCAL ROLE NONE", f"SELECT pg_terminate_backend(pid) FROM {rows}"]
     else:
         conditions = [f"info LIKE {comment}"]
         conditions += [f"id = {id_} AND host LIKE '%:{port:.0f}'" for id_, port, _ in identities]
-        rows = f"information_schema.processlist WHERE ({' OR '.join(conditions)})"
-        kill = f"SELECT CONCAT('KILL ', id) FROM {rows} AND command <> 'Killed' LIMIT 1"
-        statements = [f"SET @kill = COALESCE(({kill}), 'DO 0')", "PREPARE k FROM @kill"]
-        statements += ["EXECUTE k", f"SELECT id FROM {rows}"]
-    with driver.cursor() as cursor:
-        for sql in statements:
-            cursor.execute(sql)
-        remaining = cursor.fetchall()
-    driver.rollback()  # PostgreSQL caches pg_stat_activity until the transaction ends.
-    return bool(remaining)
+    return interrupt(driver, vendor, " OR ".join(conditions), end_sessions=True)

@@ -11,7 +11,12 @@ import threading
 import time
 from typing import TYPE_CHECKING
 
-from groupqueue.common.service_threads import ServiceThread, mark_busy, mark_idle, mark_progress
+from groupqueue.common.service_threads import (
+    LazyThread,
+    mark_busy,
+    mark_idle,
+    mark_progress,
+)
 from groupqueue.core import calls
 from groupqueue.core.settlements import TaskSuccess
 from groupqueue.exceptions import GroupQueueError
@@ -24,8 +29,6 @@ INTERVAL_SECONDS = 0.05
 
 _tracked: set[OwnedLease] = set()
 _has_work = threading.Event()
-_started = threading.Lock()
-"""Acquired for good by the caller that starts the thread."""
 
 
 def track(owned: OwnedLease) -> None:
@@ -33,11 +36,7 @@ def track(owned: OwnedLease) -> None:
     if owned not in _tracked:
         _tracked.add(owned)
         _has_work.set()
-        if _started.acquire(blocking=False):
-            try:
-                ServiceThread("groupqueue-task-progress", _run).start()
-            except RuntimeError:  # No thread is available. The next lease tries again.
-                _started.release()
+        _thread.start()  # At the thread limit, the next lease tries again.
 
 
 def flush() -> None:
@@ -78,3 +77,6 @@ def _run() -> None:
             mark_busy()
             flush()
             mark_idle()
+
+
+_thread = LazyThread("groupqueue-task-progress", _run)

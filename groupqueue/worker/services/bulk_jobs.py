@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import datetime
 import logging
 import threading
@@ -65,8 +64,8 @@ class BulkJobService:
     def start(self, queue: str, job_id: str) -> None:
         """Start running an unclaimed job, unless another worker claims it first."""
         name = f"groupqueue-bulk-job-{job_id}"
-        with contextlib.suppress(RuntimeError):  # Out of threads. The next heartbeat tries again.
-            self._threads.start(job_id, partial(self._run, queue, job_id), name=name)
+        # At the thread limit, the next heartbeat tries again.
+        self._threads.start(job_id, partial(self._run, queue, job_id), name=name)
 
     def _run(self, queue: str, job_id: str) -> None:
         fields = {"action": "job_interrupted", "queue": queue, "job": job_id}

@@ -53,13 +53,11 @@ class Reaper:
         for index, queue in enumerate(self._queues):
             for shard in range(shards.get(queue) or conf.get_config(queue).shards.setting):
                 key, name = (queue, shard, process.worker_id), f"groupqueue-reaper-{queue}-{shard}"
-                try:
-                    self._threads.start(key, partial(process.end_leases, index, shard), name=name)
-                except RuntimeError as error:  # The thread limit has been reached.
-                    _log_failure(*key, error)
-        try:
-            self._threads.start(process, process.end_work, name="groupqueue-reaper")
-        except RuntimeError:
+                if not self._threads.start(
+                    key, partial(process.end_leases, index, shard), name=name
+                ):
+                    _log_failure(*key, "the thread limit has been reached")
+        if not self._threads.start(process, process.end_work, name="groupqueue-reaper"):
             process.end_work()
 
     def record_ending(self, child: ChildProcess, ending: Literal["unknown", "stopping"]) -> bool:
@@ -84,9 +82,8 @@ class Reaper:
                     recorded.add(_identify(entry))
 
         for (index, shard), entries in shards.items():
-            with contextlib.suppress(RuntimeError):  # The thread limit has been reached.
-                step = partial(record, self._queues[index], shard, entries)
-                self._threads.start((child, index, shard, ending), step, name="groupqueue-endings")
+            step = partial(record, self._queues[index], shard, entries)
+            self._threads.start((child, index, shard, ending), step, name="groupqueue-endings")
         return not shards
 
     def wait(self, seconds: float) -> None:
@@ -275,7 +272,7 @@ def _build_report(entries: Sequence[Entry], queue_index: int) -> tuple[int, str]
     return len(groups), encode_report(running, is_final=True)
 
 
-def _log_failure(queue: str, shard: int, worker_id: str, error: Exception) -> None:
+def _log_failure(queue: str, shard: int, worker_id: str, error: Exception | str) -> None:
     log.warning(
         "Could not recover the leases of dead worker %s in %s; leaving them to expire: %s",
         worker_id,

@@ -331,4 +331,4 @@ def test_comment_follows_the_first_keyword_and_hints(expected: str) -> None:
 
     sql = recorder.add_comment(execute, expected.replace("@", ""))
 
-    assert sql == expected.replace("@", f" /* groupqueue {recorder._token} */")
+    assert sql == expected.replace("@", f" /* groupqueue {recorder._tag} */")
