@@ -6,6 +6,7 @@ removes the cause.
 
 from __future__ import annotations
 
+import hashlib
 import re
 import time
 from collections.abc import Callable, Iterator
@@ -30,6 +31,8 @@ from groupqueue.outbox import backlog
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.periodic import run_now, upcoming
 from groupqueue.transport.diagnostics import preflight
+from groupqueue.transport.redis import RedisTransport
+from groupqueue.transport.scripts import Script
 from groupqueue.worker.services.periodic_scheduler import Scheduler
 from support.servers import free_port
 from tests.admin.conftest import admin_url, get_page
@@ -45,11 +48,33 @@ class Site(QueueHelper):
 
     def __init__(self, client: redis.Redis, settings: Any, patch: pytest.MonkeyPatch) -> None:
         super().__init__(client)
-        self.settings, self.patch = settings, patch
+        self.settings, self.patch, self.now = settings, patch, time.time()
         self.configure(DEFAULT_PRIORITY=2, HANDLER_TIMEOUT="10m")
 
     def configure(self, **options: object) -> None:
         self.settings.GROUPQUEUE = {"default": self.settings.GROUPQUEUE["default"] | options}
+
+    def stop_clock(self) -> None:
+        """Fix the time of the scripts, so that no state depends on the speed of the test."""
+        load, now = RedisTransport._script, f"{{ 0, {self.ms_ago(0)}000 }}"
+
+        def load_with_fixed_time(*args: Any) -> Script:
+            script = load(*args)
+            source = script.source.replace('redis.call("TIME")', now)
+            # Keys still expire in real time, so the integrity check can't compare the two clocks.
+            source = source.replace("local due = not state.paused and", "local due = false and")
+            sha = hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()
+            return Script(script.name, source, sha)
+
+        self.patch.setattr(RedisTransport, "_script", load_with_fixed_time)
+
+    def ms_ago(self, seconds: float) -> int:
+        return round((self.now - seconds) * 1000)
+
+    def claim(self, worker_id: str = "worker-1") -> Lease:
+        lease = self.transport.claim(worker_id, HOUR)
+        assert lease is not None
+        return lease
 
     def key(self, name: str) -> str:
         return f"{self.queue.prefix}:{name}"
@@ -60,13 +85,13 @@ class Site(QueueHelper):
         """Publish messages at even intervals, from `age` seconds ago `until` seconds ago."""
         self.publish(group, *range(count), tier=tier)
         self.backdate(group, age, age if until is None else until)
-        self.client.zadd(self.key(f"ready:{tier}"), {group: ms_ago(age)})
+        self.client.zadd(self.key(f"ready:{tier}"), {group: self.ms_ago(age)})
 
     def backdate(self, group: str, age: float, until: float) -> None:
         key = self.key(f"q:{group}")
         elements = self.client.lrange(key, 0, -1)
         for index, element in enumerate(elements):
-            published = ms_ago(age - (age - until) * index / max(1, len(elements) - 1))
+            published = self.ms_ago(age - (age - until) * index / max(1, len(elements) - 1))
             self.client.lset(key, index, element[:32] + b"%013d" % published + element[45:])
 
     def beat(self, *running: tuple[str, str, float], **fields: Any) -> None:
@@ -80,8 +105,8 @@ class Site(QueueHelper):
         self.queue.perform(calls.worker.report_metrics(self.queue.prefix, [("note", stats)]))
 
     def count(self, **counters: int) -> None:
-        """Set the counters of the recent minutes, and of those that the test may reach."""
-        for minute in range(int(time.time() // 60) - 5, int(time.time() // 60) + 5):
+        """Set the counters of the recent minutes."""
+        for minute in range(int(self.now // 60) - 5, int(self.now // 60) + 1):
             self.client.hset(self.key(f"stats:{minute}"), mapping=counters)
             self.client.expire(self.key(f"stats:{minute}"), HOUR)
 
@@ -89,12 +114,12 @@ class Site(QueueHelper):
         self.fill(group, count, age=age, until=0 if count > 1 else None)
         retry = Settlement.retry(self.claim(), HOUR, "ConnectionError: refused")
         self.transport.settle(retry.with_details("note", ""))
-        self.client.hset(self.key("failures"), group, f"9 {ms_ago(age)}")
+        self.client.hset(self.key("failures"), group, f"9 {self.ms_ago(age)}")
 
     def run(self, group: str, *, seconds: float) -> Lease:
         """Claim a group as if that had happened some time ago."""
         lease = self.claim()
-        self.client.set(self.key(f"lock:{group}"), ms_ago(seconds) * 1000, keepttl=True)
+        self.client.set(self.key(f"lock:{group}"), self.ms_ago(seconds) * 1000, keepttl=True)
         return lease
 
     def schedule(self, *, is_loaded: bool = True, **options: Any) -> None:
@@ -104,10 +129,6 @@ class Site(QueueHelper):
 
     def tick(self) -> None:
         Scheduler("default", self.transport, send_signal=lambda *_, **__: None).publish_due()
-
-
-def ms_ago(seconds: float) -> int:
-    return round((time.time() - seconds) * 1000)
 
 
 STATES: dict[str, tuple[Callable[[Site], Steps], str, str]] = {}
@@ -136,6 +157,13 @@ def long_task_behind_another(site: Site) -> None:
 
 
 @state()
+def long_task_that_started_after_another(site: Site) -> None:
+    site.fill("export", 3, age=2 * HOUR)
+    site.run("export", seconds=4.5 * MINUTE)
+    site.beat(("note", "export", 4.5 * MINUTE), **{TIMED_FIELD: "note"})
+
+
+@state()
 def call_within_the_queue_timeout(site: Site) -> None:
     site.configure(HANDLER_TIMEOUT="1h")
     site.fill("export", 9, age=HOUR / 2)
@@ -153,7 +181,7 @@ def mailing_at_a_slow_rate_limit(site: Site) -> None:
     site.configure(RATE="1/h")
     for number in range(3):
         site.fill(f"mail-{number}", age=HOUR)
-    site.client.set(site.key("tat:"), f"{ms_ago(-HOUR)}000 {ms_ago(-HOUR)}000", ex=HOUR)
+    site.client.set(site.key("tat:"), f"{site.ms_ago(-HOUR)}000 {site.ms_ago(-HOUR)}000", ex=HOUR)
 
 
 @state()
@@ -161,6 +189,31 @@ def mailing_at_a_fast_rate_limit(site: Site) -> None:
     site.configure(RATE="100/s")
     site.fill("mail", age=HOUR)
     site.count(acked=5700)
+
+
+@state()
+def mailing_in_a_few_large_groups(site: Site) -> None:
+    site.configure(RATE="100/s")
+    site.fill("mail", 50, age=HOUR)
+    site.report(seconds=10, handled=5700)
+    site.count(acked=5700)
+
+
+@state()
+def mailing_with_a_short_limit_for_lateness(site: Site) -> None:
+    site.configure(RATE="100/s", MAX_LATENESS="1m")
+    site.fill("mail", age=90)
+    site.count(acked=5700)
+    site.client.hset(site.key(f"stats:{int(site.now // 60) - 1}"), "published", 50_000)
+
+
+@state()
+def slow_schedule_that_skips_ticks(site: Site) -> None:
+    site.schedule(every="1m", overlap="skip")
+    site.queue.purge("report")
+    site.fill("report", age=9 * MINUTE)
+    site.run("report", seconds=9 * MINUTE)
+    site.beat(("report", "report", 9 * MINUTE))
 
 
 @state()
@@ -175,7 +228,7 @@ def snoozing_until_the_shop_opens(site: Site) -> None:
     site.fill("shop", 250, age=9 * HOUR, until=0)
     lease = site.claim()
     site.transport.settle(Settlement.snooze(lease, 10 * MINUTE))
-    site.client.zadd(site.key("snoozed"), {lease.id + "shop": ms_ago(9 * HOUR)})
+    site.client.zadd(site.key("snoozed"), {lease.id + "shop": site.ms_ago(9 * HOUR)})
 
 
 @state()
@@ -219,6 +272,14 @@ def group_that_is_catching_up(site: Site) -> None:
     site.client.zadd(site.key("deep"), {"ledger": 1000})
     site.claim()
     site.report(handled=300)
+
+
+@state()
+def batch_handler_that_is_catching_up(site: Site) -> None:
+    handler("note", batch=100)(lambda deliveries: None)
+    site.fill("ledger", 150, age=20 * MINUTE, until=0)
+    site.claim()
+    site.report(seconds=20, handled=300)
 
 
 @state()
@@ -287,6 +348,15 @@ def small_group_with_a_slow_handler(site: Site) -> Steps:
         site.report(seconds=1, handled=1)
 
 
+@state("group-behind", r"'ledger' .* 30 \(oldest: 20 min")
+def small_group_that_shares_too_few_workers(site: Site) -> Steps:
+    site.fill("ledger", 30, age=20 * MINUTE, until=0)
+    site.client.zadd(site.key("ready:2"), {"ledger": site.ms_ago(2 * MINUTE)})
+    site.report(seconds=1, handled=300)
+    yield
+    site.client.zadd(site.key("ready:2"), {"ledger": site.ms_ago(1)})
+
+
 @state("group-behind", "'wide'")
 def concurrent_group_with_a_slow_handler(site: Site) -> Steps:
     for number in range(50):
@@ -317,11 +387,20 @@ def call_that_timed_out(site: Site) -> Steps:
     site.transport.ack(lease)
 
 
+@state("timed-out", "'sync'")
+def timeout_whose_error_the_admin_hides(site: Site) -> Steps:
+    site.configure(SHOW_ERRORS=lambda text: "hidden", SHOW_PAYLOADS=False)
+    site.fill("sync", age=11 * MINUTE)
+    site.transport.settle(Settlement.crash(site.claim(), HOUR, "HandlerTimeout: 'note' timed out"))
+    yield
+    site.queue.purge("sync")
+
+
 def interrupt(site: Site, times: int) -> Lease:
     """Kill a worker that has been asked to stop, and claim its message again."""
     site.fill("export", age=HOUR)
     fetch = calls.worker.fetch(
-        site.queue.prefix, "w", [], 1, visibility_ms=60_000, with_places=True
+        site.queue.prefix, "w", [], 1, visibility_ms=HOUR * 1000, with_places=True
     )
     lease = site.queue.perform(fetch).leases[0]
     for _ in range(times):
@@ -369,10 +448,20 @@ def every_call_of_a_topic_fails(site: Site) -> Steps:
     site.report(handled=1)
 
 
+@state("topic-failing", r"'note' .*groups waiting: 1 \(for up to 6 min")
+def schedule_that_skips_ticks_while_it_fails(site: Site) -> Steps:
+    handler("note", every="365d", overlap="skip")(lambda delivery: None)
+    site.tick()
+    site.fail("note", age=6 * MINUTE)
+    site.report(failed=9)
+    yield
+    site.report(handled=1)
+
+
 @state("schedule-overdue", r"'report' is overdue by (59 min|1 h)")
 def schedule_that_no_worker_runs(site: Site) -> Steps:
     site.schedule(every="1m")
-    site.client.hset(site.key("schedule:report"), "tick", ms_ago(HOUR + 30))
+    site.client.hset(site.key("schedule:report"), "tick", site.ms_ago(HOUR + 30))
     site.client.delete(site.key("workers"))
     assert upcoming(site.queue)[0].state == "overdue"
     yield
@@ -396,7 +485,7 @@ def broken_tasks_module(site: Site) -> Steps:
 
 def make_overdue(site: Site) -> None:
     message_id = publish("note", 1, group="reminder", delay=HOUR, on_commit=False)
-    site.client.zadd(site.key("scheduled"), {message_id: ms_ago(10 * MINUTE)})
+    site.client.zadd(site.key("scheduled"), {message_id: site.ms_ago(10 * MINUTE)})
 
 
 @state("no-worker", r"'reminder' \(note\) .* 10 min")
@@ -421,7 +510,7 @@ def last_run_of_a_schedule_failed(site: Site) -> Steps:
     run_now(site.queue, "report")
     site.transport.settle(Settlement.dead(site.claim(), "max_attempts", "boom"))
     yield
-    site.client.hset(site.key("schedule:report"), "tick", ms_ago(-1))
+    site.client.hset(site.key("schedule:report"), "tick", site.ms_ago(-1))
 
 
 @state("dead-letters", "'order'")
@@ -486,7 +575,7 @@ def halted_group(site: Site) -> Steps:
 def forgotten_pause(site: Site) -> Steps:
     site.fill("order", age=HOUR)
     site.queue.pause("order")
-    site.client.hset(site.key("paused"), "order", f"paused {ms_ago(HOUR)} ")
+    site.client.hset(site.key("paused"), "order", f"paused {site.ms_ago(HOUR)} ")
     yield
     site.queue.resume("order")
 
@@ -504,7 +593,7 @@ def stopped_queue(site: Site) -> Steps:
 def topic_without_a_handler(site: Site) -> Steps:
     site.fill("new", age=HOUR)
     site.transport.settle(Settlement.unhandled(site.claim(), 60, "note"))
-    site.client.hset(site.key("unhandled"), "new", f"{ms_ago(HOUR)} note")
+    site.client.hset(site.key("unhandled"), "new", f"{site.ms_ago(HOUR)} note")
     yield
     site.queue.purge("new")
 
@@ -514,7 +603,7 @@ def unsent_outbox_row(site: Site) -> Steps:
     site.configure(OUTBOX=True, MAX_GROUP_DEPTH=1)
     for number in range(2):
         publish("note", number, group="full")
-    OutgoingMessage.objects.update(published_ms=ms_ago(HOUR))
+    OutgoingMessage.objects.update(published_ms=site.ms_ago(HOUR))
     yield
     site.transport.ack(site.claim())
     run_cli("relay")
@@ -579,6 +668,8 @@ def check(client: Client) -> dict[str, str]:
 )
 def test_only_states_that_need_action_warn(site: Site, admin_client: Client, name: str) -> None:
     set_up, warning, text = STATES[name]
+    site.stop_clock()
+    site.beat()
     if steps := set_up(site):
         next(steps)
         found = check(admin_client)
@@ -594,6 +685,7 @@ def test_due_work_counts_what_needs_a_worker_now(site: Site, admin_client: Clien
     def get_due_work() -> float:
         return float(re.findall(r"groupqueue_due_work\{.*\} (.+)", scrape(admin_client))[0])
 
+    site.stop_clock()
     site.halt("halted")
     site.park("parked")
     site.schedule()

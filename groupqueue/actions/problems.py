@@ -21,7 +21,12 @@ from groupqueue.core.inspection.partial_reads import describe_skipped
 from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic, WorkerView
 from groupqueue.core.inspection.snoozes import SnoozeSummary
 from groupqueue.core.inspection.topic_pauses import PausedTopic
-from groupqueue.core.inspection.trends import TopicSummary, read_counts, read_topic_summaries
+from groupqueue.core.inspection.trends import (
+    Minute,
+    TopicSummary,
+    read_counts,
+    read_topic_summaries,
+)
 from groupqueue.core.inspection.worker_status import (
     MAX_LOST_WORKERS,
     has_own_timeout,
@@ -32,7 +37,7 @@ from groupqueue.core.periodic_schedules import ScheduleStatus
 from groupqueue.core.rate_limits import Rate, parse_rate
 from groupqueue.core.text_formatting import printable, truncate
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
-from groupqueue.handlers.registry import get_unimported_modules
+from groupqueue.handlers.registry import get_unimported_modules, registered
 from groupqueue.outbox.backlog import Backlog
 from groupqueue.periodic import (
     DIFFERING_FIELD,
@@ -267,7 +272,9 @@ def _check_messages(queue: PartialQueue, snapshot: Snapshot) -> Iterator[Problem
     if any(tier.groups for tier in snapshot.tiers):
         read = read_late_groups(shards, config.codec, config.grace_seconds, queue.skipped)
         groups = queue.run(read)
-    if snapshot.has_worker_registry and 0 not in queue.skipped:
+    is_late = any(late.head_age_seconds > config.max_lateness for late in groups)
+    may_be_retrying = any(tier.parked or tier.leased for tier in snapshot.tiers)
+    if (is_late or may_be_retrying) and snapshot.has_worker_registry and 0 not in queue.skipped:
         topics = queue.run(read_topic_summaries(shards, minutes))
     letters = queue.dead_letters(limit=DEAD_LETTERS_READ).letters if snapshot.dead_letters else ()
     # An operator who skips a message already knows about it.
@@ -291,11 +298,13 @@ def _check_messages(queue: PartialQueue, snapshot: Snapshot) -> Iterator[Problem
             yield Problem(
                 "no-worker", _warn_if(seconds > config.grace_seconds), text, hint, "workers"
             )
-    elif not snapshot.stopped_since:
-        reported = {problem.params.get("group") for problem in schedules}
-        yield from _check_throughput(queue, snapshot, groups, overdue, minutes)
-        others = [late for late in groups if late.view.group not in reported]
-        yield from _check_backlogs(config, snapshot, others, topics)
+    elif (is_late or overdue) and not snapshot.stopped_since:
+        counts = queue.run(read_counts(shards, RECENT_MINUTES, 1, queue.skipped))
+        yield from _check_throughput(config, snapshot, groups, overdue, counts)
+        if not _is_draining_at_rate_limit(config, snapshot, counts):
+            reported = {problem.params.get("group") for problem in schedules}
+            others = [late for late in groups if late.view.group not in reported]
+            yield from _check_backlogs(config, snapshot, others, topics)
 
 
 def _read_schedules(queue: Queue) -> list[ScheduleStatus]:
@@ -377,7 +386,8 @@ def _check_topics(
         seconds = max((_age(snapshot, kind.first_at) for kind in kinds), default=0)
         fields = {"topic": _name(summary.name), "count": _number(summary.failed)}
         text = _("topic '%(topic)s' has had no recent success; failed attempts: %(count)s") % fields
-        is_late = count >= MIN_FAILING_GROUPS and seconds > get_config(queue.name).max_lateness
+        min_groups = 1 if summary.name in get_schedules(queue.name) else MIN_FAILING_GROUPS
+        is_late = count >= min_groups and seconds > get_config(queue.name).max_lateness
         if is_late:
             fields = {"count": _number(count), "time": _duration(seconds)}
             text += _("; groups waiting: %(count)s (for up to %(time)s)") % fields
@@ -404,7 +414,7 @@ def _check_blocked(
     hint = _("Run `group_queues resume` to deliver its messages.")
     yield from _report_groups("group-paused", paused, _("is paused"), hint)
     active = [late for late in groups if not (late.view.held_since or late.view.paused_topic)]
-    timed_out = [late for late in active if late.view.last_error.startswith("HandlerTimeout: ")]
+    timed_out = [late for late in active if late.is_timed_out]
     hint = _("Run `group_queues explain` to see where it hung. Fix that, or raise its timeout.")
     yield from _report_groups("timed-out", timed_out, _("waits for a call that timed out"), hint)
     interrupted = [
@@ -421,30 +431,23 @@ def _check_blocked(
 
 
 def _check_throughput(
-    queue: PartialQueue,
+    config: QueueConfig,
     snapshot: Snapshot,
     groups: Sequence[LateGroup],
     overdue: Sequence[tuple[float, str]],
-    minutes: int,
+    counts: Sequence[Minute],
 ) -> Iterator[Problem]:
     """Check for groups that are due but that no worker claims."""
-    config = get_config(queue.name)
     waiting = [late for late in groups if late.view.wait_seconds > config.max_lateness]
     waits = [wait for wait in overdue if wait[0] > config.max_lateness]
     if not (waiting or waits):
         return
-    counts = queue.run(read_counts(queue.shards, minutes, 1, queue.skipped))
-    calls, shards = [row.finished + row.failed for row in counts], snapshot.shards or [snapshot]
-    rate, is_limited = _get_rate(snapshot.rate, config.rates.queue), snapshot.is_rate_limited
-    if rate:  # A fast limit is often momentarily open. Each shard has an equal part of it.
-        share = sum(any(tier.due for tier in shard.tiers) for shard in shards) / len(shards)
-        is_limited |= max(calls[-2:]) * rate.interval_us / 60e6 >= MIN_RATE_SHARE * share > 0
-    is_growing = all(row.published > row.finished for row in counts[:-1])
+    has_calls = any(row.finished or row.failed for row in counts)
     tiers = {worker.fields.get("min_priority", "0") for worker in _get_alive(snapshot)}
     due = [tier.tier for tier in snapshot.tiers if tier.due]
-    for late in () if is_limited and not is_growing else waiting:
+    for late in () if _is_draining_at_rate_limit(config, snapshot, counts) else waiting:
         view = late.view
-        is_served = str(view.tier) >= min(tiers, default="0") and any(calls)
+        is_served = str(view.tier) >= min(tiers, default="0") and has_calls
         is_served &= config.priority_share < 1 or view.tier >= max(due, default=0)
         is_served |= any(tier.leased for tier in snapshot.tiers if tier.tier == view.tier)
         if view.tier >= config.default_priority or not is_served:
@@ -454,6 +457,17 @@ def _check_throughput(
     text %= {"group": label, "time": _duration(seconds)}
     hint = _("Check for slow handlers and rate limits, or add workers.")
     yield Problem("long-wait", _warn_if(bool(waits)), text, hint, "groups")
+
+
+def _is_draining_at_rate_limit(
+    config: QueueConfig, snapshot: Snapshot, counts: Sequence[Minute]
+) -> bool:
+    calls, shards = [row.finished + row.failed for row in counts], snapshot.shards or [snapshot]
+    rate, is_limited = _get_rate(snapshot.rate, config.rates.queue), snapshot.is_rate_limited
+    if rate:  # A fast limit is often momentarily open. Each shard has an equal part of it.
+        share = sum(any(tier.due for tier in shard.tiers) for shard in shards) / len(shards)
+        is_limited |= max(calls[-2:]) * rate.interval_us / 60e6 >= MIN_RATE_SHARE * share > 0
+    return is_limited and not all(row.published > row.finished for row in counts[:-1])
 
 
 def _check_backlogs(
@@ -469,22 +483,28 @@ def _check_backlogs(
         for worker in _get_alive(snapshot)
         for call in reversed(worker.running)
     }
+    waits = dict(sorted((late.view.tier, late.view.wait_seconds) for late in groups))  # Longest.
     behind, queue_rate = [], _get_rate(snapshot.rate, config.rates.queue)
+    limit = config.max_lateness
     for late in groups:
         view = late.view
         if view.state not in ("due", "leased") or view.last_error or view.held_since:
             continue
         elapsed, is_timed = running.get(view.group, (0.0, False))
-        seconds = durations.get(late.name, elapsed) / (view.width or 1)
+        batch = handler.batch if (handler := registered().get(late.name)) else None
+        per_turn = (view.width or 1) * (batch or 1)
+        seconds = durations.get(late.name, elapsed) / per_turn
         rates = filter(None, (queue_rate, _get_rate(view.rate, config.rates.group)))
         is_limited = any(rate.interval_us / 1e6 >= seconds for rate in rates)
-        is_long_job = is_timed and max(elapsed, seconds) > config.max_lateness
+        is_long_job = is_timed and max(elapsed, durations.get(late.name, math.inf)) > limit
         is_expected = is_limited or is_long_job or view.tier < config.default_priority
-        if not is_expected and late.is_falling_behind(config.max_lateness, seconds):
+        # Groups take turns, so each message also waits for a worker. Longer waits are `long-wait`.
+        seconds += waits[view.tier] / per_turn if waits[view.tier] <= limit else 0
+        if not is_expected and late.is_falling_behind(limit, seconds):
             behind.append(late)
     hint = _(
-        "Make its handler faster, or spread its messages over more groups. If they can wait,"
-        " publish them below the default priority."
+        "Make its handler faster, spread its messages over more groups, or add workers if all are"
+        " busy. If the messages can wait, publish them below the default priority."
     )
     yield from _report_groups("group-behind", behind, _("is falling behind"), hint)
 

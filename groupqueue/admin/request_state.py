@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from groupqueue.admin import formatting
 from groupqueue.admin.formatting import Cell
+from groupqueue.core.inspection.totals import Totals
 from groupqueue.queues import PartialQueue
 
 
@@ -38,6 +39,8 @@ class PageContext:
     """The queue, configured to time out quickly and skip unavailable shards."""
     draft: Mapping[str, str] = field(default_factory=dict)
     """The submitted data, if a form is being reviewed or redisplayed."""
+    totals: list[Totals] = field(default_factory=list)
+    """The queue's totals, if the page has read them. The tabs then don't read them again."""
 
     def group_cell(self, group: str, message_id: str = "") -> Cell:
         """Return a cell that links to a group's page, or a dash if the message is ungrouped."""

@@ -157,7 +157,7 @@ def _read_counts(context: PageContext) -> dict[str, str]:
     """Return the count for each tab, or none at all if a shard is unavailable."""
     queue = context.queue
     try:
-        totals = queue.run(read_totals(queue.shards, queue.skipped))
+        totals = (context.totals or [queue.run(read_totals(queue.shards, queue.skipped))])[-1]
     except GroupQueueError:
         return {}
     if queue.skipped:

@@ -19,6 +19,7 @@ from groupqueue.admin.problem_list import problem_list
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.snapshot_merging import sum_tiers
+from groupqueue.core.inspection.totals import get_totals
 from groupqueue.core.inspection.trends import Trend
 from groupqueue.core.text_formatting import printable
 from groupqueue.outbox.backlog import Backlog, get_backlog
@@ -30,6 +31,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     """Return the key numbers, problems, backlog and recent activity."""
     queue = context.queue
     snapshot, recent = queue.snapshot(limit=1), queue.trend(minutes=RECENT_MINUTES)
+    context.totals.append(get_totals(snapshot))
     outbox = get_backlog(queue.name)
     activity: list[Block] = [topics_table(snapshot, recent, context), trend_graph(context, "now")]
     problems = problem_list(

@@ -23,6 +23,8 @@ class LateGroup:
     """The topic or task of the first message, if known."""
     head_age_seconds: float
     tail_age_seconds: float
+    is_timed_out: bool
+    """Read here, because the admin may redact the error's text."""
     recorded_depth: int
     """The depth when publishing last took it past a multiple of 200, or 0."""
 
@@ -34,7 +36,7 @@ class LateGroup:
         # The last message will be later than the first if they drain slower than they arrived.
         arrival_seconds = self.head_age_seconds - self.tail_age_seconds
         drain_seconds = (view.depth - 1) * message_seconds
-        # That estimate omits the waits for a worker, but a large group's growth shows them.
+        # The time per message may be unknown or too low, but a large group's growth is recorded.
         is_growing = view.depth > self.recorded_depth > 0 and self.tail_age_seconds < limit_seconds
         is_slow = drain_seconds > max(arrival_seconds, limit_seconds)
         return late_seconds > limit_seconds and (is_slow or is_growing)
@@ -55,6 +57,7 @@ def read_late_groups(
             if (at := view.head_published_at)
             else 0,
             tail_age_seconds=(now_ms - split_element(tail)[1]) / 1000,
+            is_timed_out=view.last_error.startswith("HandlerTimeout: "),
             recorded_depth=depth,
         )
         for now_ms, rows in replies.values()

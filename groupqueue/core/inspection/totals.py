@@ -8,6 +8,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.common import pairs_to_dict
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.shard_router import Shards
 
 
@@ -20,6 +21,18 @@ class Totals(NamedTuple):
     dead_letters: int
     scheduled: int
     workers: int
+
+
+def get_totals(snapshot: Snapshot) -> Totals:
+    """Return the totals of a snapshot."""
+    return Totals(
+        groups=sum(tier.groups for tier in snapshot.tiers),
+        halted=snapshot.halted,
+        is_halted_exact=True,
+        dead_letters=snapshot.dead_letters,
+        scheduled=snapshot.scheduled,
+        workers=snapshot.workers_alive,
+    )
 
 
 def read_totals(shards: Shards, skipped: SkippedShards) -> Flow[Totals]:
