@@ -326,7 +326,7 @@ def silenced_problem(site: Site) -> None:
     site.client.set(site.key("strange"), 1)
 
 
-# Somebody must act ----------------------------------------------------------------------------
+# A person must act ----------------------------------------------------------------------------
 
 
 @state("group-behind", r"'ledger' .* 830 \(oldest: 20 min")

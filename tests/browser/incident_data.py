@@ -44,9 +44,10 @@ def populate() -> None:
         transport.fetch("busy", [settle(lease) for lease in leases], 0, visibility=300)
     client.zincrby(f"{prefix}:ready:0", -HOUR_MS, client.zrange(f"{prefix}:ready:0", 0, 0)[0])
     running = encode_running([("stock.sync", "partner-7", 2700)])
-    fields = {"running": running, "differing_schedules": "reports.daily"}
     for worker in ("busy", "frozen", "killed"):
-        queue.perform(calls.worker.heartbeat(prefix, worker, fields, retention_ms=HOUR_MS))
+        queue.perform(
+            calls.worker.heartbeat(prefix, worker, {"running": running}, retention_ms=HOUR_MS)
+        )
     queue.perform(calls.worker.unregister(prefix, "killed", is_lost=True, evidence="5 0 9 5"))
     client.zadd(f"{prefix}:workers", {"busy": now_ms + HOUR_MS, "frozen": now_ms - 30_000})
     client.set(f"{prefix}:fence", (now_ms + HOUR_MS) * 1000)

@@ -67,6 +67,6 @@ def test_export_page_works_with_the_production_settings(project: Project):
     project.write(*blocks(text, "python"), Block("python", SITE_SETTINGS))
     template = project.directory / "shop/templates/shop/export.html"
     template.parent.mkdir(parents=True)
-    template.write_text(blocks(text, "html")[0].text)
+    template.write_text(blocks(text, "html+django")[0].text)
 
     assert project.run_tests() == text.count("def test_")

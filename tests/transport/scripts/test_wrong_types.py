@@ -430,7 +430,7 @@ async def _progress(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(call)
 
 
-async def _report(shard: Shard) -> Operation:
+async def _report_task(shard: Shard) -> Operation:
     lease, _ = await _two_leases(shard)
     call = calls.tasks.report_task(
         shard.prefix, lease._replace(id="0" * 32), 1, b"", retention_ms=9
@@ -636,7 +636,7 @@ CASES = {
     "audit_log": Case("audit_log", _actions),
     "record_task": Case("record_task", _record, ("result:" + "0" * 32,)),
     "progress": Case("progress", _progress, ("holders", "lock:first", "q:first")),
-    "report_task": Case("report_task", _report, ("task:" + "0" * 32,)),
+    "report_task": Case("report_task", _report_task, ("task:" + "0" * 32,)),
     "cancel_message": Case(
         "cancel_message", _cancel_message, ("q:second", "relayed:db", "kept:db")
     ),
