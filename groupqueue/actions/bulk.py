@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import time
 from collections.abc import Collection, Sequence
 from typing import Any
 
@@ -14,7 +13,7 @@ from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, ScriptCall, run_flow
+from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.messages import from_epoch_ms
@@ -24,6 +23,7 @@ from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
+from groupqueue.transport.flows import perform_flow
 
 MAX_ENTRIES_SHOWN = 3
 
@@ -255,7 +255,7 @@ def _run_counted(
         return result
 
     try:
-        return run_flow(flow, perform, time.sleep)
+        return perform_flow(flow, perform)
     except KeyboardInterrupt:
         return context.record(ActionResult("interrupted", text), target, count=count, groups=groups)
     except GroupQueueError:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import functools
-import time
 from typing import TypeVar
 
 from groupqueue import conf
 from groupqueue.common.compat import accept_old_names
-from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.partial_reads import SkippedShards
 from groupqueue.queues.administration import AdministrationMixin
@@ -17,6 +15,7 @@ from groupqueue.queues.dead_letters import DeadLettersMixin
 from groupqueue.queues.groups import GroupsMixin
 from groupqueue.queues.messages import MessagesMixin
 from groupqueue.queues.overview import OverviewMixin
+from groupqueue.transport.flows import perform_flow
 
 T = TypeVar("T")
 
@@ -93,4 +92,4 @@ class PartialQueue(Queue):
         with self._open_transport() as queue_transport:
             perform = functools.partial(self._failed_nodes.perform, queue_transport)
             perform = functools.partial(perform_call, self.name, perform)
-            return calls.run_flow(flow, perform, time.sleep)
+            return perform_flow(flow, perform)

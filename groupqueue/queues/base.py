@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, closing, nullcontext
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
@@ -17,6 +16,7 @@ from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.partial_reads import SkippedShards
 from groupqueue.core.message_validation import validate_group
 from groupqueue.core.shard_router import Shards
+from groupqueue.transport.flows import perform_flow
 
 if TYPE_CHECKING:
     from groupqueue.transport.redis import RedisTransport
@@ -57,7 +57,7 @@ class BaseQueue:
         """
         with self._open_transport() as queue_transport:
             perform = functools.partial(perform_call, self.name, queue_transport.perform)
-            return calls.run_flow(flow, perform, time.sleep)
+            return perform_flow(flow, perform)
 
     async def arun(self, flow: Flow[T]) -> T:
         """Async version of `run`."""

@@ -26,6 +26,7 @@ from groupqueue.core.task_results import Progress
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, TaskCancelled
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.deadlines import time_limit
+from groupqueue.transport.flows import perform_flow
 
 INTERVAL_SECONDS = CHECK_SECONDS = 0.25
 TIMEOUT_SECONDS = 2.0
@@ -168,7 +169,7 @@ class Reporter:
         )
         flow = self._config.shards.run_for_group(self._lease.group, report)
         with contextlib.suppress(GroupQueueError), time_limit(TIMEOUT_SECONDS):
-            if calls.run_flow(flow, self._transport.perform, time.sleep):
+            if perform_flow(flow, self._transport.perform):
                 self._is_cancelled = True
             return True
         return False

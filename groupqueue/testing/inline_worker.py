@@ -32,6 +32,7 @@ from groupqueue.handlers import discover
 from groupqueue.queues import get_queue
 from groupqueue.testing import simulated_commits
 from groupqueue.transport.connections import get_transport
+from groupqueue.transport.flows import perform_flow
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
 from groupqueue.worker.dispatch.batching_windows import skip_windows
@@ -241,7 +242,7 @@ class _InlineWorker:
                 raise failure.error
 
     def _run(self, flow: calls.Flow[T]) -> T:
-        return calls.run_flow(flow, self._transport.perform, time.sleep)
+        return perform_flow(flow, self._transport.perform)
 
     def advance_and_deliver(self) -> bool:
         """Advance time until a message is due and handle it. Return False if there is none."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import time
 from collections.abc import Callable, Iterator
 from typing import Any, cast
 
@@ -13,10 +12,10 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from groupqueue.conf import get_config
-from groupqueue.core.calls import run_flow
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.publishing import transactions
 from groupqueue.transport.connections import get_transport
+from groupqueue.transport.flows import perform_flow
 
 log = logging.getLogger("groupqueue")
 
@@ -57,7 +56,7 @@ def _apply_journals(queue: str, using: str) -> None:
 
     rows = KeptRows(queue, using)
     for prefix in rows.config.shards.prefixes:
-        run_flow(apply_journal(rows, prefix), get_transport(queue).perform, time.sleep)
+        perform_flow(apply_journal(rows, prefix), get_transport(queue).perform)
 
 
 @contextlib.contextmanager

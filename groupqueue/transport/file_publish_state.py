@@ -5,16 +5,15 @@ These functions raise ServerUnavailable if Redis cannot be reached.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from typing import Any
 
 from groupqueue.conf import get_config
-from groupqueue.core.calls import run_flow
 from groupqueue.core.calls.common import encode_name
 from groupqueue.core.messages import Outgoing
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.error_translation import DRIVER_ERRORS, translate_error
+from groupqueue.transport.flows import perform_flow
 
 # A bookmark is stored as a dedup key, with zeros in place of the message id.
 _NO_MESSAGE = "0" * 32
@@ -23,7 +22,7 @@ _NO_MESSAGE = "0" * 32
 def count_duplicates(queue: str, messages: Sequence[Outgoing]) -> int:
     """Return how many of these messages have a dedup key that is in use."""
     shards = get_config(queue).shards
-    layout = run_flow(shards.refresh_layout(), get_transport(queue).perform, time.sleep)
+    layout = perform_flow(shards.refresh_layout(), get_transport(queue).perform)
     shards.check_not_resharding("checking for duplicates")
     names: dict[int, list[str]] = {}
     for message in messages:

@@ -15,7 +15,6 @@ from groupqueue.common.compat import accept_old_names
 from groupqueue.common.durations import Duration
 from groupqueue.core import calls
 from groupqueue.core.calls import FetchResult, ScriptCall
-from groupqueue.core.calls.common import run_flow
 from groupqueue.core.calls.worker import Preference
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rate_limits import NO_RATES, Rates
@@ -39,6 +38,7 @@ from groupqueue.transport.error_translation import (
     as_publish_error,
     translate_error,
 )
+from groupqueue.transport.flows import perform_flow
 from groupqueue.transport.retry import PUBLISH_REJECTIONS
 
 T = TypeVar("T")
@@ -254,7 +254,7 @@ class RedisTransport(Transport[Node]):
             decode_leases=decode_leases,
             with_places=with_places,
         )
-        return run_flow(flow, self.perform, time.sleep)
+        return perform_flow(flow, self.perform)
 
     def renew(
         self, leases: Sequence[Lease], visibility: Duration, *, prefix: str = ""
@@ -270,7 +270,7 @@ class RedisTransport(Transport[Node]):
             The leases that were lost and could not be renewed.
         """
         flow = self._renew_flow(leases, visibility, prefix)
-        return run_flow(flow, self.perform, time.sleep)
+        return perform_flow(flow, self.perform)
 
     def recover(
         self,
@@ -312,7 +312,7 @@ class RedisTransport(Transport[Node]):
             started=started,
             rates=rates,
         )
-        return run_flow(flow, self.perform, time.sleep)
+        return perform_flow(flow, self.perform)
 
     def wait_for_wakeup(
         self,
@@ -337,7 +337,7 @@ class RedisTransport(Transport[Node]):
         """
         if calls.worker.validate_min_priority(min_priority):
             flow = self._poll_flow(timeout_seconds, min_priority, prefix, should_continue)
-            return run_flow(flow, self._attempt, time.sleep)
+            return perform_flow(flow, self._attempt)
         command = self._wait_command(timeout_seconds, prefix)
         read_timeout = float(command[-1]) + SOCKET_TIMEOUT_SECONDS
         try:
@@ -374,7 +374,7 @@ class RedisTransport(Transport[Node]):
         try:
             return self._attempt(call)
         except ServerUnavailable as error:
-            return run_flow(self._retry_flow(call, error, started_at), self._attempt, time.sleep)
+            return perform_flow(self._retry_flow(call, error, started_at), self._attempt)
 
     def begin(self, call: ScriptCall[T]) -> Callable[[], T]:
         """Send a script call without waiting for its reply.
@@ -486,7 +486,7 @@ class RedisTransport(Transport[Node]):
         """Return the address of a shard's primary, refreshing the slot map if necessary."""
         if address := cluster.cached_primary(prefix, refresh=refresh):
             return address
-        return run_flow(self._discovery_flow(cluster, prefix), call_step, time.sleep)
+        return perform_flow(self._discovery_flow(cluster, prefix), call_step)
 
 
 def _raise(error: Exception) -> Any:

@@ -301,7 +301,7 @@ def test_interrupted_redrive_is_recorded(
 
     for group in ("first", "second"):
         helper.dead_letter(group)
-    monkeypatch.setattr("groupqueue.actions.bulk.time", SimpleNamespace(sleep=interrupt))
+    monkeypatch.setattr("groupqueue.transport.flows.time", SimpleNamespace(sleep=interrupt))
 
     result = run_cli("redrive", "--all", "--per-second", 1, "--json")
 

@@ -175,7 +175,7 @@ def test_interrupted_resume_logs_number_of_resumed_groups(
     helper.halt("a")
     helper.halt("b")
     with monkeypatch.context() as patch:
-        patch.setattr("groupqueue.actions.bulk.time", SimpleNamespace(sleep=interrupt))
+        patch.setattr("groupqueue.transport.flows.time", SimpleNamespace(sleep=interrupt))
         assert run_cli("resume", "--all", "--per-second", 1, "--yes").code == 1
 
     assert helper.queue.audit_log()[0].count == 1

@@ -10,7 +10,6 @@ from django.core.management.base import CommandParser
 
 from groupqueue import transport
 from groupqueue.actions.base import ActionResult
-from groupqueue.core.calls import run_flow
 from groupqueue.core.operations.resharding import Leftovers, ReplicasUnavailable, Resharding
 from groupqueue.core.shard_layout import MAX_SHARDS
 from groupqueue.core.text_formatting import printable
@@ -26,6 +25,7 @@ from groupqueue.management.base import (
 )
 from groupqueue.management.output import identifier, pluralize
 from groupqueue.queues import Queue
+from groupqueue.transport.flows import perform_flow
 
 PROGRESS_INTERVAL_SECONDS = 2.0
 REPLICA_TIMEOUT_SECONDS = 10.0
@@ -55,7 +55,7 @@ def reshard(queue: Queue, options: Options) -> Output:
         perform = waiter.perform
     flow = resharding.flow(allow_previous=allow_previous, leftovers=options["leftovers"])
     try:
-        former = run_flow(flow, perform, time.sleep)
+        former = perform_flow(flow, perform)
     except ServerUnavailable as error:
         return _report_failure(queue, resharding, error, options)
     except KeyboardInterrupt:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
-import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -29,6 +28,7 @@ from groupqueue.outbox.durable.sweeping import sweep_ids
 from groupqueue.outbox.senders.backlog import BacklogSender
 from groupqueue.publishing.transactions import get_uncommitted_ids
 from groupqueue.transport.connections import get_transport
+from groupqueue.transport.flows import perform_flow
 
 T = TypeVar("T")
 
@@ -164,9 +164,7 @@ class _Action:
             move = partial(calls.scheduling.reschedule, message_id=name, due=due)
             perform = partial(_perform, self._queue, perform=self._perform)
             flow = shards.run_for_message(name, move, bool)
-            calls.run_flow(
-                flow, lambda call: perform(call) if call.action else self._perform(call), time.sleep
-            )
+            perform_flow(flow, lambda call: perform(call) if call.action else self._perform(call))
         elif self._action.cancelled_id:
             self._perform(calls.durable.forget_lost(self.call.prefix, rows.database, [name]))
             cancel = partial(calls.scheduling.cancel, message_id=name)
@@ -264,12 +262,12 @@ class _Action:
         for _ in range(MAX_TRIES):
             # A sweep is only valid while its group stays on this shard. The journal always is.
             sweep = sweep_ids(prefix, self.marker, rows.database, ids, purged=purged)
-            if calls.run_flow(sweep, lambda call: self._perform(self._route(call)), time.sleep):
+            if perform_flow(sweep, lambda call: self._perform(self._route(call))):
                 return
         raise ServerUnavailable("dead letters are being redriven")
 
     def _run(self, flow: Flow[T]) -> T:
-        return calls.run_flow(flow, self._perform, time.sleep)
+        return perform_flow(flow, self._perform)
 
     def _route(self, call: ScriptCall[T]) -> ScriptCall[T]:
         return dataclasses.replace(call, route=self.call.route)

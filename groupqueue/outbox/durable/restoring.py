@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
@@ -15,6 +14,7 @@ from groupqueue.outbox import queries
 from groupqueue.outbox.durable import controls, origins, state
 from groupqueue.outbox.durable.rows import GroupFailure, KeptRows, Listed
 from groupqueue.outbox.failures import Failures
+from groupqueue.transport.flows import perform_flow
 
 log = logging.getLogger("groupqueue")
 
@@ -82,7 +82,7 @@ class Restorer:
     ) -> set[str]:
         """Run `restore` to its end, and report the result."""
         try:
-            return calls.run_flow(self.restore(groups, is_quick=is_quick), perform, time.sleep)
+            return perform_flow(self.restore(groups, is_quick=is_quick), perform)
         finally:
             self.report()
 

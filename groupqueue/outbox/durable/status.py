@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from typing import NamedTuple
 
-from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable import checkpoints, origins, state
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.models import KeptMessage
 from groupqueue.transport.connections import new_transport
+from groupqueue.transport.flows import perform_flow
 
 RECENT_MS = 120_000
 """How long the traces of a relay count. It allows for one that is only run every minute."""
@@ -40,9 +39,7 @@ def get_status(queue: str, using: str) -> KeptStatus:
             contextlib.suppress(GroupQueueError),
             contextlib.closing(new_transport(queue, fail_fast=True)) as transport,
         ):
-            is_copy = calls.run_flow(
-                origins.is_new_copy(rows, origin), transport.perform, time.sleep
-            )
+            is_copy = perform_flow(origins.is_new_copy(rows, origin), transport.perform)
             is_inherited = is_copy and origins.has_rows(rows)
     if state.RELAYED_AT in stored:
         has_relay = now_ms - stored[state.RELAYED_AT] < RECENT_MS

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Collection, Mapping
 
 from django.db import connections
 
-from groupqueue.core import calls
 from groupqueue.core.calls.publish import BROKEN, RelayResult
 from groupqueue.core.messages import Envelope
 from groupqueue.outbox import commit_times, queries
@@ -19,6 +17,7 @@ from groupqueue.outbox.pending_rows import Listing, Tail
 from groupqueue.outbox.queries import RowInfo
 from groupqueue.outbox.senders.disposal import CallBuilder, Disposal, Outcome, Reply
 from groupqueue.signals import message_published
+from groupqueue.transport.flows import perform_flow
 from groupqueue.transport.redis import RedisTransport
 
 MAX_PREDECESSORS = 15
@@ -61,7 +60,7 @@ class KeepingDisposal(Disposal):
         """Note the tails, and return the keys of the groups that have inherited rows."""
         self._tails = listing.tails or {}
         check = origins.check(self._rows, listing.origin, own_ids)
-        if not (inherited := calls.run_flow(check, self._transport.perform, time.sleep)):
+        if not (inherited := perform_flow(check, self._transport.perform)):
             return set()
         kept = {key for key, tail in self._tails.items() if tail.key <= inherited.kept}
         return kept | {row.group_key for row in listing.rows if row.key <= inherited.pending}

@@ -18,6 +18,7 @@ from groupqueue.core.calls import FetchResult, Flow
 from groupqueue.core.calls.worker import Preference
 from groupqueue.core.settlements import Settled
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
+from groupqueue.transport.flows import perform_flow
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
 from groupqueue.worker.dispatch.shard_assignment import ShardAssignment
@@ -202,7 +203,7 @@ class ShardClient:
 
     def run(self, flow: Flow[T]) -> T:
         """Run a flow of the planner, without retrying its calls or waiting for a failover."""
-        return calls.run_flow(flow, lambda call: self.transport.begin(call)(), time.sleep)
+        return perform_flow(flow, lambda call: self.transport.begin(call)())
 
     def _poll_delay_seconds(self, wait_ms: int) -> float:
         """Return how many seconds to wait before the next poll. `wait_ms` is the server's hint."""

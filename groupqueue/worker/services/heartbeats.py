@@ -21,6 +21,7 @@ from groupqueue.core.topic_statistics import encode_stats
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.handlers import has_variants
 from groupqueue.periodic import DIFFERING_FIELD, describe_schedules
+from groupqueue.transport.flows import perform_flow
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker import known_tasks
 from groupqueue.worker.background_threads import ShardThreads
@@ -132,13 +133,13 @@ class HeartbeatSender:
             evidence=self._data_loss.get_evidence(name, shard),
         )
         try:
-            reply = calls.run_flow(shards.at(shard, heartbeat), transport.perform, time.sleep)
+            reply = perform_flow(shards.at(shard, heartbeat), transport.perform)
             self._data_loss.record_heartbeat(name, shard, reply)
             if not shard:
                 self._send_metrics(name, transport)
                 if has_variants():
                     share = known_tasks.share(name, shards.prefix(0))
-                    calls.run_flow(share, transport.perform, time.sleep)
+                    perform_flow(share, transport.perform)
             if reply.unhandled:
                 self._maintenance.adopt(transport, shards.prefix(shard))
         except WrongShards as error:

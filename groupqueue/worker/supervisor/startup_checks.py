@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Iterator
 
 from groupqueue import conf
-from groupqueue.core import calls
 from groupqueue.exceptions import (
     GroupQueueError,
     ServerRefused,
@@ -17,6 +15,7 @@ from groupqueue.exceptions import (
 )
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.diagnostics.preflight import check_queue
+from groupqueue.transport.flows import perform_flow
 from groupqueue.worker.options import WorkerOptions
 
 # Findings that make a server unusable, even with --unsafe-server.
@@ -56,9 +55,7 @@ def check_servers(options: WorkerOptions) -> Iterator[str]:
 def _check_shards(queue: str) -> None:
     with contextlib.closing(new_transport(queue, fail_fast=True)) as transport:
         try:
-            calls.run_flow(
-                conf.get_config(queue).shards.refresh_layout(), transport.perform, time.sleep
-            )
+            perform_flow(conf.get_config(queue).shards.refresh_layout(), transport.perform)
         except WrongShards:
             raise
         except GroupQueueError:
