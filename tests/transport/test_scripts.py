@@ -636,8 +636,8 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         ],
     ),
     "check_kept": (
-        calls.durable.check_kept("prefix", "db", ["a", "b:7"], required="old", token="new"),
-        {"database": "db", "required": "old", "token": "new", "rows": "a b:7"},
+        calls.durable.check_kept("prefix", "db", ["a", "b:7"], required="old", new_token="new"),
+        {"database": "db", "required": "old", "new_token": "new", "rows": "a b:7"},
         [],
     ),
     "changes": (
@@ -681,12 +681,12 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "read_controls": (
         calls.durable.read_controls("prefix", new_marker(), "db", "old", "P7"),
-        FIRST_STEP | {"database": "db", "token": "old", "cursor": "P7"},
+        FIRST_STEP | {"database": "db", "mirror_token": "old", "cursor": "P7"},
         [],
     ),
     "write_controls": (
-        calls.durable.write_controls("prefix", new_marker(), "db", saved="old", token="new"),
-        FIRST_STEP | {"database": "db", "controls": "", "saved": "old", "token": "new"},
+        calls.durable.write_controls("prefix", new_marker(), "db", saved="old", new_token="new"),
+        FIRST_STEP | {"database": "db", "controls": "", "saved": "old", "new_token": "new"},
         [],
     ),
     "drop_kept": (

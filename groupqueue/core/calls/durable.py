@@ -66,17 +66,17 @@ class KeptEnvelope(NamedTuple):
 
 
 class Controls(NamedTuple):
-    """Mirrored stops, pauses and rate limits, to restore unless the shard has `token`."""
+    """Mirrored stops, pauses and rate limits, to restore unless the shard has `mirror_token`."""
 
     database: str
-    token: str
+    mirror_token: str
     mirrored_ms: int
     items: Mapping[bytes, str]
     """By the names that lua/durable/read_controls.lua gives them."""
 
     def encode(self) -> bytes:
         """Return the argument of `apply_controls` in lua/durable/_controls.lua."""
-        header = f"{self.database} {self.token} {self.mirrored_ms} ".encode()
+        header = f"{self.database} {self.mirror_token} {self.mirrored_ms} ".encode()
         values = (value.encode(errors="surrogateescape") for value in self.items.values())
         texts = itertools.chain.from_iterable(zip(self.items, values, strict=True))
         return header + b"".join(b"%d %s" % (len(text), text) for text in texts)
@@ -88,7 +88,7 @@ class ControlPage(NamedTuple):
     cursor: str
     items: Mapping[bytes, str]
     now_ms: int
-    token_suffix: str
+    mirror_token_suffix: str
     """Identifies the shard layout. Empty during resharding."""
 
 
@@ -184,19 +184,22 @@ def restore(
 
 
 def check_kept(
-    prefix: str, database: str, rows: Iterable[str], *, required: str = "", token: str = ""
+    prefix: str, database: str, rows: Iterable[str], *, required: str = "", new_token: str = ""
 ) -> ScriptCall[set[str] | None]:
     """Find the rows that a shard lacks. Each is an id, or "<id>:<position>" for a group's tail.
 
-    The result is None if the shard lacks the `required` token. Otherwise `token` is stored.
+    The result is None if the shard lacks the `required` checkpoint token. Otherwise
+    `new_token` is stored.
     """
 
     def decode(reply: Reply) -> set[str] | None:
         return {message_id.decode() for message_id in reply[1]} if reply[0] == b"ok" else None
 
-    arguments = (database, required, token, " ".join(rows))
+    arguments = (database, required, new_token, " ".join(rows))
     # A retry could store the token in two states of the shard, and only describe one of them.
-    return ScriptCall("check_kept", prefix, arguments, decode, repeatable=not token, fail_fast=True)
+    return ScriptCall(
+        "check_kept", prefix, arguments, decode, repeatable=not new_token, fail_fast=True
+    )
 
 
 def changes(
@@ -298,9 +301,9 @@ def keep_sent(send: ScriptCall[_T]) -> ScriptCall[_T]:
 
 
 def read_controls(
-    prefix: str, marker: Marker | None, database: str, token: str, cursor: str = ""
+    prefix: str, marker: Marker | None, database: str, mirror_token: str, cursor: str = ""
 ) -> ScriptCall[ControlPage | None]:
-    """Read a page of a shard's controls. The result is None if the shard lacks `token`."""
+    """Read a page of a shard's controls. The result is None if the shard lacks the token."""
 
     def decode(reply: Reply) -> ControlPage | None:
         if Marker.verify(reply[0].decode()) == "missing":
@@ -309,7 +312,7 @@ def read_controls(
         items = dict(zip(reply[2][::2], values, strict=True))
         return ControlPage(reply[1].decode(), items, reply[3], reply[4].decode())
 
-    arguments = (*(marker.advance() if marker else ("", 0)), database, token, cursor)
+    arguments = (*(marker.advance() if marker else ("", 0)), database, mirror_token, cursor)
     return ScriptCall(
         "read_controls", prefix, arguments, decode, repeatable=not marker, fail_fast=True
     )
@@ -322,10 +325,11 @@ def write_controls(
     controls: Controls | None = None,
     *,
     saved: str = "",
-    token: str = "",
+    new_token: str = "",
 ) -> ScriptCall[str]:
-    """Restore controls, or store a token to follow `saved`. Pass the result to `Marker.verify`."""
-    arguments = (*marker.advance(), database, controls.encode() if controls else "", saved, token)
+    """Restore controls, or store a mirror token after `saved`. Check it with `Marker.verify`."""
+    encoded = controls.encode() if controls else ""
+    arguments = (*marker.advance(), database, encoded, saved, new_token)
     # A retry could store the token in a state of the shard that hasn't been read.
     return ScriptCall(
         "write_controls", prefix, arguments, decode_status, repeatable=False, fail_fast=True

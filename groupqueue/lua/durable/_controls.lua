@@ -2,19 +2,20 @@
 -- docs/internals/durability.md has the protocol.
 
 --@define has_controls
--- Return whether the shard has all controls that were mirrored with `token`. The `meta` field `controls <database>`
--- lists the token that was last known to be saved, and the later ones. If even the first is later than `token`, it is
--- the database that has gone back in time.
-local function has_controls(shard, database, token)
+-- Return whether the shard has all controls that were mirrored with `mirror_token`. The `meta` field
+-- `controls <database>` lists the token that was last known to be saved, and the later ones. If even the first is
+-- later than `mirror_token`, it is the database that has gone back in time.
+local function has_controls(shard, database, mirror_token)
   local tokens = redis.call("HGET", shard.prefix .. ":meta", "controls " .. database) or ""
-  return string.find(tokens, token, 1, true) ~= nil or string.sub(tokens, 1, 12) > string.sub(token, 1, 12)
+  return string.find(tokens, mirror_token, 1, true) ~= nil
+    or string.sub(tokens, 1, 12) > string.sub(mirror_token, 1, 12)
 end
 
---@define get_token_suffix
--- Return the end of the tokens that are valid for groups' controls, or "" during resharding. A control that is lost
--- between two shards leaves both tokens intact, so a token only covers the groups of the layout that it was made for.
+--@define get_mirror_token_suffix
+-- Return the end of the mirror tokens that are valid for groups' controls, or "" during resharding. A control that
+-- is lost between two shards leaves both tokens intact, so a token only covers the groups of its own layout.
 --@include try_read
-local function get_token_suffix(shard)
+local function get_mirror_token_suffix(shard)
   local layout = try_read("GET", shard.prefix .. ":layout") or "0"
   return string.find(layout, "ing$") and "" or "-" .. string.match(layout, "^%d*")
 end
@@ -50,13 +51,13 @@ local function delete_pause(shard, group)
 end
 
 --@define apply_controls
--- Restore controls unless the shard has them. `text` is "<database> <token> <ms when mirrored> ", followed by
--- "<length> <name><length> <value>" for each. The caller must first type-check `prio`, `paused`, `rates`, `meta` and
--- the ready sets.
+-- Restore controls unless the shard has them. `text` is "<database> <mirror token> <ms when mirrored> ", followed
+-- by "<length> <name><length> <value>" for each. The caller must first type-check `prio`, `paused`, `rates`, `meta`
+-- and the ready sets.
 -- Invariants: a control that an operator has set since the loss isn't replaced. Each control is restored once per
 -- loss, so an operator can remove it afterwards, even while others are still missing.
 --@include has_controls
---@include get_token_suffix
+--@include get_mirror_token_suffix
 --@include read
 --@include get_tier
 --@include has_flag
@@ -73,18 +74,18 @@ local function restore_pause(shard, group, record)
 end
 
 local function apply_controls(shard, text)
-  local database, token, mirrored_ms, offset = string.match(text, "^(%S+) (%S*) (%d+) ()")
+  local database, mirror_token, mirrored_ms, offset = string.match(text, "^(%S+) (%S*) (%d+) ()")
   if not database then return end
-  local has_token, suffix = has_controls(shard, database, token), get_token_suffix(shard)
-  if has_token and suffix ~= "" and string.match(token, "%-.*") == suffix then return end
+  local has_mirror_token, suffix = has_controls(shard, database, mirror_token), get_mirror_token_suffix(shard)
+  if has_mirror_token and suffix ~= "" and string.match(mirror_token, "%-.*") == suffix then return end
   local prefix, restored = shard.prefix, shard.prefix .. ":restored:" .. database
   read("HLEN", restored)
   -- A snapshot may hold an outdated rate limit.
-  local is_rate_newer = has_token
+  local is_rate_newer = has_mirror_token
     or (tonumber(redis.call("HGET", prefix .. ":meta", "rated") or "") or 0) > tonumber(mirrored_ms)
   local function is_lost(name)
-    if has_token then return (#name > 1 or token == "") and redis.call("EXISTS", prefix .. ":removed:" .. name) == 0 end
-    return redis.call("HSETNX", restored, name, "") == 1
+    if not has_mirror_token then return redis.call("HSETNX", restored, name, "") == 1 end
+    return (#name > 1 or mirror_token == "") and redis.call("EXISTS", prefix .. ":removed:" .. name) == 0
   end
   local function next_string()
     local length, start = string.match(text, "^(%d+) ()", offset)

@@ -1,9 +1,9 @@
--- check_kept: find the kept rows that a shard lacks, and store a token that proves it has the others.
+-- check_kept: find the kept rows that a shard lacks, and store a checkpoint token that proves it has the others.
 -- FLAGS allow-oom
 -- KEYS[1] prefix    routing key of the shard
 -- ARGV[1] database  string  database name
--- ARGV[2] required  string  a token that the shard must have, or ""
--- ARGV[3] token     string  the token to store, or ""
+-- ARGV[2] required  string  a checkpoint token that the shard must have, or ""
+-- ARGV[3] new_token string  the checkpoint token to store, or ""
 -- ARGV[4] rows      string  up to 500 space-separated ids, each optionally followed by ":<position>"
 -- Reply {"ok", {missing id, …}} | {"lost"}
 -- Invariants: a change of the shard layout invalidates all tokens. Recent tokens stay valid, because the caller may
@@ -11,9 +11,9 @@
 --@include open_shard
 --@include read
 --@include is_intact
-local MAX_TOKENS = 16
+local MAX_CHECKPOINT_TOKENS = 16
 
-local database, required, token, rows = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
+local database, required, new_token, rows = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 local shard = open_shard(KEYS[1], { "meta" })
 local meta, field = shard.prefix .. ":meta", "tokens " .. database
 local layout = read("GET", shard.prefix .. ":layout") or ""
@@ -25,7 +25,7 @@ local missing = {}
 for id, position in string.gmatch(rows, "(%x+):?(%d*)") do
   if not is_intact(shard, database, id, tonumber(position)) then missing[#missing + 1] = id end
 end
-if token ~= "" then
-  redis.call("HSET", meta, field, string.sub(tokens .. token, -MAX_TOKENS * #token) .. " " .. layout)
+if new_token ~= "" then
+  redis.call("HSET", meta, field, string.sub(tokens .. new_token, -MAX_CHECKPOINT_TOKENS * #new_token) .. " " .. layout)
 end
 return { "ok", missing }

@@ -1,12 +1,12 @@
 -- read_controls: read a shard's stop, pauses and rate limits, one page per call.
 -- FLAGS allow-oom
--- KEYS[1] prefix    routing key of the shard
--- ARGV[1] marker    string   id of the sequence of calls, or ""; see advance_marker in durable/_kept.lua
--- ARGV[2] step      integer  number of this call in the sequence
--- ARGV[3] database  string   database name
--- ARGV[4] token     string   the token that was saved with the mirror, or ""
--- ARGV[5] cursor    string   "" at first
--- Reply {"ok", next cursor or "" at the end, {name, value, …}, now_ms, suffix for a new token}
+-- KEYS[1] prefix        routing key of the shard
+-- ARGV[1] marker        string   id of the sequence of calls, or ""; see advance_marker in durable/_kept.lua
+-- ARGV[2] step          integer  number of this call in the sequence
+-- ARGV[3] database      string   database name
+-- ARGV[4] mirror_token  string   the saved mirror token, or ""
+-- ARGV[5] cursor        string   "" at first
+-- Reply {"ok", next cursor or "" at the end, {name, value, …}, now_ms, suffix for a new mirror token}
 --   | {"missing"} if the shard lacks the token | {"lost"}
 --   The names are "S" (stop), "N" (all paused topics), "P<group>" (pause) and "R<group>" (rate limit; the queue's
 --   has no group).
@@ -14,15 +14,15 @@
 --@include open_shard
 --@include has_flag
 --@include has_controls
---@include get_token_suffix
+--@include get_mirror_token_suffix
 --@include advance_marker
 local marker, step, database = ARGV[1], tonumber(ARGV[2]), ARGV[3]
-local token, cursor = ARGV[4], ARGV[5]
+local mirror_token, cursor = ARGV[4], ARGV[5]
 local shard = open_shard(KEYS[1], { "paused", "rates", "meta" })
 if marker ~= "" and not advance_marker(shard, marker, step) then return { "lost" } end
-if not has_controls(shard, database, token) then return { "missing" } end
+if not has_controls(shard, database, mirror_token) then return { "missing" } end
 
-local items, suffix = {}, get_token_suffix(shard)
+local items, suffix = {}, get_mirror_token_suffix(shard)
 local function add(name, value)
   if value then items[#items + 1], items[#items + 2] = name, value end
 end

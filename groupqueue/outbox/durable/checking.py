@@ -27,7 +27,7 @@ log = logging.getLogger("groupqueue")
 REFRESH_SECONDS = 10.0
 """How often to ask the database for its identity."""
 HEARTBEAT_MS = 30_000
-# One foreign token can be due to a change of leader, followed by a loss.
+# One foreign checkpoint token can be due to a change of leader, followed by a loss.
 MIN_CONFLICTS, CONFLICT_WINDOW_SECONDS = 3, 60.0
 
 
@@ -46,13 +46,13 @@ class Checker:
         self._errors = ShardErrors()
         self._failures = Failures(rows.config.name, rows.using, "check message", rows.check_access)
         self._inherited: origins.Inherited | None = None
-        self._own_tokens: dict[str, str] = {}
+        self._own_checkpoint_tokens: dict[str, str] = {}
         self._conflicts: deque[float] = deque(maxlen=MIN_CONFLICTS)
         self._refresh_at = 0.0
         self._watch, self._is_waiting = origins.Watch(rows), False
 
     def run_pass(self) -> Flow[None]:
-        """Verify the shards' tokens, and check the rows that are unchecked.
+        """Verify the shards' checkpoint tokens, and check the rows that are unchecked.
 
         The groups that senders are waiting for go first. They are restored in this flow, because
         two restores of one group would make it look incomplete to each other.
@@ -78,7 +78,7 @@ class Checker:
         if self._inherited:
             origins.report(rows, self._inherited)
         with contextlib.suppress(_Outdated):
-            yield from self._verify_tokens()
+            yield from self._verify_checkpoint_tokens()
             self._record_presence(origin, stored.get(state.RELAYED_AT, 0))
             yield from self._restore_broken()
             yield from self._check_rows()
@@ -125,21 +125,21 @@ class Checker:
                     self._restorer.broken_groups.difference_update(groups)
                     self._restorer.repaired_groups.update(set(groups) - skipped)
 
-    def _verify_tokens(self) -> Flow[None]:
+    def _verify_checkpoint_tokens(self) -> Flow[None]:
         tokens = {}
         for shard in range(self._shards.layout.in_use):
             with self._errors.catch(shard):
                 known = self._checkpoint.tokens.get(str(shard))
                 if not known or (yield from self._call(shard, (), required=known)) is None:
                     yield from self._detect_conflict(shard)
-                    yield from self._call(shard, (), token=(token := new_id()))
+                    yield from self._call(shard, (), new_token=(token := new_id()))
                     tokens[str(shard)] = token
         if tokens:
             self._save(self._checkpoint._replace(number=self._checkpoint.number + 1), tokens)
 
     def _detect_conflict(self, shard: int) -> Flow[None]:
         """Report another relay whose tokens keep replacing the ones that this shard still has."""
-        own = self._own_tokens.get(str(shard))
+        own = self._own_checkpoint_tokens.get(str(shard))
         if not own or (yield from self._call(shard, (), required=own)) is None:
             return
         self._conflicts.append(now := time.monotonic())
@@ -192,7 +192,9 @@ class Checker:
             if lost:
                 yield from self._restorer.restore(dict.fromkeys(lost.values()))
             token = new_id()
-            missing = yield from self._call(shard, groups, required=required or token, token=token)
+            missing = yield from self._call(
+                shard, groups, required=required or token, new_token=token
+            )
             if missing is None:
                 raise _Outdated
             if not (lost := self._rows.confirm_lost(missing)):
@@ -208,7 +210,7 @@ class Checker:
         if not checkpoints.save(self._rows, self._checkpoint, checkpoint):
             raise _Outdated
         self._checkpoint = checkpoint
-        self._own_tokens |= tokens or {}
+        self._own_checkpoint_tokens |= tokens or {}
 
     def _write_time(self, name: bytes) -> None:
         state.write(self._rows.using, self._rows.config.name, {name: queries.now_ms()})

@@ -1,4 +1,4 @@
-"""Store how far a durable queue's rows have been checked, and the tokens that prove it."""
+"""Store how far a durable queue's rows have been checked, and the checkpoint tokens."""
 
 # ruff: noqa: S608 - only internal names and placeholders are interpolated
 

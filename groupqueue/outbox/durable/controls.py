@@ -1,7 +1,7 @@
 """Mirror a durable queue's stops, pauses and rate limits in its first database, and restore them.
 
-Redis is the authority. A token, which is saved with the mirror, tells a control that an operator
-has removed from one that Redis has lost.
+Redis is the authority. A *mirror token*, which is saved with the mirror, tells a control that an
+operator has removed from one that Redis has lost.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ PAUSE_PER_PAGE_SECONDS = 0.05
 
 
 class _Saved(NamedTuple):
-    """What was mirrored last from a shard."""
+    """The mirror token of a shard, and what was mirrored with it."""
 
     token: str = ""
     mirrored_ms: int = 0
@@ -46,7 +46,7 @@ def get_mirror_rows(rows: KeptRows) -> KeptRows:
 def has_mirror(rows: KeptRows) -> bool:
     """Return whether any controls have been mirrored. Without DURABLE, the table is optional."""
     try:
-        return bool(state.read(rows.using, rows.config.name, [state.get_name(state.TOKEN, 0)]))
+        return bool(state.read(rows.using, rows.config.name, [_get_token_name(0)]))
     except Error as error:
         if classify(error) not in (ErrorKind.MISSING_SCHEMA, ErrorKind.PERMANENT):
             raise
@@ -66,7 +66,7 @@ def read_for_groups(mirror: KeptRows, shard: int, groups: Collection[str]) -> Co
     ]
     stored = state.read(mirror.using, mirror.config.name, names)
     # A shard that has been added since the last pass takes after shard 0.
-    source = shard if state.get_name(state.TOKEN, shard) in stored else 0
+    source = shard if _get_token_name(shard) in stored else 0
     saved = _get_saved(stored, source)
     items = _to_redis(stored, source)
     return (
@@ -88,7 +88,7 @@ class Mirror:
     def run_pass(self) -> Flow[None]:
         """Restore the controls that shards have lost, and mirror those that have changed."""
         count, errors = self._shards.layout.in_use, ShardErrors()
-        names = [state.get_name(state.TOKEN, shard) for shard in range(count + 1)]
+        names = [_get_token_name(shard) for shard in range(count + 1)]
         stored = state.read(self._rows.using, self._queue, [state.ORIGIN, *names])
         origin = stored.get(state.ORIGIN)
         if self._watch.is_loading(origin) or (yield from origins.check(self._rows, origin)):
@@ -108,7 +108,7 @@ class Mirror:
         page = yield self._read_page(prefix, None, saved)
         # The new token must only exist in a state of the shard that has what was restored and read.
         marker = Marker()
-        if not (page and saved.token and saved.token.endswith(page.token_suffix)):
+        if not (page and saved.token and saved.token.endswith(page.mirror_token_suffix)):
             yield from self._restore(prefix, marker, saved)
         elif time.monotonic() < self._next_scan_at.get(shard, 0.0):
             return
@@ -117,22 +117,22 @@ class Mirror:
             if current.digest == saved.digest:
                 return
         first = yield self._read_page(prefix, marker, saved)
-        if page and first and page.token_suffix != first.token_suffix:
+        if page and first and page.mirror_token_suffix != first.mirror_token_suffix:
             return
         items, new = yield from self._scan(prefix, marker, saved, first)
         if new.token:
             write = calls.durable.write_controls(
-                prefix, marker, self._rows.database, saved=saved.token, token=new.token
+                prefix, marker, self._rows.database, saved=saved.token, new_token=new.token
             )
             Marker.verify((yield write))
-            self._save(shard, stored.get(state.get_name(state.TOKEN, shard)), new, items)
+            self._save(shard, stored.get(_get_token_name(shard)), new, items)
 
     def _scan(
         self, prefix: str, marker: Marker | None, saved: _Saved, page: ControlPage | None
     ) -> Flow[tuple[dict[bytes, str], _Saved]]:
         """Continue from the first page. The result has no token if the shard lacks `saved`."""
         items, pause = dict[bytes, str](), 0.0
-        started_ms, suffix = (page.now_ms, page.token_suffix) if page else (0, "")
+        started_ms, suffix = (page.now_ms, page.mirror_token_suffix) if page else (0, "")
         while page and page.cursor:
             items.update(page.items)
             page = yield self._read_page(prefix, marker, saved, page.cursor)
@@ -162,7 +162,7 @@ class Mirror:
             controls = Controls(self._rows.database, saved.token, saved.mirrored_ms, items)
             Marker.verify((yield write(controls)))
         if not layout.is_changing:
-            Marker.verify((yield write(saved=saved.token, token=saved.token)))
+            Marker.verify((yield write(saved=saved.token, new_token=saved.token)))
 
     def _save(self, shard: int, old: Any, new: _Saved, items: Mapping[bytes, str]) -> None:
         using, layout = self._rows.using, self._shards.layout
@@ -187,9 +187,7 @@ class Mirror:
                 elif is_here(name):  # During resharding, a scan can miss a group on both shards.
                     changes.setdefault(name, None)
         with query_timeout(connections[using]), transaction.atomic(using=using):
-            if state.replace(
-                using, self._queue, state.get_name(state.TOKEN, shard), old, list(new)
-            ):
+            if state.replace(using, self._queue, _get_token_name(shard), old, list(new)):
                 state.write(using, self._queue, changes)
 
     def _read_page(
@@ -198,8 +196,12 @@ class Mirror:
         return calls.durable.read_controls(prefix, marker, self._rows.database, saved.token, cursor)
 
 
+def _get_token_name(shard: int) -> bytes:
+    return state.get_name(state.MIRROR_TOKEN, shard)
+
+
 def _get_saved(stored: Mapping[bytes, Any], shard: int) -> _Saved:
-    return _Saved(*stored.get(state.get_name(state.TOKEN, shard), ()))
+    return _Saved(*stored.get(_get_token_name(shard), ()))
 
 
 def _get_shard_names(shard: int) -> dict[bytes, bytes]:

@@ -99,7 +99,7 @@ def is_new_copy(rows: KeptRows, stored: Any) -> Flow[bool]:
         return False
     is_same = stored["database"] == _get_database(rows.using)
     # The relay of a copy replaces the tokens, but only after it has replaced the origin.
-    if not (is_same or ((yield from _has_token(rows)) and read(rows) == stored)):
+    if not (is_same or ((yield from _has_checkpoint_token(rows)) and read(rows) == stored)):
         return True
     _accepted.add(key)
     return False
@@ -176,7 +176,7 @@ def _has_vanished(rows: KeptRows, stored: Any) -> bool:
     return stored is None and (rows.config.name, rows.using) in _seen
 
 
-def _has_token(rows: KeptRows) -> Flow[bool]:
+def _has_checkpoint_token(rows: KeptRows) -> Flow[bool]:
     checkpoint, shards = checkpoints.read(rows), rows.config.shards
     for shard in range(shards.layout.in_use):
         if checkpoint and (token := checkpoint.tokens.get(str(shard))):

@@ -21,10 +21,10 @@ from groupqueue.outbox.models import QueueState
 # Followed by a group. The scripts use the same letters.
 PAUSE, GROUP_RATE, GROUP_FAILURE = b"P", b"R", b"G"
 # Followed by a shard number.
-STOP, TOPIC_PAUSES, QUEUE_RATE, TOKEN = b"S", b"N", b"Q", b"T"
+STOP, TOPIC_PAUSES, QUEUE_RATE, MIRROR_TOKEN = b"S", b"N", b"Q", b"T"
 ORIGIN, RELAYED_AT, CONFLICT_AT = b"O", b"H", b"C"
 
-GROUP_KINDS, SHARD_KINDS = (PAUSE, GROUP_RATE), (STOP, TOPIC_PAUSES, QUEUE_RATE, TOKEN)
+GROUP_KINDS, SHARD_KINDS = (PAUSE, GROUP_RATE), (STOP, TOPIC_PAUSES, QUEUE_RATE, MIRROR_TOKEN)
 """The kinds that mirror a queue's controls."""
 CONTROLS = (*GROUP_KINDS, STOP, TOPIC_PAUSES, QUEUE_RATE)
 
