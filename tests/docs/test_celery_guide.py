@@ -1,4 +1,4 @@
-"""Build a project from the Celery migration guide, and run it in tests and with real workers."""
+"""Build a project from the Celery migration guide, and run it with real workers."""
 
 from pathlib import Path
 
@@ -29,10 +29,6 @@ def shop(project: Project, default_client: redis.Redis, default_server: Server) 
     project.write(Block("python", CELERY_APP), *blocks(GUIDE.read_text(), "python"))
     (project.directory / "shop/bank.py").write_text((FILES / "bank.py").read_text())
     return project
-
-
-def test_example_tests_pass(shop: Project):
-    assert shop.run_tests() == 3
 
 
 @pytest.mark.long

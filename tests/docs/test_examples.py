@@ -16,7 +16,7 @@ from groupqueue import RedisTransport, get_queue, handlers, signals
 from groupqueue.core.calls import Settlement
 from support.servers import Server, start_server
 from tests.docs.project import SETTINGS_BLOCK, Project
-from tests.markdown import DOCS, README, ROOT, blocks, run_examples, section
+from tests.markdown import DOCS, README, ROOT, Block, blocks, run_examples, section
 
 # The timeout allows for a heavily loaded machine.
 pytestmark = pytest.mark.timeout(600)
@@ -56,13 +56,23 @@ count.publish("a" * 2_000_000, group=None, headers={"to": "eve"})  # Over MAX_PA
 run_until_empty()
 """
 
-DEPOSIT_TEN_TIMES = """
-from shop.handlers import deposit
-from shop.models import Account
+MODELS = """# shop/models.py
+from django.db import models
 
-Account.objects.create(number="7")
+class Account(models.Model):
+    balance = models.IntegerField(default=0)
+
+class Parcel(models.Model):
+    order_id = models.IntegerField()
+"""
+
+DEPOSIT_TEN_TIMES = """
+from shop.models import Account
+from shop.tasks import deposit
+
+account = Account.objects.create()
 for _ in range(10):
-    deposit.publish({"account": "7", "amount": 1}, group="account-7")
+    deposit.using(group="account-7").enqueue(account.pk, 1)
 """
 
 
@@ -105,10 +115,8 @@ def snapshot_server(default_server: Server, tmp_path: Path) -> Iterator[Server]:
 
 
 @pytest.mark.long
-def test_idempotency_recipe_survives_snapshot_restore(project: Project, snapshot_server: Server):
-    project.create(CONNECTION=snapshot_server.url)
-    project.write(*blocks(section(DOCS / "how-to/exactly-once.md", "Without the inbox"), "python"))
-    project.run("django-admin migrate --run-syncdb")
+def test_once_example_survives_snapshot_restore(project: Project, snapshot_server: Server):
+    _create_shop(project, "exactly-once", snapshot_server)
     project.shell(DEPOSIT_TEN_TIMES)
 
     with redis.Redis.from_url(snapshot_server.url) as client:
@@ -124,34 +132,42 @@ def test_idempotency_recipe_survives_snapshot_restore(project: Project, snapshot
 
 
 @pytest.mark.long
-def test_transport_examples_run_without_django(default_client: redis.Redis, default_server: Server):
-    for example in blocks(TRANSPORTS.read_text(), "python")[:2]:
-        code = re.sub(
-            r"(redis\.(?:asyncio\.)?Redis)\(\)",
-            rf"\1.from_url('{default_server.url}')",
-            example.text,
-        )
-        assert code != example.text
+def test_durable_example_survives_a_flush(
+    project: Project, default_client: redis.Redis, default_server: Server
+):
+    _create_shop(project, "durable", default_server)
+    project.shell("from shop.tasks import pack; pack.enqueue(17)")
 
-        result = subprocess.run(
-            [sys.executable, "-c", f"{code}\nimport sys; assert 'django' not in sys.modules"],
-            env=os.environ | {"PYTHONPATH": str(ROOT)},
-            capture_output=True,
-            text=True,
-            timeout=300,
-            check=False,
-        )
+    default_client.flushall()
+    project.run("django-admin run_group_workers --burst")
 
-        assert result.returncode == 0, result.stderr
-        expected = re.findall(r"(?:^|  )# (.+)", example.text, re.MULTILINE)
-        assert result.stdout.splitlines() == expected
+    assert project.shell("print(Parcel.objects.get().order_id)").strip() == "17"
+
+
+@pytest.mark.long
+def test_transport_example_runs_without_django(default_client: redis.Redis, default_server: Server):
+    example = blocks(TRANSPORTS.read_text(), "python")[0].text
+    code = example.replace("redis.Redis()", f"redis.Redis.from_url('{default_server.url}')")
+    assert code != example
+
+    result = subprocess.run(
+        [sys.executable, "-c", f"{code}\nimport sys; assert 'django' not in sys.modules"],
+        env=os.environ | {"PYTHONPATH": str(ROOT)},
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
+
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.splitlines() == re.findall(r"(?:^|  )# (.+)", example, re.MULTILINE)
     assert not default_client.keys("gq:{accounts:0}:q:*")
 
 
 def test_publishing_examples_store_the_expected_messages(
     transactional_db: None, default_client: redis.Redis
 ):
-    for page in ("publishing", "outbox", "delays"):
+    for page in ("publishing", "delays"):
         run_examples(DOCS / f"how-to/{page}.md")
     run_examples(DOCS / "concepts/concurrent-groups.md")
 
@@ -159,7 +175,7 @@ def test_publishing_examples_store_the_expected_messages(
         elements = default_client.lrange(f"gq:{{default:0}}:q:{group}", 0, -1)
         return [re.findall(r'\["([\w.]+)"', element.decode())[0] for element in elements]
 
-    assert topics("order-17") == ["orders.paid", "orders.paid", "orders.paid"]
+    assert topics("order-17") == ["orders.paid", "orders.paid"]
     assert topics("order-18") == ["orders.paid"]
 
 
@@ -175,15 +191,12 @@ def test_codec_example_compresses_and_restores_messages(project: Project):
 def test_handler_examples_register_the_expected_topics(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(handlers.registry, "_handlers", {})
 
-    for page in ("handlers", "retries", "batches", "coalescing"):
+    for page in ("handlers", "batches", "coalescing"):
         run_examples(DOCS / f"how-to/{page}.md")
 
     assert set(handlers.registered()) == {
-        "books.build",
-        "cards.charge",
         "orders.paid",
         "partners.notified",
-        "payments.due",
         "previews.outdated",
         "reports.requested",
     }
@@ -242,19 +255,21 @@ def test_operations_examples_produce_the_expected_output(
     transport.settle(Settlement.dead(lease, "rejected", "Reject: no"))
     transport.close()
 
-    for page in ("managing-groups", "rate-limits", "dead-letters", "doctor"):
+    for page in ("managing-groups", "dead-letters"):
         run_examples(DOCS / f"operations/{page}.md")
 
-    held, explanation, kind, stopped, job, log_entry, dead_letter, audit = (
-        capsys.readouterr().out.splitlines()
-    )
+    held, state, dead_letter = capsys.readouterr().out.splitlines()
     assert held == "order-18 halted max_attempts ValueError: no"
-    assert re.fullmatch(r"empty .+ 0", explanation)
-    assert job == "resume waiting 0 0 0 0 0"
-    assert log_entry.endswith(" eve pause a refund")
-    assert re.fullmatch(r" ValueError: no 0 1 20\S+ \S+", kind)
-    assert re.fullmatch(r"20\S+ \S+ moving the database", stopped)
+    assert state == "empty"
     assert re.fullmatch(r"\d+-\d+ order-17 rejected Reject: no 20\S+ \S+", dead_letter)
-    assert audit == "0 True"
     assert get_queue().peek("order-17").depth == 1
     assert get_queue().dead_letters().total == 0
+
+
+def _create_shop(project: Project, guide: str, server: Server) -> None:
+    """Create a project with the production settings and the task that opens a guide."""
+    project.create_from_manual()
+    project.environment["REDIS_URL"] = server.url
+    task = blocks((DOCS / f"how-to/{guide}.md").read_text(), "python")[0]
+    project.write(Block("python", MODELS), task)
+    project.run("django-admin migrate --run-syncdb")

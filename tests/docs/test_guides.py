@@ -1,4 +1,4 @@
-"""Build a project from each guide that includes a test module, and run the project's tests."""
+"""Build projects from the guides and recipes, and run tests in them."""
 
 from pathlib import Path
 
@@ -14,9 +14,9 @@ GUIDES = [
     page
     for page in PAGES
     if page.parent.name != "recipes"
-    and page.stem != "migrate-from-celery"  # See test_celery_guide.py.
     and any(Path(block.path or "").match("test_*.py") for block in blocks(page.read_text()))
 ]
+EXAMPLES = Path(__file__).parent / "examples"
 SITE_SETTINGS = """# mysite/settings.py, at the end
 INSTALLED_APPS += [f"django.contrib.{app}" for app in ("auth", "contenttypes", "sessions")]
 MIDDLEWARE = [
@@ -42,22 +42,48 @@ def test_guide_examples_pass(project: Project, page: Path):
     assert project.run_tests() >= sum(example.text.count("def test_") for example in examples)
 
 
+@pytest.mark.timeout(600)
+def test_opening_tasks_work_with_the_production_settings(project: Project):
+    """See test_examples.py for the pages whose tasks need a real worker."""
+    apps = ["delays", "outbox", "periodic", "retries"]
+    installed = [*apps, "django.contrib.auth", "django.contrib.contenttypes"]
+    project.create_from_manual()
+    project.write(
+        Block("python", f"# mysite/settings.py, at the end\nINSTALLED_APPS += {installed}")
+    )
+    for app in apps:
+        examples = blocks((DOCS / f"how-to/{app}.md").read_text(), "python")
+        assert examples[0].path == "shop/tasks.py"
+        for example in examples:
+            if example.path == "shop/tasks.py":
+                project.write(Block("python", example.text.replace("# shop/", f"# {app}/")))
+        (project.directory / app / "__init__.py").touch()
+    (project.directory / "test_guides.py").write_text((EXAMPLES / "guides.py").read_text())
+
+    assert project.run_tests() == 6
+
+
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_recipe_examples_pass(project: Project):
     """The recipes use separate apps, so they can all be tested in one process."""
     examples = [example for page in RECIPES for example in blocks(page.read_text(), "python")]
+    [receipts] = [example.text for example in examples if example.path == "receipts/handlers.py"]
+    examples.append(Block("python", receipts.replace("receipt", "parcel")))  # A second receiver.
     apps = sorted({Path(example.path or "").parts[0] for example in examples})
     settings = f"# mysite/settings.py, at the end\nINSTALLED_APPS += {['groupqueue.outbox', *apps]}"
+    tasks = '\nTASKS = {"default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend"}}'
     project.create(OUTBOX=True)
-    project.write(*examples, Block("python", settings))
+    project.write(*examples, Block("python", settings + tasks))
     # The `requests` package isn't a test dependency. The recipe mocks `requests.post`.
     (project.directory / "requests.py").write_text("post = None\nclass HTTPError(OSError): ...\n")
     for app in apps:
         (project.directory / app / "__init__.py").touch()
+    tests = (EXAMPLES / "recipes.py").read_text()
+    (project.directory / "test_recipes.py").write_text(tests)
 
-    assert all("def test_" in page.read_text() for page in RECIPES)
-    assert project.run_tests() >= sum(example.text.count("def test_") for example in examples)
+    assert [app for app in apps if f"from {app}." not in tests] == ["parcels"]
+    assert project.run_tests() >= tests.count("def test_")
 
 
 @pytest.mark.timeout(600)

@@ -10,7 +10,7 @@ import re
 import pytest
 from django.dispatch import Signal
 
-from groupqueue import checks, conf, handler, signals
+from groupqueue import checks, conf, signals
 from tests.markdown import DOCS, PAGES, ROOT, anchors, blocks, coded, links, rows
 from tests.worker.fork_server import run_python
 
@@ -51,17 +51,6 @@ def test_settings_and_defaults_are_documented():
             assert default == "required"
         else:
             assert ast.literal_eval(coded(default)[0]) == conf.KEYS[key].default, key
-
-
-def test_handler_options_are_documented():
-    documented = [
-        name for names, _ in rows(DOCS / "how-to/handlers.md", "Options") for name in coded(names)
-    ]
-    parameters = inspect.signature(handler).parameters.values()
-
-    assert sorted(documented) == sorted(
-        parameter.name for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY
-    )
 
 
 def test_log_actions_are_documented():

@@ -18,8 +18,7 @@ from groupqueue.core.settlements import Outcome
 from groupqueue.exceptions import StaleLease
 from groupqueue.transport import scripts
 from support.keys import ShardKeys
-from tests.docs.transitions import PAGE, TIME_PASSES, Transitions, get_transitions
-from tests.markdown import coded, rows
+from tests.docs.transitions import TIME_PASSES, Transitions, get_transitions
 
 # The timeout allows for a heavily loaded machine.
 pytestmark = pytest.mark.timeout(600)
@@ -282,14 +281,13 @@ def test_documented_transitions_match_scripts(observed: tuple[Transitions, Trans
     assert head_transitions == get_transitions("Messages")
 
 
-def test_key_changes_are_documented_for_every_state_transition():
+def test_triggers_are_scripts_and_cover_every_outcome():
     triggers = {
         trigger
         for heading in ("Groups", "Messages", "Delayed and expiring messages")
         for _, _, trigger in get_transitions(heading, include_loops=True)
     } - {TIME_PASSES}
 
-    assert triggers == {name for row in rows(PAGE, "Key changes") for name in coded(row[0])}
     assert {trigger.partition("/")[0] for trigger in triggers} <= set(scripts.names())
     assert {trigger.partition("/")[2] for trigger in triggers} == {"", *get_args(Outcome)}
 

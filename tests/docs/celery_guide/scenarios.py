@@ -3,12 +3,10 @@
 import json
 import subprocess
 import sys
-import uuid
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
-from itertools import count
 from pathlib import Path
-from types import SimpleNamespace
+from unittest import mock
 
 import django
 import pytest
@@ -20,19 +18,12 @@ from django.core.management import call_command  # noqa: E402
 from django.db import transaction  # noqa: E402
 from django.test import override_settings  # noqa: E402
 from mysite.celery import forward_receipt  # noqa: E402
-from shop import bank, handlers, orders, tasks  # noqa: E402
+from shop import handlers, orders, tasks  # noqa: E402
 from shop.models import SavedResult, Schedule  # noqa: E402
 
 from groupqueue import get_queue  # noqa: E402
-from groupqueue.exceptions import (  # noqa: E402
-    ServerUnavailable,
-    TaskCancelled,
-)
-from groupqueue.tasks import (  # noqa: E402
-    cancel,
-    compat,
-    get_progress,
-)
+from groupqueue.exceptions import ServerUnavailable  # noqa: E402
+from groupqueue.tasks import cancel, compat  # noqa: E402
 from support.servers import wait_until  # noqa: E402
 
 LOG, FINISHED = Path("worker.log"), Path("finished.jsonl")
@@ -79,14 +70,9 @@ def test_task_runs_on_its_queue():
     assert (result.status, result.task.queue_name) == ("SUCCESSFUL", "mail")
 
 
-def test_uuid_and_datetime_arguments():
-    parcel_id, due = uuid.uuid4(), datetime(2030, 3, 1, tzinfo=UTC)
-
+def test_datetime_argument_is_rejected():
     with pytest.raises(TypeError):
-        tasks.confirm_delivery.enqueue(parcel_id, due)
-    result = finish(tasks.book_delivery(parcel_id, due))
-
-    assert result.return_value == f"{parcel_id.hex} arrives in March"
+        tasks.send_receipt.enqueue(datetime.now(UTC))
 
 
 @pytest.mark.parametrize(
@@ -109,6 +95,7 @@ def test_last_attempt_can_give_up():
     result = finish(tasks.await_payment.enqueue("unpaid"))
 
     assert (result.return_value, result.attempts) == ("gave up", 4)
+    assert tasks.await_payment.call(mock.Mock(attempt=4), "unpaid") == "gave up"
 
 
 def test_result_is_found_without_its_task():
@@ -143,23 +130,6 @@ def test_result_is_saved():
     wait(saved.filter(status="FAILED", traceback__contains="ValueError").exists)
 
 
-def test_running_task_reports_progress_and_is_cancelled():
-    result = tasks.export_orders.enqueue(1_000_000)
-    wait(lambda: get_progress(result) == (bank.GATED_PAGE, 1_000_000, ""))
-
-    assert not cancel(result)
-    Path("gate").touch()
-
-    assert finish(result).errors[-1].exception_class is TaskCancelled
-
-
-def test_soft_time_limit(monkeypatch):
-    monkeypatch.setattr(tasks, "time", SimpleNamespace(monotonic=count(step=200).__next__))
-
-    assert tasks.export_orders.call(1) == "finished"
-    assert tasks.export_orders.call(2) == "stopped"
-
-
 def test_delayed_and_waiting_tasks_are_revoked():
     queue = get_queue("mail")
     queue.stop()
@@ -187,25 +157,12 @@ def test_chain_stops_at_a_failure(order_id, status):
         assert SavedResult.objects.get(pk=shipped.id).status == "READY"
 
 
-@pytest.mark.parametrize(("order_ids", "amounts"), [([], []), ([1, 2, 3], [100, 200, 300])])
-def test_chord_callback_gets_all_results(order_ids, amounts):
-    tasks.build_statement(order_ids)
-
-    wait(lambda: amounts in [sorted(args[0]) for args, _ in get_calls("send_total")])
-
-
-def test_schedule_in_code():
-    wait(lambda: get_queue().snapshot().workers)
-    call_command("group_queues", "schedule", "--run", "shop.tasks.send_digest")
-
-    wait(lambda: ([], {}) in get_calls("send_digest"))
-
-
 def test_schedules_in_database():
     def create(order_id, **fields):
         defaults = {"task": "shop.tasks.send_receipt", "cron": "0 0 1 1 *", "last_run_at": long_ago}
         return Schedule.objects.create(kwargs={"order_id": order_id}, **defaults | fields)
 
+    wait(lambda: get_queue().snapshot().workers)
     long_ago = datetime.now(UTC) - timedelta(days=1000)
     create("invalid", cron="often")
     create("missing", task="shop.tasks.missing")

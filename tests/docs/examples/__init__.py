@@ -1,0 +1,1 @@
+"""Tests that run inside a project made from the manual's examples."""

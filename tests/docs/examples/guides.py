@@ -1,0 +1,68 @@
+"""Check the task that opens each how-to guide. Each guide's `shop` app is named after its page."""
+
+from datetime import timedelta
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from delays.tasks import schedule_reminder
+from django.core.management import call_command
+from django.db import transaction
+from django.utils import timezone
+from outbox.tasks import sign_up
+from retries.tasks import send_invoice, send_receipt
+
+from groupqueue import get_queue
+from groupqueue.outbox.models import OutgoingMessage
+from groupqueue.tasks import cancel
+from groupqueue.testing import run_until_empty
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.mark.parametrize(
+    ("task", "error", "attempts"),
+    [
+        (send_receipt, ValueError, 10),
+        (send_invoice, ValueError, 1),
+        (send_invoice, PermissionError, 20),
+    ],
+)
+def test_failing_task_is_attempted_up_to_its_limit(task, error, attempts):
+    task.enqueue("ada@example.com")
+
+    with mock.patch("retries.tasks.send_mail", side_effect=error) as send_mail:
+        run_until_empty(advance_parked=True, raise_errors=False)
+
+    assert send_mail.call_count == attempts
+    assert get_queue().dead_letters().total == 1
+
+
+def test_task_is_saved_with_its_transaction(mailoutbox):
+    with transaction.atomic():
+        sign_up("eve", "eve@example.com")
+        assert OutgoingMessage.objects.count() == 1
+        transaction.set_rollback(True)
+    sign_up("ada", "ada@example.com")
+
+    run_until_empty()
+
+    assert [mail.to for mail in mailoutbox] == [["ada@example.com"]]
+
+
+def test_delayed_task_waits_and_can_be_rescheduled_or_cancelled():
+    booking = SimpleNamespace(pk=7, starts_at=timezone.now() + timedelta(days=1))
+    rescheduled, cancelled = schedule_reminder(booking), schedule_reminder(booking)
+    assert run_until_empty().processed == 0
+
+    assert get_queue().reschedule(rescheduled.id, delay="1h")
+    assert cancel(cancelled)
+
+    assert get_queue().scheduled().messages[0].due_at < rescheduled.task.run_after
+    assert run_until_empty(advance_parked=True).processed == 1
+
+
+def test_scheduled_task_is_discovered():
+    call_command("group_queues", "schedule", "--run", "periodic.tasks.release_reservations")
+
+    assert run_until_empty().processed == 1

@@ -1,0 +1,103 @@
+"""Check that each recipe does what its page says."""
+
+import hmac
+import json
+from unittest import mock
+
+import pytest
+from albums.tasks import create_album
+from articles.handlers import index
+from articles.models import Article
+from billing.models import Subscription
+from billing.views import webhook
+from catalog.handlers import BULK, sync_products
+from django.db import transaction
+from hooks.handlers import notify
+from hooks.models import Endpoint
+from meters.handlers import record
+from meters.models import Reading
+from orders.signals import order_paid
+from receipts.handlers import send_receipt
+
+from groupqueue import get_queue
+from groupqueue.testing import run_until_empty
+
+
+def test_bad_and_repeated_readings_do_not_affect_others(transactional_db, groupqueue_server):
+    for device, value in [("a", 1.5), ("b", "broken"), ("c", 2.5), ("a", 1.5)]:
+        record(device, "2026-01-01T12:00:00Z", value)
+
+    run_until_empty(advance_parked=True, raise_errors=False)
+
+    assert sorted(Reading.objects.values_list("device", flat=True)) == ["a", "c"]
+    assert [letter.group for letter in get_queue().dead_letters().letters] == ["device-b"]
+
+
+@pytest.mark.parametrize("photos", [[], ["a.jpg", "b.jpg", "c.jpg"]])
+def test_album_is_finished_once_after_all_photos(db, groupqueue_server, capsys, photos):
+    create_album(photos)
+    run_until_empty()
+
+    *resized, last = capsys.readouterr().out.split()
+    assert (sorted(resized), last) == (photos, "finished")
+
+
+def test_failing_app_does_not_affect_the_other(db, groupqueue_server, capsys):
+    with transaction.atomic():
+        order_paid.send(sender=None, order_id=17)
+
+    with mock.patch.object(send_receipt, "function", side_effect=ValueError):
+        ran = run_until_empty(advance_parked=True, raise_errors=False)
+
+    assert ran.failures[-1].outcome == "halt"
+    assert capsys.readouterr().out == "parcel 17\n"
+
+
+def test_newest_signed_event_wins(db, groupqueue_server, rf, settings):
+    def post(version, status, secret=b"secret"):
+        body = json.dumps({"id": "s1", "version": version, "status": status}).encode()
+        headers = {"Signature": hmac.digest(secret, body, "sha256").hex()}
+        webhook(rf.post("/", body, "application/json", headers=headers))
+
+    settings.WEBHOOK_SECRET = "secret"
+    for event in [(2, "active"), (3, "cancelled"), (1, "trial"), (2, "active")]:
+        post(*event)
+    post(4, "active", secret=b"wrong")
+    run_until_empty()
+
+    assert Subscription.objects.get().status == "cancelled"
+
+
+def test_edit_overtakes_an_import(db, groupqueue_server, capsys):
+    sync_products("large", [f"sku-{number}" for number in range(10)], BULK)
+    sync_products("small", ["sku-1"])
+
+    assert run_until_empty().processed == 11
+    assert "small:sku-1" in capsys.readouterr().out.split()[:2]
+
+
+def test_first_event_is_retried_for_three_days(db, groupqueue_server):
+    endpoint = Endpoint.objects.create(url="https://customer.example/hook")
+    notify(endpoint, {"type": "paid"})
+    notify(endpoint, {"type": "shipped"})
+
+    with mock.patch("requests.post", return_value=mock.Mock(status_code=503)) as post:
+        *retries, last = run_until_empty(advance_parked=True, raise_errors=False).failures
+
+    assert round(sum(retry.parked_seconds for retry in retries) / 3600) == 72
+    assert last.outcome == "halt"
+    assert {call.kwargs["json"]["type"] for call in post.call_args_list} == {"paid"}
+
+
+def test_only_the_last_edit_is_indexed(db, groupqueue_server):
+    article = Article()
+    for number in range(1, 11):
+        article.text = f"edit {number}"
+        article.save()
+
+    assert run_until_empty().processed == 1
+    assert index == {article.pk: "edit 10"}
+
+    article.delete()
+    run_until_empty()
+    assert index == {}
