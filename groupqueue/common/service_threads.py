@@ -7,11 +7,12 @@ import threading
 import time
 from collections.abc import Callable
 from types import MethodType
-from typing import Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 from groupqueue.common.trace_suppression import suppress_tracing
 
 T = TypeVar("T", bound=threading.Thread)
+Item = TypeVar("Item")
 
 _PREFIX = "groupqueue-"
 
@@ -88,6 +89,38 @@ class LazyThread:
         with self._lock:
             self.thread = self.thread or try_start(ServiceThread(self._name, self._target))
         return self.thread is not None
+
+
+class Flusher(LazyThread, Generic[Item]):
+    """Passes each item to `send` at intervals, until it is removed from `items`."""
+
+    def __init__(self, name: str, interval_seconds: float, send: Callable[[Item], None]) -> None:
+        super().__init__(name, self._run)
+        self.items: set[Item] = set()
+        self.interval_seconds, self._send = interval_seconds, send
+        self._has_work = threading.Event()
+
+    def add(self, item: Item) -> None:
+        """Add an item. At the thread limit, the next new item tries to start the thread again."""
+        if item not in self.items:
+            self.items.add(item)
+            self._has_work.set()
+            self.start()
+
+    def flush(self) -> None:
+        """Send every item now."""
+        for item in self.items.copy():
+            mark_progress()
+            self._send(item)
+
+    def _run(self) -> None:
+        while self._has_work.wait():
+            self._has_work.clear()
+            while self.items:
+                time.sleep(self.interval_seconds)
+                mark_busy()
+                self.flush()
+                mark_idle()
 
 
 def try_start(thread: T) -> T | None:

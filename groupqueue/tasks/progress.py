@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
@@ -14,12 +13,7 @@ from asgiref.sync import sync_to_async
 
 from groupqueue import conf
 from groupqueue.common.fork_safety import after_fork
-from groupqueue.common.service_threads import (
-    LazyThread,
-    mark_busy,
-    mark_idle,
-    mark_progress,
-)
+from groupqueue.common.service_threads import Flusher
 from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.task_results import Progress
@@ -28,7 +22,7 @@ from groupqueue.transport.connections import get_transport
 from groupqueue.transport.deadlines import time_limit
 from groupqueue.transport.flows import perform_flow
 
-INTERVAL_SECONDS = CHECK_SECONDS = 0.25
+CHECK_SECONDS = 0.25
 TIMEOUT_SECONDS = 2.0
 MAX_TEXT_LENGTH = 200
 
@@ -37,9 +31,6 @@ current_delivery: ContextVar[Delivery | None] = ContextVar("groupqueue_task", de
 
 # Not the event loop's default executor, which tasks can fill with `to_thread()`.
 redis_threads = ThreadPoolExecutor(thread_name_prefix="groupqueue-results")
-
-_unsent: set[Reporter] = set()
-_has_work = threading.Event()
 
 
 def report_progress(done: float, total: float | None = None, text: str = "") -> None:
@@ -92,13 +83,6 @@ def get_reporter() -> Reporter | None:
     return reporter
 
 
-def flush() -> None:
-    """Store the unsent reports of this process's tasks now."""
-    for reporter in _unsent.copy():
-        mark_progress()
-        reporter.send()
-
-
 class Reporter:
     """Sends the reports of one attempt to Redis, and reads whether it was cancelled."""
 
@@ -109,20 +93,15 @@ class Reporter:
         self.has_raised = self._is_cancelled = False
         self._sent = 0
         self._lease, self._topic = delivery.lease, delivery.topic
-        self._config, self._transport = (
-            conf.get_config(delivery.queue),
-            get_transport(delivery.queue),
-        )
-        self._retention_ms = conf.get_backend_options(delivery.payload).get_retention_ms(
-            is_finished=True
-        )
+        self._config = conf.get_config(delivery.queue)
+        self._transport = get_transport(delivery.queue)
+        self._retention_ms = conf.get_result_ms(delivery.topic, delivery.payload) or 0
         self._is_open = self._retention_ms > 0
 
     def update(self, progress: Progress) -> None:
         """Replace the report that is sent next."""
         self.latest = self.latest[0] + 1, progress
-        if self not in _unsent:
-            self._track()
+        self._track()
 
     def send(self) -> None:
         """Store the latest report. After an error, it is sent again until the attempt ends."""
@@ -132,7 +111,7 @@ class Reporter:
             fields = [*progress[:2], progress.text.encode(errors="replace").decode()]
             if self._perform(number, self._config.codec.encode(self._topic, fields, None)):
                 self._sent = number
-        _unsent.discard(self)
+        unsent.items.discard(self)
         self._track()
 
     def check(self) -> None:
@@ -155,8 +134,7 @@ class Reporter:
 
     def _track(self) -> None:
         if self._is_open and self.latest[0] != self._sent:
-            _unsent.add(self)
-            _wake_thread()
+            unsent.add(self)
 
     def _perform(self, number: int, progress: bytes) -> bool:
         """Run `report_task`, and return whether Redis has replied."""
@@ -184,20 +162,5 @@ def _to_number(name: str, value: float) -> float:
     raise InvalidArgument(f"{name} must be a finite, non-negative number, got {value!r}")
 
 
-def _wake_thread() -> None:
-    _has_work.set()
-    _thread.start()  # At the thread limit, the attempt's last report is still sent.
-
-
-def _run() -> None:
-    while _has_work.wait():
-        _has_work.clear()
-        while _unsent:
-            time.sleep(INTERVAL_SECONDS)
-            mark_busy()
-            flush()
-            mark_idle()
-
-
-_thread = LazyThread("groupqueue-task-reports", _run)
-after_fork(_unsent.clear)
+unsent = Flusher("groupqueue-task-reports", 0.25, Reporter.send)
+after_fork(unsent.items.clear)

@@ -31,7 +31,7 @@ def get_progress(result: TaskResult[..., Any] | str) -> Progress | None:
     Raises:
         ServerUnavailable: If Redis cannot be reached.
     """
-    progress.flush()  # In a test, the task may be running in this process.
+    progress.unsent.flush()  # In a test, the task may be running in this process.
     result_id, queues = _get_id_and_queues(result)
     for queue in queues:
         if (record := read_record(queue, result_id)) and record.progress:

@@ -39,8 +39,8 @@ def reports(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         return perform(call)
 
     monkeypatch.setattr(transport, "perform", record)
-    monkeypatch.setattr(progress, "_unsent", set())
-    monkeypatch.setattr(progress, "flush", lambda: None)
+    monkeypatch.setattr(progress.unsent, "items", set())
+    monkeypatch.setattr(progress.unsent, "flush", lambda: None)
     return sent
 
 
@@ -104,7 +104,7 @@ def test_outage_delays_a_report_without_failing_the_task(
         assert run_until_empty().processed == 1
 
     assert seen == ([None] if ends_in_outage else [None, Progress(1)])
-    assert not progress._unsent
+    assert not progress.unsent.items
 
 
 def test_late_report_does_not_replace_a_newer_one(define: Define) -> None:

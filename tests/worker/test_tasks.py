@@ -23,7 +23,7 @@ if not hasattr(settings, "TASKS"):
 NO_PROGRESS = """
 from groupqueue.worker.execution import task_progress
 
-task_progress.INTERVAL_SECONDS = 3600
+task_progress.unsettled.interval_seconds = 3600
 """
 
 

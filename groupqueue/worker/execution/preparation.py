@@ -111,7 +111,7 @@ def finish_call(
     finally:
         following = table.proceed(call, following)
     if following and (call.handler.get_result or following.handler.get_result):
-        task_progress.track(owned)
+        task_progress.unsettled.add(owned)
     return following
 
 
