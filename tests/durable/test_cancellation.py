@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from django.db import transaction
+from django.db import connection, transaction
 
 from groupqueue import BulkJob, HaltFilter, JSONCodec, get_queue
 from groupqueue.core.operations.bulk_runner import run_job
@@ -24,6 +24,7 @@ from tests.durable.conftest import (
     unavailable,
 )
 from tests.durable.test_task_results import _task_handlers  # noqa: F401
+from tests.shards.conftest import group_in_shard, reshard
 from tests.tasks import shop
 
 
@@ -65,6 +66,24 @@ def test_cancelled_task_is_not_restored(
     assert_only_others_run(index)
 
 
+@pytest.mark.parametrize("until", ["mark_migrating", "seal", "unpack"])
+def test_unsent_task_is_cancelled_during_resharding(
+    monkeypatch: pytest.MonkeyPatch, until: str
+) -> None:
+    shop.calls.clear()
+    charge = shop.charge.using(group=group_in_shard(1, 2))
+    charge.enqueue(17, 0)
+    with monkeypatch.context() as patch:
+        patch.setattr(CommitSender, "send", lambda *_: {})
+        unsent, _ = (charge.enqueue(17, cents) for cents in (1, 2))
+    reshard(2, until=until)
+
+    assert cancel(unsent.id)
+
+    reshard(2)
+    assert_only_others_run()
+
+
 @ALL_SERVERS
 def test_loss_during_the_callers_transaction_does_not_undo_it(snapshots: Snapshots) -> None:
     results = enqueue_three()
@@ -73,6 +92,25 @@ def test_loss_during_the_callers_transaction_does_not_undo_it(snapshots: Snapsho
         assert cancel(results[1])
         snapshots.flush()
         transaction.set_rollback(True)
+
+    assert_only_others_run()
+
+
+@ON_POSTGRESQL
+def test_callers_transaction_may_hold_the_last_connection_of_a_pool(snapshots: Snapshots) -> None:
+    results = enqueue_three()
+    connection.close()
+    connection.settings_dict["CONN_MAX_AGE"] = 0
+    connection.settings_dict["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1, "timeout": 10}
+
+    try:
+        with transaction.atomic():
+            assert cancel(results[1])
+            snapshots.flush()
+    finally:
+        connection.close()
+        connection.close_pool()
+        del connection.settings_dict["OPTIONS"]["pool"]
 
     assert_only_others_run()
 

@@ -76,7 +76,10 @@ def _perform_with_autocommit(
 ) -> T:
     for using in get_outbox_databases(queue):
         connection = connections[using]
-        connection.settings_dict = {**connection.settings_dict, "AUTOCOMMIT": True}
+        options = connection.settings_dict["OPTIONS"].copy()
+        options.pop("pool", None)  # The caller may be holding its last connection.
+        changes = {"AUTOCOMMIT": True, "OPTIONS": options}
+        connection.settings_dict = connection.settings_dict | changes
     try:
         return _perform(queue, call, perform)
     finally:
