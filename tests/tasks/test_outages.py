@@ -8,9 +8,12 @@ from typing import Any
 
 import pytest
 
+from groupqueue import get_queue
 from groupqueue.core import calls
 from groupqueue.exceptions import ServerUnavailable
+from groupqueue.tasks.compat import TaskResultDoesNotExist
 from groupqueue.testing import run_until_empty
+from groupqueue.transport.connections import get_transport
 from tests.tasks.conftest import Define
 
 pytestmark = pytest.mark.usefixtures("default_client")
@@ -68,3 +71,22 @@ def test_task_finished_signal_is_sent_even_if_the_result_cannot_be_stored(
     run_until_empty(raise_errors=False)
 
     assert [(result.status, len(result.errors)) for result in finished] == [(state, 1 - divisor)]
+
+
+def test_start_after_a_loss_does_not_leave_a_failed_result(
+    define: Define, default_client: Any
+) -> None:
+    jobs = define("""
+        @task(group="g")
+        def job():
+            pass
+    """)
+    result, queue = jobs.job.enqueue(), get_queue()
+    lease = get_transport().claim("worker", 60)
+    default_client.flushall()
+
+    start = calls.tasks.record_task(queue.prefix, lease, "RUNNING", b"", retention_ms=60_000)
+
+    assert [entry.state for entry in queue.perform(start).entries] == ["RUNNING"]
+    with pytest.raises(TaskResultDoesNotExist):
+        result.refresh()

@@ -14,10 +14,11 @@
 -- Reply {"ok" | "stale", group, body, entry, …}
 --   entry  "<token> <status> <ms> <detail>"
 -- Invariants: a lease cannot write after a later lease has. Retries are idempotent. The last 100 entries are
--- kept.
+-- kept. An unfinished task gets no record if Redis has lost its message, because that would read as FAILED.
 --@include open_shard
 --@lazy mark_for_migration
 --@include get_lease_name
+--@include try_read
 --@include read_task_record
 --@include write_task_record
 local change = { id = ARGV[1], group = ARGV[2], body = ARGV[3], ttl_ms = ARGV[4], token = ARGV[5],
@@ -29,5 +30,12 @@ if shard.move then mark_for_migration(shard, change.group, "key result:" .. chan
 if change.status ~= "" and (change.missing == "start" or change.detail == "") then
   change.holder = redis.call("HGET", shard.prefix .. ":holders", get_lease_name(shard, change.group, change.id))
 end
+local is_lost = false
+if #record == 0 and (change.status == "RUNNING" or change.status == "READY") then
+  local name = get_lease_name(shard, change.group, change.id)
+  is_lost = try_read("GET", shard.prefix .. ":lock:" .. name) ~= change.token
+    and string.sub(try_read("LINDEX", shard.prefix .. ":q:" .. name, "0") or "", 1, ID_LENGTH) ~= change.id
+end
 local is_stale = write_task_record(shard, record, change)
+if is_lost then redis.call("DEL", shard.prefix .. ":result:" .. change.id) end
 return { is_stale and "stale" or "ok", unpack(should_read and record or {}) }
