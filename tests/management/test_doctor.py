@@ -152,6 +152,7 @@ def test_topic_that_only_fails_is_a_notice(helper: QueueHelper) -> None:
     stats = [(name, TopicStats(failed=bad, handled=good)) for name, (bad, good) in counts.items()]
     queue.perform(calls.worker.report_metrics(queue.prefix, stats))
     queue.pause_topic("paused")
+    helper.park("retrying")
 
     problems = find_problems(queue, queue.snapshot(), None)
     assert [(p.level, p.params["topic"]) for p in problems if p.id == "topic-failing"] == [
