@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import math
 import random
 import sys
@@ -23,7 +24,7 @@ from tests.model.comparison import compare
 from tests.model.invariants import Snapshot, check_expiries, check_invariants, take_snapshot
 from tests.model.lossy_transport import LossyTransport
 from tests.model.queue_model import QueueModel
-from tests.model.state import DAY_MS, OVERDUE, TOLERANCE_MS, DeadLetter, Group, Message
+from tests.model.state import DAY_MS, FRONT, OVERDUE, TOLERANCE_MS, DeadLetter, Group, Message
 
 GROUPS = ("one", "two", "Ärger: ein Konto")
 CONCURRENT_GROUPS = ("wide", "w:i d\ne")
@@ -95,6 +96,8 @@ class BaseRules(RuleBasedStateMachine):
         """Server state after the previous step."""
         self.earliest_due_ms = math.inf
         """Earliest due time of a scheduled message after the previous step."""
+        self.step_times_ms = [self._now_ms()]
+        """When each step began."""
         self.rng = random.Random(0)
         self.min_wakeup_tier = 0
         """Lowest tier in which a newly due group must trigger a wake-up signal."""
@@ -117,6 +120,7 @@ class BaseRules(RuleBasedStateMachine):
         self._check_wakeups(snapshot)
         self.snapshot = snapshot
         self.model.step += 1
+        self.step_times_ms.append(self._now_ms())
 
     def _check_wakeups(self, snapshot: Snapshot) -> None:
         """Assert that newly due work sent a wake-up signal, then consume the signals."""
@@ -356,6 +360,18 @@ class BaseRules(RuleBasedStateMachine):
 
     def _set_score(self, group: Group, score: float) -> None:
         self.redis.zadd(self._key(f"ready:{group.tier}"), {self._member(group): score}, xx=True)
+
+    def _read_unmodelled_times(self) -> None:
+        """Read the times on which the place in line of a recovered group depends."""
+        now_ms = self._now_ms()
+        for group in self.model.groups.values():
+            if group.lease and group.lease.token / 1000 > now_ms:  # The clock has been set back.
+                group.lease.claim_step = self.model.step
+            if group.name in self.model.widths:
+                score = self.redis.zscore(self._key(f"ready:{group.tier}"), self._member(group))
+                # A score from before the first step gives OVERDUE.
+                due_step = bisect.bisect(self.step_times_ms, score) - 1
+                group.due_step = FRONT if score < DAY_MS else due_step
 
     def _now_ms(self) -> float:
         seconds, microseconds = self.redis.time()

@@ -143,7 +143,8 @@ class QueueModel(DeliveryModel):
             for g in leased
             if g.lease and g.lease.worker == worker and g.lease.token > after_token
         ]
-        for group in lost:
+        # Each group moves to the front of its tier, so the earliest claim must move last.
+        for group in sorted(lost, key=lambda group: -group.lease.token):
             lease = group.lease
             assert lease
             if is_dead and (started is None or lease.token in started):
@@ -161,7 +162,8 @@ class QueueModel(DeliveryModel):
 
     def _is_waiting(self, group: Group) -> bool:
         is_blocked = group.key in self.suspensions or self.is_blocked_by_head(group)
-        return not (group.lease or group.is_parked or is_blocked)
+        is_parked = group.is_parked and group.name not in self.widths  # See `is_due`.
+        return not (group.lease or is_parked or is_blocked)
 
     def purge(self, names: Sequence[str]) -> tuple[int, int]:
         """Delete the groups' messages, including leased ones. Return (groups, messages)."""

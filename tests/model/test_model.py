@@ -238,6 +238,48 @@ def test_group_becomes_concurrent_and_time_passes(
     machine.teardown()
 
 
+@pytest.mark.parametrize("case", ["concurrent group", "clock set back", "two leases"])
+def test_recovered_group_does_not_overtake_an_earlier_group_of_another_tier(
+    machine_class: Callable[[], QueueMachine], case: str
+):
+    machine = machine_class()
+    earlier, recovered, other = GROUPS
+
+    def publish(group: str, tier: int, count: int = 1, **options: int) -> None:
+        machine._publish([machine._make_message(group, tier=tier, **options) for _ in range(count)])
+
+    def claim(min_tier: int = 0) -> None:
+        options = {"selection": [], "batch": 1, "visibility_days": 1, "network": "ok"}
+        machine.fetch(worker=WORKERS[0], max_groups=1, preference=Preference(min_tier), **options)
+
+    def recover(count: int = 1) -> None:
+        machine._recover(WORKERS[0], machine.leases[-count].token - 1, 0)
+
+    ack = partial(machine.settle, selection=(1, "ack", 0, 0, ""), mode="ack", lose_reply=False)
+    publish_earlier = partial(publish, earlier, 0)
+    set_clock_back = partial(machine._set_clock_back, None)
+    lease = [partial(publish, recovered, 2), partial(claim, 2)]
+    steps: dict[str, list[Callable[[], None]]] = {
+        # The third claim finds no free slot, so the concurrent group loses its place in line.
+        "concurrent group": [
+            *(partial(publish, CONCURRENT_GROUPS[0], 2, 3, width=2), claim, claim, claim),
+            *(publish_earlier, *lease, recover, ack),
+        ],
+        # The token no longer tells when the group was claimed.
+        "clock set back": [lease[0], set_clock_back, lease[1], publish_earlier, recover],
+        "two leases": [
+            *(partial(publish, other, 2), claim, publish_earlier),
+            *(*lease, partial(recover, 2), claim),
+        ],
+    }
+    for step in (*steps[case], claim):
+        step()
+        machine.check_state()
+
+    assert machine.leases[-1].group == earlier
+    machine.teardown()
+
+
 def test_patches_that_lower_script_limits_still_apply():
     all_scripts = [scripts.load(name) for name in scripts.names()]
     for patches in LIMIT_PATCHES:

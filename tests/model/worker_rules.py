@@ -180,6 +180,7 @@ class WorkerRules(BaseRules):
         self.leases = [*self.leases, *leases][-12:]
 
     def _recover(self, worker: str, after_token: int, last_fetch: int) -> None:
+        self._read_unmodelled_times()
         expected = self.model.recover(worker, after_token)
         assert (
             self.transport.recover(worker, after_token, last_fetch, rates=self._get_rates())
@@ -333,6 +334,7 @@ class WorkerRules(BaseRules):
         after_token = self._pick_lease(target_index).token if variant % 4 > 1 else 0
         is_dead = target_index % 2 == 1
         started = [lease.token for lease in self.leases[::2]] if variant % 3 else None
+        self._read_unmodelled_times()
         for _ in range(1 + lose_reply):
             expected = self.model.recover(worker, after_token, is_dead=is_dead, started=started)
         call = calls.worker.recover(
