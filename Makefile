@@ -32,7 +32,7 @@ TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-admin test test-all test-long test-browser model mutants fuzz soak commits deploys cluster matrix matrix-corners lint format reference docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
+.PHONY: help install demo demo-admin test test-all test-long test-browser model mutants fuzz soak commits deploys cluster matrix matrix-corners prereleases lint format reference docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
 .NOTPARALLEL:
 
 help: ## List the available targets
@@ -100,6 +100,9 @@ matrix: $(NOX)/.made ## Test every supported Python, Django, server and driver
 
 matrix-corners: $(NOX)/.made ## Run smoke tests on the oldest and newest supported versions
 	$(NOX)/bin/nox --session corners
+
+prereleases: $(NOX)/.made ## Test the private APIs in use with prereleases of Django and redis-py
+	$(NOX)/bin/nox --session prereleases
 
 lint: $(LINT) ## Check formatting, style, types, import layers and templates
 	$(RUN) -m ruff format --check .

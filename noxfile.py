@@ -1,8 +1,8 @@
 """The test matrix of Python, Django, server and driver versions.
 
 `make matrix` runs the `suite`, `servers` and `drivers` sessions. `make matrix-corners` runs the
-`corners` session, as CI does. Arguments after `--` replace the test selection; pass "smoke" for
-the selection that `corners` uses.
+`corners` session, as CI does. `make prereleases` runs the session of that name. Arguments after
+`--` replace the test selection; pass "smoke" for the selection that `corners` uses.
 
 GROUPQUEUE_TEST_SERVERS selects the Redis servers (see support/servers.py). Tests start their own
 database servers (see tests/worker/databases.py).
@@ -32,6 +32,8 @@ PROJECT = nox.project.load_toml(HERE / "pyproject.toml")["project"]
 NEWEST_REDIS = HERE / ".venv.redis"
 # Packages that are slow to install and that the smoke tests don't need.
 NOT_FOR_SMOKE = {"pyuwsgi"}
+# A bound that is a prerelease allows prereleases of that package only.
+PRERELEASES = ("django>=5.2a1", "redis>=5.0a1")
 
 # Use only one process per core, because each repeats the imports and test collection.
 XDIST_OPTIONS = (
@@ -170,6 +172,24 @@ def corners(session: nox.Session, django: str, age: str) -> None:
     run(session, *SMOKE, django=django, server=server, parser="python", pins=["sentry-sdk<3"])
 
 
+@nox.session(python=NEWEST[0])
+def prereleases(session: nox.Session) -> None:
+    """Test the private APIs in use with the newest Django and redis-py, including prereleases."""
+    tests = ("-m", "long or not long", *find_private_api_tests())
+    run(session, *tests, django=None, pins=PRERELEASES)
+
+
+def find_private_api_tests() -> list[str]:
+    """Return the ids of the tests that docs/internals/private-apis.md names."""
+    names = set(re.findall(r"`(test_\w+)`", (HERE / "docs/internals/private-apis.md").read_text()))
+    return [
+        f"{path.relative_to(HERE)}::{name}"
+        for path in sorted(HERE.glob("tests/**/test_*.py"))
+        for name in re.findall(r"def (test_\w+)\(", path.read_text())
+        if name in names
+    ]
+
+
 def install_newest_redis(session: nox.Session) -> bool:
     """Install Redis 8 from conda-forge if possible, and return whether it is installed."""
     program = NEWEST_REDIS / "bin" / "redis-server"
@@ -183,7 +203,7 @@ def install_newest_redis(session: nox.Session) -> bool:
 def run(
     session: nox.Session,
     *tests: str,
-    django: str,
+    django: str | None,
     parser: str = "hiredis",
     server: str = "valkey",
     pins: Iterable[str] = (),
@@ -191,7 +211,7 @@ def run(
     """Install the session's dependencies and run `tests`, or the tests given after `--`."""
     selection = SMOKE if session.posargs == ["smoke"] else session.posargs or tests
     requirements = [
-        f"django~={django}.0",
+        f"django~={django}.0" if django else "django",
         *get_test_requirements(NOT_FOR_SMOKE if selection == SMOKE else set()),
         *pins,
     ]

@@ -51,14 +51,15 @@ def note(delivery):
         print(delivery.payload, file=handled)
 """
 TESTS = """
-import subprocess, sys
+import multiprocessing, subprocess, sys
 
 from django.conf import settings
 from django.test import SimpleTestCase, override_settings
 from groupqueue import get_queue, publish
 
 queue = get_queue()
-publish("note", "at import time", group="test")
+if not multiprocessing.parent_process():  # Unless they are forked, children import this again.
+    publish("note", "at import time", group="test")
 
 
 def record_prefix():
