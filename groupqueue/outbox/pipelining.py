@@ -38,6 +38,7 @@ _LISTINGS, _WAITED = "groupqueue_listings", "groupqueue_listing_seconds"
 _COLUMN_TYPES: Sequence[Callable[[bytes], Any]] = (int, bytes.decode, bytes.decode, int, int)
 _SHADOWED = ("commit", "rollback", "transaction")
 _HARMLESS = re.compile(r"\s*(SELECT|INSERT|UPDATE|DELETE|RELEASE)\b", re.IGNORECASE)
+_HARMFUL_WORDS = (";", "set_config", "groupqueue_outbox_outgoing")
 _IDLE, _IN_TRANSACTION, _IN_ERROR = 0, 2, 3  # psycopg.pq.TransactionStatus
 _TUPLES_OK, _FATAL_ERROR = 2, 7  # psycopg.pq.ExecStatus
 
@@ -167,7 +168,7 @@ def _watch(execute: Callable[..., Any], statement: Any, *arguments: Any) -> Any:
     if (batch := _get_batch(arguments[-1]["connection"])) and not (
         isinstance(statement, str)
         and _HARMLESS.match(statement)
-        and not any(word in statement for word in (";", "set_config", "groupqueue_outbox_outgoing"))
+        and not any(map(statement.lower().__contains__, _HARMFUL_WORDS))
     ):
         batch.flush()
     return execute(statement, *arguments)
@@ -188,9 +189,10 @@ def _can_pipeline(connection: Any, rows: Sequence[NewRow]) -> bool:
     session = connection.connection
     if not isinstance(session, connection.Database.Connection):  # A third-party pool wraps it.
         return False
-    shadow = vars(session).get("commit")
+    shadow, status = vars(session).get("commit"), session.pgconn.transaction_status
     return (
-        session.pgconn.transaction_status in (_IDLE, _IN_TRANSACTION)
+        # A transaction that was begun in SQL isn't ours to commit.
+        (status == _IDLE or (status == _IN_TRANSACTION and connection.in_atomic_block))
         and not (session.read_only or session.pgconn.pipeline_status or session._num_transactions)
         and (shadow is None or isinstance(getattr(shadow, "__self__", None), _Batch))
         and _has_function(connection)

@@ -275,10 +275,11 @@ def test_rows_survive_a_withdrawn_request_to_roll_back() -> None:
 
 
 @ON_POSTGRESQL
-def test_rows_are_inserted_before_the_search_path_changes() -> None:
+@pytest.mark.parametrize("function", ["set_config", "SET_CONFIG"])
+def test_rows_are_inserted_before_the_search_path_changes(function) -> None:
     with transaction.atomic():
         publish("t", 0, group="group")
-        run("SELECT set_config('search_path', 'pg_catalog', true)")
+        run(f"SELECT {function}('search_path', 'pg_catalog', true)")
 
     assert payloads() == [0]
 
@@ -433,3 +434,13 @@ def test_once_handler_publishes_with_its_commit() -> None:
     run_until_empty()
 
     assert payloads() == [0]
+
+
+@ON_POSTGRESQL
+def test_publishing_does_not_commit_a_transaction_begun_in_sql() -> None:
+    run("BEGIN")
+    run("CREATE TABLE uncommitted (id int)")
+    publish("t", 0, group="group")
+    run("ROLLBACK")
+
+    assert "uncommitted" not in connection.introspection.table_names()
