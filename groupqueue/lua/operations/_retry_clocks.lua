@@ -2,10 +2,10 @@
 
 --@define record_resume
 -- Record the end of a stop ("S"), a topic's pause ("N<topic>") or a group's pause ("P<group>"). Any number of
--- messages can be affected, so each applies the record at its next claim.
+-- messages can be affected, so each applies the record at its next claim. During resharding, one may be in transit.
 --@include format_int
 local function record_resume(shard, name)
-  if redis.call("EXISTS", shard.prefix .. ":failures") == 0 then return end
+  if not shard.move and redis.call("EXISTS", shard.prefix .. ":failures") == 0 then return end
   redis.call("SET", shard.prefix .. ":resumed:" .. name, format_int(shard.now_ms), "EX", "604800")
 end
 

@@ -56,10 +56,12 @@ end
 --@include take_snooze
 --@include pack_kept
 --@include pack_related
+--@include read_failures
 local GROUP_STATE_HASHES = { "attempts", "failures", "outages", "errors", "unhandled", "details", "paused", "rates",
   "doomed", "wide" }
 
 local function pack_group_state(shard, batch, name)
+  read_failures(shard, name) -- Apply this shard's records of resumes, which the target may lack.
   for _, hash in ipairs(GROUP_STATE_HASHES) do
     local key = shard.prefix .. ":" .. hash
     local value = read("HMGET", key, name)[1]
