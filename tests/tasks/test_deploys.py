@@ -13,6 +13,7 @@ from groupqueue import get_queue
 from groupqueue.tasks import schedules
 from groupqueue.testing import run_until_empty
 from groupqueue.worker import known_tasks
+from tests.management.conftest import run_cli
 from tests.tasks.conftest import Define
 from tests.tasks.test_schedules import EVERY, tick
 
@@ -73,6 +74,19 @@ def test_missing_task_does_not_use_up_its_own_attempts(define: Define) -> None:
     assert (view.state, view.failures) == ("halted", 3)
 
 
+def test_transient_errors_count_towards_the_attempts_of_a_missing_task(define: Define) -> None:
+    queue = get_queue()
+    result = define("@task\ndef job(): raise ConnectionRefusedError").job.enqueue()
+    for number in range(20):
+        if number == 18:
+            switch_release(define, "")
+        assert queue.explain(result.id).group.state != "halted"
+        queue.retry(result.id)
+        run_until_empty(raise_errors=False, advance_parked=False)
+
+    assert queue.explain(result.id).group.state == "halted"
+
+
 @pytest.mark.parametrize(
     "case",
     ["deleted", "declared", "broken", "broken elsewhere", "enqueued", "new", "outage"],
@@ -114,3 +128,40 @@ def test_tick_is_dropped_only_if_its_task_is_deleted(
     assert (queue.explain("g").group.depth, "tick_dropped" in actions) == (
         (0, True) if case == "deleted" else (1, False)
     )
+
+
+@pytest.mark.parametrize("group", [None, "reports"])
+def test_moving_a_schedule_as_documented_runs_it_once(
+    *,
+    define: Define,
+    default_client: Any,
+    clock: SimpleNamespace,
+    settings: Any,
+    group: str | None,
+) -> None:
+    options = {"OVERLAP": "skip", "ON_EXHAUSTED": "halt_named"}
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
+    queue, source = get_queue(), "@task(every=EVERY, group=GROUP)\ndef job(): calls.append(1)"
+    old = define(source, EVERY=EVERY, GROUP=group)
+    tick()  # This one is still waiting when the pause begins.
+    assert run_cli("pause-topic", "tests.jobs.job").code == 0
+    share()
+    run_until_empty(advance_parked=False)
+    [key] = default_client.keys(f"{queue.prefix}:q:*")
+    element = default_client.lindex(key, 0)
+    default_client.lset(key, 0, element[:32] + b"1" + b"0" * 12 + element[45:])
+
+    switch_release(define, "")
+    new = define(source, "tests.moved", EVERY=EVERY, GROUP=group)
+    tick()
+    run_until_empty(advance_parked=False)
+    assert new.calls == ([] if group else [1])
+    default_client.delete(f"{queue.prefix}:tasks")  # The old workers have stopped.
+    for _ in range(6):
+        clock.now += 5
+        share()
+    assert run_cli("resume-topic", "tests.jobs.job").code == 0
+    run_until_empty(advance_parked=False)
+
+    assert (old.calls, new.calls) == ([], [1])
+    assert not default_client.keys(f"{queue.prefix}:q:*")
