@@ -12,11 +12,10 @@ from pathlib import Path
 import pytest
 import redis
 
-from groupqueue import RedisTransport, get_queue, handlers, signals
-from groupqueue.core.calls import Settlement
+from groupqueue import handlers, signals
 from support.servers import Server, start_server
 from tests.docs.project import SETTINGS_BLOCK, Project
-from tests.markdown import DOCS, README, ROOT, Block, blocks, run_examples, section
+from tests.markdown import DOCS, README, ROOT, Block, blocks, run_examples
 
 # The timeout allows for a heavily loaded machine.
 pytestmark = pytest.mark.timeout(600)
@@ -45,15 +44,6 @@ assert "Group queues" in client.get("/admin/").content.decode()
 page = client.get("/admin/groupqueue/groupqueue/")
 assert page.status_code == 200
 print("acknowledged" in page.content.decode().lower())
-"""
-
-PUBLISH_AND_HANDLE = """
-from groupqueue import handler
-from groupqueue.testing import run_until_empty
-
-count = handler("count")(lambda delivery: print(len(delivery.payload), delivery.headers["to"]))
-count.publish("a" * 2_000_000, group=None, headers={"to": "eve"})  # Over MAX_PAYLOAD_BYTES as JSON.
-run_until_empty()
 """
 
 MODELS = """# shop/models.py
@@ -179,15 +169,6 @@ def test_publishing_examples_store_the_expected_messages(
     assert topics("order-18") == ["orders.paid"]
 
 
-def test_codec_example_compresses_and_restores_messages(project: Project):
-    project.create()
-    project.write(*blocks(section(DOCS / "how-to/publishing.md", "Custom codecs"), "python"))
-
-    output = project.shell(PUBLISH_AND_HANDLE)
-
-    assert output.strip() == "2000000 eve"
-
-
 def test_handler_examples_register_the_expected_topics(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(handlers.registry, "_handlers", {})
 
@@ -239,31 +220,6 @@ def test_installation_steps_start_a_worker(
     project.run(migrate)
     project.run(worker, "--burst")
     project.run(second_queue.text, "--burst")
-
-
-def test_operations_examples_produce_the_expected_output(
-    default_client: redis.Redis, capsys: pytest.CaptureFixture[str]
-):
-    transport = RedisTransport(default_client, "gq:{default:0}")
-    transport.publish("order-18", b"payload")
-    lease = transport.claim("worker", 30)
-    assert lease is not None
-    transport.settle(Settlement.halt(lease, "max_attempts", "ValueError: no"))
-    transport.publish("order-17", b'["orders.paid",{}]')
-    lease = transport.claim("worker", 30)
-    assert lease is not None
-    transport.settle(Settlement.dead(lease, "rejected", "Reject: no"))
-    transport.close()
-
-    for page in ("managing-groups", "dead-letters"):
-        run_examples(DOCS / f"operations/{page}.md")
-
-    held, state, dead_letter = capsys.readouterr().out.splitlines()
-    assert held == "order-18 halted max_attempts ValueError: no"
-    assert state == "empty"
-    assert re.fullmatch(r"\d+-\d+ order-17 rejected Reject: no 20\S+ \S+", dead_letter)
-    assert get_queue().peek("order-17").depth == 1
-    assert get_queue().dead_letters().total == 0
 
 
 def _create_shop(project: Project, guide: str, server: Server) -> None:

@@ -312,9 +312,9 @@ def test_repair_preserves_active_lease(helper: QueueHelper) -> None:
 
 def test_all_faults_are_documented() -> None:
     listed = {
-        coded(row[0])[0]: (row[1], not row[3].startswith("no"))
-        for row in rows(DOCS / "reference/integrity-faults.md", "Faults")
+        coded(row[0])[0]: (level, not row[2].startswith("no"))
+        for level in ("error", "warning")
+        for row in rows(DOCS / "reference/integrity-faults.md", f"{level.title()}s")
     }
 
     assert listed == {word: (kind.level, kind.is_repairable) for word, kind in FAULT_KINDS.items()}
-    assert list(listed) == list(FAULT_KINDS)

@@ -1,6 +1,7 @@
 """Additions to the guide's project that show what its workers do."""
 
 import json
+import sys
 import threading
 from pathlib import Path
 
@@ -16,5 +17,7 @@ def hang():
 
 @receiver(compat.task_finished)
 def record(task_result, **kwargs):
+    if task_result.status == "FAILED":
+        sys.stderr.write(f"{task_result.task.name} failed with {sys.exception()!r}\n")
     with Path("finished.jsonl").open("a") as file:
         file.write(json.dumps([task_result.task.name, task_result.args, task_result.kwargs]) + "\n")

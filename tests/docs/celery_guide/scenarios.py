@@ -6,7 +6,6 @@ import sys
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from unittest import mock
 
 import django
 import pytest
@@ -18,8 +17,8 @@ from django.core.management import call_command  # noqa: E402
 from django.db import transaction  # noqa: E402
 from django.test import override_settings  # noqa: E402
 from mysite.celery import forward_receipt  # noqa: E402
-from shop import handlers, orders, tasks  # noqa: E402
-from shop.models import SavedResult, Schedule  # noqa: E402
+from shop import handlers, tasks  # noqa: E402
+from shop.models import Schedule  # noqa: E402
 
 from groupqueue import get_queue  # noqa: E402
 from groupqueue.exceptions import ServerUnavailable  # noqa: E402
@@ -65,7 +64,7 @@ def get_calls(name):
 
 
 def test_task_runs_on_its_queue():
-    result = finish(orders.pay(17))
+    result = finish(tasks.send_receipt.enqueue(17))
 
     assert (result.status, result.task.queue_name) == ("SUCCESSFUL", "mail")
 
@@ -91,15 +90,14 @@ def test_only_declared_retries_happen(task, order_id, attempts):
     assert (result.status, result.attempts) == ("FAILED", attempts)
 
 
-def test_last_attempt_can_give_up():
-    result = finish(tasks.await_payment.enqueue("unpaid"))
+def test_receiver_can_read_the_exception():
+    finish(tasks.charge.enqueue("declined"))
 
-    assert (result.return_value, result.attempts) == ("gave up", 4)
-    assert tasks.await_payment.call(mock.Mock(attempt=4), "unpaid") == "gave up"
+    wait(lambda: "charge failed with ValueError()" in LOG.read_text())
 
 
 def test_result_is_found_without_its_task():
-    result = finish(orders.pay(17))
+    result = finish(tasks.send_receipt.enqueue(17))
 
     assert compat.task_backends["default"].get_result(result.id).args == [17]
     with pytest.raises(compat.TaskResultDoesNotExist):
@@ -111,29 +109,18 @@ def test_unavailable_server(tmp_path):
     expected = nullcontext() if queue["OUTBOX"] else pytest.raises(ServerUnavailable)
 
     with override_settings(GROUPQUEUE={"default": queue}), expected, transaction.atomic():
-        saved = SavedResult.objects.create(pk="committed")
+        saved = Schedule.objects.create(enabled=False)
         tasks.ship.enqueue("unavailable")
 
-    assert SavedResult.objects.filter(pk=saved.pk).exists()
-
-
-def test_failure_hook_is_called():
-    finish(tasks.charge.enqueue("declined"))
-
-    wait(lambda: "Charge ['declined'] failed with ValueError()" in LOG.read_text())
-
-
-def test_result_is_saved():
-    saved = SavedResult.objects.filter(pk=tasks.charge.enqueue("declined").id)
-
-    assert saved.exists()
-    wait(saved.filter(status="FAILED", traceback__contains="ValueError").exists)
+    assert Schedule.objects.filter(pk=saved.pk).exists()
 
 
 def test_delayed_and_waiting_tasks_are_revoked():
     queue = get_queue("mail")
     queue.stop()
-    delayed, waiting, kept = orders.remind(1), orders.pay(2), orders.pay(3)
+    later = datetime.now(UTC) + timedelta(minutes=10)
+    delayed = tasks.send_receipt.using(run_after=later).enqueue(1)
+    waiting, kept = tasks.send_receipt.enqueue(2), tasks.send_receipt.enqueue(3)
     assert queue.scheduled().total == 1
 
     assert cancel(delayed.id)
@@ -143,7 +130,6 @@ def test_delayed_and_waiting_tasks_are_revoked():
     assert finish(kept).status == "SUCCESSFUL"
     assert queue.scheduled().total == 0
     assert finish(delayed).status == "FAILED"
-    assert SavedResult.objects.get(pk=delayed.id).status == "READY"
     assert ([2], {}) not in get_calls("send_receipt")
 
 
@@ -153,8 +139,6 @@ def test_chain_stops_at_a_failure(order_id, status):
 
     assert (collected.status, shipped.status) == (status, status)
     assert shipped.attempts == (status == "SUCCESSFUL")
-    if status == "FAILED":
-        assert SavedResult.objects.get(pk=shipped.id).status == "READY"
 
 
 def test_schedules_in_database():

@@ -10,10 +10,10 @@ from articles.handlers import index
 from articles.models import Article
 from billing.models import Subscription
 from billing.views import webhook
-from catalog.handlers import BULK, sync_products
+from catalog.tasks import import_products, sync
 from django.db import transaction
-from hooks.handlers import notify
 from hooks.models import Endpoint
+from hooks.tasks import send
 from meters.handlers import record
 from meters.models import Reading
 from orders.signals import order_paid
@@ -69,8 +69,8 @@ def test_newest_signed_event_wins(db, groupqueue_server, rf, settings):
 
 
 def test_edit_overtakes_an_import(db, groupqueue_server, capsys):
-    sync_products("large", [f"sku-{number}" for number in range(10)], BULK)
-    sync_products("small", ["sku-1"])
+    import_products("large", [f"sku-{number}" for number in range(10)])
+    sync.enqueue("small", "sku-1")
 
     assert run_until_empty().processed == 11
     assert "small:sku-1" in capsys.readouterr().out.split()[:2]
@@ -78,8 +78,8 @@ def test_edit_overtakes_an_import(db, groupqueue_server, capsys):
 
 def test_first_event_is_retried_for_three_days(db, groupqueue_server):
     endpoint = Endpoint.objects.create(url="https://customer.example/hook")
-    notify(endpoint, {"type": "paid"})
-    notify(endpoint, {"type": "shipped"})
+    send.enqueue(endpoint.pk, {"type": "paid"})
+    send.enqueue(endpoint.pk, {"type": "shipped"})
 
     with mock.patch("requests.post", return_value=mock.Mock(status_code=503)) as post:
         *retries, last = run_until_empty(advance_parked=True, raise_errors=False).failures
