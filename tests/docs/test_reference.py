@@ -96,7 +96,7 @@ def test_acl_rule_matches_commands():
     allowed = set(re.findall(r"\+([a-z]\w*)", recipe))
     lua = "\n".join(path.read_text() for path in (PACKAGE / "lua").rglob("*.lua"))
     # Command names appear as call arguments, table values and lookup defaults.
-    called = set(re.findall(r'(?:call\(|read\(|(?<!status )= |\] or )"([A-Z]{3,})"', lua))
+    called = set(re.findall(r'(?:call\(|read\(|(?<!status)\s= |\] or )"([A-Z]{3,})"', lua))
 
     assert allowed == {command.lower() for command in called} | {"eval", "evalsha", "blpop", "info"}
 
