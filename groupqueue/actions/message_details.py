@@ -159,11 +159,16 @@ def find_message(
     return queue.run(_Lookup(queue, details, max_calls).run(entry))
 
 
-def find_by_id(queue: PartialQueue, text: str, *, max_calls: int) -> MessageDetails | None:
+def strip_ellipsis(text: str) -> str:
+    """Return the text to search for, which may be an id as tables abbreviate it."""
+    return re.sub(r"\A(?:…|\.\.\.)(?=[0-9a-f]{8,32}\Z)", "", text)
+
+
+def find_by_id(queue: PartialQueue, text: str) -> MessageDetails | None:
     """Return the message whose full id is a search's text, if anything is known about it."""
     if not _ID.fullmatch(text := text.lower()):
         return None
-    details = find_message(queue, text, max_calls=max_calls)
+    details = find_message(queue, text, max_calls=1)
     return details if details.state != "unknown" or details.message else None
 
 

@@ -15,6 +15,7 @@ from django.utils.translation import gettext as _
 from groupqueue.actions.topics import describe_older_workers
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import QueueConfig, get_config, is_silenced
+from groupqueue.core.display_names import abbreviate_ungrouped
 from groupqueue.core.inspection.dead_letters import DeadLetter
 from groupqueue.core.inspection.lateness import LateGroup, read_late_groups
 from groupqueue.core.inspection.partial_reads import describe_skipped
@@ -131,10 +132,10 @@ def count_due_work(queue: Queue, snapshot: Snapshot) -> int:
 
 def describe_snoozed(snoozed: SnoozeSummary) -> str:
     """Describe how many groups are snoozed, and for how long."""
-    text = _("snoozing groups: %(count)s; group %(group)s has been snoozing the longest (%(time)s)")
+    text = _("snoozing groups: %(count)s; %(group)s has been snoozing the longest (%(time)s)")
     return text % {
         "count": _number(snoozed.groups, is_exact=snoozed.is_complete),
-        "group": _name(snoozed.longest_group),
+        "group": _label(snoozed.longest_group),
         "time": _duration(snoozed.longest_seconds),
     }
 
@@ -292,7 +293,7 @@ def _check_messages(queue: PartialQueue, snapshot: Snapshot) -> Iterator[Problem
         due = [late for late in groups if late.view.state == "due"]
         if waits := [*overdue, *map(_get_wait, due)]:
             seconds, label = max(waits)
-            text = _("no workers are running, and group %(group)s has been waiting %(time)s")
+            text = _("no workers are running, and %(group)s has been waiting %(time)s")
             text %= {"group": label, "time": _duration(seconds)}
             hint = _("Start a worker with run_group_workers.")
             yield Problem(
@@ -322,8 +323,8 @@ def _check_dead_letters(snapshot: Snapshot, letters: Sequence[DeadLetter]) -> It
     text = _("dead letters: %s") % _number(snapshot.dead_letters)
     seconds = _age(snapshot, letters[0].died_at) if letters else math.inf
     if is_recent := seconds < DEAD_LETTER_SECONDS:
-        fields = {"group": _name(letters[0].group), "time": _duration(seconds)}
-        text += _("; the latest is from group '%(group)s' (%(time)s ago)") % fields
+        label = _label(letters[0].group, letters[0].message.name, letters[0].message.id)
+        text += _("; latest: %(name)s, %(time)s ago") % {"name": label, "time": _duration(seconds)}
     hint = _("Run `group_queues dead` to see why they failed, then redrive or delete them.")
     yield Problem("dead-letters", _warn_if(is_recent), text, hint, "dead")
 
@@ -453,7 +454,7 @@ def _check_throughput(
         if view.tier >= config.default_priority or not is_served:
             waits.append(_get_wait(late))
     seconds, label = max(waits or map(_get_wait, waiting))
-    text = _("group %(group)s has been waiting %(time)s for a worker")
+    text = _("%(group)s has been waiting %(time)s for a worker")
     text %= {"group": label, "time": _duration(seconds)}
     hint = _("Check for slow handlers and rate limits, or add workers.")
     yield Problem("long-wait", _warn_if(bool(waits)), text, hint, "groups")
@@ -513,8 +514,8 @@ def _report_groups(
     problem_id: str, groups: Sequence[LateGroup], state: str, hint: str
 ) -> Iterator[Problem]:
     for late in groups[:MAX_LISTED]:
-        text = _("group %(group)s %(state)s; messages: %(count)s (oldest: %(time)s)") % {
-            "group": _label(late.view.group, late.name),
+        text = _("%(group)s %(state)s; messages: %(count)s (oldest: %(time)s)") % {
+            "group": _label(late.view.group, late.name, late.view.head_id),
             "state": state,
             "count": _number(late.view.depth),
             "time": _duration(late.head_age_seconds),
@@ -557,8 +558,8 @@ def _check_handlers(config: QueueConfig, snapshot: Snapshot) -> Iterator[Problem
         if not has_own_timeout(worker, delivery.name)
     }
     for (seconds, name, worker_id), group in heapq.nlargest(MAX_LISTED, slow.items()):
-        text = _("handler '%(name)s' has been running for %(time)s in group '%(group)s'")
-        text %= {"name": _name(name), "time": _duration(seconds), "group": _name(group)}
+        text = _("handler '%(name)s' has been running for %(time)s in %(group)s")
+        text %= {"name": _name(name), "time": _duration(seconds), "group": _label(group)}
         hint = _("If the handler is stuck, restart worker %s and set a handler timeout.")
         hint %= printable(worker_id)
         yield Problem("long-running", "warning", text, hint, "workers", {"worker": worker_id})
@@ -666,7 +667,7 @@ def _count_stored(snapshot: Snapshot) -> int:
 
 
 def _get_wait(late: LateGroup) -> tuple[float, str]:
-    return late.view.wait_seconds, _label(late.view.group, late.name)
+    return late.view.wait_seconds, _label(late.view.group, late.name, late.view.head_id)
 
 
 def _get_alive(snapshot: Snapshot) -> list[WorkerView]:
@@ -688,8 +689,10 @@ def _age(snapshot: Snapshot, since: datetime.datetime | None) -> float:
     return max(0.0, (snapshot.taken_at - since).total_seconds()) if since else 0.0
 
 
-def _label(group: str, name: str) -> str:
-    return f"'{_name(group)}'" + ("" if name in ("", group) else f" ({_name(name)})")
+def _label(group: str, name: str = "", message_id: str = "") -> str:
+    short_id = abbreviate_ungrouped(group, message_id)
+    text = _("message %s") % short_id if short_id else _("group '%s'") % _name(group)
+    return text if name in ("", group) else f"{text} ({_name(name)})"
 
 
 def _name(text: str) -> str:

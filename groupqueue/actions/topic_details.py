@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -109,9 +110,14 @@ class TopicDetails:
 
 
 def read_topic(
-    queue: PartialQueue, name: str, *, max_calls: int, make_key: Callable[[bytes], str] = bytes.hex
+    queue: PartialQueue,
+    name: str,
+    *,
+    max_calls: int,
+    make_key: Callable[[bytes], str] = bytes.hex,
+    before_us: float = math.inf,
 ) -> Flow[TopicDetails]:
-    """Read a topic's details. `max_calls` bounds each scan."""
+    """Read a topic's details. `max_calls` bounds each scan, and `before_us` the history."""
     config = conf.get_config(queue.name)
     shards, skipped, codec = queue.shards, queue.skipped, config.codec
     validate_topic(name)
@@ -154,9 +160,9 @@ def read_topic(
         for estimate in estimates:
             if name in (estimate.topic, estimate.name):
                 backlog[estimate.topic] += estimate.messages
-    history = None
-    if config.history:
-        history = yield from read_runs(shards, name, config.history, max_calls, skipped)
+    history = config.history and (
+        yield from read_runs(shards, name, config.history, max_calls, skipped, before_us=before_us)
+    )
     names = {name, *backlog}
     return TopicDetails(
         name=name,

@@ -48,7 +48,7 @@ def groups_table(
     """
     rows = [
         Row(
-            _name_cell(group, context),
+            name_cell(group, context),
             (
                 Cell(str(group.tier), style="number"),
                 state_cell(group),
@@ -88,7 +88,7 @@ def groups_table(
     )
 
 
-def _name_cell(group: GroupView, context: PageContext) -> Cell:
+def name_cell(group: GroupView, context: PageContext) -> Cell:
     """Return the cell for a group's name.
 
     For a concurrent group, the cell also shows how many messages are being handled. If the row
@@ -96,7 +96,7 @@ def _name_cell(group: GroupView, context: PageContext) -> Cell:
     """
     if group.group == group.head_id:  # An ungrouped message.
         return context.message_cell(group.head_id, group.group)
-    name = context.group_cell(group.group)
+    name = context.group_cell(group.group, group.head_id)
     if group.is_started:
         message = context.message_cell(group.head_id, group.group)
         return replace(name, text=f"{name.text} {message.text}", link=message.link)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from groupqueue.admin import formatting
 from groupqueue.admin.formatting import Cell
+from groupqueue.core.display_names import abbreviate_ungrouped
 from groupqueue.core.inspection.totals import Totals
 from groupqueue.queues import PartialQueue
 
@@ -43,9 +44,9 @@ class PageContext:
     """The queue's totals, if the page has read them. The tabs then don't read them again."""
 
     def group_cell(self, group: str, message_id: str = "") -> Cell:
-        """Return a cell that links to a group's page, or a dash if the message is ungrouped."""
-        if message_id and group == message_id:
-            return formatting.plain("")
+        """Return a cell that links to a group's page. Pass `message_id` if the row shows it."""
+        if abbreviate_ungrouped(group, message_id):
+            return formatting.plain("") if message_id else self.message_cell(group, group)
         return formatting.identifier(group, link=group and self.url("group", group=group))
 
     def topic_cell(self, name: str) -> Cell:

@@ -7,6 +7,7 @@ details have no payload, so they store the topic and name in one string, called 
 from __future__ import annotations
 
 import json
+import re
 from functools import partial
 from typing import Any
 
@@ -14,6 +15,7 @@ from groupqueue.core.messages import MAX_TOPIC_LENGTH
 
 LABEL_SEPARATOR = "\x1f"
 TASK_TOPICS = ("django.tasks", "django.tasks.async")
+_GENERATED_ID = re.compile(r"[0-9a-f]{12}7[0-9a-f]{3}[89ab][0-9a-f]{15}")
 
 
 def get_name(topic: str, payload: Any) -> str:
@@ -26,6 +28,12 @@ def get_name(topic: str, payload: Any) -> str:
         return topic
     is_valid = isinstance(name, str) and name and name.isprintable()
     return str(name)[:MAX_TOPIC_LENGTH] if is_valid else topic
+
+
+def abbreviate_ungrouped(group: str, message_id: str = "") -> str:
+    """Return the end of an ungrouped message's id, or else "". Without the id, go by its form."""
+    is_ungrouped = group == message_id if message_id else _GENERATED_ID.fullmatch(group)
+    return f"…{group[-8:]}" if is_ungrouped else ""
 
 
 def format_payload(topic: str, payload: Any) -> str:

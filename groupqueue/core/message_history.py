@@ -33,7 +33,7 @@ class HistoryEntry:
         id: The message's id.
         group: The message's group.
         topic: The message's topic. Empty if it is unknown.
-        name: A task's dotted path if the task ran, otherwise the topic.
+        name: A task's dotted path if it is known, otherwise the topic.
         outcome: "handled", "superseded", "expired", "cancelled", "dead" (dead-lettered) or
             "skipped" (dead-lettered by an operator).
         attempts: Number of deliveries since the message was published, resumed or redriven.

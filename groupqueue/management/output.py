@@ -16,7 +16,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from groupqueue.common.time_formats import format_duration
-from groupqueue.core.display_names import format_payload
+from groupqueue.core.display_names import abbreviate_ungrouped, format_payload
 from groupqueue.core.text_formatting import printable, truncate
 
 Cell = str | int
@@ -85,6 +85,18 @@ def pairs(rows: Sequence[tuple[str, str]]) -> str:
 def identifier(text: str) -> str:
     """Escape and truncate an identifier."""
     return truncate(printable(text), MAX_ID_LENGTH)
+
+
+def group_name(group: str, message_id: str = "") -> str:
+    """Format a group, or the message that stands for it if that is ungrouped."""
+    short_id = abbreviate_ungrouped(group, message_id)
+    return f"message {short_id}" if short_id else identifier(group)
+
+
+def message_cells(message_id: str, group: str, *names: str) -> tuple[str, ...]:
+    """Format a message's id, its group unless it is ungrouped, and further identifiers."""
+    texts = message_id, "" if group == message_id else group, *names
+    return tuple(identifier(text) or EMPTY_VALUE for text in texts)
 
 
 def excerpt(text: str, max_length: int = MAX_EXCERPT_LENGTH) -> str:

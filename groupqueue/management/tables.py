@@ -11,12 +11,7 @@ from groupqueue.core.inspection.explanations import STALE_HEARTBEAT_SECONDS
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.message_history import History
 from groupqueue.management import output
-from groupqueue.management.output import (
-    EMPTY_VALUE,
-    excerpt,
-    identifier,
-    relative_time,
-)
+from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier, message_cells
 
 MAX_LOOKUP_CALLS = 50
 """The maximum number of Redis calls per shard for `find` and `explain`.
@@ -32,7 +27,7 @@ def format_related(related: RelatedMessages) -> str:
     """Format the matching messages and history, with a note if the scan was incomplete."""
     rows = [
         (
-            *_names(row.id, row.group, row.topic),
+            *message_cells(row.id, row.group, row.topic),
             "outbox",
             f"rejected: {excerpt(row.rejection)}" if row.rejection else "waiting",
         )
@@ -40,15 +35,15 @@ def format_related(related: RelatedMessages) -> str:
     ]
     rows += (
         (
-            *_names(item.id, item.group, item.message.name if item.message else ""),
+            *message_cells(item.id, item.group, item.message.name if item.message else ""),
             "scheduled",
             f"due {format_time(item.due_at)}",
         )
         for item in related.scheduled
     )
     rows += (
-        (*_names(letter.message.id, letter.group, letter.message.name), "dead", letter.entry)
-        for letter in related.dead_letters
+        (*message_cells(item.message.id, item.group, item.message.name), "dead", item.entry)
+        for item in related.dead_letters
     )
     sources = ", ".join(related.incomplete)
     parts = (
@@ -64,7 +59,7 @@ def format_history(history: History) -> str:
     rows: list[tuple[str | int, ...]] = [
         (
             format_time(entry.finished_at),
-            *_names(entry.id, entry.group, entry.name),
+            *message_cells(entry.id, entry.group, entry.name),
             entry.outcome,
             entry.attempts,
             EMPTY_VALUE
@@ -89,9 +84,9 @@ def _group_row(view: GroupView, now: datetime.datetime) -> tuple[str | int, ...]
     since = {
         "due": f"waiting {format_duration(view.wait_seconds)}",
         "leased": f"{format_duration(view.lease_left_seconds)} left" if view.token else EMPTY_VALUE,
-        "paused": relative_time(view.held_since, now),
-        "halted": relative_time(view.held_since, now),
-    }.get(view.state, relative_time(view.due_at, now))
+        "paused": output.relative_time(view.held_since, now),
+        "halted": output.relative_time(view.held_since, now),
+    }.get(view.state, output.relative_time(view.due_at, now))
     rate = f"rate {view.rate}" if view.rate else ""
     return (
         _group_name(view),
@@ -117,11 +112,7 @@ def _group_name(view: GroupView) -> str:
     For a concurrent group, append how many messages are being handled. If `view` describes one of
     those messages, append the message's id instead.
     """
-    name = identifier(view.group)
+    name = output.group_name(view.group, view.head_id)
     if view.is_started:
         return f"{name} {identifier(view.head_id)}"
     return f"{name} ({view.in_flight} of {view.width})" if view.width else name
-
-
-def _names(*names: str) -> tuple[str, ...]:
-    return tuple(identifier(name) or EMPTY_VALUE for name in names)

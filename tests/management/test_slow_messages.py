@@ -35,7 +35,7 @@ def test_snooze_duration_is_measured_from_the_first_snooze(helper: QueueHelper) 
     snooze(helper, hours_ago=3)
     snooze(helper)
     for command in ("stats", "doctor"):
-        assert re.search(r"sleepy .*\b3 h", run_cli(command).stdout)
+        assert re.search(r"sleepy.*\b3 h", run_cli(command).stdout)
     assert [bool(beat(helper).snoozes) for _ in range(2)] == [True, False]
     assert not helper.queue.check_integrity().faults
 

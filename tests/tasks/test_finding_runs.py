@@ -9,9 +9,15 @@ import pytest
 from django.test import Client
 from django.utils import timezone
 from django.utils.html import escape
+from uuid_utils import uuid7
 
 from groupqueue import Outgoing, get_queue, handler, handlers, publish, publish_many
+from groupqueue.core import calls
+from groupqueue.core.display_names import to_label
 from groupqueue.core.inspection import topic_messages
+from groupqueue.core.inspection.snapshot import encode_running
+from groupqueue.core.message_history import RawEntry, encode_entry, encode_page
+from groupqueue.tasks import cancel
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import act_url, admin_url, control_url, get_page
 from tests.management.conftest import run_cli
@@ -204,3 +210,103 @@ def test_banner_with_a_link_escapes_the_group_name(jobs: Any, admin_client: Clie
     html = admin_client.post(act_url("skip"), data, follow=True).content.decode()
 
     assert (f'">{message_id}</a>' in html, "<b>g" in html) == (True, False)
+
+
+def test_topic_page_finds_a_run_behind_newer_ones(
+    jobs: Any, admin_client: Client, settings: Any, default_client: Any
+) -> None:
+    configure(settings, HISTORY=HISTORY)
+    settings.TIME_ZONE = "Asia/Tokyo"
+    for _ in range(21):
+        jobs.sendMail.enqueue(1)
+    run_until_empty()
+    before = timezone.localtime() - datetime.timedelta(hours=23)
+    data = encode_entry("yesterday", "0" * 32, b"handled", 1, (to_label("django.tasks", SEND), 1))
+    time_us = int((before.timestamp() - 3600) * 1e6)
+    page = encode_page([RawEntry(time_us, b"worker", data[1:])])
+    default_client.zadd(f"{get_queue().prefix}:history", {page: time_us})
+
+    def get_runs(text: str) -> Any:
+        return get_page(admin_client, admin_url("topic"), topic=SEND, before=text).tables["history"]
+
+    assert column(get_runs(f"{before:%Y-%m-%dT%H:%M}"), "Group") == ["yesterday"]
+    for text in ("", "soon", "2026-13-01T00:00", "9999-12-31T23:59"):
+        assert column(get_runs(text), "Group") == ["—"] * 20
+
+
+@pytest.mark.parametrize("prefix", ["", "async "])
+def test_tasks_that_never_ran_are_listed_under_their_name(
+    define: Define, settings: Any, prefix: str
+) -> None:
+    configure(settings, HISTORY=HISTORY)
+    job = define(f"@task(group='g')\n{prefix}def job(): ...").job
+    handled = job.enqueue()
+    run_until_empty()
+    skipped, cancelled = job.enqueue(), job.enqueue()
+    cancel(cancelled)
+    get_queue().skip("g", skipped.id)
+
+    entries = run_cli("topic", job.module_path, "--json").document["history"]["entries"]
+
+    assert {entry["id"]: entry["outcome"] for entry in entries} == {
+        handled.id: "handled",
+        skipped.id: "skipped",
+        cancelled.id: "cancelled",
+    }
+
+
+def test_tables_do_not_show_the_group_of_an_ungrouped_task(jobs: Any, settings: Any) -> None:
+    configure(settings, HISTORY=HISTORY)
+    dead = jobs.sendMail.enqueue(0).id
+    run_until_empty(raise_errors=False)
+    queued = jobs.sendMail.enqueue(17).id
+    later = jobs.sendMail.using(run_after=timezone.now() + datetime.timedelta(days=1)).enqueue(2).id
+
+    for arguments in (
+        ("topic", SEND),
+        ("scheduled",),
+        ("dead",),
+        ("doctor",),
+        ("find", "17", "--payloads"),
+        *(("find", message_id) for message_id in (dead, queued, later)),
+    ):
+        lines = run_cli(*arguments).stdout.splitlines()
+        assert max(line.count(name) for line in lines for name in (dead, queued, later)) == (
+            arguments[0] not in ("dead", "doctor")
+        )
+    assert run_cli("dead", "--json").document["letters"][0]["group"] == dead
+
+
+def test_operator_can_get_from_an_abbreviated_id_to_its_group(define: Define) -> None:
+    halted = define("@task(max_attempts=1)\ndef job(): 1 / 0").job.enqueue().id
+    run_until_empty(raise_errors=False)
+    named = uuid7().hex
+    publish("note", 1, group=named)
+    short = f"…{halted[-8:]}"
+
+    for command in ("groups", "errors"):
+        text = run_cli(command).stdout
+        assert (halted in text, f"message {short}" in text) == (False, True)
+        assert halted in run_cli(command, "--json").stdout
+    assert named in run_cli("groups").stdout
+    assert halted in run_cli("find", short).stdout
+    run_cli("resume", halted)
+    assert get_queue().explain(halted).state == "due"
+
+
+def test_running_call_of_an_ungrouped_task_is_shown_as_its_message(
+    jobs: Any, admin_client: Client
+) -> None:
+    message_id = jobs.sendMail.enqueue(1).id
+    queue, label = get_queue(), to_label("django.tasks", SEND)
+    fields = {"running": encode_running([(label, message_id, 3600)])}
+    queue.perform(calls.worker.heartbeat(queue.prefix, "worker", fields, retention_ms=3_600_000))
+
+    page = get_page(admin_client, admin_url("workers"))
+
+    assert escape(f"message/?queue=default&id={message_id}") in page.html
+    assert escape(f"group/?queue=default&group={message_id}") not in page.html
+    for arguments in (("workers",), ("stats",), ("doctor",), ("topic", SEND)):
+        text = run_cli(*arguments).stdout
+        assert f"message …{message_id[-8:]}" in text
+        assert text.count(message_id) == (arguments[0] == "topic")

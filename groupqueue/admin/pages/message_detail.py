@@ -114,7 +114,7 @@ def state_notice(details: MessageDetails, context: PageContext) -> Notice:
 def _detail_rows(details: MessageDetails, context: PageContext) -> Iterator[tuple[str, Cell]]:
     yield _("Id"), formatting.message_id(details.id)
     if details.group not in ("", details.id):
-        yield _("Group"), context.group_cell(details.group)
+        yield _("Group"), context.group_cell(details.group, details.id)
     if details.name:
         yield _("Topic"), context.topic_cell(details.name)
     if details.message:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -11,12 +10,12 @@ from django.utils.translation import pgettext
 
 from groupqueue import conf
 from groupqueue.actions.inactive_messages import find_related
-from groupqueue.actions.message_details import MessageDetails, find_by_id
+from groupqueue.actions.message_details import MessageDetails, find_by_id, strip_ellipsis
 from groupqueue.actions.topic_details import find_topics
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Controls, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.group_tables import state_cell
+from groupqueue.admin.group_tables import name_cell, state_cell
 from groupqueue.admin.pages.message_detail import state_notice
 from groupqueue.admin.pages.payload_search import search_links
 from groupqueue.admin.pages.related_messages import incomplete_notice, related_tables
@@ -34,8 +33,7 @@ MAX_CALLS, CALLS_PER_OTHER_QUEUE = 10, 3
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return the search results for each queue, starting with the current one."""
-    # Tables abbreviate ids with an ellipsis.
-    text = re.sub(r"\A(?:…|\.\.\.)(?=[0-9a-f]{8,32}\Z)", "", context.params["text"].strip())
+    text = strip_ellipsis(context.params["text"].strip())
     if not text:
         return [Notice(text=_("Enter a message id, or part of a group, task or topic name."))]
     names = sorted(conf.configured_queues(), key=lambda name: name != context.queue_name)
@@ -51,7 +49,7 @@ def get_blocks(context: PageContext) -> list[Block]:
                 text, limit=MAX_RESULTS, max_calls=max_calls - related.calls
             )
             is_found = text in related.ids or any(item.id == text for item in result.messages)
-            details = None if is_found else find_by_id(queue_context.queue, text, max_calls=1)
+            details = None if is_found else find_by_id(queue_context.queue, text)
         except GroupQueueError as error:
             is_complete = False
             blocks.append(Notice(text=f"{name}: {printable(str(error))}", style="error"))
@@ -143,7 +141,7 @@ def _tables(result: SearchResult, context: PageContext) -> list[Block]:
                 ),
                 rows=[
                     Row(
-                        context.group_cell(group.group),
+                        name_cell(group, context),
                         (
                             state_cell(group),
                             formatting.count(group.depth),

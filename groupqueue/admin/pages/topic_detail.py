@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
 from collections.abc import Iterator
 from dataclasses import replace
+from datetime import datetime
 from urllib.parse import quote
 
 from django.utils.formats import number_format
+from django.utils.timezone import make_aware
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.topic_details import PERIODS, TopicDetails, describe_topic, read_topic
@@ -18,6 +22,8 @@ from groupqueue.admin.components import (
     Column,
     Controls,
     DefinitionList,
+    Field,
+    Filter,
     Notice,
     Row,
     Table,
@@ -42,7 +48,11 @@ MAX_RUNNING_CALLS = 20
 def get_blocks(context: PageContext) -> list[Block]:
     """Return a topic's state, actions, activity, errors, runs, messages and dead letters."""
     name, queue = context.params["topic"], context.queue
-    details = queue.run(read_topic(queue, name, max_calls=MAX_CALLS, make_key=make_key))
+    before, before_us = context.params.get("before", ""), math.inf
+    with contextlib.suppress(ValueError, OverflowError):
+        before_us = make_aware(datetime.fromisoformat(before)).timestamp() * 1e6
+    read = read_topic(queue, name, max_calls=MAX_CALLS, make_key=make_key, before_us=before_us)
+    details = queue.run(read)
     blocks: list[Block] = [Notice(text=text) for text in describe_topic(details)]
     blocks.append(
         DefinitionList(id="summary", caption=_("Summary"), rows=_summary(details, context))
@@ -59,6 +69,12 @@ def get_blocks(context: PageContext) -> list[Block]:
     if details.reports:
         blocks += call_blocks(details.reports, details.snapshot, context, MAX_RUNNING_CALLS)
     if details.history:
+        fields = (
+            Field(name="topic", label="", kind="hidden", value=name),
+            Field(name="before", label=_("Runs before"), kind="datetime-local", value=before),
+        )
+        clear_url = context.url("topic", topic=name)
+        blocks.append(Filter(fields=fields, label=_("Filter"), clear_url=clear_url))
         blocks.append(replace(history_table(details.history, context), caption=_("Recent runs")))
     else:
         blocks.append(

@@ -133,7 +133,7 @@ def _worker_row(
     )
     samples = []
     if _is_silent(worker, snapshot):
-        samples = _group_links(report.groups[:MAX_GROUPS_SHOWN], context)
+        samples = list(map(context.group_cell, report.groups[:MAX_GROUPS_SHOWN]))
         if len(samples) < len(report.groups) or not report.is_complete:
             samples.append(Cell(_("More groups"), link=link))
     return Row(formatting.identifier(worker.id, link=link), cells, samples=samples)
@@ -208,16 +208,13 @@ def _call_row(
     """Return the row for a call, and add its stack to `stacks` unless it is already there."""
     link = context.url("workers", worker=worker.id)
     limit = None if context.params.get("worker") else MAX_GROUPS_SHOWN
-    groups = _group_links(call.groups[:limit], context) or [formatting.plain("")]
+    groups = list(map(context.group_cell, call.groups[:limit])) or [formatting.plain("")]
     if (omitted := call.group_count - len(groups)) > 0:
         groups.append(Cell(_("and %s more") % formatting.format_number(omitted), link=link))
     topic, is_slow = context.topic_cell(call.name), call.seconds > STACK_AFTER_SECONDS
     location = Cell(_("not reported") if is_slow else formatting.EMPTY_VALUE, style="quiet")
     if text := call.format_stack():
-        caption = _("Stack of %(topic)s in group %(group)s (innermost call last)") % {
-            "topic": topic.text,
-            "group": groups[0].text,
-        }
+        caption = _("Stack of %(topic)s (innermost call last)") % {"topic": topic.text}
         block = stacks.setdefault(text, Text(id=f"stack-{len(stacks)}", caption=caption, text=text))
         frame = call.stack[-1]
         location = formatting.plain(f"{PurePath(frame.file).name}:{frame.line} {frame.function}")
@@ -231,10 +228,6 @@ def _call_row(
         location,
     )
     return Row(groups[0], cells, samples=groups[1:])
-
-
-def _group_links(groups: Sequence[str], context: PageContext) -> list[Cell]:
-    return list(map(context.group_cell, groups))
 
 
 def _format_counts(shown: int, total: int) -> dict[str, str]:

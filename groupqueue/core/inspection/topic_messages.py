@@ -30,9 +30,15 @@ class WaitingMessage(NamedTuple):
 
 
 def read_runs(
-    shards: Shards, name: str, limits: HistoryLimits, max_calls: int, skipped: SkippedShards
+    shards: Shards,
+    name: str,
+    limits: HistoryLimits,
+    max_calls: int,
+    skipped: SkippedShards,
+    *,
+    before_us: float,
 ) -> Flow[History]:
-    """Return the newest history entries of a topic or task."""
+    """Return the newest history entries of a topic or task from before the given time."""
     text = name.encode().lower()
 
     def scan(prefix: str) -> Flow[History]:
@@ -45,7 +51,7 @@ def read_runs(
             cursor, _, pages = page.sources["history"]
             cutoff_ms = page.now_ms - limits.max_age_ms
             for raw in split_pages((item for item in pages if len(entries) <= MAX_ROWS), text):
-                entry = raw.decode() if raw.time_us >= cutoff_ms * 1000 else None
+                entry = raw.decode() if cutoff_ms * 1000 <= raw.time_us < before_us else None
                 if entry and name in (entry.topic, entry.name):
                     entries.append(entry)
             if not cursor or len(entries) > MAX_ROWS:

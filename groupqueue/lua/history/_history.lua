@@ -154,8 +154,10 @@ local function record_removed(shard, group, elements, outcome, is_behind)
   for index, element in ipairs(elements) do
     local id = string.sub(element, 1, ID_LENGTH)
     -- Only the default codec is known to start with the topic rather than with user data.
-    local topic = history.is_json and string.match(string.sub(element, BODY_START, 1100), '^%["([^"\\]*)"') or ""
-    entries[index] = table.concat({ start, id, outcome, index == 1 and attempts or "0", "", topic }, "\254")
+    local body = history.is_json and string.sub(element, BODY_START, 1100) or ""
+    local topic, task = string.match(body, '^%["(django%.tasks[.%l]*)",{"task":"([^"\\]+)"')
+    local label = task and topic .. "\31" .. task or string.match(body, '^%["([^"\\]*)"') or ""
+    entries[index] = table.concat({ start, id, outcome, index == 1 and attempts or "0", "", label }, "\254")
   end
   append_history(shard, history, table.concat(entries), #entries, "")
   trim_history(shard, history)

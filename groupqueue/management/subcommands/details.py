@@ -19,8 +19,9 @@ from groupqueue.core import json_output
 from groupqueue.core.text_formatting import printable
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
-from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
+from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier, message_cells
 from groupqueue.management.subcommands.search import format_errors
+from groupqueue.management.subcommands.workers import MAX_GROUPS_SHOWN, format_groups
 from groupqueue.management.tables import MAX_LOOKUP_CALLS, format_history
 from groupqueue.payloads.visibility import get_visible_data
 from groupqueue.queues import Queue
@@ -89,18 +90,19 @@ def topic(queue: Queue, options: Options) -> Output:
         if summary
     ]
     calls = [
-        (identifier(", ".join(call.groups)), format_duration(call.seconds), identifier(worker))
+        (format_groups(call, MAX_GROUPS_SHOWN), format_duration(call.seconds), identifier(worker))
         for worker, call in running
     ]
     dead = details.dead_letters
     letters = [
-        (identifier(letter.message.id), identifier(letter.group), excerpt(letter.error))
+        (*message_cells(letter.message.id, letter.group), excerpt(letter.error))
         for letter in dead.letters[:MAX_DEAD_LETTERS]
     ]
     waiting = [
         {"id": item.message.id, "group": item.group, "state": item.source}
         for item in details.waiting
     ]
+    unfinished = [message_cells(*item.values()) for item in waiting]
     parts = (
         *describe_topic(details),
         f"backlog (estimate): {details.backlog:,}",
@@ -109,10 +111,7 @@ def topic(queue: Queue, options: Options) -> Output:
         ),
         format_errors(details.errors),
         output.table(("group", "running for", "worker"), calls, empty="no running calls"),
-        output.table(
-            ("unfinished", "group", "state"),
-            [tuple(map(identifier, item.values())) for item in waiting],
-        ),
+        output.table(("unfinished", "group", "state"), unfinished),
         "" if details.has_all_waiting else "there may be more unfinished messages",
         format_history(details.history) if details.history else "",
         output.table(("dead letter", "group", "error"), letters),

@@ -406,7 +406,7 @@ def _format_payload(message: StoredMessage) -> str:
 def _dead_letter_row(dead_letter: DeadLetter) -> tuple[str | int, ...]:
     return (
         dead_letter.entry,
-        identifier(dead_letter.group) or EMPTY_VALUE,
+        output.group_name(dead_letter.group, dead_letter.message.id) or EMPTY_VALUE,
         identifier(dead_letter.message.name) or EMPTY_VALUE,
         excerpt(dead_letter.reason, 30),
         format_time(dead_letter.died_at),
@@ -416,15 +416,9 @@ def _dead_letter_row(dead_letter: DeadLetter) -> tuple[str | int, ...]:
 
 
 def _scheduled_row(scheduled: Scheduled) -> tuple[str, ...]:
-    topic = (
-        identifier(scheduled.message.name) if scheduled.message else "(published with hold=True)"
-    )
-    return (
-        identifier(scheduled.id),
-        identifier(scheduled.group),
-        topic or EMPTY_VALUE,
-        format_time(scheduled.due_at),
-    )
+    topic = scheduled.message.name if scheduled.message else "(published with hold=True)"
+    cells = output.message_cells(scheduled.id, scheduled.group, topic)
+    return *cells, format_time(scheduled.due_at)
 
 
 def _action_row(action: Action) -> tuple[str, ...]:

@@ -43,9 +43,7 @@ def _list(queue: Queue, options: Options) -> Output:
     data = _read_payloads(queue, rows) if options["payloads"] else {}
     cells = [
         (
-            identifier(row.id),
-            identifier(row.group),
-            identifier(row.topic),
+            *output.message_cells(row.id, row.group, row.topic),
             format_time(row.published_at),
             row.state,
             excerpt(reasons[row]),

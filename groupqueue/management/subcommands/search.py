@@ -7,7 +7,7 @@ import datetime
 from django.core.management.base import CommandError, CommandParser
 
 from groupqueue.actions.inactive_messages import find_related
-from groupqueue.actions.message_details import find_by_id
+from groupqueue.actions.message_details import find_by_id, strip_ellipsis
 from groupqueue.actions.topic_details import find_topics
 from groupqueue.common.compat import with_old_keys
 from groupqueue.common.time_formats import format_time
@@ -31,14 +31,14 @@ from groupqueue.management.base import (
     Subcommand,
     allow_partial,
 )
-from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
+from groupqueue.management.output import EMPTY_VALUE, excerpt, group_name, identifier, message_cells
 from groupqueue.management.tables import MAX_LOOKUP_CALLS, format_related, group_table
 from groupqueue.payloads.search import SOURCES, search_payloads
 from groupqueue.payloads.visibility import get_visible_data
 from groupqueue.queues import Queue
 
 _MESSAGE_COLUMNS = ("message", "group", "state", "position")
-_MATCH_COLUMNS = ("message", "state", "entry", "topic", "group", "payload")
+_MATCH_COLUMNS = ("message", "group", "topic", "state", "entry", "payload")
 _ERROR_COLUMNS = ("topic", "error", "retrying", "halted", "first seen", "last seen", "example")
 
 
@@ -49,16 +49,15 @@ def find(queue: Queue, options: Options) -> Output:
         return _find_in_payloads(queue, options)
     if options["source"] or options["cursor"]:
         raise CommandError("--source and --cursor require --payloads.", returncode=EXIT_USAGE)
-    query = Query(options["text"], options["limit"], is_search=True, max_calls=MAX_LOOKUP_CALLS)
-    related = find_related(queue, query)
-    result = queue.find(options["text"], limit=options["limit"])
-    text, topics = options["text"], find_topics(queue.name, options["text"])
+    text, limit = strip_ellipsis(options["text"]), options["limit"]
+    related = find_related(queue, Query(text, limit, is_search=True, max_calls=MAX_LOOKUP_CALLS))
+    result, topics = queue.find(text, limit=limit), find_topics(queue.name, text)
     is_found = text in related.ids or any(location.id == text for location in result.messages)
-    details = None if is_found else find_by_id(queue.partial(), text, max_calls=1)
-    fields = ("id", "state", "name", "group")
+    details = None if is_found else find_by_id(queue.partial(), text)
+    fields = ("id", "group", "name", "state")
     message = {name: getattr(details, name) for name in fields} if details else None
     parts = [
-        output.table(fields, [tuple(map(identifier, message.values()))] if message else []),
+        output.table(fields, [message_cells(*message.values())] if message else []),
         output.table(("task or topic",), [(printable(name),) for name in topics]),
         group_table(result.groups, datetime.datetime.now(datetime.UTC), empty=""),
         output.table(_MESSAGE_COLUMNS, list(map(_message_row, result.messages))),
@@ -113,7 +112,7 @@ def format_errors(page: ErrorPage) -> str:
         if kind.origin:
             lines.append(f"  {printable(kind.origin)}")
             lines += (
-                f"    {identifier(sample.group)}: {excerpt(sample.error)}"
+                f"    {group_name(sample.group)}: {excerpt(sample.error)}"
                 for sample in kind.samples
             )
     if len(kinds) < page.total:
@@ -130,11 +129,9 @@ def _find_in_payloads(queue: Queue, options: Options) -> Output:
     )
     rows = [
         (
-            identifier(match.message.id),
+            *message_cells(match.message.id, match.group, match.message.name),
             match.source,
             match.entry or EMPTY_VALUE,
-            identifier(match.message.name),
-            identifier(match.group),
             printable(match.excerpt),
         )
         for match in result.matches
@@ -164,12 +161,7 @@ def _find_in_payloads(queue: Queue, options: Options) -> Output:
 
 def _message_row(location: MessageLocation) -> tuple[str, ...]:
     position = f"{location.ahead:,} messages ahead" if location.ahead else location.entry
-    return (
-        identifier(location.id),
-        identifier(location.group),
-        location.kind,
-        position or EMPTY_VALUE,
-    )
+    return *message_cells(location.id, location.group), location.kind, position or EMPTY_VALUE
 
 
 def _error_row(kind: ErrorKind) -> tuple[str | int, ...]:
@@ -180,7 +172,7 @@ def _error_row(kind: ErrorKind) -> tuple[str | int, ...]:
         kind.halted,
         format_time(kind.first_at) or EMPTY_VALUE,
         format_time(kind.last_at) or EMPTY_VALUE,
-        identifier(kind.group),
+        group_name(kind.group),
     )
 
 

@@ -18,7 +18,7 @@ from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.core.inspection.worker_status import get_state, is_unresponsive
 from groupqueue.management import output
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
-from groupqueue.management.output import EMPTY_VALUE, Cell, excerpt, identifier
+from groupqueue.management.output import EMPTY_VALUE, Cell, excerpt, group_name, identifier
 from groupqueue.queues import Queue
 
 MAX_GROUPS_SHOWN = 3
@@ -70,10 +70,8 @@ def _worker_row(worker: WorkerView, snapshot: Snapshot) -> tuple[Cell, ...]:
     longest = EMPTY_VALUE
     if worker.running and not is_unresponsive(worker):
         first = worker.running[0]
-        seconds = (worker.seen_at - first.since).total_seconds()
-        longest = (
-            f"{identifier(first.name)} in {identifier(first.group)}, {format_duration(seconds)}"
-        )
+        duration = format_duration((worker.seen_at - first.since).total_seconds())
+        longest = f"{identifier(first.name)} in {group_name(first.group)}, {duration}"
     return (
         identifier(worker.id),
         *texts[:-2],
@@ -97,7 +95,7 @@ def _format_report(
             identifier(call.name) or EMPTY_VALUE,
             call.messages or EMPTY_VALUE,
             format_duration(call.seconds),
-            _format_groups(call, limit),
+            format_groups(call, limit),
         )
         for call in report.calls
     ]
@@ -113,15 +111,16 @@ def _format_report(
         if call.stack or call.seconds > STACK_AFTER_SECONDS:
             by_stack.setdefault(call.format_stack() or "no stack was reported", []).append(call)
     for stack, (first, *others) in by_stack.items():
-        title = f"{identifier(first.name)} in {_format_groups(first, 1)}"
+        title = f"{identifier(first.name)} in {format_groups(first, 1)}"
         suffix = f", and {output.pluralize(len(others), 'other call')}" if others else ""
         yield f"{title}{suffix}:\n{stack}".replace("\n", "\n  ")
 
 
-def _format_groups(call: RunningCall, limit: int | None) -> str:
+def format_groups(call: RunningCall, limit: int | None) -> str:
+    """List the first groups of a call, and count the others."""
     shown = call.groups[:limit]
     omitted = call.group_count - len(shown)
-    return ", ".join(map(identifier, shown)) + (f" and {omitted:,} more" if omitted > 0 else "")
+    return ", ".join(map(group_name, shown)) + (f" and {omitted:,} more" if omitted > 0 else "")
 
 
 def _add_arguments(parser: CommandParser) -> None:
