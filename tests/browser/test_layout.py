@@ -63,7 +63,7 @@ def test_no_page_has_clipped_content(sign_in: SignIn) -> None:
         for selector in CONTENT.get(name, (f"#{name} td",)):
             expect(page.locator(selector).first).to_be_visible()
         expect(page.locator("#nav-sidebar")).to_be_in_viewport()
-        page.locator("td.number > bdi").evaluate_all(WIDEN_DURATIONS)
+        page.locator("td.number > :is(a, bdi)").evaluate_all(WIDEN_DURATIONS)
         for width in (390, 1280):
             page.set_viewport_size({"width": width, "height": 844})
             for is_open in (False, True):
