@@ -49,10 +49,11 @@ demo-admin: $(SMALL) ## Serve a demo site to explore the admin
 
 PYTEST := $(RUN) -m pytest --numprocesses=$(AT_ONCE) --dist=loadfile --no-loadscope-reorder $(ORDER)
 
-test: $(TEST) ## Run the main test suite (SEED=7 fixes the order, MARKS selects other tests)
+test: $(TEST) ## Run the main test suite (SEED=7 MARKS=long DELAYED=1 SHUFFLED=1)
 	$(if $(MARKS),sh scripts/promtool $(VENV)/bin)
 	$(if $(MARKS),sh scripts/mysql $(VENV).mysql)
-	$(PYTEST) $(if $(MARKS),-m '$(MARKS)')
+	$(if $(DELAYED),GROUPQUEUE_TEST_DELAYED=1) $(if $(SHUFFLED),GROUPQUEUE_TEST_SHUFFLED=1) \
+		$(PYTEST) $(if $(SHUFFLED),--dist=load) $(if $(MARKS),-m '$(MARKS)')
 
 # Coverage runs separately because it makes process startup several times slower.
 test-all: $(DEV) ## Run all tests on every server and transport

@@ -12,10 +12,13 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Literal, Self
 
+from support.servers import free_port
+
 Direction = Literal["requests", "replies"]
 Fault = Literal["lose reply", "lose request", "hold request"]
 
 DIRECTIONS: tuple[Direction, Direction] = ("requests", "replies")
+
 HOST = "127.0.0.1"
 CHUNK_BYTES = 1 << 16
 TIMEOUT_SECONDS = 10
@@ -33,8 +36,8 @@ class Proxy:
     def __init__(self, server_port: int, *, raw: bool = False) -> None:
         self._server_port = server_port
         self._is_raw = raw
-        self._listener = socket.create_server((HOST, 0))
-        self.port: int = self._listener.getsockname()[1]
+        self.port = free_port()
+        self._listener = socket.create_server((HOST, self.port))
         self.url = f"redis://{HOST}:{self.port}/0"
         self.commands: list[str] = []
         """The names of the commands sent since the list was last cleared."""

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import gc
 import os
+import random
 import shutil
 import signal
 import uuid
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterator
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -32,13 +33,15 @@ from support.servers import (
     guardian,
     start_server,
 )
-from tests import speedups
+from tests import delays, network_guard, speedups
+from tests.log_capture import LogCapture
 
 if not hasattr(pytest_django, "Settings"):  # The oldest supported version has another name for it.
     pytest_django.Settings = pytest_django.fixtures.SettingsWrapper
 
 if not ALL:  # The full run checks the libraries as they are.
     speedups.install()
+delays.install()
 
 
 class Servers:
@@ -72,6 +75,7 @@ class Servers:
 _servers = pytest.StashKey[Servers]()
 # Run these slow suites first, so that the xdist workers finish at about the same time.
 SLOW = ("tests/proof/", "tests/worker/", "tests/demo/", "tests/benchmarks/", "tests/model/")
+MAX_CONSECUTIVE_TESTS = 8
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -98,7 +102,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect long and browser tests unless requested, and run slow tests first."""
+    """Deselect long and browser tests unless requested, and order the others."""
     mark_expression = config.option.markexpr
     excluded_marks = [name for name in ("long", "browser") if name not in mark_expression]
     if ALL and "long" in excluded_marks:
@@ -106,10 +110,28 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     deselected = {item for item in items if any(map(item.get_closest_marker, excluded_marks))}
     config.hook.pytest_deselected(items=list(deselected))
     items[:] = [item for item in items if item not in deselected]
+    if os.environ.get("GROUPQUEUE_TEST_SHUFFLED"):
+        items[:] = shuffle(items, config.getoption("randomly_seed"))
+        return
     with_long_tests = {item.path for item in items if item.get_closest_marker("long")}
     items.sort(
         key=lambda item: (item.path not in with_long_tests, not item.nodeid.startswith(SLOW))
     )
+
+
+def shuffle(items: list[pytest.Item], seed: int) -> list[pytest.Item]:
+    """Interleave the files, in short runs of tests that share their module's fixtures."""
+    generator = random.Random(seed)
+    files: dict[Path, list[pytest.Item]] = {}
+    for item in generator.sample(items, len(items)):
+        files.setdefault(item.path, []).append(item)
+    runs = []
+    for remaining in files.values():
+        while remaining:
+            length = min(generator.randint(1, MAX_CONSECUTIVE_TESTS), len(remaining))
+            runs.append([remaining.pop() for _ in range(length)])
+    generator.shuffle(runs)
+    return [item for run in runs for item in run]
 
 
 def pytest_collection_finish() -> None:
@@ -130,6 +152,20 @@ def _isolate_module(servers: Servers) -> None:
     redaction._passwords.clear()  # Short passwords would be masked in other tests' errors.
     redaction._tokens.clear()
     conf.reset()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown() -> Generator[None, None, None]:
+    """Fail a test that tried to contact an address that it hadn't set up."""
+    yield
+    if refusals := network_guard.take_refusals():
+        pytest.fail(f"Tried to contact {', '.join(refusals)}; see tests/network_guard.py")
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture) -> LogCapture:
+    """The captured log, which refuses reads that race with a background thread."""
+    return LogCapture(caplog)
 
 
 @pytest.fixture(autouse=True)

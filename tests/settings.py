@@ -13,6 +13,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from support.servers import free_port
+from tests import network_guard
 
 # Each pytest-xdist worker has its own server and directory.
 PART = os.environ.get("PYTEST_XDIST_WORKER", "").upper()
@@ -25,6 +26,9 @@ DIRECTORY = Path(
         str(Path(tempfile.gettempdir()) / f"groupqueue-tests-{uuid.uuid4().hex[:12]}"),
     )
 )
+
+os.environ[network_guard.RECORD_ENV_VAR] = str(DIRECTORY / "refusals")
+network_guard.install()
 
 # Disable key isolation: the servers are private, and tests rely on exact key names.
 os.environ["GROUPQUEUE_TEST_RUN"] = ""

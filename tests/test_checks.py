@@ -22,7 +22,7 @@ from support.servers import Server, free_port
 if TYPE_CHECKING:
     from pytest_django import Settings
 
-URL = "redis://localhost:1/0"
+URL = f"redis://127.0.0.1:{free_port()}/0"
 DJANGO_REDIS = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": URL}
 LOCMEM = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}
 

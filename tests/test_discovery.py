@@ -286,31 +286,29 @@ def test_reload_survives_errors_that_prevent_startup(project: Project) -> None:
         path.with_suffix(".new").write_text(text)
         path.with_suffix(".new").replace(path)
 
-    def break_file(path: Path) -> None:
-        waits, stops = worker.log.count(waiting), worker.printed.count("processed")
+    def break_file(path: Path, number: int) -> None:
         write(path, "syntax error")
 
         def has_stopped() -> bool:
             path.touch()  # The watcher's first scan only records modification times.
-            return worker.printed.count("processed") > stops
+            return worker.printed.count("processed") >= number
 
         wait_until(has_stopped, "the reload")
-        worker.wait_for_logged(waiting, times=waits + 1)
+        worker.wait_for_logged(waiting, times=number)
 
-    def repair_file(path: Path, text: str) -> None:
-        starts = worker.printed.count("handler  in.views")
+    def repair_file(path: Path, text: str, number: int) -> None:
         write(path, text)
-        wait_until(lambda: worker.printed.count("handler  in.views") > starts, "the restart")
+        wait_until(lambda: worker.printed.count("handler  in.views") > number, "the restart")
 
     try:
         worker.wait_for_printed("handler  in.views")
         # These fail while loading the settings, and during the system checks.
-        for name in ("mysite/settings.py", "shop/views.py"):
+        for number, name in enumerate(("mysite/settings.py", "shop/views.py"), 1):
             path = project.directory / name
             original = path.read_text()
-            break_file(path)
-            repair_file(path, original)
-        break_file(project.directory / "shop/handlers.py")
+            break_file(path, number)
+            repair_file(path, original, number)
+        break_file(project.directory / "shop/handlers.py", 3)
         worker.signal_all(signal.SIGINT)
 
         assert worker.wait() == 0

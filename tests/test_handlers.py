@@ -29,6 +29,7 @@ from groupqueue.core.retries import RetryPolicy
 from groupqueue.exceptions import HandlerError, Reject, Retry
 from groupqueue.handlers import decorator
 from groupqueue.testing import capture_published
+from support.servers import free_port
 from tests.table_rows import row
 
 if TYPE_CHECKING:
@@ -546,7 +547,7 @@ def test_redis_is_imported_lazily() -> None:
     program = (
         "import sys, django; from django.conf import settings; "
         "settings.configure(INSTALLED_APPS=['django.contrib.contenttypes', 'groupqueue'], "
-        "GROUPQUEUE={'default': {'CONNECTION': 'redis://127.0.0.1:1/0'}}); "
+        f"GROUPQUEUE={{'default': {{'CONNECTION': 'redis://127.0.0.1:{free_port()}/0'}}}}); "
         "django.setup(); from groupqueue import publish; from groupqueue.queues import get_queue; "
         "get_queue(); print('redis' in sys.modules)"
     )

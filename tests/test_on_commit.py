@@ -32,14 +32,14 @@ from groupqueue.exceptions import (
 )
 from groupqueue.signals import message_published
 from groupqueue.transport.connections import get_async_transport
-from support.servers import ALL, Server
+from support.servers import ALL, Server, free_port
 from tests.recording_transport import Recorder, recording
 from tests.worker.databases import DATABASE_PARAMS, PostgreSQL, as_default
 
 if TYPE_CHECKING:
     from pytest_django import Settings
 
-URL = "redis://localhost:1/0"
+URL = f"redis://127.0.0.1:{free_port()}/0"
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -29,7 +29,7 @@ from tests.table_rows import row
 if TYPE_CHECKING:
     from pytest_django import Settings
 
-URL = "redis://localhost:1/0"
+URL = f"redis://127.0.0.1:{free_port()}/0"
 
 # These tests have no database access, because publishing outside a transaction must not need it.
 
@@ -394,8 +394,11 @@ def test_signal_sender_is_the_handler(recorder: Recorder, monkeypatch: pytest.Mo
         topics.append(topic)
 
     message_published.connect(receive, sender=order_paid)
-    order_paid.publish(1, group="g")
-    publish("orders.sent", 2, group="g")
+    try:
+        order_paid.publish(1, group="g")
+        publish("orders.sent", 2, group="g")
+    finally:
+        message_published.disconnect(receive, sender=order_paid)
 
     assert topics == ["orders.paid"]
 

@@ -60,7 +60,7 @@ class BlackHole:
     """A socket that never responds, like a host behind a firewall that drops packets."""
 
     def __init__(self, *, connects: bool) -> None:
-        self._listener = socket.create_server(("127.0.0.1", 0), backlog=0)
+        self._listener = socket.create_server(("127.0.0.1", free_port()), backlog=0)
         self.url = f"redis://127.0.0.1:{self._listener.getsockname()[1]}/0"
         self._waiting: list[socket.socket] = []
         if not connects:

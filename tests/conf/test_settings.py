@@ -20,12 +20,13 @@ from groupqueue.core.rate_limits import Rate, Rates
 from groupqueue.core.retries import RetryPolicy
 from groupqueue.exceptions import ConfigurationError, UnknownQueue
 from groupqueue.middleware import Call
+from support.servers import free_port
 from tests.table_rows import row
 
 if TYPE_CHECKING:
     from pytest_django import Settings
 
-URL = "redis://localhost:1/0"
+URL = f"redis://127.0.0.1:{free_port()}/0"
 
 
 class CustomCodec(JSONCodec):

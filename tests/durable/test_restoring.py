@@ -404,13 +404,16 @@ def test_halted_group_runs_its_first_message_again(snapshots) -> None:
     assert (attempts, payloads()) == ([0, 0], [0, 1])
 
 
-def test_replay_ignores_limits_sends_no_signal_and_skips_duplicates(configure, snapshots) -> None:
+def test_replay_ignores_limits_sends_no_signal_and_skips_duplicates(
+    configure, snapshots, request
+) -> None:
     published: list[str] = []
 
     def receive(**arguments: Any) -> None:
         published.append("signal")
 
     signals.message_published.connect(receive)
+    request.addfinalizer(lambda: signals.message_published.disconnect(receive))
     original = publish("t", 0, group="group", dedup_key="key", width=2)
     assert publish("t", 0, group="group", dedup_key="key") == original
     publish("t", 1, group="group")

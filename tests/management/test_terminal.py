@@ -20,6 +20,7 @@ from groupqueue.management.commands.group_queues import SUBCOMMANDS, Command
 from groupqueue.management.commands.run_group_workers import format_banner
 from groupqueue.management.output import printable, table
 from groupqueue.worker.options import WorkerOptions
+from support.servers import free_port
 from tests.management.conftest import QueueHelper, dump_keys, run_cli, type_input
 
 HOSTILE = "evil\x1b[2J\x1b]0;title\x07\x9b31m\r\nall  0\u202e\u2066\u200b\u2028\x00\x08\x7f"
@@ -140,7 +141,7 @@ def test_each_command_outcome_has_the_expected_exit_code(
 def test_unavailable_redis_causes_exit_code_3(
     settings: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    settings.GROUPQUEUE = {"default": {"CONNECTION": "redis://127.0.0.1:1/0"}}
+    settings.GROUPQUEUE = {"default": {"CONNECTION": f"redis://127.0.0.1:{free_port()}/0"}}
 
     assert exit_code("stats", "--json") == 3
     stdout, stderr = capsys.readouterr()

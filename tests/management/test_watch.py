@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from groupqueue.management.commands import group_queues
-from support.servers import Server, guardian, start_server
+from support.servers import Server, free_port, guardian, start_server
 from tests.management.conftest import QueueHelper, run_cli
 
 ROOT = Path(__file__).parents[2]
@@ -62,7 +62,7 @@ def test_watch_continues_through_outage(
 
 
 def test_watch_exit_code_is_3_if_last_poll_failed(settings) -> None:
-    settings.GROUPQUEUE = {"default": {"CONNECTION": "redis://127.0.0.1:1/0"}}
+    settings.GROUPQUEUE = {"default": {"CONNECTION": f"redis://127.0.0.1:{free_port()}/0"}}
 
     assert run_cli("watch", "--count", 1).code == 3
 

@@ -20,7 +20,7 @@ from groupqueue.transport.driver import client_cloning, write_confirmation
 from support.clusters import HOST
 from support.proxy import Proxy
 from support.sentinel import NAME, sentinel
-from support.servers import Server
+from support.servers import Server, free_port
 from tests.outbox.conftest import Configure
 from tests.outbox.test_sender import payloads, relay
 from tests.transport.driver.test_node_health import count_waits, frozen
@@ -125,7 +125,7 @@ def test_commit_is_not_held_up_by_a_server_that_accepts_no_connections(
 ) -> None:
     # Once the listener's backlog is full, further attempts to connect get no answer.
     with (
-        socket.create_server((HOST, 0), backlog=0) as listener,
+        socket.create_server((HOST, free_port()), backlog=0) as listener,
         socket.create_connection(listener.getsockname()),
     ):
         configure(CONNECTION=f"redis://{HOST}:{listener.getsockname()[1]}")

@@ -61,7 +61,7 @@ from groupqueue.testing import (
 from groupqueue.testing.capture import MessageCriteria, PublishedMessage
 from groupqueue.transport.connections import get_async_transport, get_transport
 from groupqueue.transport.diagnostics import preflight
-from support.servers import Server
+from support.servers import Server, free_port
 from tests.table_rows import row
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ if TYPE_CHECKING:
 
 # With the default backoff, a retry can become due while a slow machine is still running the test.
 IN_MEMORY = {"CONNECTION": "groupqueue.testing.fake_redis", "BACKOFF": (60, 300)}
-UNREACHABLE = {"CONNECTION": "redis://localhost:1/0"}
+UNREACHABLE = {"CONNECTION": f"redis://127.0.0.1:{free_port()}/0"}
 
 
 @pytest.fixture(autouse=True)

@@ -16,7 +16,7 @@ import pytest
 import redis
 
 from groupqueue.transport import embedded
-from support.servers import DEADLINE_SECONDS, Server, guardian
+from support.servers import DEADLINE_SECONDS, Server, free_port, guardian
 
 SETUP = """
 import django, gc, redis
@@ -146,7 +146,7 @@ def test_uwsgi_workers_store_every_message(
     wsgi_file.write_text(SETUP % server.url + APPLICATION)
     command = [sys.executable, "-c", "import pyuwsgi; pyuwsgi.run()", f"--wsgi-file={wsgi_file}"]
     command += ["--master", "--processes=4", "--die-on-term", "--need-app", "--no-orphans"]
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    with socket.create_server(("127.0.0.1", free_port())) as listener:
         address = listener.getsockname()
         uwsgi = subprocess.Popen(
             [*command, f"--http-socket=fd://{listener.fileno()}"],

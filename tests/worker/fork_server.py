@@ -37,6 +37,7 @@ from django.core.exceptions import ImproperlyConfigured
 from groupqueue import worker
 from groupqueue.transport import scripts
 from support.servers import ALL
+from tests import delays, network_guard
 
 ADDRESS_ENV_VAR = "GROUPQUEUE_TEST_NURSERY"
 FULL_SHUTDOWN_ENV_VAR = "GROUPQUEUE_TEST_FULL_SHUTDOWN"
@@ -241,6 +242,8 @@ def _preload() -> None:
             importlib.import_module(module.name)
     for name in scripts.names():
         scripts.load(name, shebang=True)
+    network_guard.install()
+    delays.install()
 
 
 def _exit_early(codes: list[object]) -> None:

@@ -12,7 +12,7 @@ import uuid
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from types import MappingProxyType
-from typing import IO, Any
+from typing import IO, Any, Self
 
 import redis
 
@@ -22,7 +22,7 @@ from groupqueue.core.keys import shard_prefix
 from groupqueue.queues import get_queue
 from groupqueue.transport.connections import get_transport
 from support.keys import ShardKeys
-from support.servers import ALL, guardian
+from support.servers import ALL, guardian, require_waiting
 from tests import settings as suite
 from tests.worker.fork_server import WarmProcess
 from tests.worker.process_config import CONFIG_ENV_VAR, ProcessConfig
@@ -57,6 +57,8 @@ class Worker:
             start_new_session=True,
         )
         guardian.watch(self.pid)
+        self.has_ended = False
+        """Whether a wait has seen all processes exit, so that their output is complete."""
         self._printed: list[bytes] = []
         self._logged: list[bytes] = []
         self._readers = [
@@ -76,12 +78,16 @@ class Worker:
 
     @property
     def printed(self) -> str:
-        """The output on stdout so far."""
+        """The output on stdout. Until the worker has ended, only a wait can read it."""
+        if not self.has_ended:
+            require_waiting("the output of a running worker")
         return b"".join(self._printed).decode()
 
     @property
     def log(self) -> str:
-        """The output on stderr so far."""
+        """The output on stderr. Until the worker has ended, only a wait can read it."""
+        if not self.has_ended:
+            require_waiting("the log of a running worker")
         return b"".join(self._logged).decode()
 
     def signal(self, number: int = signal.SIGTERM) -> None:
@@ -101,9 +107,20 @@ class Worker:
         """Wait until the text appears on stdout."""
         wait_until(lambda: text in self.printed, f"{text!r} on stdout")
 
-    def wait_for_logged(self, text: str, *, times: int = 1) -> None:
-        """Wait until the text has appeared on stderr `times` times."""
+    def wait_for_logged(self, text: str, *, times: int = 1) -> str:
+        """Wait until the text has appeared on stderr `times` times.
+
+        Return the log up to the end of that line.
+        """
         wait_until(lambda: self.log.count(text) >= times, f"{text!r} in the log")
+        *earlier, rest = b"".join(self._logged).decode().split(text, times)
+        return text.join([*earlier, rest.partition("\n")[0]])
+
+    def stop(self) -> Self:
+        """Shut the worker down and wait for it, so that its output and traces can be read."""
+        self.request_stop()
+        self.wait()
+        return self
 
     def wait(self, seconds: float = TIMEOUT_SECONDS) -> int:
         """Wait for all processes to exit, and return the supervisor's exit code."""
@@ -118,6 +135,7 @@ class Worker:
             "all worker processes to exit",
             seconds=seconds,
         )
+        self.has_ended = True
 
     def request_stop(self) -> None:
         """Send SIGTERM if the supervisor is running."""
@@ -135,6 +153,7 @@ class Worker:
         self._process.wait()
         for reader in self._readers:
             reader.join(5)
+        self.has_ended = True
         guardian.unwatch(self.pid)
 
     def _read(self, pipe: IO[bytes] | None, chunks: list[bytes]) -> threading.Thread:
@@ -154,7 +173,7 @@ class WorkerHarness:
 
     def __init__(self, url: str, directory: Path, settings: Any) -> None:
         self.queue = f"test-{uuid.uuid4().hex[:12]}"
-        self.traces = Traces(directory)
+        self.traces = Traces(directory, lambda: all(worker.has_ended for worker in self.workers))
         self.directory = directory
         self.config = ProcessConfig(directory=str(directory))
         self.workers: list[Worker] = []
@@ -288,6 +307,14 @@ class WorkerHarness:
         """Create a gate file, which unblocks all handlers that wait for it."""
         (self.directory / f"gate-{name}").touch()
 
+    def stop_workers(self) -> None:
+        """Open all gates and shut the workers down, so that their output and traces can be read."""
+        self.open_gate(ALL_GATES)
+        for worker in self.workers:
+            worker.request_stop()
+        for worker in self.workers:
+            worker.wait()
+
     def wait_for_started(self, count: int = 1, **details: Any) -> list[Trace]:
         """Wait for `count` matching handlers to start, and return their traces."""
         return self.traces.wait_for("started", count, **details)
@@ -297,6 +324,10 @@ class WorkerHarness:
     ) -> list[Any]:
         """Wait for `count` matching handlers to finish, and return their traces."""
         return self.traces.wait_for("ended", count, seconds=seconds, **details)
+
+    def wait_for_probe(self, group: str) -> Trace:
+        """Handle one more message in a group, and return a trace that follows the earlier ones."""
+        return self.wait_for_ended(id=self.publish("note", group))[0]
 
     def wait_for_processes(self, count: int = 1) -> list[int]:
         """Wait for `count` worker processes to start, and return their pids."""

@@ -225,8 +225,9 @@ def test_once_call_that_hangs_after_its_commit_has_succeeded(
 
     shared.wait_until_empty(group)
     assert (len(shared.runs(group)), shared.count_writes(group)) == (1, 1)
-    assert len(shared.traces.all("message_started", group=group)) == 1
-    assert not shared.traces.all("message_failed", group=group)
+    probe = shared.wait_for_round_trip(group)
+    assert len(shared.traces.before(probe, "message_started", group=group)) == 1
+    assert not shared.traces.before(probe, "message_failed", group=group)
 
 
 # Tasks that outlive their call ------------------------------------------------------------
@@ -244,9 +245,9 @@ def test_remaining_branch_of_gather_cannot_query_or_publish(
 
     assert_call_ended(resume_task(shared, group))
 
-    shared.wait_for_round_trip(group)
+    probe = shared.wait_for_round_trip(group)
     assert shared.count_writes(group) == 0
-    assert not shared.traces.all("message_published", group=f"{group}-published")
+    assert not shared.traces.before(probe, "message_published", group=f"{group}-published")
     assert not shared.traces.all("cancelled", group=group)
 
 
@@ -414,6 +415,7 @@ def test_committed_task_succeeds_if_redis_restarts(
 
     assert_successful(scenario.wait_for_result(result))
     assert scenario.count_writes("g") == 1
+    harness.stop_workers()
     finished = scenario.traces.all("task_finished")
     assert [trace.status for trace in finished] == ["SUCCESSFUL"] * has_receiver
 
@@ -477,6 +479,7 @@ def test_result_is_stored_before_task_finished_is_sent_inside_the_call(
         assert harness.group(group).state == "leased"
     harness.open_gate("every")
     harness.wait_until_drained()
+    harness.stop_workers()
     assert [trace.status for trace in scenario.traces.all("task_finished")] == ["SUCCESSFUL"] * 2
 
 
@@ -490,6 +493,7 @@ def test_committed_task_succeeds_if_a_receiver_keeps_crashing(harness: WorkerHar
 
     scenario.wait_until_empty("g")
 
+    harness.stop_workers()
     assert len(scenario.traces.all("task_finished")) == 2
     assert (scenario.wait_for_result(result).return_value, scenario.count_writes("g")) == (
         "done",

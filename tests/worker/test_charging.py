@@ -199,20 +199,19 @@ def test_crash_before_the_handler_is_called_ends_as_poison(
 
         result = job.using(queue_name=shared.harness.queue).enqueue(group)
 
-    shared.harness.wait_until(
-        lambda _: (
-            shared.traces.all("group_halted", group=group)
-            or shared.traces.all("message_dead", group=group)
-        ),
+    wait_until(
+        lambda: any("reason" in trace.details for trace in shared.traces.all(group=group)),
         "the message to be exhausted",
     )
+    probe = shared.wait_for_round_trip(group)
 
-    [exhausted] = [trace for trace in shared.traces.all(group=group) if "reason" in trace.details]
+    [exhausted] = [
+        trace for trace in shared.traces.before(probe, group=group) if "reason" in trace.details
+    ]
     assert exhausted.reason == "poison"
     assert exhausted.error.startswith("3 workers crashed")
     if stage == "importing":
         assert shared.wait_for_result(result).status == "FAILED"
-    shared.wait_for_round_trip(group)
 
 
 @pytest.mark.long

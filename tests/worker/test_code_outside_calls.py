@@ -119,7 +119,8 @@ def test_broken_connection_is_discarded_before_project_code_runs(
         trace = shared.traces.wait_for(event, number)[-1]
         database.terminate_session(trace.session)
 
-    assert not shared.traces.all("message_failed", topic="thread")
+    probe = shared.wait_for_probe(group)
+    assert not shared.traces.before(probe, "message_failed", topic="thread")
 
 
 @requires_postgresql
@@ -134,11 +135,11 @@ def test_threads_have_few_connections_and_a_neighbour_gets_its_own(
 
     harness.publish("thread", "healthy")
 
-    harness.traces.wait_for("thread")
-    assert len(harness.traces.all("connected")) == 2 + CONNECTIONS_PER_CALL
+    [healthy] = harness.traces.wait_for("thread")
+    assert len(harness.traces.before(healthy, "connected")) == 2 + CONNECTIONS_PER_CALL
     harness.open_gate("connections")
-    harness.wait_for_ended(group="neighbour")
-    sessions = [trace.session for trace in harness.traces.all("connected")]
+    [ended] = harness.wait_for_ended(group="neighbour")
+    sessions = [trace.session for trace in harness.traces.before(ended, "connected")]
     wait_until(lambda: database.count_sessions(sessions) == 2, "the other connections to close")
 
 

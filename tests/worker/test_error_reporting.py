@@ -14,6 +14,7 @@ import logging
 import sentry_sdk
 
 from groupqueue import Delivery, handler
+from support.servers import free_port
 from tests.worker.project.handlers import traces
 
 
@@ -31,7 +32,7 @@ def record_event(event, hint):
     )
 
 
-sentry_sdk.init(dsn="http://key@127.0.0.1:9/1", before_send=record_event)
+sentry_sdk.init(dsn=f"http://key@127.0.0.1:{free_port()}/1", before_send=record_event)
 
 
 class TraceHandler(logging.Handler):

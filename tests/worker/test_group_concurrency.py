@@ -31,13 +31,9 @@ def test_width_limits_concurrency_across_processes(live_harness: WorkerHarness, 
     live_harness.publish_numbered("note", [group], 30, width=3)
     live_harness.publish_numbered("note.async", [group], 30, width=3)
 
-    live_harness.wait_for_ended(60, group=group)
+    ended = live_harness.wait_for_ended(60, group=group)
 
-    traces = [
-        trace
-        for trace in live_harness.traces.all(group=group)
-        if trace.event in ("started", "ended")
-    ]
+    traces = [*live_harness.traces.all("started", group=group), *ended]
     assert peak_concurrency(traces) <= 3
     assert len(traces) == 120
 
@@ -63,9 +59,9 @@ def test_halt_is_reported_with_group_name_and_other_messages_continue(
 
     assert halted.message_id == message_id
     [worker] = live_harness.workers
-    worker.wait_for_logged(f"halted group {group!r}")
-    assert "\\xff" not in worker.log
-    assert "\\udcff" not in worker.log
+    log = worker.wait_for_logged(f"halted group {group!r}")
+    assert "\\xff" not in log
+    assert "\\udcff" not in log
     # A handler records that it has ended before the worker acknowledges its message.
     live_harness.wait_until(
         lambda snapshot: all(view.group != group for view in snapshot.leased), "the last ack"

@@ -91,6 +91,7 @@ def test_renewal_survives_short_outage(valkey_harness: WorkerHarness, valkey: Se
     valkey_harness.open_gate()
     [ended] = valkey_harness.wait_for_ended()
     assert not ended.lease_lost
+    valkey_harness.stop_workers()
     assert valkey_harness.traces.all("lease_lost") == []
 
 
@@ -188,6 +189,7 @@ def test_operator_release_sends_lease_lost_signal_once(
     aborted = harness.traces.wait_for("aborted", 2)
     harness.wait_for_started(5)  # The stale results have been rejected by now.
     assert {trace.token for trace in aborted} == {trace.token for trace in released}
+    harness.stop_workers()
     lost = harness.traces.all("lease_lost")
     assert sorted((trace.group, trace.sender) for trace in lost) == [
         ("concurrent", "watch_lease"),

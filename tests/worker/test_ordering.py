@@ -36,7 +36,7 @@ def test_messages_of_a_group_are_handled_one_at_a_time_across_workers(
     ended = by_group(harness.wait_for_ended(len(groups) * count))
 
     started = by_group(harness.traces.all("started"))
-    failed = by_group(harness.traces.all("message_failed"))
+    failed = by_group(harness.traces.wait_for("message_failed", len(groups) * count // 2))
     for group in groups:
         assert [trace.n for trace in ended[group]] == list(range(count))
         assert_one_at_a_time(started[group], [*ended[group], *failed[group]])

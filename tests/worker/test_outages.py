@@ -61,7 +61,7 @@ def test_worker_survives_server_restarts(own_harness: WorkerHarness, own_server:
     own_harness.wait_until_drained()
     for traces in by_group(own_harness.traces.all("ended")).values():
         assert collapse_repeats(trace.n for trace in traces) == list(range(60))
-    assert "restarting" not in worker.log
+    assert "restarting" not in worker.stop().log
     assert own_harness.snapshot().counters["published"] == 600
 
 
@@ -85,7 +85,7 @@ def test_idle_worker_reconnects_and_logs_outage_once(
     valkey_harness.publish("note", "after")
 
     valkey_harness.wait_for_ended(group="after")
-    assert worker.log.count(unreachable) == 2
+    assert worker.stop().log.count(unreachable) == 2
 
 
 def test_ongoing_outage_is_logged_periodically(
@@ -122,7 +122,7 @@ def test_flushed_scripts_are_reloaded(harness: WorkerHarness) -> None:
         harness.publish("note", n=n)
         harness.wait_for_ended(n=n)
 
-    assert "trying again" not in worker.log
+    assert "trying again" not in worker.stop().log
 
 
 @pytest.mark.long
@@ -151,6 +151,7 @@ def test_killed_connections_cause_no_duplicates(
     started = own_harness.traces.all("started")
     assert len(started) == 510
     assert {(trace.deliveries, trace.crashes) for trace in started} == {(1, 0)}
+    own_harness.stop_workers()
     assert own_harness.traces.all("lease_lost") == []
     counters = own_harness.snapshot().counters
     assert counters["acked"] == 510

@@ -179,7 +179,7 @@ def test_sigterm_to_child_restarts_only_that_process(
     assert (redelivered.deliveries, redelivered.crashes) == (1, 0)
     worker.wait_for_logged("INFO Worker process exited on SIGTERM; restarting")
     harness.wait_for_processes(3)
-    assert "restarting" not in other.log
+    assert "restarting" not in other.stop().log
 
 
 @pytest.mark.parametrize("target", ["supervisor", "process"])
@@ -291,6 +291,7 @@ def test_leases_from_a_pending_fetch_are_released_when_a_handler_times_out(
     assert harness.traces.all("claimed")[0].pid == started.pid != note.pid
     assert (note.deliveries, note.crashes) == (1, 0)
     assert (overdue.deliveries, overdue.crashes) == (2, 1)
+    harness.stop_workers()
     [failed] = harness.traces.all("message_failed")
     assert failed.retry_seconds <= 0.2  # The backoff, not the visibility timeout.
 
@@ -469,9 +470,9 @@ def test_handler_subprocesses_respond_to_signals(harness: WorkerHarness) -> None
         os.kill(child.details.get("child_pid", child.pid), number)
 
         assert harness.wait_for_ended(group=group)[0].exit_code != 0
-    assert len(harness.traces.all("worker_started")) == 1
     worker.signal()
     assert worker.wait() == 0
+    assert len(harness.traces.all("worker_started")) == 1
 
 
 @pytest.mark.parametrize("by", ["loop", "signal", "mask"])

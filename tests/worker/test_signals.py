@@ -34,7 +34,8 @@ def test_success_sends_started_and_succeeded_signals(
 
     [succeeded] = live_harness.traces.wait_for("message_succeeded", group=group)
 
-    received = [trace for trace in live_harness.traces.all(id=message) if "message_" in trace.event]
+    traces = live_harness.traces.before(live_harness.wait_for_probe(group), id=message)
+    received = [trace for trace in traces if "message_" in trace.event]
     assert [trace.event for trace in received] == ["message_started", "message_succeeded"]
     assert [trace.sender for trace in received] == [f"note{suffix}"] * 2
     assert arguments(received[0]) == ["delivery"]
@@ -49,7 +50,7 @@ def test_failing_handler_triggers_message_failed_and_message_dead_signals(
     message = live_harness.publish(f"fail{suffix}", group)
     [dead] = live_harness.traces.wait_for("message_dead", group=group)
 
-    first, second = live_harness.traces.all("message_failed", group=group)
+    first, second = live_harness.traces.wait_for("message_failed", 2, group=group)
     assert arguments(first) == ["delivery", "duration_seconds", "error", "retry_seconds"]
     assert (first.attempt, first.error) == (1, "RuntimeError('simulated failure')")
     assert 0.025 <= first.retry_seconds <= 0.05
@@ -70,10 +71,10 @@ def test_failure_log_names_the_queue_and_says_whether_the_message_will_be_retrie
     live_harness.traces.wait_for("message_dead", group=group)
 
     [worker] = live_harness.workers
-    worker.wait_for_logged(f"{message} in group {group!r}, attempt 2")
-    failures = [line for line in worker.log.splitlines() if message in line][:2]
+    log = worker.wait_for_logged(f"{message} in group {group!r}, attempt 2")
+    failures = [line for line in log.splitlines() if message in line][:2]
     # The delay has jitter, so compare the log with the value that the signal reported.
-    delay_seconds = live_harness.traces.all("message_failed", group=group)[0].retry_seconds
+    delay_seconds = live_harness.traces.wait_for("message_failed", group=group)[0].retry_seconds
     next_steps = (f"; next attempt in {delay_seconds:.1f} s", "; not retrying")
     for number, (line, next_step) in enumerate(zip(failures, next_steps, strict=True), 1):
         assert f"attempt {number}> in queue {live_harness.queue!r}" in line
@@ -103,7 +104,7 @@ def test_expired_message_triggers_signal_and_is_not_handled(
 
     live_harness.wait_for_ended(group=group, n=1)
 
-    [expired] = live_harness.traces.all("message_expired", group=group)
+    [expired] = live_harness.traces.wait_for("message_expired", group=group)
     assert arguments(expired) == ["group", "message_id", "queue"]
     assert (expired.sender, expired.message_id, expired.queue) == ("None", late, live_harness.queue)
     assert len(live_harness.traces.all("started", group=group)) == 1

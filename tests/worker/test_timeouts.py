@@ -70,8 +70,7 @@ def wait_for_stack_events(scenario: Scenario, group: str) -> list[Trace]:
     def get_events() -> list[Trace]:
         return [e for e in scenario.traces.all("sentry_event", group=group) if e.functions]
 
-    wait_until(get_events, "a Sentry event")
-    return get_events()
+    return wait_until(get_events, "a Sentry event")
 
 
 def assert_reported(scenario: Scenario, group: str, name: str, function: str) -> None:
@@ -503,7 +502,9 @@ def test_async_once_call_is_not_cancelled_after_its_commit(shared: Scenario, gro
 
     shared.wait_until_empty(group)
     assert (shared.counts(group), shared.count_writes(group)) == ([(1, 0)], 1)
-    assert not shared.traces.all("message_failed", group=group)
+    assert not shared.traces.before(
+        shared.wait_for_round_trip(group), "message_failed", group=group
+    )
 
 
 # Sync handlers ----------------------------------------------------------------------------
@@ -611,8 +612,7 @@ def test_log_names_the_groups_that_a_dead_process_was_running(shared: Scenario, 
         records = shared.traces.all("log", action="calls_crashed")
         return [record.text for record in records if f":{pid}:" in record.text]
 
-    wait_until(get_texts, "the supervisor's log record")
-    [text] = get_texts()
+    [text] = wait_until(get_texts, "the supervisor's log record")
     for name, topic in running.items():
         assert f"group {name!r} of queue {shared.harness.queue!r} ({topic})" in text
         shared.wait_until_empty(name)
@@ -639,7 +639,8 @@ def test_telemetry_is_flushed_before_a_forced_exit(scenario: Scenario, cause: st
         worker.signal()
 
     harness.wait_until_reaped(pid)
-    events = [t.event for t in scenario.traces.all() if t.pid == pid and "sentry" in t.event]
+    traces = wait_until(scenario.traces.all, "the traces of the process that has exited")
+    events = [trace.event for trace in traces if trace.pid == pid and "sentry" in trace.event]
     assert events[-1] == "sentry_flush"
     assert cause != "timeout" or "sentry_event" in events
 
@@ -671,7 +672,7 @@ def test_on_error_can_limit_the_number_of_timeouts(
         shared.time_out(group, run=run)
 
     assert shared.wait_until_halted(group).held_reason == "timeout"
-    failed = shared.traces.all("message_failed", group=group)
+    failed = shared.traces.wait_for("message_failed", 2, group=group)
     assert [trace.retry_seconds is None for trace in failed] == [False, True]
     assert len(shared.runs(group)) == 2
 
@@ -805,8 +806,7 @@ def test_sighup_stays_ignored_under_nohup(scenario: Scenario) -> None:
     scenario.harness.open_gate("g")
 
     scenario.wait_until_empty("g")
-    scenario.wait_for_round_trip("g")
-    assert not scenario.traces.all("worker_stopping")
+    assert not scenario.traces.before(scenario.wait_for_round_trip("g"), "worker_stopping")
     assert len(scenario.harness.wait_for_processes()) == 1
     worker.signal()
     assert worker.wait() == 0

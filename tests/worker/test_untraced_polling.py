@@ -120,5 +120,6 @@ def test_only_handlers_and_receivers_create_spans(
 
     harness.traces.wait_for("span", name="SELECT 'handler'")
     harness.traces.wait_for("span", name="SELECT 'receiver'")
+    harness.stop_workers()
     names = [span.name for span in harness.traces.all("span")]
     assert not [name for name in names if "groupqueue_" in name or name.startswith("BLPOP")]

@@ -12,20 +12,27 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from groupqueue import Delivery
 from support import servers
 
+T = TypeVar("T")
+
 TIMEOUT_SECONDS = 80.0
 """The timeout for waits, with enough margin for a machine that is eight times slower."""
+HANDLER_EVENTS = frozenset(
+    {"called", "cancelled", "child", "claimed", "ended", "forked", "hanging", "observed"}
+    | {"program_ended", "reconnected", "run", "shared_memory", "started"}
+)
+"""Events that precede their message's settlement. Others, such as signals, may follow it."""
 
 
 def wait_until(
-    condition: Callable[[], object], description: str, *, seconds: float = TIMEOUT_SECONDS
-) -> None:
-    """Wait until the condition is true, or fail with `description` on timeout."""
-    servers.wait_until(lambda: bool(condition()), description, seconds=seconds)
+    condition: Callable[[], T], description: str, *, seconds: float = TIMEOUT_SECONDS
+) -> T:
+    """Wait until the condition's value is true and return it, or fail with `description`."""
+    return servers.wait_until(condition, description, seconds=seconds)
 
 
 class Trace(NamedTuple):
@@ -48,7 +55,8 @@ class Trace(NamedTuple):
 class Traces:
     """A trace file. Workers call `record`, and tests call the other methods."""
 
-    def __init__(self, directory: str | Path) -> None:
+    def __init__(self, directory: str | Path, is_complete: Callable[[], bool] = bool) -> None:
+        self._is_complete = is_complete
         self._path = Path(directory) / "traces.jsonl"
         self._file: int | None = None
         self._read: list[Trace] = []
@@ -75,15 +83,17 @@ class Traces:
         os.write(self._file, json.dumps(trace).encode() + b"\n")
 
     def all(self, event: str | None = None, **details: Any) -> list[Trace]:
-        """Return the matching traces in the order they were written."""
-        with self._lock:
-            self._catch_up()
-            return [
-                trace
-                for trace in self._read
-                if event in (None, trace.event)
-                and all(trace.details.get(name) == value for name, value in details.items())
-            ]
+        """Return the matching traces in the order they were written.
+
+        Until all workers have ended, only a wait can read other events than `HANDLER_EVENTS`.
+        """
+        if event not in HANDLER_EVENTS and not self._is_complete():
+            servers.require_waiting(f"the {event or 'unfiltered'} traces of a running worker")
+        return self._find(event, details)
+
+    def before(self, later: Trace, event: str | None = None, **details: Any) -> list[Trace]:
+        """Return the matching traces that were written before one that the test has waited for."""
+        return self._find(event, details, end=self._read.index(later))
 
     def wait_for(
         self, event: str, count: int = 1, *, seconds: float = TIMEOUT_SECONDS, **details: Any
@@ -94,7 +104,19 @@ class Traces:
             f"{event} {details or ''}, {count} times",
             seconds=seconds,
         )
-        return self.all(event, **details)
+        return self._find(event, details)
+
+    def _find(
+        self, event: str | None, details: dict[str, Any], end: int | None = None
+    ) -> list[Trace]:
+        with self._lock:
+            self._catch_up()
+            return [
+                trace
+                for trace in self._read[:end]
+                if event in (None, trace.event)
+                and all(trace.details.get(name) == value for name, value in details.items())
+            ]
 
     def _catch_up(self) -> None:
         """Read any new lines."""

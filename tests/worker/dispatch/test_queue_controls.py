@@ -82,4 +82,4 @@ def test_trim_failure_does_not_stop_heartbeats(
 
     worker.wait_for_logged("Could not trim", times=2)
 
-    assert "error in the lease-renewer" not in worker.log
+    assert "error in the lease-renewer" not in worker.stop().log

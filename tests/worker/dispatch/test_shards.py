@@ -181,7 +181,7 @@ def test_hung_shards_do_not_block_others(
     wait_until(lambda: get_worker_fields(harness, "processed", 2) == [b"1"], "a heartbeat")
     wait_until(lambda: deadline() != before, "a renewal")
     assert len(harness.traces.all("started", group=group_in(2))) == 1
-    assert len(harness.traces.all("timed_out")) == 1
+    assert len(harness.traces.wait_for("timed_out")) == 1
     harness.open_gate("back")
     harness.wait_for_ended(id=blocked)
 

@@ -126,7 +126,7 @@ def test_error_counts_as_failure_of_first_unacknowledged_message(
     assert get_batches(live_harness, group) == [[0, 1, 0], [1], [0, 1, 2], [3, 4]]
     started = live_harness.traces.all("started", group=group)
     assert delivery_counts(started[3:]) == [(1, 2, 2, 0), *((n, 1, 1, 0) for n in range(5))]
-    assert numbers(live_harness.traces.all("message_failed", group=group)) == [1]
+    assert numbers(live_harness.traces.before(succeeded[-1], "message_failed", group=group)) == [1]
     assert numbers(succeeded) == [0, 1, 0, 1, 2, 3, 4]
 
 
@@ -138,11 +138,11 @@ def test_out_of_order_acknowledgements_in_a_batch_are_ignored(
         live_harness.publish("batch", group, n=1, acknowledge=True)
         live_harness.publish("batch", group, n=2, error="retry", delay=0, times=1)
 
-    live_harness.wait_for_ended(group=group, n=2)
+    [last] = live_harness.wait_for_ended(group=group, n=2)
 
     # The error counts against the first message, because it wasn't acknowledged.
     assert get_batches(live_harness, group) == [[0, 1, 2], [0], [1, 2], [2]]
-    assert numbers(live_harness.traces.all("message_failed", group=group)) == [0, 2]
+    assert numbers(live_harness.traces.before(last, "message_failed", group=group)) == [0, 2]
 
 
 def test_retry_snooze_and_reject_apply_to_first_unacknowledged_message(
@@ -164,7 +164,7 @@ def test_retry_snooze_and_reject_apply_to_first_unacknowledged_message(
 
     assert next_delivery("retry") == (1, 2, 2, 0)
     assert next_delivery("reject") == (2, 1, 1, 0)
-    [dead] = live_harness.traces.all("message_dead", group=f"{group}.reject")
+    [dead] = live_harness.traces.wait_for("message_dead", group=f"{group}.reject")
     assert (dead.id, dead.reason) == (ids["reject"], "no such order")
     [letter] = live_harness.dead_letters(f"{group}.reject", queue)
     assert (letter["deliveries"], letter["failures"]) == ("1", "1")
@@ -185,12 +185,12 @@ def test_error_is_ignored_if_all_messages_were_acknowledged(
         live_harness.publish("batch", group, n=1, acknowledge=True, late=True)
         live_harness.publish("note", group)
 
-    live_harness.wait_for_ended(group=group, topic="note")
+    [note] = live_harness.wait_for_ended(group=group, topic="note")
 
     assert get_batches(live_harness, group) == [[0, 1]]
-    succeeded = live_harness.traces.all("message_succeeded", group=group, topic="batch")
+    succeeded = live_harness.traces.before(note, "message_succeeded", group=group, topic="batch")
     assert numbers(succeeded) == [0, 1]
-    assert live_harness.traces.all("message_failed", group=group) == []
+    assert live_harness.traces.before(note, "message_failed", group=group) == []
     live_harness.workers[0].wait_for_logged("after the message was handled")
 
 
@@ -209,7 +209,7 @@ def test_acknowledgements_are_discarded_if_handler_leaves_transaction_open(
     # The rows of the first calls were rolled back: both messages are handled again.
     for group in ("returns", "raises"):
         assert get_batches(batching, group)[:2] == [[0, 1], [0]]
-        assert numbers(batching.traces.all("message_failed", group=group))[:1] == [0]
+        assert numbers(batching.traces.wait_for("message_failed", group=group))[:1] == [0]
     assert database.count_notes() == 4
 
 
@@ -391,6 +391,7 @@ def test_process_is_restarted_and_batch_is_split_if_the_batch_times_out(
 
     assert get_batches(batching) == [[0, 1, 2], [0], [1], [2], [3]]
     assert delivery_counts(batching.traces.all("started"))[3:5] == [(0, 1, 2, 1), (1, 1, 1, 0)]
+    batching.stop_workers()
     assert len(batching.traces.all("message_failed")) == 1
     worker.wait_for_logged("Handler timed out")
 
@@ -453,6 +454,7 @@ def test_timeout_of_cross_group_batch_is_reported_once(batching: WorkerHarness) 
     batching.start_worker()
 
     assert delivery_counts(batching.wait_for_ended(3)) == [(0, 1, 2, 1)] * 3
+    batching.stop_workers()
     assert len(batching.traces.all("message_failed")) == 1
 
 

@@ -60,7 +60,7 @@ def test_open_transaction_is_rolled_back(
     for state in states:
         assert (state.in_transaction, state.autocommit, state.rows) == (False, True, 0)
     assert database.count_notes() == 0
-    assert worker.log.count("rolling it back") == 6
+    assert worker.stop().log.count("rolling it back") == 6
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ from groupqueue.worker.execution.database_sessions import (
     read_sessions,
 )
 from groupqueue.worker.execution.session_termination import SessionTerminator
-from support.servers import wait_until
+from support.servers import free_port, wait_until
 from tests.outbox.test_query_deadlines import PGBOUNCER, SERVERS
 from tests.worker.harness import WorkerHarness
 from tests.worker.lifecycle.scenario import GRACE_SECONDS, TIMEOUT_SECONDS, Scenario
@@ -160,7 +160,7 @@ def test_interrupted_statement_ends_before_its_group_continues(
             [ended] = harness.wait_for_ended(group=cause)
             assert ended.blocked == 0, cause
 
-    assert "Could not confirm" not in worker.log
+    assert "Could not confirm" not in worker.stop().log
 
 
 @on_servers
@@ -287,7 +287,7 @@ def test_unconfirmed_end_is_logged_once(
     monkeypatch.setattr(session_termination, "TIMEOUT_SECONDS", 0.1)
     connection = project.connect(is_recorded=False)
     with socket.socket() as server:
-        server.bind(("127.0.0.1", 0))
+        server.bind(("127.0.0.1", free_port()))
         if is_listening:
             server.listen()
         connection.settings_dict |= {"HOST": "127.0.0.1", "PORT": server.getsockname()[1]}

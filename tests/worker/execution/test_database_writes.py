@@ -132,10 +132,11 @@ def test_handler_fails_if_it_leaves_uncommitted_work_when_autocommit_is_off(
 
     assert harness.dead_letters() == []
     assert len(harness.traces.all("ended")) == 6  # the messages that the handlers published
-    assert "transaction open" not in worker.log
     if not isinstance(database, PostgreSQL):
         assert len(harness.traces.all("reconnected")) == 2  # after "close"
+    assert "transaction open" not in worker.stop().log
 
+    harness.start_worker()
     for topic in topics:
         for steps in bad:
             harness.publish(topic, steps=steps)

@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-import time
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -67,7 +67,8 @@ def test_message_is_released_if_handler_returns_after_lease_loss(
             worker.lose(held)
         else:  # No other thread has run since.
             with monkeypatch.context() as patch:
-                patch.setattr(time, "monotonic", lambda: held.expires_at)
+                clock = SimpleNamespace(monotonic=lambda: held.expires_at)
+                patch.setattr("groupqueue.worker.call.time", clock)
                 assert delivery.lease_lost
         assert delivery.lease_lost
         assert copy.deepcopy(delivery).get_call is None

@@ -202,7 +202,7 @@ def test_retry_exception_sets_custom_delay_and_counts_as_an_attempt(
 
     assert halted.reason == "max_attempts"
     assert counts(live_harness.traces.all("started", group=group)) == [(1, 1, 0), (2, 2, 0)]
-    failed = live_harness.traces.all("message_failed", group=group)
+    failed = live_harness.traces.wait_for("message_failed", 2, group=group)
     assert [trace.retry_seconds for trace in failed] == [0.01, None]
 
 
@@ -239,7 +239,7 @@ def test_snooze_keeps_order_and_attempt_count(
         (f"note{suffix}", 0),
         (f"note{suffix}", 1),
     ]
-    assert len(live_harness.traces.all("message_failed", group=group)) == 1
+    assert len(live_harness.traces.before(ended[-1], "message_failed", group=group)) == 1
 
 
 def test_snooze_parks_group_for_delay(live_harness: WorkerHarness, group: str) -> None:
@@ -269,7 +269,7 @@ def test_corrupt_message_is_not_retried(live_harness: WorkerHarness, group: str)
     dead_letters = live_harness.dead_letters(group, dead_letter_queue(live_harness))
     assert [letter["reason"] for letter in dead_letters] == ["corrupt", "corrupt"]
     assert dead_letters[0]["element"] == "not one of ours"
-    dead = live_harness.traces.all("message_dead", group=group)
+    dead = live_harness.traces.wait_for("message_dead", 2, group=group)
     assert [trace.reason for trace in dead] == ["corrupt", "corrupt"]
 
     # Even a truncated element can be inspected and skipped after it halts its group.

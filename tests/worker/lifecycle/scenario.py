@@ -26,6 +26,8 @@ GRACE = "groupqueue.worker.watchdog.GRACE_SECONDS"
 CONSTANTS = {
     GRACE: GRACE_SECONDS,
     "groupqueue.worker.watchdog.TICK_SECONDS": 0.02,
+    # A stall would postpone the deadline to which `advance` skips.
+    "groupqueue.worker.watchdog.MIN_STALL_SECONDS": TIMEOUT_SECONDS,
     "groupqueue.worker.supervisor.hang_detection.CHECK_SECONDS": 0.05,
     "groupqueue.worker.supervisor.main.MAX_RESTART_SECONDS": 0.01,
     "groupqueue.worker.dispatch.crash_isolation.PARKED_SECONDS": 0.1,
@@ -111,10 +113,11 @@ class Scenario:
         wait_until(lambda: result.refresh() or result.is_finished, "the task's result")
         return result
 
-    def wait_for_round_trip(self, group: str) -> None:
-        """Wait until the event loop has handled a new message, and that has been settled."""
+    def wait_for_round_trip(self, group: str) -> Trace:
+        """Wait until the event loop has handled and settled a new message, and return its run."""
         self.publish("steps.async", f"{group}-probe")
         self.wait_until_empty(f"{group}-probe")
+        return self.runs(f"{group}-probe")[-1]
 
     # Inspection ---------------------------------------------------------------------------
 

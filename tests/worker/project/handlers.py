@@ -25,12 +25,14 @@ from django.db import connection, transaction
 
 from groupqueue import Delivery, Reject, Retry, handler, publish, signals
 from groupqueue.exceptions import Snooze
+from tests import delays
 from tests.worker.process_config import load_config
 from tests.worker.project.connections import one_connection
 from tests.worker.traces import Traces, wait_until
 
 ALL_GATES = "every"
 CONFIG = load_config()
+delays.install()
 CONFIG.apply_constants()
 traces = Traces(CONFIG.directory)
 

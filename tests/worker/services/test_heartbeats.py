@@ -101,7 +101,7 @@ def test_backward_clock_jump_is_logged_once(harness: WorkerHarness) -> None:
         lambda snapshot: get_status(snapshot) == ("1", "0", "working"), "more heartbeats"
     )
 
-    assert worker.log.count(warning) == 1
+    assert worker.stop().log.count(warning) == 1
 
 
 def get_status(snapshot: Snapshot) -> tuple[str, str, str] | None:

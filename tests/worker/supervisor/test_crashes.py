@@ -169,7 +169,7 @@ def test_stopped_event_loop_counts_as_a_crash_and_restarts_the_process(
     harness: WorkerHarness,
 ) -> None:
     worker = harness.start_worker()
-    for number, by in enumerate(("stopping", "exiting")):
+    for by in ("stopping", "exiting"):
         harness.publish("end_loop", by, by=by)
         [started] = harness.wait_for_started(group=by)
         harness.wait_until_reaped(started.pid)
@@ -177,8 +177,8 @@ def test_stopped_event_loop_counts_as_a_crash_and_restarts_the_process(
         [ended] = harness.wait_for_ended(group=by)
         assert (ended.deliveries, ended.crashes) == (2, 1)
         assert ended.pid != started.pid
-        assert worker.log.count("event loop stopped") == number + 1
     worker.wait_for_logged("died (exit code 70, event loop ended); restarting")
+    assert worker.stop().log.count("event loop stopped") == 2
 
 
 def test_forked_child_exits_after_handler(harness: WorkerHarness) -> None:
@@ -229,6 +229,7 @@ def test_handler_timeout_counts_as_a_crash_and_restarts_the_process(
     [ended] = harness.wait_for_ended(group="neighbour")
     assert (ended.pid, ended.deliveries) == (neighbour.pid, 1)
     assert len(harness.traces.all("started", group="neighbour")) == 1
+    harness.stop_workers()
     assert len(harness.traces.all("message_failed")) == 2
 
 
@@ -329,4 +330,5 @@ def test_only_crashing_message_is_marked_poison(harness: WorkerHarness, on_exhau
     for group in ("innocent", "another"):
         harness.wait_for_ended(group=group)
     harness.wait_until(lambda snapshot: not snapshot.leased, "all leases to be settled")
+    harness.stop_workers()
     assert len(harness.traces.all("group_halted")) + len(harness.traces.all("message_dead")) == 1

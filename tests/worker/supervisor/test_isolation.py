@@ -58,8 +58,8 @@ def test_suspects_run_oldest_first_in_one_extra_process(scenario: Scenario) -> N
     runs = [run for run in scenario.traces.all("run") if run.pid == isolated]
     assert [(run.group, run.n, run.crashes) for run in runs] == [(g, 0, 2) for g in "abc"]
     assert {run.pid for run in scenario.traces.all("run", n=1)} == {busy.pid}
-    assert worker.log.count("will run alone") == 3
     harness.wait_until_reaped(isolated)
+    assert worker.stop().log.count("will run alone") == 3
 
 
 def test_burst_worker_finishes_quarantined_groups_on_all_shards(scenario: Scenario) -> None:

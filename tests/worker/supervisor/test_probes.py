@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pytest
 
 from support.proxy import Proxy
-from support.servers import Server, free_port
+from support.servers import Server, free_port, require_waiting
 from tests.worker.harness import WorkerHarness
 from tests.worker.traces import wait_until
 
@@ -31,6 +31,8 @@ class HttpWorker:
 
     def get(self, path: str) -> HttpResponse:
         """Request a path. The status is 0 if the connection fails."""
+        if path == "/metrics":
+            require_waiting("the metrics of a running worker")
         try:
             url = f"http://127.0.0.1:{self.port}{path}"
             with urllib.request.urlopen(url, timeout=30) as response:
@@ -40,14 +42,17 @@ class HttpWorker:
         except urllib.error.URLError:
             return HttpResponse(0, "")
 
-    def wait_for(self, path: str, status: int, text: str = "") -> None:
-        """Wait until a path responds with the given status and text."""
+    def wait_for(self, path: str, status: int, text: str = "") -> str:
+        """Wait until a path responds with the given status and text, and return the body."""
+        response = HttpResponse(0, "")
 
         def matches() -> bool:
+            nonlocal response
             response = self.get(path)
             return response.status == status and text in response.text
 
         wait_until(matches, f"{status} {text!r} at {path}")
+        return response.text
 
 
 @pytest.mark.long
@@ -145,8 +150,7 @@ def test_metrics_survive_process_restarts(harness: WorkerHarness) -> None:
 
     worker.wait_for("/metrics", 200, handled % "note" + " 4.0")
     longest = f"groupqueue_worker_longest_running_seconds{labels}"
-    worker.wait_for("/metrics", 200, longest % "gate")
-    assert "g3" not in worker.get("/metrics").text
+    assert "g3" not in worker.wait_for("/metrics", 200, longest % "gate")
 
 
 def test_port_in_use_is_an_error(harness: WorkerHarness) -> None:

@@ -87,7 +87,7 @@ def test_worker_waits_for_server_at_startup(valkey_harness: WorkerHarness, valke
     valkey.start()
 
     assert [trace.n for trace in valkey_harness.wait_for_ended(3)] == [0, 1, 2]
-    assert "restarting" not in worker.log
+    assert "restarting" not in worker.stop().log
 
 
 # Startup failures -------------------------------------------------------------------------
