@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Browser, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Page, Request, expect, sync_playwright
 
 from support.servers import ALL
-from tests.browser.site import Site, running_site
+from tests.browser.site import Site, create_shop, running_shop
 
 SCALE = 1.0 if ALL else 0.1
 # Use the system's Chromium, with background networking disabled.
@@ -25,14 +25,39 @@ TIMEOUT_MS = 60_000
 SignIn = Callable[[str], Page]
 
 
-@pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    """The running shop site, with halted groups and dead letters."""
-    with running_site(tmp_path_factory.mktemp("shop"), SCALE) as site:
+@pytest.fixture(scope="session")
+def shop_data(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with the shop's data, of which each site gets a copy."""
+    directory = tmp_path_factory.mktemp("data")
+    create_shop(directory, SCALE)
+    return directory
+
+
+@pytest.fixture(scope="session")
+def shared_site(shop_data: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    """A running shop for the tests that only read."""
+    directory = shutil.copytree(shop_data, tmp_path_factory.mktemp("shared") / "shop")
+    with running_shop(directory, SCALE) as site:
         yield site
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
+def own_site(shop_data: Path, tmp_path: Path) -> Iterator[Site]:
+    """A running shop whose data the test may change."""
+    with running_shop(shutil.copytree(shop_data, tmp_path / "shop"), SCALE) as site:
+        site.is_shared = False
+        yield site
+
+
+@pytest.fixture
+def site(request: pytest.FixtureRequest) -> Site:
+    """The test's own site if it requests `own_site`, and otherwise the shared one."""
+    return request.getfixturevalue(
+        "own_site" if "own_site" in request.fixturenames else "shared_site"
+    )
+
+
+@pytest.fixture(scope="session")
 def browser() -> Iterator[Browser]:
     """A headless Chromium browser."""
     program = next(filter(None, map(shutil.which, PROGRAMS)), None)
@@ -47,9 +72,13 @@ def browser() -> Iterator[Browser]:
 
 
 @pytest.fixture
-def sign_in(browser: Browser, site: Site, tmp_path: Path) -> Iterator[SignIn]:
+def sign_in(browser: Browser, site: Site) -> Iterator[SignIn]:
     """Return a function that logs a user in. A JavaScript error or CSP violation fails the test."""
     contexts, errors = [], list[str]()
+
+    def reject_change(request: Request) -> None:
+        if request.method == "POST":
+            errors.append(f"a test that posts to {request.url} needs `own_site`")
 
     def sign_in(user: str) -> Page:
         context = browser.new_context(viewport={"width": 1280, "height": 900})
@@ -63,10 +92,15 @@ def sign_in(browser: Browser, site: Site, tmp_path: Path) -> Iterator[SignIn]:
                 errors.append(message.text) if "Content Security" in message.text else None
             ),
         )
-        page.goto(f"{site.url}/admin/login/?next=/admin/groupqueue/groupqueue/")
-        page.get_by_label("Username").fill(user)
-        page.get_by_label("Password").fill(user)
-        page.get_by_role("button", name="Log in").click()
+        if site.is_shared:
+            page.on("request", reject_change)
+        # Django's login page isn't under test, so don't render it.
+        login = f"{site.url}/admin/login/"
+        context.request.get(login)
+        [token] = [cookie["value"] for cookie in context.cookies() if cookie["name"] == "csrftoken"]
+        form = {"username": user, "password": user, "csrfmiddlewaretoken": token}
+        context.request.post(login, form=form, max_redirects=0)
+        page.goto(f"{site.url}/admin/groupqueue/groupqueue/")
         page.get_by_role("heading", name="Queues", exact=True).wait_for()
         return page
 

@@ -1,6 +1,6 @@
 """Seed the test site with users and messages.
 
-Usage: `python -m tests.browser.seed_data SCALE`
+Usage: `python -m tests.browser.seed_data SCALE [--wait]`
 
 Scale 1 creates 200,000 messages in 20,000 groups, and 3,000 of those groups will halt. It also
 creates 500 receipt messages that will be dead-lettered.
@@ -23,6 +23,7 @@ from groupqueue.core import calls  # noqa: E402
 from groupqueue.core.inspection.running_calls import RunningCall, StackFrame, encode_report  # noqa: E402
 from groupqueue.core.operations.halted_group_search import HaltFilter  # noqa: E402
 from groupqueue.management.base import get_action_context  # noqa: E402
+from support.servers import wait_until  # noqa: E402
 
 
 def populate(scale: float) -> None:
@@ -50,7 +51,7 @@ def populate(scale: float) -> None:
     publish("stock.sync", {"seconds": 0}, group="partner-7")
     backlog = int(17_000 * scale)
     publish_many(
-        Outgoing("stock.sync", {"seconds": 0.01}, group=f"shelf-{number}", priority=0)
+        Outgoing("stock.sync", {"seconds": 0.2}, group=f"shelf-{number}", priority=0)
         for _ in range(11)
         for number in range(backlog)
     )
@@ -96,5 +97,12 @@ def _fill_remaining_pages() -> None:
     queue.perform(calls.worker.unregister(queue.prefix, "killed", is_lost=True))
 
 
+def wait_for_failures(scale: float) -> None:
+    """Wait until the failing groups have halted, and the receipts are dead letters."""
+    orders, mail = get_queue(), get_queue("mail")
+    wait_until(lambda: orders.snapshot(limit=1).halted > int(3000 * scale), "the halts")
+    wait_until(lambda: mail.snapshot(limit=1).dead_letters == int(500 * scale), "the dead letters")
+
+
 if __name__ == "__main__":
-    populate(float(sys.argv[1]))
+    (wait_for_failures if "--wait" in sys.argv else populate)(float(sys.argv[1]))

@@ -6,7 +6,6 @@ To browse it manually, run `python -m tests.browser.site [SCALE]`.
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import signal
 import subprocess
@@ -16,7 +15,8 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
-from support.servers import available_kinds, free_port, guardian, start_server, wait_until
+from support.servers import ALL, available_kinds, free_port, guardian, start_server, wait_until
+from tests.worker.fork_server import WarmProcess, run_python
 
 REPOSITORY = Path(__file__).parents[2]
 
@@ -26,6 +26,8 @@ class Site:
 
     def __init__(self, directory: Path, redis_url: str) -> None:
         self.directory = directory
+        self.is_shared = True
+        """Whether several tests use the site, so that none may change its data."""
         self.url = f"http://127.0.0.1:{free_port()}"
         self._environment = {
             **os.environ,
@@ -34,45 +36,32 @@ class Site:
             "SHOP_REDIS": redis_url,
             "GROUPQUEUE_TEST_RUN": "",
         }
-        self._processes: list[subprocess.Popen[bytes]] = []
+        self._processes: list[subprocess.Popen[bytes] | WarmProcess] = []
 
-    def run(self, *arguments: str) -> str:
-        """Run a Python module with the site's settings and return its output."""
-        result = subprocess.run(
-            [sys.executable, "-m", *arguments],
-            env=self._environment,
-            cwd=REPOSITORY,
-            check=True,
-            capture_output=True,
-            text=True,
-        )
-        return result.stdout
+    def run(self, *arguments: str) -> None:
+        """Run a Python module with the site's settings."""
+        result = run_python("-m", *arguments, env=self._environment, cwd=REPOSITORY)
+        assert result.returncode == 0, result.stderr
 
-    def start(self, *arguments: str) -> subprocess.Popen[bytes]:
+    def start(self, *arguments: str) -> None:
         """Start a management command that runs until the site is closed."""
         with (self.directory / f"{arguments[0]}.log").open("ab") as log:
-            process = subprocess.Popen(
+            process = (subprocess.Popen if ALL else WarmProcess)(
                 [sys.executable, "-m", "django", *arguments],
                 env=self._environment,
                 cwd=REPOSITORY,
                 stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
+                stdout=log.fileno(),
+                stderr=log.fileno(),
                 start_new_session=True,
             )
         guardian.watch(process.pid)
         self._processes.append(process)
-        return process
 
     def serve(self) -> None:
         """Start the web server and wait until it responds."""
         self.start("runserver", "--noreload", "--insecure", self.url.removeprefix("http://"))
         wait_until(self._is_responding, "the site")
-
-    def halted(self) -> int:
-        """Return how many groups are halted."""
-        stats = json.loads(self.run("django", "group_queues", "stats", "--json"))
-        return int(stats["halted"])
 
     def fix(self, bug: str) -> None:
         """Mark a simulated bug as fixed."""
@@ -95,33 +84,39 @@ class Site:
 
 
 @contextlib.contextmanager
-def seeded_site(directory: Path, *seed_command: str) -> Iterator[Site]:
-    """Start a site without workers, and seed it by running a module."""
+def open_site(directory: Path) -> Iterator[Site]:
+    """Start Redis for a site, whose data stays in the directory."""
     server = start_server(available_kinds()[0], directory / "redis")
     site = Site(directory, server.url)
     try:
-        site.run(*seed_command)
-        site.serve()
         yield site
     finally:
         site.close()
         server.kill()
 
 
+def create_shop(directory: Path, scale: float) -> None:
+    """Create the data of a shop with halted groups and dead letters."""
+    with open_site(directory) as site:
+        site.run("tests.browser.seed_data", str(scale))
+
+
 @contextlib.contextmanager
-def running_site(directory: Path, scale: float) -> Iterator[Site]:
-    """Start and seed a site, and wait for its failing groups to halt."""
-    with seeded_site(directory, "tests.browser.seed_data", str(scale)) as site:
+def running_shop(directory: Path, scale: float) -> Iterator[Site]:
+    """Run a worker and the web server on the data from `create_shop()`."""
+    with open_site(directory) as site:
         site.start("run_group_workers", "--concurrency", "4")
-        wait_until(lambda: site.halted() > 3000 * scale, "the failing groups to halt")
+        site.serve()
+        site.run("tests.browser.seed_data", str(scale), "--wait")
         yield site
 
 
 if __name__ == "__main__":
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        running_site(Path(directory), float([*sys.argv, "0.1"][1])) as site,
-    ):
+    with contextlib.ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        scale = float([*sys.argv, "0.1"][1])
+        create_shop(directory, scale)
+        site = stack.enter_context(running_shop(directory, scale))
         sys.stdout.write(f"Log in at {site.url}/admin/ as root/root or support/support\n")
         sys.stdout.flush()
         signal.sigwait({signal.SIGINT, signal.SIGTERM})

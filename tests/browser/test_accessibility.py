@@ -11,11 +11,22 @@ from tests.browser.conftest import SignIn
 pytestmark = pytest.mark.browser
 
 PAGES = ("overview", "now", "errors", "groups", "dead", "scheduled", "workers", "jobs", "log")
+# The themes differ only in their colours.
+COLOR_RULES = ["color-contrast", "link-in-text-block"]
+RUN_AXE = """async options => {
+    document.getAnimations().forEach(animation => animation.finish());  // Links fade to a theme.
+    return (await axe.run("#content-main", {...options, resultTypes: ["violations"]})).violations;
+}"""
 
 
-def get_violations(page: Page) -> list[str]:
+def get_violations(page: Page, *, is_dark_too: bool = True) -> list[str]:
     """Return the serious axe-core violations in the page's main content."""
-    violations = Axe().run(page, context="#content-main").response["violations"]
+    page.evaluate(Axe().axe_script)
+    violations = page.evaluate(RUN_AXE, {})
+    if is_dark_too:
+        page.emulate_media(color_scheme="dark")
+        violations += page.evaluate(RUN_AXE, {"runOnly": COLOR_RULES})
+        page.emulate_media(color_scheme="light")
     return [
         f"{page.url}: {violation['help']}: {node['html']}"
         for violation in violations
@@ -28,16 +39,14 @@ def test_no_serious_axe_violations(sign_in: SignIn) -> None:
     page, violations = sign_in("root"), list[str]()
     base = page.url.partition("?")[0]
 
-    for scheme, names in (("light", PAGES), ("dark", ("now", "errors"))):
-        page.emulate_media(color_scheme=scheme)
-        for name in names:
-            page.goto(f"{base}{name}/?queue=default")
-            violations += get_violations(page)
-        page.goto(f"{base}group/?queue=default&group=order-17")
+    for name in PAGES:
+        page.goto(f"{base}{name}/?queue=default")
+        violations += get_violations(page, is_dark_too=name in ("now", "errors"))
+    page.goto(f"{base}group/?queue=default&group=order-17")
+    violations += get_violations(page)
+    for name in ("message", "topic"):
+        page.locator(f"a[href*='/{name}/']").first.click()
+        page.wait_for_url(f"**/{name}/*")
         violations += get_violations(page)
-        for name in ("message", "topic"):
-            page.locator(f"a[href*='/{name}/']").first.click()
-            page.wait_for_url(f"**/{name}/*")
-            violations += get_violations(page)
 
     assert violations == []

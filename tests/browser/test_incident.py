@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.browser.conftest import SignIn
-from tests.browser.site import Site, seeded_site
+from tests.browser.site import Site, open_site
 from tests.browser.test_layout import FIND_CLIPPED
 
 pytestmark = pytest.mark.browser
@@ -19,7 +19,9 @@ HEIGHT = "document.documentElement.scrollHeight"
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     """A site with 500 halted groups and ten other problems."""
-    with seeded_site(tmp_path_factory.mktemp("incident"), "tests.browser.incident_data") as site:
+    with open_site(tmp_path_factory.mktemp("incident")) as site:
+        site.run("tests.browser.incident_data")
+        site.serve()
         yield site
 
 

@@ -1,7 +1,4 @@
-"""End-to-end tests of common on-call tasks.
-
-The tests share one site and run in any order, so none may rely on data that another one changes.
-"""
+"""End-to-end tests of common on-call tasks."""
 
 from __future__ import annotations
 
@@ -36,7 +33,7 @@ def open_dialog(page: Page, label: str) -> None:
     page.locator(".controls > [popovertarget]", has_text=label).click()
 
 
-def test_find_and_retry_halted_group(root: Page, site: Site) -> None:
+def test_find_and_retry_halted_group(root: Page, own_site: Site) -> None:
     search(root, "order-of-smith")
     root.get_by_role("link", name="order-of-Smith", exact=True).click()
 
@@ -47,7 +44,7 @@ def test_find_and_retry_halted_group(root: Page, site: Site) -> None:
     root.get_by_role("button", name="Retry group order-of-Smith now").click()
     expect(root.get_by_text("The message failed and is halted.")).to_be_visible()
 
-    site.fix("Smith")
+    own_site.fix("Smith")
     root.get_by_role("button", name="Retry group order-of-Smith now").click()
     expect(root.get_by_text("The message was handled.")).to_be_visible()
     assert "group=order-of-Smith" in root.url  # The URL can be shared.
@@ -65,10 +62,12 @@ def test_investigate_backlog(root: Page) -> None:
     expect(root.get_by_role("heading", name="Group partner-7")).to_be_visible()
 
 
-def test_operator_can_retry_one_group_and_then_resume_all_groups(root: Page, site: Site) -> None:
+def test_operator_can_retry_one_group_and_then_resume_all_groups(
+    root: Page, own_site: Site
+) -> None:
     root.locator('#queues a[href*="/errors/"]').first.click()
     row = root.locator("#errors").get_by_role("row", name=re.compile("has no VAT rate"))
-    site.fix("invoice")
+    own_site.fix("invoice")
     row.get_by_role("button", name="Retry group").click()
     expect(root.get_by_text("The message was handled.")).to_be_visible()
 
@@ -83,7 +82,7 @@ def test_operator_can_retry_one_group_and_then_resume_all_groups(root: Page, sit
     expect(root.locator("#log")).to_contain_text("VAT rate added")
 
 
-def test_dead_letters_can_be_inspected_redriven_and_deleted(root: Page, site: Site) -> None:
+def test_dead_letters_can_be_inspected_redriven_and_deleted(root: Page, own_site: Site) -> None:
     row = root.get_by_role("row", name=re.compile("^mail"))
     row.get_by_role("link", name=str(DEAD_LETTER_COUNT), exact=True).click()
     root.get_by_label("Error contains").fill("CUSTOMER-7@")
@@ -93,7 +92,7 @@ def test_dead_letters_can_be_inspected_redriven_and_deleted(root: Page, site: Si
     expect(root.locator("#payload")).to_contain_text("customer-7@example.com")
     root.go_back()
 
-    site.fix("mail")
+    own_site.fix("mail")
     open_dialog(root, "Redrive 1")
     root.get_by_role("button", name=re.compile("^Redrive all matching")).click()
     job = root.locator("#jobs").get_by_role("row", name=re.compile("Redrive dead letters"))
@@ -116,6 +115,7 @@ def test_dead_letters_can_be_inspected_redriven_and_deleted(root: Page, site: Si
     expect(root.get_by_text("No matching dead letters.")).to_be_visible()
 
 
+@pytest.mark.usefixtures("own_site")
 def test_operator_can_rate_limit_and_pause_a_group(root: Page) -> None:
     search(root, "shelf-12")
     root.get_by_role("link", name="shelf-12", exact=True).first.click()
@@ -147,6 +147,7 @@ def test_status_line_shows_whether_auto_refresh_is_working(root: Page) -> None:
     expect_status_after_refresh("Not refreshing while")
 
 
+@pytest.mark.usefixtures("own_site")
 def test_operator_can_pause_and_resume_a_topic(root: Page) -> None:
     root.get_by_role("link", name="default", exact=True).first.click()
     root.locator("#topics").get_by_role("link", name="stock.sync").click()
