@@ -297,14 +297,16 @@ class DeliveryModel(State):
         group, evidence = self.groups.get(key), self.evidence.get(key)
         is_head = group is not None and group.head.id == lease.id
         is_held = is_head and self.get_leased_group(lease) is not None
-        previous_stage = evidence.stage if evidence and evidence.id == lease.id else ""
+        if evidence is None or evidence.id != lease.id:
+            evidence = Evidence(lease.id, lease.token, "")
         previous_error = (group and group.error) or ""
         if stage and (is_held or (is_head and error)):
-            self.evidence[key] = Evidence(lease.id, lease.token, stage)
+            ending = "proven" if stage == "timeout" else evidence.ending
+            self.evidence[key] = Evidence(lease.id, lease.token, stage, ending)
         if group and is_head and error:
             group.error = error
             self._record_unhandled(group, None)
-        return is_held, previous_stage, previous_error
+        return is_held, evidence.stage, previous_error
 
     def _clear_evidence(self, key: str, token: int) -> None:
         if key in self.evidence and self.evidence[key].token == token:

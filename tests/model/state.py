@@ -133,10 +133,10 @@ class Evidence(NamedTuple):
     id: str
     token: int
     stage: str
+    ending: str = "unknown"
 
     def __str__(self) -> str:
-        ending = "proven" if self.stage == "timeout" else "unknown"
-        return f"{self.id} {self.token} {self.stage}/{ending}/0"
+        return f"{self.id} {self.token} {self.stage}/{self.ending}/0"
 
 
 @dataclass

@@ -280,6 +280,22 @@ def test_recovered_group_does_not_overtake_an_earlier_group_of_another_tier(
     machine.teardown()
 
 
+def test_timeout_stays_proven_when_another_stage_is_recorded(
+    machine_class: Callable[[], QueueMachine],
+):
+    machine = machine_class()
+    machine._publish([machine._make_message(GROUPS[0])])
+    options = {"selection": [], "batch": 1, "visibility_days": 1, "network": "ok"}
+    machine.fetch(worker=WORKERS[0], max_groups=1, preference=Preference(), **options)
+
+    for variant in (3, 1):  # These record the stages "timeout" and "alone".
+        machine._blame(0, variant, lose_reply=False)
+        machine.check_state()
+
+    assert [evidence[2:] for evidence in machine.model.evidence.values()] == [("alone", "proven")]
+    machine.teardown()
+
+
 def test_patches_that_lower_script_limits_still_apply():
     all_scripts = [scripts.load(name) for name in scripts.names()]
     for patches in LIMIT_PATCHES:
