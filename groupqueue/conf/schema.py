@@ -77,18 +77,15 @@ def _import(path: str, value: str) -> object:
 
 
 def _clean_error_classes(path: str, value: object) -> tuple[type[BaseException], ...]:
+    expected, classes = "a list of exception classes or their dotted paths", []
     if not isinstance(value, list | tuple | set | frozenset):
-        raise validators.invalid_value(
-            path, "a list of exception classes or their dotted paths", value
-        )
-    return tuple(_clean_error_class(path, item) for item in value)
-
-
-def _clean_error_class(path: str, value: object) -> type[BaseException]:
-    resolved = _import(path, value) if isinstance(value, str) else value
-    if isinstance(resolved, type) and issubclass(resolved, BaseException):
-        return resolved
-    raise validators.invalid_value(path, "a list of exception classes or their dotted paths", value)
+        raise validators.invalid_value(path, expected, value)
+    for item in value:
+        resolved = _import(path, item) if isinstance(item, str) else item
+        if not (isinstance(resolved, type) and issubclass(resolved, BaseException)):
+            raise validators.invalid_value(path, expected, item)
+        classes.append(resolved)
+    return tuple(classes)
 
 
 def _clean_problem_ids(path: str, value: object) -> frozenset[str]:
@@ -160,10 +157,7 @@ def _clean_test(path: str, value: object) -> str | None:
 def _instantiate(path: str, value: object) -> object:
     """Import `value` if it is a dotted path, and instantiate the result if it is a class."""
     if isinstance(value, str):
-        try:
-            value = import_string(value)
-        except ImportError as error:
-            raise ConfigurationError(f"{path} cannot be imported: {error}") from error
+        value = _import(path, value)
     if isinstance(value, type):
         try:
             value = value()

@@ -116,9 +116,5 @@ def _validate_width(width: object, group: str | None) -> int | None:
 
 
 def _content_digest(group: str | None, body: bytes) -> str:
-    digest = hashlib.blake2b(body, digest_size=16, key=b"" if group is None else _group_hash(group))
-    return digest.hexdigest()
-
-
-def _group_hash(group: str) -> bytes:
-    return hashlib.blake2b(group.encode(), digest_size=32).digest()
+    key = b"" if group is None else hashlib.blake2b(group.encode(), digest_size=32).digest()
+    return hashlib.blake2b(body, digest_size=16, key=key).hexdigest()

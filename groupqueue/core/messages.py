@@ -46,6 +46,11 @@ def split_subgroup(group: bytes) -> tuple[bytes, bytes]:
     return group, b""
 
 
+def get_group_name(key: bytes) -> str:
+    """Return the name of a group, given its own key or that of a subgroup."""
+    return split_subgroup(key)[0].decode(errors="surrogateescape")
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Message:
     """An immutable message, available to handlers as `Delivery.message`.

@@ -122,7 +122,8 @@ def has_kept_rows(queue: str, using: str) -> bool:
 
 
 def _query_backlog(using: str, queue: str, group: str | None) -> Backlog:
-    from groupqueue.outbox.queries import get_group_key, get_queue_rows  # noqa: PLC0415 - imports models
+    from groupqueue.outbox.durable.status import get_status  # noqa: PLC0415 - imports models
+    from groupqueue.outbox.queries import get_group_key, get_queue_rows  # noqa: PLC0415 - likewise
     from groupqueue.outbox.waiting_rows import exclude_sent  # noqa: PLC0415 - likewise
 
     is_waiting = Q(refused="")
@@ -138,7 +139,8 @@ def _query_backlog(using: str, queue: str, group: str | None) -> Backlog:
                 rejected=Count("pk", filter=~is_waiting),
                 since_ms=Min("published_ms", filter=is_waiting),
             )
-            statuses = _get_statuses(using, queue) if group is None else []
+            has_status = group is None and has_kept_rows(queue, using)
+            statuses = [get_status(queue, using)] if has_status else []
     except Error as error:
         if connections[using].autocommit:
             discard_if_broken(using, error)
@@ -149,9 +151,3 @@ def _query_backlog(using: str, queue: str, group: str | None) -> Backlog:
     age_seconds = time.time() - (totals["since_ms"] or 0) / 1000 if totals["waiting"] else 0.0
     kept = tuple(status._replace(rows=status.rows + sent) for status in statuses)
     return Backlog(totals["waiting"], round(max(0.0, age_seconds), 3), totals["rejected"], "", kept)
-
-
-def _get_statuses(using: str, queue: str) -> list[KeptStatus]:
-    from groupqueue.outbox.durable.status import get_status  # noqa: PLC0415 - imports models
-
-    return [get_status(queue, using)] if has_kept_rows(queue, using) else []

@@ -11,10 +11,9 @@ from django.db import connections
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.core import calls
 from groupqueue.core.codec import Content
 from groupqueue.core.inspection.partial_reads import read_shards
-from groupqueue.core.inspection.snapshot import decode_group
+from groupqueue.core.inspection.snapshot import read_groups
 from groupqueue.core.inspection.worker_status import is_unresponsive
 from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.exceptions import GroupQueueError
@@ -78,12 +77,9 @@ def _explain_waiting(queue: PartialQueue, rows: Sequence[OutboxRow]) -> dict[Out
 
 def _read_depths(queue: PartialQueue, groups: set[str]) -> Counter[str]:
     # Ask every shard, because a group can be on either of two during resharding.
-    flow = read_shards(
-        queue.shards, lambda prefix: calls.inspection.describe(prefix, [*groups]), queue.skipped
-    )
+    flow = read_shards(queue.shards, lambda prefix: read_groups(prefix, [*groups]), queue.skipped)
     depths = Counter[str]()
-    for now_ms, rows in queue.run(flow).values():
-        views = (decode_group(row, now_ms) for row in rows)
+    for views in queue.run(flow).values():
         depths.update({view.group: view.depth for view in views})
     return depths
 

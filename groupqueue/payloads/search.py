@@ -24,7 +24,7 @@ from groupqueue.core.calls.inspection import MessageSource, ScannedPage, ScanPos
 from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.inspection.dead_letter_ids import with_shard
 from groupqueue.core.inspection.stored_messages import StoredMessage, decode_message
-from groupqueue.core.messages import split_subgroup
+from groupqueue.core.messages import get_group_name
 from groupqueue.core.text_formatting import truncate
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from groupqueue.payloads.visibility import get_visible_data
@@ -202,7 +202,7 @@ class _Search:
             return None
         return Match(
             source=cursor.source,
-            group=split_subgroup(name)[0].decode(errors="surrogateescape"),
+            group=get_group_name(name),
             entry=with_shard(entry.decode(), cursor.shard, self._queue.shards.layout.in_use),
             excerpt=self._get_excerpt(text),
             message=message,

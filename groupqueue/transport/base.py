@@ -7,7 +7,7 @@ import time
 import weakref
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 
@@ -19,7 +19,6 @@ from groupqueue.core.calls.worker import RecoveryPage
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.message_validation import priority_to_tier, validate_group
 from groupqueue.core.messages import Envelope, Lease
-from groupqueue.core.rate_limits import Rates
 from groupqueue.core.retries import FAILOVER_SECONDS
 from groupqueue.core.settlements import Settlement
 from groupqueue.core.validators import to_milliseconds, validate_integer, validate_string
@@ -280,33 +279,17 @@ class Transport(ABC, Generic[N]):
         return lost
 
     def _recover_flow(
-        self,
-        worker_id: str,
-        after_token: int,
-        fetch_number: int,
-        prefix: str,
-        *,
-        is_dead: bool,
-        started: Collection[int] | None,
-        rates: Rates,
+        self, worker_id: str, after_token: int, fetch_number: int, prefix: str, **options: Any
     ) -> Flow[int]:
-        argument_validation.check_recovery(worker_id, after_token, fetch_number, started)
-        released, cursor = 0, "0"
-        while True:
+        argument_validation.check_recovery(worker_id, after_token, fetch_number, options["started"])
+        options |= {"after_token": after_token, "fetch_number": fetch_number}
+        released, cursor = 0, ""
+        while cursor != "0":
             page: RecoveryPage = yield calls.worker.recover(
-                prefix or self.prefix,
-                worker_id,
-                after_token=after_token,
-                fetch_number=fetch_number,
-                cursor=cursor,
-                is_dead=is_dead,
-                started=started,
-                rates=rates,
+                prefix or self.prefix, worker_id, cursor=cursor or "0", **options
             )
-            released += page.released
-            cursor = page.cursor
-            if cursor == "0":
-                return released
+            released, cursor = released + page.released, page.cursor
+        return released
 
     def _wait_command(self, timeout_seconds: float, prefix: str = "") -> tuple[str, str, str]:
         argument_validation.check_timeout(timeout_seconds)

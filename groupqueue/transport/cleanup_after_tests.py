@@ -101,9 +101,5 @@ def _scan_stale_keys(client: Any, prefix: str, run: str) -> Iterator[list[bytes]
     cursor = None
     while cursor != 0 and (run or time.monotonic() < deadline):
         cursor, keys = client.scan(cursor or 0, match=f"{prefix}:test-*", count=5000)
-        if stale := [key for key in keys if is_stale(_parse_run_id(key))]:
+        if stale := [key for key in keys if is_stale(key.decode(errors="replace").split(":")[1])]:
             yield stale
-
-
-def _parse_run_id(key: bytes) -> str:
-    return key.decode(errors="replace").split(":")[1]

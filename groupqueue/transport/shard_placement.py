@@ -66,18 +66,14 @@ class FailedNodes:
 
         If the call's node has already failed, raise an error without contacting it again.
         """
-        cluster = transport.cluster
 
-        def node() -> Address | None:
-            return cluster.primary(call.prefix) if cluster else None
-
-        if reason := self._errors.get(node()):
+        if reason := self._errors.get(transport.node_of(call.prefix)):
             raise ServerUnavailable(reason)
         try:
-            return transport.perform(replace(call, fail_fast=True) if cluster else call)
+            return transport.perform(replace(call, fail_fast=True) if transport.cluster else call)
         except ServerUnavailable as error:
             if not _is_slot_migration(error):
-                self._errors[node()] = str(error)
+                self._errors[transport.node_of(call.prefix)] = str(error)
             raise
 
 

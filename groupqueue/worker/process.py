@@ -153,7 +153,6 @@ class WorkerProcess:
             outages,
             dispatcher=self._dispatcher,
             describe=self._describe,
-            metrics={source.queue.name: source.metrics for source in sources},
             on_unknown_schema=self._on_unknown_schema,
             on_wrong_shards=self._on_wrong_shards,
             maintenance=Maintenance(self._transports, start_job),

@@ -13,7 +13,7 @@ from types import FrameType
 from groupqueue import integrations
 from groupqueue.core import calls
 from groupqueue.core.display_names import split_label
-from groupqueue.core.messages import split_subgroup
+from groupqueue.core.messages import get_group_name
 from groupqueue.core.settlements import format_details
 from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import HandlerTimeout
@@ -30,7 +30,7 @@ _ERROR_PREFIX = f"{HandlerTimeout.__name__}: "
 def describe(entries: Sequence[Entry], frames: Sequence[FrameSummary]) -> HandlerTimeout:
     """Return the exception for a call, given its leases and the stack where it hung."""
     first, frames = entries[0], frames[-MAX_FRAMES:]
-    name, group = split_label(first.label)[1], get_group(first)
+    name, group = split_label(first.label)[1], get_group_name(first.key)
     text = f"{repr(name) if name else 'decoding a message'} in group {group!r}"
     if len(entries) > 1:
         text += f" and {len(entries) - 1} more"
@@ -50,7 +50,7 @@ def report(
     fields = {
         "message_id": entry.message_id,
         "topic": topic,
-        "group": get_group(entry),
+        "group": get_group_name(entry.key),
         "queue": queue,
     }
     log.error(
@@ -116,8 +116,3 @@ def summarize_frames(frames: Iterable[tuple[FrameType, int]]) -> list[FrameSumma
         FrameSummary(frame.f_code.co_filename, line, frame.f_code.co_name, lookup_line=False)
         for frame, line in frames
     ]
-
-
-def get_group(entry: Entry) -> str:
-    """Return the name of a lease's group."""
-    return split_subgroup(entry.key)[0].decode(errors="surrogateescape")

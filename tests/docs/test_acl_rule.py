@@ -67,7 +67,7 @@ def _run_all_scripts(transport: RedisTransport) -> None:
     transport.perform(calls.scheduling.cancel(prefix, scheduled.id))
     transport.perform(calls.worker.heartbeat(prefix, "worker", {"pid": 1}, retention_ms=1000))
     transport.perform(calls.inspection.inspect(prefix, 10, lambda reply: reply))
-    transport.perform(calls.inspection.errors(prefix, "0", 10, lambda reply: reply))
+    transport.perform(calls.inspection.errors(prefix, "0", 10))
     transport.perform(
         calls.inspection.find(prefix, "prio", "0", 10, pattern=b"*", text="a", limit=10)
     )
@@ -138,9 +138,9 @@ def _run_operator_scripts(transport: RedisTransport) -> None:
             calls.inspection.scan_messages(prefix, source, 9, calls.inspection.ScanPosition())
         )
     transport.perform(calls.inspection.late(prefix, 0))
-    transport.perform(calls.inspection.sample(prefix, 20, list))
+    transport.perform(calls.inspection.sample(prefix, 20))
     transport.perform(calls.history.open_receipts(prefix, [("d", "0" * 32)]))
-    transport.perform(calls.inspection.message_status(prefix, [("d", "0" * 32)], list))
+    transport.perform(calls.inspection.message_status(prefix, [("d", "0" * 32)]))
     assert transport.perform(calls.operations.release(prefix, "d"))
     assert transport.perform(calls.operations.purge(prefix, ["d"])).messages == 1
     transport.perform(calls.operations.log_action(prefix, {"verb": "purge", "target": "d"}))
@@ -148,4 +148,4 @@ def _run_operator_scripts(transport: RedisTransport) -> None:
     transport.perform(calls.operations.update_job(prefix, "id", "w", messages=[("d", "1")]))
     transport.perform(calls.operations.jobs(prefix, "id", "0", list))
     transport.perform(calls.operations.stop_job(prefix, "id"))
-    transport.perform(calls.operations.audit_log(prefix, "d", "+", 9, list))
+    transport.perform(calls.operations.audit_log(prefix, "d", "+", 9))

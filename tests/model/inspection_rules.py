@@ -130,9 +130,7 @@ class InspectionRules(BaseRules):
         assert self.transport.perform(calls.history.open_receipts(self.prefix, messages)) == len(
             messages
         )
-        rows = self.transport.perform(
-            calls.inspection.message_status(self.prefix, messages, _raw_reply)
-        )
+        rows = self.transport.perform(calls.inspection.message_status(self.prefix, messages))
         for (status, _), (message_id, expected_status) in zip(rows, expected, strict=True):
             # If a dead letter has a receipt, the receipt must report the same outcome.
             is_dead = any(letter.message.id == message_id for letter in model.dead)
@@ -192,7 +190,7 @@ class InspectionRules(BaseRules):
         for target, expected in (("", self.model.log), (name, [name] * self.model.log.count(name))):
             targets, start = list[str](), "+"
             while start:
-                call = calls.operations.audit_log(self.prefix, target, start, page_size, _raw_reply)
+                call = calls.operations.audit_log(self.prefix, target, start, page_size)
                 next_cursor, rows = self.transport.perform(call)
                 targets += [
                     to_text(calls.common.pairs_to_dict(fields)["target"]) for _, fields in rows
@@ -269,7 +267,7 @@ class InspectionRules(BaseRules):
     def _check_errors(self, _: str, page_size: int) -> None:
         names, cursor = set[str](), ""
         while cursor != "0":
-            call = calls.inspection.errors(self.prefix, cursor or "0", page_size, _raw_reply)
+            call = calls.inspection.errors(self.prefix, cursor or "0", page_size)
             total, next_cursor, _, rows = self.transport.perform(call)
             names |= {to_text(row.partition(b"\xfe")[0]) for row in rows.split(b"\xfd") if row}
             cursor = to_text(next_cursor)
@@ -325,7 +323,7 @@ class InspectionRules(BaseRules):
         assert len(sources["dead"].rows) == sum(letter.group == name for letter in self.model.dead)
 
     def _check_sample(self, _: str, page_size: int) -> None:
-        parts = self.transport.perform(calls.inspection.sample(self.prefix, page_size, _raw_reply))
+        parts = self.transport.perform(calls.inspection.sample(self.prefix, page_size))
         ids = [message.id for group in self.model.groups.values() for message in group.messages]
         assert sum(messages for messages, _ in parts) == len(ids)
         assert {get_message_id(element) for _, rows in parts for element in rows[1::2]} <= set(ids)

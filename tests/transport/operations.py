@@ -303,7 +303,7 @@ OPERATIONS: dict[str, Prepare] = {
         lambda prefix: calls.inspection.lookup(prefix, calls.inspection.FIRST_CURSORS)
     ),
     "late": _script_call(lambda prefix: calls.inspection.late(prefix, 0)),
-    "sample": _script_call(lambda prefix: calls.inspection.sample(prefix, 20, len)),
+    "sample": _script_call(lambda prefix: calls.inspection.sample(prefix, 20)),
     "move_history": _script_call(
         lambda prefix: calls.history.move_history(prefix, b"9 60000 1", [(1, b"0")])
     ),
@@ -311,7 +311,7 @@ OPERATIONS: dict[str, Prepare] = {
         lambda prefix: calls.history.open_receipts(prefix, [("group", "0" * 32)])
     ),
     "message_status": _script_call(
-        lambda prefix: calls.inspection.message_status(prefix, [("group", "0" * 32)], len)
+        lambda prefix: calls.inspection.message_status(prefix, [("group", "0" * 32)])
     ),
     "submit_job": _script_call(lambda prefix: calls.operations.submit_job(prefix, "id", "to do")),
     "jobs": _script_call(lambda prefix: calls.operations.jobs(prefix, "", "0", len)),
@@ -319,7 +319,7 @@ OPERATIONS: dict[str, Prepare] = {
     "log_action": _script_call(
         lambda prefix: calls.operations.log_action(prefix, {"verb": "pause"})
     ),
-    "audit_log": _script_call(lambda prefix: calls.operations.audit_log(prefix, "", "+", 20, len)),
+    "audit_log": _script_call(lambda prefix: calls.operations.audit_log(prefix, "", "+", 20)),
     "record_task": _record,
     "progress": _progress,
     "report_task": _report,

@@ -425,7 +425,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [],
     ),
     "late": (calls.inspection.late("prefix", 60), {"age_ms": 60}, []),
-    "sample": (calls.inspection.sample("prefix", 20, len), {"size": 20}, []),
+    "sample": (calls.inspection.sample("prefix", 20), {"size": 20}, []),
     "move_history": (
         calls.history.move_history("prefix", b"9 9 1", [(7, b"new")], [b"old"]),
         {"limits": b"9 9 1"},
@@ -437,9 +437,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [{"group": "group-1", "id": "an id"}, {"group": "group-2", "id": "another"}],
     ),
     "message_status": (
-        calls.inspection.message_status(
-            "prefix", [("group-1", "an id"), ("group-2", "another")], len
-        ),
+        calls.inspection.message_status("prefix", [("group-1", "an id"), ("group-2", "another")]),
         {"count": 2},
         [{"group": "group-1", "id": "an id"}, {"group": "group-2", "id": "another"}],
     ),
@@ -497,7 +495,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [{"name": "verb", "value": "pause"}, {"name": "who", "value": "me"}],
     ),
     "audit_log": (
-        calls.operations.audit_log("prefix", "group-1", "(7-0", 100, len),
+        calls.operations.audit_log("prefix", "group-1", "(7-0", 100),
         {"target": "group-1", "from": "(7-0", "limit": 100, "digest": "6f0a4c7e01"},
         [],
     ),
@@ -719,7 +717,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"minutes": 60, "last": 0, "step": 1, "halted": 0, "topics": 1},
         [{"label": "a"}, {"label": "b"}],
     ),
-    "errors": (calls.inspection.errors("prefix", "42", 20, len), {"cursor": "42", "limit": 20}, []),
+    "errors": (calls.inspection.errors("prefix", "42", 20), {"cursor": "42", "limit": 20}, []),
     "find": (
         calls.inspection.find("prefix", "prio", "42", 50, pattern=b"[xX]*", text="x", limit=20),
         {

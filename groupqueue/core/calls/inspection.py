@@ -55,12 +55,10 @@ def explain(
     return ScriptCall("explain", prefix, (encode_name(group), holder), decode, repeatable=True)
 
 
-def message_status(
-    prefix: str, messages: Sequence[tuple[str, str]], decode: Callable[[Reply], T]
-) -> ScriptCall[T]:
+def message_status(prefix: str, messages: Sequence[tuple[str, str]]) -> ScriptCall[list[Any]]:
     """Read the status of up to 200 messages, given as (group, id) pairs."""
     return ScriptCall(
-        "message_status", prefix, encode_message_pairs(messages), decode, repeatable=True
+        "message_status", prefix, encode_message_pairs(messages), list, repeatable=True
     )
 
 
@@ -97,10 +95,10 @@ def trend(
     return ScriptCall("trend", prefix, arguments, decode, repeatable=True)
 
 
-def errors(prefix: str, cursor: str, limit: int, decode: Callable[[Reply], T]) -> ScriptCall[T]:
+def errors(prefix: str, cursor: str, limit: int) -> ScriptCall[list[Any]]:
     """Read a page of failing groups and their errors."""
     arguments = (cursor, validate_limit(limit, MAX_ERRORS_COUNTED_PER_CALL))
-    return ScriptCall("errors", prefix, arguments, decode, repeatable=True)
+    return ScriptCall("errors", prefix, arguments, list, repeatable=True)
 
 
 def find(
@@ -188,9 +186,9 @@ def lookup(
     return ScriptCall("lookup", prefix, arguments, _decode_lookup, repeatable=True)
 
 
-def sample(prefix: str, size: int, decode: Callable[[Reply], T]) -> ScriptCall[T]:
+def sample(prefix: str, size: int) -> ScriptCall[list[Any]]:
     """Read a weighted sample of the messages in a shard's groups."""
-    return ScriptCall("sample", prefix, (size,), decode, repeatable=True)
+    return ScriptCall("sample", prefix, (size,), list, repeatable=True)
 
 
 class IdPage(NamedTuple):

@@ -6,7 +6,7 @@ import datetime
 import hashlib
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from groupqueue.core.calls.common import (
     Argument,
@@ -284,12 +284,10 @@ def log_action(
     return ScriptCall("log_action", prefix, arguments, decode_success, repeatable=True)
 
 
-def audit_log(
-    prefix: str, target: str, start: str, limit: int, decode: Callable[[Reply], T]
-) -> ScriptCall[T]:
+def audit_log(prefix: str, target: str, start: str, limit: int) -> ScriptCall[list[Any]]:
     """Read a page of the audit log, newest first."""
     arguments = (truncate_for_storage(target), start, validate_limit(limit), _digest_group(target))
-    return ScriptCall("audit_log", prefix, arguments, decode, repeatable=True)
+    return ScriptCall("audit_log", prefix, arguments, list, repeatable=True)
 
 
 def _validate_pausable(topic: str) -> str:

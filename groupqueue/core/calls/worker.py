@@ -331,8 +331,7 @@ def extend(
         visibility_ms,
         max(0, min(max_messages, MAX_LEASED_MESSAGES)),
         max(0, min(max_bytes, MAX_LEASED_BYTES)),
-        rates.queue.argument if rates.queue else "",
-        rates.group.argument if rates.group else "",
+        *_encode_rates(rates),
         len(requests),
     ]
     for lease, max_size in requests:
@@ -405,8 +404,7 @@ def recover(
         cursor,
         int(is_dead),
         "all" if started is None else " ".join(map(str, started)),
-        rates.queue.argument if rates.queue else "",
-        rates.group.argument if rates.group else "",
+        *_encode_rates(rates),
     )
     return ScriptCall(
         "recover",

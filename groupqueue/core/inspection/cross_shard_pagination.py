@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime
 import re
 from collections import Counter
 from collections.abc import Callable
@@ -81,7 +80,8 @@ def read_scheduled(
         step = max(1, start // (2 * shards.layout.in_use))
         probes = yield from read_shards(shards, read(step - 1, 1), skipped)
         while start > len(probes) * (step - 1):
-            if not (due := _first_due_times(probes)):
+            due = {key: page.messages[0].due_at for key, page in probes.items() if page.messages}
+            if not due:
                 return ScheduledPage(sum(probe.total for probe in probes.values()), ())
             shard = min(due, key=due.__getitem__)
             offsets[shard] += step
@@ -92,7 +92,3 @@ def read_scheduled(
         (message for page in pages for message in page.messages), key=lambda message: message.due_at
     )
     return ScheduledPage(sum(page.total for page in pages), tuple(messages[start : start + limit]))
-
-
-def _first_due_times(pages: dict[int, ScheduledPage]) -> dict[int, datetime.datetime]:
-    return {shard: page.messages[0].due_at for shard, page in pages.items() if page.messages}

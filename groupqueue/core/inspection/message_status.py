@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Literal, get_args
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
@@ -105,62 +105,30 @@ def read_queued_statuses(
     statuses: list[MessageStatus] = []
     while len(statuses) < len(messages):
         batch = messages[len(statuses) : len(statuses) + calls.common.MAX_FOLLOWED_PER_CALL]
-        statuses += yield calls.inspection.message_status(prefix, batch, _decode_statuses)
+        rows = yield calls.inspection.message_status(prefix, batch)
+        statuses += (parse_status(decode_text(state), decode_text(error)) for state, error in rows)
     return statuses
-
-
-class DeadLetterScan(NamedTuple):
-    """The result of searching the dead letters for message ids."""
-
-    statuses: dict[str, MessageStatus]
-    newest: str
-    """The newest entry id seen, to pass as `after` in the next scan."""
 
 
 def scan_dead_letters(
     prefix: str, message_ids: Collection[str], *, after: str = "", limit: float = float("inf")
-) -> Flow[DeadLetterScan]:
-    """Search the dead letters newer than `after` for message ids, newest first."""
+) -> Flow[tuple[dict[str, MessageStatus], str]]:
+    """Search the dead letters newer than `after` for message ids, newest first.
+
+    Return their statuses, and the newest entry id seen, to pass as `after` in the next scan.
+    """
     statuses: dict[str, MessageStatus] = {}
-    start, newest, count = "+", after, 0
+    start, end, newest, count = "+", f"({after}" if after else "-", after, 0
     while start and count < limit and len(statuses) < len(message_ids):
-        page: list[_DeadLetterRow] = yield calls.dead_letters.letters(
-            prefix,
-            start,
-            f"({after}" if after else "-",
-            PAGE_SIZE,
-            newest_first=True,
-            decode=_decode_dead_letters,
+        _, page, *_ = yield calls.dead_letters.letters(
+            prefix, start, end, PAGE_SIZE, newest_first=True, decode=list
         )
         if page and not count:
-            newest = page[0].entry
+            newest = decode_text(page[0][0])
         count += len(page)
-        statuses |= {row.id: row.status for row in page if row.id in message_ids}
-        start = f"({page[-1].entry}" if len(page) == PAGE_SIZE else ""
-    return DeadLetterScan(statuses, newest)
-
-
-class _DeadLetterRow(NamedTuple):
-    entry: str
-    id: str
-    status: MessageStatus
-
-
-def _decode_statuses(reply: Any) -> list[MessageStatus]:
-    return [parse_status(decode_text(state), decode_text(error)) for state, error in reply]
-
-
-def _decode_dead_letters(reply: Any) -> list[_DeadLetterRow]:
-    rows = []
-    for entry, pairs in reply[1]:
-        fields = calls.common.pairs_to_dict(pairs)
-        error = fields.get("error") or fields.get("reason", b"")
-        message_id = split_element(fields.get("element", b""))[0]
-        rows.append(
-            _DeadLetterRow(
-                decode_text(entry),
-                message_id,
-                MessageStatus(state="dead", error=decode_text(error)),
-            )
-        )
-    return rows
+        for fields in (calls.common.pairs_to_dict(pairs) for _entry, pairs in page):
+            if (message_id := split_element(fields.get("element", b""))[0]) in message_ids:
+                error = decode_text(fields.get("error") or fields.get("reason", b""))
+                statuses[message_id] = MessageStatus(state="dead", error=error)
+        start = f"({decode_text(page[-1][0])}" if len(page) == PAGE_SIZE else ""
+    return statuses, newest

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
@@ -388,6 +388,12 @@ def _decode_unhandled_topic(row: list[Any]) -> UnhandledTopic:
         groups=fields["groups"],
         since=from_epoch_ms(fields["since_ms"]),
     )
+
+
+def read_groups(prefix: str, names: Sequence[str]) -> Flow[list[GroupView]]:
+    """Read the state of up to 200 groups of one shard."""
+    now_ms, rows = (yield calls.inspection.describe(prefix, names)) if names else (0, ())
+    return [decode_group(row, now_ms) for row in rows]
 
 
 def decode_group(row: list[Any], now_ms: int) -> GroupView:

@@ -62,11 +62,10 @@ def merge_snapshots(
     counters = Counter[str]()
     for snapshot in snapshots:
         counters.update(snapshot.counters)
+    by_tier = zip(*(snapshot.tiers for snapshot in snapshots), strict=True)
     return Snapshot(
         taken_at=snapshots[0].taken_at,
-        tiers=tuple(
-            map(_merge_tiers, zip(*(snapshot.tiers for snapshot in snapshots), strict=True))
-        ),
+        tiers=tuple(TierView(tier=tiers[0].tier, **sum_tiers(tiers)) for tiers in by_tier),
         waiting=merge_groups("waiting", lambda view: -view.wait_seconds),
         leased=tuple(
             _with_holder_heartbeat(view, snapshots[0])
@@ -120,10 +119,6 @@ def _with_holder_heartbeat(view: GroupView, registry: Snapshot) -> GroupView:
     if registry.worker_count > len(heartbeat_ages):  # Unlisted workers have newer heartbeats.
         return replace(view, holder_silent_seconds=min(heartbeat_ages.values()))
     return view
-
-
-def _merge_tiers(tiers: Sequence[TierView]) -> TierView:
-    return TierView(tier=tiers[0].tier, **sum_tiers(tiers))
 
 
 def _merge_unhandled(snapshots: Sequence[Snapshot]) -> tuple[UnhandledTopic, ...]:

@@ -36,23 +36,16 @@ def estimate_backlog(
     """Sample each shard in one call and return the estimates, largest first."""
     size = max(MIN_SHARD_SAMPLE_SIZE, SAMPLE_SIZE // shards.layout.in_use)
     replies = yield from read_shards(
-        shards, lambda prefix: calls.inspection.sample(prefix, size, list), skipped
+        shards, lambda prefix: calls.inspection.sample(prefix, size), skipped
     )
     totals: defaultdict[tuple[str, str], float] = defaultdict(float)
     for reply in replies.values():
         for messages, rows in reply:
             total_weight = sum(rows[::2])
             for weight, element in zip(rows[::2], rows[1::2], strict=True):
-                totals[_read_names(element, codec)] += messages * weight / total_weight
+                message = decode_message(element, codec)
+                totals[message.topic, message.name] += messages * weight / total_weight
     return tuple(
         TopicBacklog(topic=topic, name=name, messages=max(1, round(messages)))
         for (topic, name), messages in sorted(totals.items(), key=lambda item: (-item[1], item[0]))
     )
-
-
-def _read_names(element: bytes, codec: Codec) -> tuple[str, str]:
-    try:
-        message = decode_message(element, codec)
-    except Exception:  # A custom codec can raise anything, which must not break the dashboard.
-        return "", ""
-    return message.topic, message.name

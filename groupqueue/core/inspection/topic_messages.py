@@ -13,7 +13,7 @@ from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.stored_messages import StoredMessage, decode_message
 from groupqueue.core.message_history import History, HistoryEntry, HistoryLimits, split_pages
-from groupqueue.core.messages import from_epoch_ms, split_subgroup
+from groupqueue.core.messages import from_epoch_ms, get_group_name
 from groupqueue.core.shard_router import Shards
 
 MAX_ROWS = 20
@@ -88,8 +88,7 @@ def read_waiting(
             for key, element, _entry in page.rows:
                 message = decode_message(element, codec)
                 if name in (message.topic, message.name):
-                    group = split_subgroup(key)[0].decode(errors="surrogateescape")
-                    found[message.id] = WaitingMessage(source, group, message)
+                    found[message.id] = WaitingMessage(source, get_group_name(key), message)
             if not (position := page.position) or len(found) > MAX_ROWS:
                 break
         return not position

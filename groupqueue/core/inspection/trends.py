@@ -173,7 +173,8 @@ def _build_trend(pages: Sequence[_TrendPage]) -> Trend:
         for label, minute_stats in topics.items():
             for key in {label, split_label(label)[0]}:
                 stats[key].update(minute_stats)
-    summaries = sorted(map(_summarize_topic, stats, stats.values()), key=_topic_sort_key)
+    summaries = list(map(_summarize_topic, stats, stats.values()))
+    summaries.sort(key=lambda row: (not row.topic, -row.handled - row.failed, row.name))
     messages = sum(page.messages - page.halted_messages for page in pages)
     # Scheduled messages are counted as published before they join their groups.
     backlog = sum(page.messages + page.scheduled for page in pages)
@@ -205,7 +206,14 @@ def _build_minutes(
     minutes = []
     for number in sorted(counters_by_minute, reverse=True):
         counters = counters_by_minute[number]
-        minutes.append(_build_minute(number, counters, max(backlog, 0)))
+        minute = Minute(
+            at=from_epoch_ms(number * MINUTE_SECONDS * 1000),
+            published=counters.get("published", 0),
+            finished=counters.get("acked", 0),
+            failed=sum(counters.get(name, 0) for name in ("retried", "halted", "dead")),
+            backlog=max(backlog, 0),
+        )
+        minutes.append(minute)
         # Restored messages add to the backlog, but say nothing about its future.
         backlog += _net_outflow(counters) - counters.get("restored", 0)
     return tuple(reversed(minutes))
@@ -214,16 +222,6 @@ def _build_minutes(
 def _net_outflow(counters: Mapping[str, int]) -> int:
     outflow = sum(counters.get(name, 0) for name in OUTFLOW_COUNTERS)
     return outflow - sum(counters.get(name, 0) for name in INFLOW_COUNTERS)
-
-
-def _build_minute(number: int, counters: Mapping[str, int], backlog: int) -> Minute:
-    return Minute(
-        at=from_epoch_ms(number * MINUTE_SECONDS * 1000),
-        published=counters.get("published", 0),
-        finished=counters.get("acked", 0),
-        failed=sum(counters.get(name, 0) for name in ("retried", "halted", "dead")),
-        backlog=backlog,
-    )
 
 
 def _summarize_topic(label: str, stats: TopicStats) -> TopicSummary:
@@ -236,10 +234,6 @@ def _summarize_topic(label: str, stats: TopicStats) -> TopicSummary:
         median_seconds=percentile(stats, 0.5),
         p95_seconds=percentile(stats, 0.95),
     )
-
-
-def _topic_sort_key(summary: TopicSummary) -> tuple[bool, int, str]:
-    return not summary.topic, -summary.handled - summary.failed, summary.name
 
 
 def _estimate_drain_seconds(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Any, NamedTuple
 
 from groupqueue.common.compat import accept_old_names
 from groupqueue.core import calls
@@ -56,11 +55,9 @@ def read_actions(prefix: str, target: str, limit: int) -> Flow[tuple[Action, ...
     start = "+"
     while start and len(actions) < limit:
         page_size = min(limit - len(actions), calls.common.MAX_LISTED_PER_CALL)
-        page: _LogPage = yield calls.operations.audit_log(
-            prefix, target, start, page_size, _decode_page
-        )
-        start = page.next_cursor
-        actions += page.actions
+        cursor, rows = yield calls.operations.audit_log(prefix, target, start, page_size)
+        start = cursor.decode()
+        actions += (_decode_action(entry, fields) for entry, fields in rows)
     return tuple(actions)
 
 
@@ -72,17 +69,6 @@ _STORED_FIELDS = {
     "reason": "why",
     "source": "via",
 }
-
-
-class _LogPage(NamedTuple):
-    next_cursor: str
-    actions: list[Action]
-
-
-def _decode_page(reply: Any) -> _LogPage:
-    return _LogPage(
-        reply[0].decode(), [_decode_action(entry, fields) for entry, fields in reply[1]]
-    )
 
 
 def _decode_action(entry: bytes, pairs: list[bytes]) -> Action:

@@ -6,25 +6,24 @@ worker.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow
+from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.calls.tasks import Cancellation
 from groupqueue.core.inspection.explanations import Explanation, decode_explanation
 from groupqueue.core.inspection.snapshot import (
     GroupView,
-    HeldGroups,
-    decode_group,
-    decode_held_groups,
+    read_groups,
 )
 from groupqueue.core.operations import cancellation
 from groupqueue.core.operations.bulk_jobs import BulkJob
 from groupqueue.core.operations.dead_letter_reader import DeadLetterRef
 from groupqueue.core.operations.error_summary import find_retrying
-from groupqueue.core.operations.halted_group_search import get_stored_name
+from groupqueue.core.operations.halted_group_search import find_held, get_stored_name
+from groupqueue.core.shard_router import ShardOperation
 
 # Stored in Redis and compared to recognize an interrupted redrive, so it must not change.
 PAUSE_REASON = "its dead letters are being put back"
@@ -34,7 +33,7 @@ _MISSING_ENTRY = "0-0"
 class Step(NamedTuple):
     """A unit of work on one shard. Runners only sleep or stop between steps."""
 
-    run: Callable[[str], Flow[int]]
+    run: ShardOperation[Any]
     """A function that runs the step, given the shard's key prefix.
 
     Its result is the number of groups or dead letters changed.
@@ -46,21 +45,26 @@ class Step(NamedTuple):
     groups: Collection[str] = ()
     """The groups that the step affects, for the audit log."""
 
+    def perform(self, prefix: str) -> Flow[int]:
+        """Run the step within a flow that has already been routed to its shard."""
+        work = self.run(prefix)
+        return int((yield work) if isinstance(work, ScriptCall) else (yield from work))
+
 
 def plan_resume(group: GroupView) -> Step:
     """Return a step that resumes a group if it is still halted by the same failure."""
-    return Step(partial(_resume, group), 1, [(group.group, group.head_id)], [group.group])
+    run = partial(calls.operations.resume, group=get_stored_name(group), halted_at=group.held_since)
+    return Step(run, 1, [(group.group, group.head_id)], [group.group])
 
 
 def plan_retries(prefix: str, topic: str, failed_ms: int) -> Flow[list[Step]]:
     """Return a step for each group that is backing off from a failure of the topic."""
-    steps = []
+    steps, retry = [], partial(calls.operations.retry, failed_ms=failed_ms)
     names = yield from find_retrying(prefix, topic, failed_ms)
     for chunk in calls.common.chunked(names, calls.inspection.MAX_GROUPS_LISTED_PER_CALL):
-        now_ms, rows = yield calls.inspection.describe(prefix, chunk)
-        for view in (decode_group(row, now_ms) for row in rows):
+        for view in (yield from read_groups(prefix, chunk)):
             if view.state == "parked" and not view.paused_topic:
-                run = partial(_retry, get_stored_name(view), failed_ms)
+                run = partial(retry, group=get_stored_name(view))
                 steps.append(Step(run, 1, [(view.group, view.head_id)], [view.group]))
     return steps
 
@@ -104,25 +108,20 @@ def plan_dead_letters(
         size = min(size, max(1, int(job.per_second)))
     if job.kind == "drop":
         for chunk in calls.common.chunked(refs, size):
-            yield Step(partial(_drop, chunk), len(chunk), groups={ref.group for ref in chunk})
+            run = partial(calls.dead_letters.drop, entries=[ref.entry for ref in chunk])
+            yield Step(run, len(chunk), groups={ref.group for ref in chunk})
     elif job.to_tail:
         for sequence in _split_by_group(refs).values() if isolate_groups else [refs]:
             for chunk in calls.common.chunked(sequence, size):
-                yield _redrive_step(_redrive, chunk, to_tail=True)
+                yield _redrive_step(chunk, to_tail=True)
     else:
         yield from _plan_front(refs, 1 if isolate_groups else size, pause_reason, interrupted)
 
 
 def find_paused_groups(prefix: str, reason: str) -> Flow[set[str]]:
     """Return the groups of one shard that are paused with the given reason."""
-    groups, cursor = set[str](), "0"
-    while cursor:
-        page: HeldGroups = yield calls.inspection.held(
-            prefix, cursor, calls.inspection.MAX_GROUPS_LISTED_PER_CALL, decode_held_groups
-        )
-        cursor = page.cursor
-        groups |= {group.group for group in page.groups if group.held_reason == reason}
-    return groups
+    groups = yield from find_held(prefix, lambda group: group.held_reason == reason)
+    return {group.group for group in groups}
 
 
 def _plan_front(
@@ -138,14 +137,15 @@ def _plan_front(
     for group in dict.fromkeys((*interrupted, *by_group)):
         group_refs = by_group.get(group, [])
         if batch and len(batch) + len(group_refs) > size:
-            yield _redrive_step(_redrive, batch)
+            yield _redrive_step(batch)
             batch = []
         if group in interrupted or len(group_refs) > calls.dead_letters.MAX_REDRIVEN_PER_CALL:
-            yield _redrive_step(_redrive_paused, group_refs, group=group, reason=pause_reason)
+            run = partial(_redrive_paused, group_refs, group=group, reason=pause_reason)
+            yield _redrive_step(group_refs)._replace(run=run)
         else:
             batch += group_refs
     if batch:
-        yield _redrive_step(_redrive, batch)
+        yield _redrive_step(batch)
 
 
 def _split_by_group(refs: Iterable[DeadLetterRef]) -> dict[str, list[DeadLetterRef]]:
@@ -155,31 +155,10 @@ def _split_by_group(refs: Iterable[DeadLetterRef]) -> dict[str, list[DeadLetterR
     return by_group
 
 
-def _redrive_step(
-    redrive: Callable[..., Flow[int]], refs: Sequence[DeadLetterRef], **options: object
-) -> Step:
+def _redrive_step(refs: Sequence[DeadLetterRef], *, to_tail: bool = False) -> Step:
     messages = [(ref.group, ref.message_id) for ref in refs]
-    return Step(partial(redrive, refs, **options), len(refs), messages, dict(messages).keys())
-
-
-def _resume(group: GroupView, prefix: str) -> Flow[int]:
-    return int(
-        (yield calls.operations.resume(prefix, get_stored_name(group), halted_at=group.held_since))
-    )
-
-
-def _retry(name: str, failed_ms: int, prefix: str) -> Flow[int]:
-    return int((yield calls.operations.retry(prefix, name, failed_ms=failed_ms)))
-
-
-def _drop(refs: Sequence[DeadLetterRef], prefix: str) -> Flow[int]:
-    return int((yield calls.dead_letters.drop(prefix, [ref.entry for ref in refs])))
-
-
-def _redrive(refs: Sequence[DeadLetterRef], prefix: str, *, to_tail: bool = False) -> Flow[int]:
-    return int(
-        (yield calls.dead_letters.redrive(prefix, [ref.entry for ref in refs], to_tail=to_tail))
-    )
+    run = partial(calls.dead_letters.redrive, entries=[ref.entry for ref in refs], to_tail=to_tail)
+    return Step(run, len(refs), messages, dict(messages).keys())
 
 
 def _redrive_paused(
@@ -200,7 +179,7 @@ def _redrive_paused(
     for chunk in reversed(
         list(calls.common.chunked(refs, calls.dead_letters.MAX_REDRIVEN_PER_CALL))
     ):
-        redriven += yield from _redrive(chunk, prefix)
+        redriven += yield calls.dead_letters.redrive(prefix, [ref.entry for ref in chunk])
     if owns_pause:
         yield calls.operations.resume(prefix, group)
     return redriven

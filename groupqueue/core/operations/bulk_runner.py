@@ -302,7 +302,7 @@ class _JobRunner:
     def _run_on_shard(self, shard: int, step: Step) -> Flow[int]:
         def guarded(prefix: str) -> Flow[int]:
             self._check_layout()
-            return step.run(prefix)
+            return step.perform(prefix)
 
         return self._shards.at(shard, guarded)
 

@@ -11,7 +11,7 @@ from groupqueue.core.calls.inspection import MessageSource, ScanPosition
 from groupqueue.core.calls.tasks import Cancellation
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.stored_messages import decode_message
-from groupqueue.core.messages import split_element, split_subgroup
+from groupqueue.core.messages import get_group_name, split_element
 
 GetResultMs = Callable[[str, Any], int | None]
 """Returns a task's result retention, given its topic and payload, or None for other messages."""
@@ -45,8 +45,7 @@ def find_messages(
             for name, element, _ in rows:
                 message = decode_message(element, codec)
                 if topic in (message.topic, message.name) and split_element(element)[1] <= until_ms:
-                    group = split_subgroup(name)[0].decode(errors="surrogateescape")
                     retention_ms = get_result_ms(message.topic, message.payload)
-                    request = Cancellation(group, message.id, retention_ms)
+                    request = Cancellation(get_group_name(name), message.id, retention_ms)
                     found.setdefault(message.id, (request, name if source == "queued" else b""))
     return list(found.values())

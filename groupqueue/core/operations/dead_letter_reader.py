@@ -50,28 +50,6 @@ class DeadLetterScan(NamedTuple):
     """The last entry that was scanned, or an empty string if no older ones remain."""
 
 
-def read_dead_letters(
-    prefix: str,
-    codec: Codec,
-    selection: DeadLetterFilter,
-    limit: int,
-    scan_limit: int | None = None,
-) -> Flow[DeadLetterPage]:
-    """Read up to `limit` of a shard's matching dead letters, newest first.
-
-    The scan stops after about `scan_limit` dead letters.
-    """
-    reader = DeadLetterReader(prefix, codec, selection, newest_first=True, limit=limit)
-    dead_letters: list[DeadLetter] = []
-    while (
-        reader.has_more
-        and len(dead_letters) < limit
-        and (scan_limit is None or reader.seen < scan_limit)
-    ):
-        dead_letters += yield from reader.next_page()
-    return DeadLetterPage(reader.total, tuple(dead_letters[:limit]))
-
-
 def read_newest(
     shards: Shards,
     codec: Codec,
@@ -81,7 +59,7 @@ def read_newest(
     *,
     skipped: SkippedShards | None = None,
 ) -> Flow[DeadLetterPage]:
-    """Like `read_dead_letters()`, but across all shards."""
+    """Read up to `limit` matching dead letters, newest first, scanning about `scan_limit`."""
     scan = yield from scan_newest(
         shards,
         codec,
@@ -189,8 +167,6 @@ class DeadLetterReader:
         limit: int = DEAD_LETTERS_PER_CALL,
     ) -> None:
         validate_filter_type(selection, DeadLetterFilter)
-        self.seen = 0
-        """The number of dead letters scanned."""
         self.total = 0
         """The shard's dead letter count. Set after the first page."""
         self.entries: list[str] = []
@@ -256,7 +232,6 @@ class DeadLetterReader:
         elif is_full:
             self._ranges.appendleft((f"({self.entries[-1]}", last))
         self.total = page.total
-        self.seen += len(self.entries)
         if has_moved and self._selection.until:
             self._page_size = DEAD_LETTERS_PER_CALL
         return [

@@ -17,7 +17,12 @@ from groupqueue.core.calls import Flow
 from groupqueue.core.display_names import TASK_TOPICS, split_label
 from groupqueue.core.inspection.dead_letters import contains_text
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
-from groupqueue.core.inspection.snapshot import GroupView, decode_group, decode_int, decode_text
+from groupqueue.core.inspection.snapshot import (
+    GroupView,
+    decode_int,
+    decode_text,
+    read_groups,
+)
 from groupqueue.core.messages import from_epoch_ms, split_subgroup
 from groupqueue.core.operations.halted_group_search import ALL_HALTED, HaltFilter
 from groupqueue.core.shard_router import Shards
@@ -133,11 +138,7 @@ def read_errors(
 
     `make_key` turns the text that identifies a kind of error into a key for `read_error_groups`.
     """
-    scans = (
-        yield from read_shards(
-            shards, lambda prefix: _scan_share(prefix, shards, max_calls), skipped
-        )
-    ).values()
+    scans = (yield from _scan_shards(shards, skipped, max_calls)).values()
     rows = [row for scan in scans for row in scan.rows]
     seen, is_complete = len(rows), not skipped and all(scan.is_complete for scan in scans)
     is_exact = is_complete
@@ -188,9 +189,7 @@ def read_error_groups(
     max_calls: int,
 ) -> Flow[ErrorGroups]:
     """List by name the halted or retrying groups behind one of the counts of `read_errors`."""
-    scans = yield from read_shards(
-        shards, lambda prefix: _scan_share(prefix, shards, max_calls), skipped
-    )
+    scans = yield from _scan_shards(shards, skipped, max_calls)
     get_key = cache(make_key)
     members = sorted(
         (row[_GROUP].decode(errors="surrogateescape"), shard)
@@ -201,10 +200,7 @@ def read_error_groups(
     page = members[start:][:limit]
 
     def describe(prefix: str) -> Flow[list[GroupView]]:
-        if not (names := [name for name, shard in page if shard == shards.number(prefix)]):
-            return []
-        now_ms, rows = yield calls.inspection.describe(prefix, names)
-        return [decode_group(row, now_ms) for row in rows]
+        return read_groups(prefix, [name for name, shard in page if shard == shards.number(prefix)])
 
     by_shard = yield from read_shards(shards, describe, skipped)
     views = sorted((view for views in by_shard.values() for view in views), key=attrgetter("group"))
@@ -240,9 +236,13 @@ class _Scan(NamedTuple):
     is_complete: bool
 
 
-def _scan_share(prefix: str, shards: Shards, max_calls: int) -> Flow[_Scan]:
-    """Read a shard's failing groups, using that shard's share of `max_calls`."""
-    return _scan(prefix, math.ceil(max_calls / shards.layout.in_use))
+def _scan_shards(
+    shards: Shards, skipped: SkippedShards | None, max_calls: int
+) -> Flow[dict[int, _Scan]]:
+    """Read each shard's failing groups, using that shard's share of `max_calls`."""
+    return read_shards(
+        shards, lambda prefix: _scan(prefix, math.ceil(max_calls / shards.layout.in_use)), skipped
+    )
 
 
 def _scan(prefix: str, max_calls: int) -> Flow[_Scan]:
@@ -250,7 +250,7 @@ def _scan(prefix: str, max_calls: int) -> Flow[_Scan]:
     cursor, total, started_ms = b"0", 0, 0
     for _ in range(max_calls):
         total, cursor, now_ms, data = yield calls.inspection.errors(
-            prefix, cursor.decode(), GROUPS_PER_CALL, list
+            prefix, cursor.decode(), GROUPS_PER_CALL
         )
         started_ms = started_ms or now_ms
         page = (line.split(b"\xfe") for line in data.split(b"\xfd"))

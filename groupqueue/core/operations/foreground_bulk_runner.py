@@ -6,8 +6,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from groupqueue.core.calls import Flow
+from groupqueue.core.calls.dead_letters import letters
 from groupqueue.core.codec import Codec
-from groupqueue.core.inspection.dead_letters import ALL_DEAD_LETTERS, DeadLetterFilter
+from groupqueue.core.inspection.dead_letters import (
+    DeadLetterFilter,
+    dead_letters_decoder,
+)
 from groupqueue.core.inspection.partial_reads import run_unless_resharding
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
@@ -20,7 +24,6 @@ from groupqueue.core.operations.bulk_planner import (
 from groupqueue.core.operations.dead_letter_reader import (
     DeadLetterReader,
     newest_entries,
-    read_dead_letters,
     validate_filter,
 )
 from groupqueue.core.shard_router import Shards
@@ -91,7 +94,8 @@ class ForegroundRunner:
         job = self._job
         if not (selection.entries or selection.cutoff):
             # Exclude later dead letters, such as redriven messages that fail again.
-            newest = yield from read_dead_letters(prefix, self._codec, ALL_DEAD_LETTERS, 1)
+            decode = dead_letters_decoder(self._codec)
+            newest = yield letters(prefix, "+", "-", 1, newest_first=True, decode=decode)
             selection = selection.before(newest.until)
         reader = DeadLetterReader(prefix, self._codec, selection)
         while reader.has_more:
@@ -106,6 +110,6 @@ class ForegroundRunner:
                     yield self._delay_seconds
                 if self._groups is not None:
                     self._groups.update(step.groups)
-                self.processed += yield from step.run(prefix)
+                self.processed += yield from step.perform(prefix)
                 self._delay_seconds = step.size / job.per_second if job.per_second else 0.0
         return self.processed

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.identifiers import new_id
@@ -54,13 +56,8 @@ def set_group_rate(prefix: str, group: str, argument: str) -> Flow[str]:
     If the old limit was delaying any subgroups of a concurrent group, they become due
     immediately. Those messages are updated one page at a time, which may take several calls.
     """
-    operation = new_id()
-    change: calls.operations.RateChange = yield calls.operations.rate(
-        prefix, group, argument, operation=operation
-    )
-    previous = change.former
-    while change.cursor != "0":
-        change = yield calls.operations.rate(
-            prefix, group, argument, change.cursor, operation=operation
-        )
-    return previous
+    build_call = partial(calls.operations.rate, prefix, group, argument, operation=new_id())
+    previous, cursor = yield build_call()
+    while cursor != "0":
+        _, cursor = yield build_call(cursor)
+    return str(previous)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from groupqueue.core import calls
@@ -16,9 +17,8 @@ from groupqueue.core.inspection.dead_letters import (
 )
 from groupqueue.core.inspection.snapshot import (
     GroupView,
-    HeldGroups,
-    decode_group,
     decode_held_groups,
+    read_groups,
 )
 from groupqueue.core.inspection.stored_messages import MessagePage, peek_decoder
 from groupqueue.core.messages import SUBGROUP_SEPARATOR, Lease, split_element
@@ -78,24 +78,28 @@ class HaltFilter:
 ALL_HALTED = HaltFilter()
 
 
+def find_held(prefix: str, matches: Callable[[GroupView], bool]) -> Flow[list[GroupView]]:
+    """Return a shard's paused and halted groups that match. A group may be listed twice."""
+    groups, cursor = list[GroupView](), "0"
+    while cursor:
+        page = yield calls.inspection.held(prefix, cursor, GROUPS_PER_CALL, decode_held_groups)
+        cursor = page.cursor
+        groups += filter(matches, page.groups)
+    return groups
+
+
 def find_halted(prefix: str, codec: Codec, selection: HaltFilter) -> Flow[list[GroupView]]:
     """Read all matching halted groups of a shard, in arbitrary order."""
     validate_filter_type(selection, HaltFilter)
     matches: dict[tuple[str, str], GroupView] = {}
-    cursor = "0"
-    while cursor:
-        page: HeldGroups = yield calls.inspection.held(
-            prefix, cursor, GROUPS_PER_CALL, decode_held_groups
-        )
-        cursor = page.cursor
-        for group in filter(selection.lets_through, page.groups):
-            topic, name = group.topic, group.name
-            # Earlier releases recorded only the topic with a failure.
-            is_unnamed = not topic or name in TASK_TOPICS
-            if selection.topic and is_unnamed and selection.error_kind is selection.origin is None:
-                topic, name = yield from _read_head_names(prefix, codec, group)
-            if selection.topic in (None, topic, name):
-                matches[group.group, group.head_id] = group  # Pages may overlap.
+    for group in (yield from find_held(prefix, selection.lets_through)):
+        topic, name = group.topic, group.name
+        # Earlier releases recorded only the topic with a failure.
+        is_unnamed = not topic or name in TASK_TOPICS
+        if selection.topic and is_unnamed and selection.error_kind is selection.origin is None:
+            topic, name = yield from _read_head_names(prefix, codec, group)
+        if selection.topic in (None, topic, name):
+            matches[group.group, group.head_id] = group  # Pages may overlap.
     return list(matches.values())
 
 
@@ -105,8 +109,7 @@ def read_halted_head(prefix: str, group: str, message_id: str) -> Flow[Lease | N
     The message is returned as a `Lease` with a token of 0, but it isn't actually leased.
     """
     subgroup = group + SUBGROUP_SEPARATOR.decode(errors="surrogateescape") + message_id
-    now_ms, rows = yield calls.inspection.describe(prefix, [group, subgroup])
-    for view in (decode_group(row, now_ms) for row in rows):
+    for view in (yield from read_groups(prefix, [group, subgroup])):
         if view.state == "halted" and view.head_id == message_id:
             _, elements = yield calls.inspection.peek(
                 prefix, get_stored_name(view), view.started, 1, list

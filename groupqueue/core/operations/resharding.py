@@ -295,13 +295,9 @@ class Resharding:
             shared.update(row for row in page.rows if row[0] == b"relayed")
 
     def _seal(self, shard: int) -> Flow[None]:
-        prepare, commit = (
-            partial(calls.sharding.seal, commit=False),
-            partial(calls.sharding.seal, commit=True),
-        )
         while not (
-            (yield from self._call_shard(shard, prepare))
-            and (yield from self._call_shard(shard, commit))
+            (yield from self._call_shard(shard, partial(calls.sharding.seal, commit=False)))
+            and (yield from self._call_shard(shard, partial(calls.sharding.seal, commit=True)))
         ):
             yield from self._list_groups()
 

@@ -14,7 +14,7 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.message_existence import find_stored
-from groupqueue.core.messages import split_subgroup
+from groupqueue.core.messages import get_group_name
 from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import queries, sql
@@ -77,7 +77,7 @@ class InboxPruner:
     def _prune_table(
         self, table: QuerySet[Any], time_field: str, group_field: str, ids_field: str
     ) -> Flow[None]:
-        cutoff_ms = inbox_queries.now_ms() - round(self._retention_seconds * 1000)
+        cutoff_ms = queries.now_ms() - round(self._retention_seconds * 1000)
         expired = table.using(self._using).filter(**{f"{time_field}__lt": cutoff_ms})
         # In this form, the time can't be looked up in its index, so the primary key is used. Django
         # would take the sum for a 32-bit integer, and omit the comparison as always true.
@@ -93,7 +93,8 @@ class InboxPruner:
             while has_more and sum(len(row.message_ids) for row in batch) < scan_size:
                 query = columns.filter(unread)[:ROWS_PER_QUERY].query.get_compiler(self._using)
                 page = sql.select(self._using, *query.as_sql())
-                batch += [_Row(pk, _parse_group(name), ids.split()) for _, pk, name, ids in page]
+                for _, pk, name, ids in page:
+                    batch.append(_Row(pk, get_group_name(bytes(name)), ids.split()))
                 if has_more := len(page) == ROWS_PER_QUERY:
                     last_ms, last_pk, *_ = page[-1]
                     unread = Q((f"{time_field}__gte", last_ms))
@@ -109,7 +110,7 @@ class InboxPruner:
                 to_keep = [row.pk for row in chunk if is_stored[row.pk]]
                 with query_timeout(connections[self._using]):
                     unchanged.filter(pk__in=to_delete)._raw_delete(self._using)
-                    unchanged.filter(pk__in=to_keep).update(**{time_field: inbox_queries.now_ms()})
+                    unchanged.filter(pk__in=to_keep).update(**{time_field: queries.now_ms()})
                 yield 0.0
 
     def _check(self, batch: Sequence[_Row]) -> Flow[dict[int, bool | None]]:
@@ -144,7 +145,3 @@ class InboxPruner:
 
         results = yield from shards.run_for_groups([row.group for row in batch], check_shard)
         return {row.pk: result for row, result in zip(batch, results, strict=True)}
-
-
-def _parse_group(name: bytes | memoryview) -> str:
-    return split_subgroup(bytes(name))[0].decode(errors="surrogateescape")

@@ -12,7 +12,6 @@ new message for every message that is handled.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Collection, Mapping, Sequence
 from functools import cache
 from typing import NamedTuple
@@ -27,6 +26,7 @@ from groupqueue.core.messages import SUBGROUP_SEPARATOR
 from groupqueue.database.query_timeouts import TIMEOUT_SECONDS, query_timeout
 from groupqueue.outbox import queries, sql
 from groupqueue.outbox.models import HandledMessages, InboxRecord
+from groupqueue.outbox.queries import now_ms
 from groupqueue.outbox.sql import to_array
 
 MAX_ROWS_PER_QUERY = 1000
@@ -209,11 +209,6 @@ def refresh(using: str, queue: str, message_ids: Collection[str]) -> None:
 def queue_key(queue: str) -> str:
     """Return the value of `InboxRecord.queue_key` for a queue."""
     return queries.get_digest(queue.encode())
-
-
-def now_ms() -> int:
-    """Return the current time as the inbox stores it."""
-    return time.time_ns() // 1_000_000
 
 
 def _get_fence_ms(queue: str) -> int:

@@ -9,9 +9,7 @@ from typing import Any
 
 import redis
 
-from groupqueue import conf
 from groupqueue.core.calls.worker import SCHEMA_VERSION
-from groupqueue.transport.connections import new_transport
 from groupqueue.transport.diagnostics import preflight
 from groupqueue.transport.diagnostics.preflight import Finding
 from groupqueue.transport.driver.client_cloning import has_sentinels
@@ -25,21 +23,14 @@ MIN_RESULTS_RATIO = 0.1
 MAX_RESULT_SCANS, MAX_RESULT_SAMPLES = 200, 50
 
 
-def check_queue(queue: str, *, clock: Clock = time.time) -> list[Finding]:
+def check_queue(queue: str) -> list[Finding]:
     """Run all checks on a queue's servers and return the findings.
 
     Raises:
         ServerUnavailable: If no server can be reached.
         ServerRefused: If the server rejects the connection.
     """
-    transport = new_transport(queue, fail_fast=True)
-    try:
-        config = conf.get_config(queue)
-        return check_transport(
-            transport, config.shards.prefixes, clock=clock, is_durable=config.durable
-        )
-    finally:
-        transport.close()
+    return preflight.check_queue(queue, check_transport)
 
 
 def check_transport(
@@ -67,19 +58,11 @@ def _check_server(
         return findings  # The remaining checks could be denied too.
     client = transport.client_of(prefixes[0])
 
-    def first_finding(check: Callable[[redis.Redis, str], Finding | None]) -> Finding | None:
-        """Run a check on each shard and return only the first finding, to avoid duplicates."""
-        for prefix in prefixes:
-            if finding := check(client, prefix):
-                label = f"shard {prefix}: " if show_shard else ""
-                return finding._replace(text=label + finding.text)
-        return None
-
     extra = (
         _check_clock_skew(client, clock),
         _check_memory(client, prefixes),
         _check_split_protection(client, is_durable=is_durable),
-        first_finding(_check_schema),
+        _check_schema(client, prefixes, show_shard=show_shard),
     )
     return [*findings, *(finding for finding in extra if finding is not None)]
 
@@ -167,18 +150,19 @@ def _check_split_protection(client: redis.Redis, *, is_durable: bool) -> Finding
     )
 
 
-def _check_schema(client: redis.Redis, prefix: str) -> Finding | None:
-    meta = f"{prefix}:meta"
-    if client.type(meta) != b"hash":
-        return None  # No worker has run yet. A wrong type is reported by the integrity check.
-    field: Any = client.hget(meta, "schema")  # Always bytes: decode_responses is off.
-    version = (field or b"0").decode(errors="replace")
-    if version.isdecimal() and int(version) <= SCHEMA_VERSION:
-        return None
-    return Finding(
-        "schema",
-        "error",
-        f"the queue's data has schema version {version!r}, but this version of groupqueue only"
-        f" supports schema versions up to {SCHEMA_VERSION}",
-        "Upgrade groupqueue on this machine to the version that wrote the data.",
-    )
+def _check_schema(client: Any, prefixes: Sequence[str], *, show_shard: bool) -> Finding | None:
+    """Report only the first shard whose schema is too new, to avoid duplicates."""
+    for prefix in prefixes:
+        if client.type(meta := f"{prefix}:meta") != b"hash":
+            continue  # No worker has run yet. A wrong type is reported by the integrity check.
+        version = (client.hget(meta, "schema") or b"0").decode(errors="replace")
+        if not (version.isdecimal() and int(version) <= SCHEMA_VERSION):
+            label = f"shard {prefix}: " if show_shard else ""
+            return Finding(
+                "schema",
+                "error",
+                f"{label}the queue's data has schema version {version!r}, but this version of"
+                f" groupqueue only supports schema versions up to {SCHEMA_VERSION}",
+                "Upgrade groupqueue on this machine to the version that wrote the data.",
+            )
+    return None

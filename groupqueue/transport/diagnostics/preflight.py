@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from functools import partial
 from typing import Literal, NamedTuple
 
@@ -59,26 +60,23 @@ class Finding(NamedTuple):
 ServerCheck = Callable[[RedisTransport, Sequence[str]], list[Finding]]
 
 
-def check_queue(queue: str) -> list[Finding]:
+def check_transport(
+    transport: RedisTransport, prefixes: Sequence[str] = (), *, is_durable: bool = False
+) -> list[Finding]:
+    """Check the servers of the given shards, or of the transport's shard by default."""
+    return check_each_server(transport, prefixes, partial(check_server, is_durable=is_durable))
+
+
+def check_queue(queue: str, check: Callable[..., list[Finding]] = check_transport) -> list[Finding]:
     """Check every server that holds a shard of the queue, and return the findings.
 
     Raises:
         ServerUnavailable: If no server can be reached.
         ServerRefused: If the server rejects the connection.
     """
-    transport = new_transport(queue, fail_fast=True)
-    try:
-        config = conf.get_config(queue)
-        return check_transport(transport, config.shards.prefixes, is_durable=config.durable)
-    finally:
-        transport.close()
-
-
-def check_transport(
-    transport: RedisTransport, prefixes: Sequence[str] = (), *, is_durable: bool = False
-) -> list[Finding]:
-    """Check the servers of the given shards, or of the transport's shard by default."""
-    return check_each_server(transport, prefixes, partial(check_server, is_durable=is_durable))
+    config = conf.get_config(queue)
+    with closing(new_transport(queue, fail_fast=True)) as transport:
+        return check(transport, config.shards.prefixes, is_durable=config.durable)
 
 
 def check_each_server(

@@ -74,9 +74,11 @@ class Quarantine:
             self._exhaust(owned, None)
             return False
         seconds = blame.get_reservation_seconds(evidence, highest)
-        if not (
-            self._await_worker(owned, seconds) and (yield from self._enter(owned, verdict, DECODE))
-        ):
+        self._reserved_until = self._reserve(seconds) if self._reserve else math.inf
+        if seconds and not self._reserved_until:  # This process was stopped while it waited.
+            self._table.resolve(owned, _release_with_evidence(owned))
+            return False
+        if not (yield from self._enter(owned, verdict, DECODE)):
             return False
         if not (handler := decode(self._table, owned)):
             return False
@@ -99,15 +101,6 @@ class Quarantine:
                 return owned.state is WAITING
         return False
 
-    def _await_worker(self, owned: OwnedLease, seconds: float) -> bool:
-        """Reserve the worker if necessary. Release the lease if this process is stopped first."""
-        self._reserved_until = self._reserve(seconds) if self._reserve else math.inf
-        if seconds and not self._reserved_until:
-            lease = owned.lease._replace(is_alone=False)  # Keep the evidence.
-            self._table.resolve(owned, Settlement.release(lease))
-            return False
-        return True
-
     def _prepare_call(
         self, owned: OwnedLease, handler: Handler[Any], stored: Blame
     ) -> Flow[list[HandlerCall]]:
@@ -124,8 +117,7 @@ class Quarantine:
     def _enter(self, owned: OwnedLease, verdict: Verdict, stage: str) -> Flow[bool]:
         """Return whether a lease may enter a stage, and record that if it is running alone."""
         if self._ready is None and verdict is Verdict.ISOLATE:
-            lease = owned.lease._replace(is_alone=False)  # Keep the evidence.
-            parked = Settlement.release(lease, PARKED_SECONDS)
+            lease, parked = owned.lease, _release_with_evidence(owned, PARKED_SECONDS)
             self._table.resolve(owned, parked._replace(note="quarantine"))
             self._unconfirmed.append(owned)
             _log_quarantined(owned.source.queue.name, lease.group, lease.id, lease.crashes)
@@ -210,9 +202,7 @@ class Quarantine:
         settlement = failures.exhausted_settlement(
             lease, policy, "poison", text, queue=queue, label=label
         )
-        self._table.resolve(
-            owned, settlement.with_details(handler.label) if handler else settlement
-        )
+        self._table.resolve(owned, settlement.with_details(label) if handler else settlement)
 
 
 @lru_cache(maxsize=10_000)  # A message that is still waiting is quarantined again and again.
@@ -224,6 +214,10 @@ def _log_quarantined(queue: str, group: str, message_id: str, crashes: int) -> N
             "message_quarantined", None, message_id=message_id, group=group, queue=queue
         ),
     )
+
+
+def _release_with_evidence(owned: OwnedLease, delay_seconds: float = 0) -> Settlement:
+    return Settlement.release(owned.lease._replace(is_alone=False), delay_seconds)
 
 
 def _clear_evidence_when_settled(owned: OwnedLease) -> None:

@@ -455,7 +455,7 @@ class Dispatcher:
 
     def _get_listener(self, client: ShardClient) -> WakeupListener:
         if client not in self._listeners:
-            self._listeners[client] = WakeupListener(client, self.wake, self.wake)
+            self._listeners[client] = WakeupListener(client, self.wake)
             self._listeners[client].start()
         return self._listeners[client]
 

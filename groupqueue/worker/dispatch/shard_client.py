@@ -324,17 +324,11 @@ def report_settlement(
 class WakeupListener(ServiceThread):
     """Waits for wake-up signals on one shard, using a dedicated connection."""
 
-    def __init__(
-        self,
-        client: ShardClient,
-        on_wakeup: Callable[[ShardClient], None],
-        on_timeout: Callable[[], None],
-    ) -> None:
+    def __init__(self, client: ShardClient, wake: Callable[[ShardClient | None], None]) -> None:
         super().__init__(f"groupqueue-wakeup-{client.config.name}-{client.shard}")
         self._client = client
-        self._on_wakeup = on_wakeup
+        self._wake = wake
         self._requests = SimpleQueue[float]()
-        self._on_timeout = on_timeout
 
     def listen(self, seconds: float) -> None:
         """Start waiting up to `seconds` for a wake-up signal in the background.
@@ -357,10 +351,7 @@ class WakeupListener(ServiceThread):
                 # The dispatcher's next fetch reports the error.
                 time.sleep(min(seconds, ERROR_DELAY_SECONDS))
             self._client.is_listening = False
-            if has_wakeup:
-                self._on_wakeup(self._client)
-            else:
-                self._on_timeout()
+            self._wake(self._client if has_wakeup else None)
 
 
 class ShardRecovery(ServiceThread):

@@ -34,7 +34,7 @@ from groupqueue.worker.call import CallResult, HandlerCall
 
 log = logging.getLogger("groupqueue.worker")
 
-MAX_TRACEBACK_FRAMES = 20
+MAX_TRACEBACK_FRAMES = 20  # The innermost frames are kept, since they include the handler's.
 MIGRATION_BACKOFF_CAP_SECONDS = 15.0
 # Longer than the poll interval, so that an idle worker learns when the group is due.
 NEW_TASK_SECONDS = 2.0, 4.0
@@ -130,7 +130,7 @@ def timeout_settlement(
         )
     else:
         settlement = Settlement.crash(lease, _get_backoff_seconds(policy, crashes), text)
-    return settlement.with_details(handler.label, _format_traceback(error))
+    return settlement.with_details(handler.label, format_traceback(error, -MAX_TRACEBACK_FRAMES))
 
 
 def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: float) -> Settlement:
@@ -154,7 +154,9 @@ def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: floa
         settlement = Settlement.retry(
             lease, retry_seconds, text, is_outage=is_outage or isinstance(error, UnknownTask)
         )
-    return settlement.with_details(call.handler.label, _format_traceback(error))
+    return settlement.with_details(
+        call.handler.label, format_traceback(error, -MAX_TRACEBACK_FRAMES)
+    )
 
 
 def _is_cause_known(call: HandlerCall, error: BaseException, finished: Sequence[Delivery]) -> bool:
@@ -229,11 +231,6 @@ def _seconds_since(failed_ms: int, lease: Lease, call_seconds: float) -> float:
         return 0.0
     # A token is the server time of the claim in microseconds, or slightly later.
     return max(0.0, lease.token / 1_000_000 - failed_ms / 1000) + call_seconds
-
-
-def _format_traceback(error: BaseException) -> str:
-    """Format only the innermost frames of a traceback. These include the handler's frames."""
-    return format_traceback(error, -MAX_TRACEBACK_FRAMES)
 
 
 # Topics without a handler -----------------------------------------------------------------

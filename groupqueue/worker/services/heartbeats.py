@@ -25,7 +25,6 @@ from groupqueue.transport.flows import perform_flow
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker import known_tasks
 from groupqueue.worker.background_threads import ShardThreads
-from groupqueue.worker.handler_metrics import HandlerMetrics
 from groupqueue.worker.logs import OutageLogger
 from groupqueue.worker.services.call_reports import build_report, select_running
 from groupqueue.worker.services.data_loss import DataLossMonitor
@@ -51,7 +50,6 @@ class HeartbeatSender:
         *,
         dispatcher: Dispatcher,
         describe: Callable[[], dict[str, str | int]],
-        metrics: Mapping[str, HandlerMetrics],
         on_unknown_schema: Callable[[str, int | str], None],
         on_wrong_shards: Callable[[str, WrongShards], None],
         maintenance: Maintenance,
@@ -67,7 +65,7 @@ class HeartbeatSender:
         self._table = dispatcher.table
         self._describe = describe
         self._on_wrong_shards = on_wrong_shards
-        self._metrics = metrics
+        self._metrics = {client.config.name: client.source.metrics for client in dispatcher.clients}
         self._on_unknown_schema = on_unknown_schema
         self._maintenance = maintenance
         self._report = report
@@ -159,7 +157,8 @@ class HeartbeatSender:
 
         The heartbeat for shard 0 lists the running messages of all shards.
         """
-        source = self._dispatcher.rotations[name].clients[shard].source if shard else None
+        rotation = self._dispatcher.rotations[name]
+        source = rotation.clients[shard].source if shard else None
         longest = [item for item in self._table.get_running(source) if item[0].queue == name]
         fields = self._describe()
         fields["shards"] = self._shard_counts[name]
@@ -174,9 +173,7 @@ class HeartbeatSender:
         timed = {split_label(handler.label)[1] for handler in running if handler.timeout_seconds}
         fields[TIMED_FIELD] = "\n".join(sorted(timed))
         if not shard:
-            fields |= self._dispatcher.rotations[name].get_peer_fields(
-                is_idle=self._dispatcher.has_free_thread
-            )
+            fields |= rotation.get_peer_fields(is_idle=self._dispatcher.has_free_thread)
         return fields
 
     def _compare_schedules(self, name: str) -> list[str]:

@@ -62,8 +62,7 @@ class Maintenance:
         """Unpark the groups that are waiting for a handler, if this worker has that handler."""
         topics, cursor = list(registered()), ""
         while topics and cursor != "0":
-            step = transport.perform(calls.worker.adopt(prefix, topics, cursor or "0"))
-            cursor = step.cursor
+            cursor = transport.perform(calls.worker.adopt(prefix, topics, cursor or "0")).cursor
 
     def _check_clock(self, name: str, shard: int, rollback_ms: int) -> None:
         """Log one warning each time a server's clock moves backwards."""

@@ -20,6 +20,7 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.display_names import split_label
 from groupqueue.core.inspection.running_calls import RunningCall, encode_report
+from groupqueue.core.messages import get_group_name
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
@@ -93,14 +94,14 @@ class Reaper:
     def _log_running(self, worker_id: str, entries: Sequence[Entry]) -> None:
         running = [entry for entry in entries if entry.activity is not Activity.RAN]
         described = [
-            f"group {timeouts.get_group(entry)!r} of queue {self._queues[entry.queue]!r}"
+            f"group {get_group_name(entry.key)!r} of queue {self._queues[entry.queue]!r}"
             f" ({split_label(entry.label)[1] or 'decoding or importing'})"
             for entry in running[:MAX_LOGGED_INTERRUPTIONS]
         ]
         if omitted := len(running) - len(described):
             described.append(f"and {omitted} more")
         if running:
-            groups = [timeouts.get_group(entry) for entry in running[:MAX_LOGGED_INTERRUPTIONS]]
+            groups = [get_group_name(entry.key) for entry in running[:MAX_LOGGED_INTERRUPTIONS]]
             log.warning(
                 "Dead worker %s was running %s",
                 worker_id,
@@ -258,7 +259,7 @@ def _build_report(entries: Sequence[Entry], queue_index: int) -> tuple[int, str]
     for entry in entries:  # The leases of a call have the same start time, thread and label.
         if entry.queue == queue_index and entry.activity is not Activity.RAN:
             key = (entry.started_at or now, entry.thread, entry.label)
-            groups.setdefault(key, {})[timeouts.get_group(entry)] = None
+            groups.setdefault(key, {})[get_group_name(entry.key)] = None
     running = (
         RunningCall(
             topic=split_label(label)[0],

@@ -19,7 +19,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 
 from groupqueue import integrations
 from groupqueue.handlers import registered
@@ -231,15 +231,9 @@ class Supervisor:
             "path": import_path(),
             "report_to": report_to,
             "board": child.board.fd,
-            "program": None,
+            "program": child.entry_point and asdict(child.entry_point),
             "schedules": child.options.schedules,
         }
-        if program := child.entry_point:
-            startup["program"] = {
-                "kind": program.kind,
-                "target": program.target,
-                "arguments": program.arguments,
-            }
         self._send(child, json.dumps(startup))
         self._send(child, self._with_time_left(child.options).to_json())
 
@@ -354,7 +348,7 @@ class Supervisor:
         if child.process is None or child.is_done or child.process.poll() is None:
             return
         code = child.process.returncode
-        self._close(child)
+        self._close(child, child.process)
         child.consecutive_failed_starts = (
             0 if "started" in child.status else child.consecutive_failed_starts + 1
         )
@@ -366,22 +360,18 @@ class Supervisor:
         elif child.is_retiring:
             child.is_done, child.is_suspended = True, False
             if code or "reason" not in child.status:
-                _report_death(
-                    "Worker process died (%s) while it was being replaced",
-                    _describe_exit(child, code),
-                    extra={"action": "retiring_process_died", "exit_code": code},
-                )
+                text = "Worker process died (%s) while it was being replaced"
+                _report_exit(child, code, text, {"action": "retiring_process_died"})
             self._recycler.replace(child)
         elif child.is_suspended:
             child.is_done = True
         elif messages_left == 0:
             child.is_done = True
-            _report_death(
+            text = (
                 "Worker process died (%s); not restarting it because it had already claimed its"
-                " share of the --max-messages limit",
-                _describe_exit(child, code),
-                extra={"action": "process_not_replaced", "exit_code": code},
+                " share of the --max-messages limit"
             )
+            _report_exit(child, code, text, {"action": "process_not_replaced"})
         elif code == EXIT_CONFIGURATION and child.entry_point is self._entry_point:
             self._handle_permanent_failure(child, code)
         else:
@@ -404,45 +394,35 @@ class Supervisor:
         if code == 0 and (reason := child.status.get("reason")) in ("SIGTERM", "SIGHUP"):
             log.info("Worker process exited on %s; restarting it", reason, extra=fields)
             return
-        cause = _describe_exit(child, code)
-        _report_death("Worker process died (%s); restarting it", cause, extra=fields)
+        _report_exit(child, code, "Worker process died (%s); restarting it", fields)
 
     def _handle_permanent_failure(self, child: ChildProcess, code: int) -> None:
         child.is_done = True
         if child.options.is_isolated:  # The other processes keep working, and ask for it again.
-            text, fields = (
-                _describe_exit(child, code),
-                {"action": "start_failed", "exit_code": code},
-            )
-            _report_death("Could not start the isolation process (%s)", text, extra=fields)
+            text = "Could not start the isolation process (%s)"
+            _report_exit(child, code, text, {"action": "start_failed"})
             return
-        _report_death(
-            "Worker process failed permanently (%s); shutting down",
-            _describe_exit(child, code),
-            extra={"action": "process_given_up", "exit_code": code},
-        )
+        text = "Worker process failed permanently (%s); shutting down"
+        _report_exit(child, code, text, {"action": "process_given_up"})
         self._summary.has_permanent_failure = True
         if not self._commands_sent:
             self.broadcast("drain")
 
-    def _close(self, child: ChildProcess) -> None:
+    def _close(self, child: ChildProcess, process: subprocess.Popen[bytes]) -> None:
         """Read the final reports of an exited process and clean up after it."""
-        if child.process is not None and child.process.stdin is not None:
+        if process.stdin is not None:
             with contextlib.suppress(BrokenPipeError):
-                child.process.stdin.close()
+                process.stdin.close()
         if child.report_fd is not None:
             self._read_reports(child)
             self._unregister(child.report_fd)
             os.close(child.report_fd)
-        exited_cleanly = (
-            child.process is not None and child.process.returncode == 0 and "reason" in child.status
-        )
+        exited_cleanly = process.returncode == 0 and "reason" in child.status
         if "exit" in child.status or (not exited_cleanly and "worker_id" in child.status):
             self._reaper.reap(child)
         elif child.board is not None:
             child.board.close()
-        if child.process is not None:
-            prometheus_multiprocess.clean_up_process(child.process.pid)
+        prometheus_multiprocess.clean_up_process(process.pid)
         child.process = child.report_fd = child.board = None
         self._summary.processed += child.status.get("processed", 0)
         self._summary.failed += child.status.get("failed", 0)
@@ -460,7 +440,7 @@ class Supervisor:
             except subprocess.TimeoutExpired:
                 child.process.kill()
                 child.process.wait()
-            self._close(child)
+            self._close(child, child.process)
 
 
 def _start_child(
@@ -537,6 +517,10 @@ def _report_death(message: str, *args: object, extra: Mapping[str, object]) -> N
     # This comes first because it loads the integration, which drops the log record's own event.
     log_thread.call(lambda: integrations.report_process_death(message, args, extra))
     log.error(message, *args, extra=extra, stacklevel=2)
+
+
+def _report_exit(child: ChildProcess, code: int, text: str, fields: Mapping[str, object]) -> None:
+    _report_death(text, _describe_exit(child, code), extra={**fields, "exit_code": code})
 
 
 def _describe_exit(child: ChildProcess, code: int) -> str:

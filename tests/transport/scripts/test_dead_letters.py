@@ -23,7 +23,7 @@ from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, from_epoch_ms
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
 from groupqueue.core.operations.dead_letter_reader import (
-    read_dead_letters,
+    DeadLetterReader,
 )
 from groupqueue.core.operations.foreground_bulk_runner import ForegroundRunner
 from groupqueue.core.operations.halted_group_search import HaltFilter
@@ -57,7 +57,11 @@ async def run(shard: Shard, flow: Flow[Any], *, between: Any = None) -> Any:
 async def list_dead_letters(
     shard: Shard, selection: DeadLetterFilter = ALL_DEAD_LETTERS, limit: int = 100
 ) -> DeadLetterPage:
-    return await run(shard, read_dead_letters(shard.prefix, CODEC, selection, limit))
+    reader = DeadLetterReader(shard.prefix, CODEC, selection, newest_first=True, limit=limit)
+    letters = []
+    while reader.has_more and len(letters) < limit:
+        letters += await run(shard, reader.next_page())
+    return DeadLetterPage(reader.total, tuple(letters[:limit]))
 
 
 def bulk_flow(

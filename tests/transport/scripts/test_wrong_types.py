@@ -378,7 +378,7 @@ async def _late(shard: Shard) -> Operation:
 
 async def _sample(shard: Shard) -> Operation:
     await _two_leases(shard)
-    return lambda: shard.transport.perform(calls.inspection.sample(shard.prefix, 20, len))
+    return lambda: shard.transport.perform(calls.inspection.sample(shard.prefix, 20))
 
 
 async def _move_history(shard: Shard) -> Operation:
@@ -396,7 +396,7 @@ async def _watch(shard: Shard) -> Operation:
 
 async def _follow(shard: Shard) -> Operation:
     _, second = await _two_leases(shard)
-    call = calls.inspection.message_status(shard.prefix, [("second", second.id)], len)
+    call = calls.inspection.message_status(shard.prefix, [("second", second.id)])
     return lambda: shard.transport.perform(call)
 
 
@@ -464,9 +464,7 @@ async def _note(shard: Shard) -> Operation:
 
 async def _actions(shard: Shard) -> Operation:
     await (await _note(shard))()
-    return lambda: shard.transport.perform(
-        calls.operations.audit_log(shard.prefix, "", "+", 20, len)
-    )
+    return lambda: shard.transport.perform(calls.operations.audit_log(shard.prefix, "", "+", 20))
 
 
 async def _heartbeat(shard: Shard) -> Operation:
@@ -509,7 +507,7 @@ async def _held(shard: Shard) -> Operation:
 async def _errors(shard: Shard) -> Operation:
     operation = await _nack(shard)
     await operation()
-    return lambda: shard.transport.perform(calls.inspection.errors(shard.prefix, "0", 20, len))
+    return lambda: shard.transport.perform(calls.inspection.errors(shard.prefix, "0", 20))
 
 
 async def _find(shard: Shard) -> Operation:
