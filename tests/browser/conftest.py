@@ -14,11 +14,12 @@ from support.servers import ALL
 from tests.browser.site import Site, create_shop, running_shop
 
 SCALE = 1.0 if ALL else 0.1
-# Use the system's Chromium, with background networking disabled.
+# Use the system's Chromium, with background networking and name lookups disabled.
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome")
 OPTIONS = (
     *("--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"),
     *("--disable-component-update", "--disable-sync"),
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 )
 TIMEOUT_MS = 60_000
 
