@@ -92,7 +92,7 @@ class _Batch:
         self._deferred: list[NewRow] = []
         self._published: list[NewRow] = []
         """The rows to list, whether or not they are still deferred."""
-        self._error: Exception | None = None
+        self._error: BaseException | None = None
         # A tracing proxy keeps its own methods, and shares the dictionary of the connection inside.
         vars(self._session).update({name: getattr(self, name) for name in _SHADOWED})
         if _watch not in connection.execute_wrappers:
@@ -112,8 +112,8 @@ class _Batch:
         if self._is_alive():
             try:
                 queries.insert(self._connection.alias, rows)
-            except Error as error:
-                # The caller may ignore errors of its own statement, so the commit must fail too.
+            except BaseException as error:
+                # The caller may ignore its statement's error, so the commit must insert or fail.
                 self._deferred, self._error = rows, error
                 self._connection.needs_rollback = False
                 raise

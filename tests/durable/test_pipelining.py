@@ -263,6 +263,24 @@ def test_ignored_failure_of_a_deferred_insert_fails_the_commit() -> None:
 
 
 @ON_POSTGRESQL
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("has_run", [False, True])
+def test_rows_survive_an_ignored_error_of_an_execute_wrapper(count, has_run) -> None:
+    def fail(execute, *arguments):
+        if has_run:
+            execute(*arguments)
+        raise RuntimeError
+
+    with transaction.atomic():
+        for number in range(count):
+            publish("t", number, group="group")
+        with connection.execute_wrapper(fail), pytest.raises(RuntimeError):
+            run("SHOW jit")
+
+    assert payloads() == list(range(count))
+
+
+@ON_POSTGRESQL
 def test_rows_survive_a_withdrawn_request_to_roll_back() -> None:
     with transaction.atomic():
         publish("t", 0, group="group")
