@@ -11,6 +11,7 @@ import os
 import random
 import shutil
 import signal
+import sys
 import uuid
 from collections.abc import AsyncIterator, Generator, Iterator
 from pathlib import Path
@@ -194,6 +195,15 @@ def _restore_settings_module() -> Iterator[None]:
     previous = os.environ["DJANGO_SETTINGS_MODULE"]
     yield
     os.environ["DJANGO_SETTINGS_MODULE"] = previous
+
+
+@pytest.fixture(autouse=True)
+def _reset_shop() -> Iterator[None]:
+    """Forget the calls of the example tasks, which tests in several packages run."""
+    yield
+    if shop := sys.modules.get("tests.tasks.shop"):
+        shop.calls.clear()
+        shop.charge_hooks.clear()
 
 
 @pytest.fixture(params=available_kinds())

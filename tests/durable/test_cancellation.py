@@ -29,7 +29,6 @@ from tests.tasks import shop
 
 
 def enqueue_three() -> list[Any]:
-    shop.calls.clear()
     return [shop.charge.enqueue(17, cents) for cents in range(3)]
 
 
@@ -70,7 +69,6 @@ def test_cancelled_task_is_not_restored(
 def test_unsent_task_is_cancelled_during_resharding(
     monkeypatch: pytest.MonkeyPatch, until: str
 ) -> None:
-    shop.calls.clear()
     charge = shop.charge.using(group=group_in_shard(1, 2))
     charge.enqueue(17, 0)
     with monkeypatch.context() as patch:

@@ -31,11 +31,6 @@ from tests.tasks.conftest import Define
 pytestmark = pytest.mark.usefixtures("default_client")
 
 
-@pytest.fixture(autouse=True)
-def _clear_calls() -> None:
-    shop.calls.clear()
-
-
 def assert_cancelled(result: Any, attempts: int = 0) -> None:
     result.refresh()
     assert (result.status, result.attempts) == ("FAILED", attempts)

@@ -6,7 +6,6 @@ import datetime
 import functools
 import importlib
 import io
-from collections.abc import Iterator
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
@@ -43,10 +42,9 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture(autouse=True)
-def client(default_client: redis.Redis, settings: Settings) -> Iterator[redis.Redis]:
+def client(default_client: redis.Redis, settings: Settings) -> redis.Redis:
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"BACKOFF": (60, 300)}}
-    yield default_client
-    shop.calls.clear()
+    return default_client
 
 
 def configure(settings: Settings, **options: object) -> None:

@@ -34,12 +34,10 @@ BACKEND = "groupqueue.tasks.GroupQueueBackend"
 
 
 @pytest.fixture(autouse=True)
-def client(default_client: redis.Redis, settings: Settings) -> Iterator[redis.Redis]:
+def client(default_client: redis.Redis, settings: Settings) -> redis.Redis:
     """Provide a client for an empty queue whose retry delay is longer than any test."""
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"BACKOFF": (60, 300)}}
-    yield default_client
-    shop.calls.clear()
-    shop.charge_hooks.clear()
+    return default_client
 
 
 @pytest.fixture
