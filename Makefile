@@ -51,6 +51,7 @@ PYTEST := $(RUN) -m pytest --numprocesses=$(AT_ONCE) --dist=loadfile --no-loadsc
 
 test: $(TEST) ## Run the main test suite (SEED=7 MARKS=long DELAYED=1 SHUFFLED=1)
 	$(if $(MARKS),sh scripts/promtool $(VENV)/bin)
+	$(if $(MARKS),sh scripts/pgbouncer $(VENV))
 	$(if $(MARKS),sh scripts/mysql $(VENV).mysql)
 	$(if $(DELAYED),GROUPQUEUE_TEST_DELAYED=1) $(if $(SHUFFLED),GROUPQUEUE_TEST_SHUFFLED=1) \
 		$(PYTEST) $(if $(SHUFFLED),--dist=load) $(if $(MARKS),-m '$(MARKS)')
@@ -58,6 +59,7 @@ test: $(TEST) ## Run the main test suite (SEED=7 MARKS=long DELAYED=1 SHUFFLED=1
 # Coverage runs separately because it makes process startup several times slower.
 test-all: $(DEV) ## Run all tests on every server and transport
 	sh scripts/promtool $(VENV)/bin
+	sh scripts/pgbouncer $(VENV)
 	sh scripts/mysql $(VENV).mysql
 	$(PYTEST) --cov --cov-report=term
 	GROUPQUEUE_TEST_ALL=1 $(PYTEST) --ignore=tests/model --ignore=tests/fuzz

@@ -9,6 +9,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -112,7 +113,7 @@ class PostgreSQL:
 def find_program(name: str) -> str | None:
     """Find a server executable, including in directories that aren't usually on PATH."""
     newest_first = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
-    directories = [*os.get_exec_path(), "/usr/sbin", *newest_first]
+    directories = [*os.get_exec_path(), "/usr/sbin", *newest_first, Path(sys.prefix, "bin")]
     default = os.pathsep.join(map(str, directories))
     return shutil.which(name, path=os.environ.get("GROUPQUEUE_TEST_DATABASE_PATH", default))
 
