@@ -34,20 +34,18 @@ from tests.worker.databases import (
 
 Configure = Callable[..., None]
 
-ALL_DATABASES = pytest.mark.parametrize(
-    "database",
-    [
-        pytest.param(None, id="sqlite"),
-        pytest.param(PostgreSQL, marks=requires_postgresql, id="postgresql"),
-        pytest.param(MariaDB, marks=[requires_mariadb, pytest.mark.long], id="mariadb"),
-        pytest.param(MySQL, marks=[requires_mysql, pytest.mark.long], id="mysql"),
-    ],
-    indirect=True,
-)
+_POSTGRESQL = pytest.param(PostgreSQL, marks=requires_postgresql, id="postgresql")
+_MYSQL = pytest.param(MySQL, marks=[requires_mysql, pytest.mark.long], id="mysql")
+_MARIADB = pytest.param(MariaDB, marks=[requires_mariadb, pytest.mark.long], id="mariadb")
+# MariaDB runs the same code as MySQL, so CI only repeats the tests that are about their dialect.
+_SERVERS = [_POSTGRESQL, _MYSQL, _MARIADB._replace(marks=[*_MARIADB.marks, pytest.mark.extended])]
 
-ALL_SERVERS = pytest.mark.parametrize("database", ALL_DATABASES.args[1][1:], indirect=True)
-ON_POSTGRESQL = pytest.mark.parametrize("database", ALL_DATABASES.args[1][1:2], indirect=True)
-ON_MYSQL = pytest.mark.parametrize("database", ALL_DATABASES.args[1][2:], indirect=True)
+ALL_DATABASES = pytest.mark.parametrize(
+    "database", [pytest.param(None, id="sqlite"), *_SERVERS], indirect=True
+)
+ALL_SERVERS = pytest.mark.parametrize("database", _SERVERS, indirect=True)
+ON_POSTGRESQL = pytest.mark.parametrize("database", [_POSTGRESQL], indirect=True)
+ON_MYSQL = pytest.mark.parametrize("database", [_MARIADB, _MYSQL], indirect=True)
 
 
 @pytest.fixture(autouse=True)

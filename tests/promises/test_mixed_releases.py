@@ -178,7 +178,9 @@ def test_old_and_new_processes_deliver_each_message_once_and_in_order(
 
 @pytest.mark.long
 @pytest.mark.timeout(300 + 2 * SECONDS)
-@pytest.mark.parametrize("old_commit", ["10a58a04", "6ef0ffe8"])
+@pytest.mark.parametrize(
+    "old_commit", [pytest.param("10a58a04", marks=pytest.mark.extended), "6ef0ffe8"]
+)
 @requires_postgresql
 def test_old_and_new_durable_processes_restore_each_message_once_and_in_order(
     start: Start, default_client: redis.Redis, settings: Any
