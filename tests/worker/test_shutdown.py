@@ -179,7 +179,8 @@ def test_sigterm_to_child_restarts_only_that_process(
     assert (redelivered.deliveries, redelivered.crashes) == (1, 0)
     worker.wait_for_logged("INFO Worker process exited on SIGTERM; restarting")
     harness.wait_for_processes(3)
-    assert "restarting" not in other.stop().log
+    harness.stop_workers()
+    assert "restarting" not in other.log
 
 
 @pytest.mark.parametrize("target", ["supervisor", "process"])

@@ -59,7 +59,8 @@ def test_suspects_run_oldest_first_in_one_extra_process(scenario: Scenario) -> N
     assert [(run.group, run.n, run.crashes) for run in runs] == [(g, 0, 2) for g in "abc"]
     assert {run.pid for run in scenario.traces.all("run", n=1)} == {busy.pid}
     harness.wait_until_reaped(isolated)
-    assert worker.stop().log.count("will run alone") == 3
+    harness.stop_workers()
+    assert worker.log.count("will run alone") == 3
 
 
 def test_burst_worker_finishes_quarantined_groups_on_all_shards(scenario: Scenario) -> None:
