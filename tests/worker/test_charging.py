@@ -97,10 +97,14 @@ def test_prefetched_lease_that_is_given_back_costs_nothing(
     monkeypatch.setattr(Prefetch, "spare", property(lambda self: 0 if self.is_stalled else 3))
     spy, handled = GiveBackSpy(), []
     groups = [f"g{number:02}" for number in range(12)]
+    # Only the first call stalls. Groups that a fetch in progress claims can overtake returned ones.
+    is_stalled = property(lambda _: bool(spy.dispatcher.table.running) and not handled)
+    monkeypatch.setattr(Prefetch, "is_stalled", is_stalled)
 
     @handler("t")
     def handle(delivery: Delivery) -> None:
-        wait_until(lambda: spy.groups, "a prefetched lease to be given back")
+        table = spy.dispatcher.table
+        wait_until(lambda: handled or (spy.groups and len(table) == 1), "the others to return")
         handled.append(delivery)
 
     inline.publish_numbered("t", groups, 1, width=width)
