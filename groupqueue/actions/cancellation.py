@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+from enum import StrEnum
 from functools import partial
+from typing import NamedTuple
 
 from django.db import connections
 from django.utils.translation import gettext as _
@@ -27,79 +29,167 @@ from groupqueue.queues import Queue
 MAX_SEARCH_CALLS = 100
 
 
+class CancelStatus(StrEnum):
+    """The outcome of a cancellation. All values but `ASKED` are replies of `cancel_message.lua`."""
+
+    CANCELLED = "ok"
+    ALREADY_CANCELLED = "removed"
+    ASKED = "asked"
+    """A worker has claimed the task, which was asked to stop."""
+    LEASED = "leased"
+    """A worker has claimed the message. It isn't a task, so it can't be asked to stop."""
+    GONE = "gone"
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the message will never start."""
+        return self in (CancelStatus.CANCELLED, CancelStatus.ALREADY_CANCELLED)
+
+
+class _Row(NamedTuple):
+    """A message's row in the outbox table or among a durable queue's kept rows."""
+
+    envelope: Envelope
+    using: str
+    outbox_key: int | None = None
+    """The primary key, if the row is in the outbox table."""
+    is_rejected: bool = False
+
+
 def cancel(context: ActionContext, message_id: str, group: str = "") -> ActionResult:
     """Cancel a waiting message, or ask a running task to stop. Without `group`, search for it."""
-    queue = context.queue
-    if not (group := group or "".join(find_groups(queue, message_id))):
-        with contextlib.suppress(InvalidArgument):  # The id is malformed.
-            group = find_message(queue.partial(), message_id, max_calls=MAX_SEARCH_CALLS).group
-    status = cancel_message(queue, message_id, group and validate_group(group), is_task=False)
-    if status == "ok":
+    group = group or _find_group(context.queue, message_id)
+    if group:
+        group = validate_group(group)
+    status = cancel_message(context.queue, message_id, group, is_task=False)
+    if status is CancelStatus.CANCELLED:
         result = make_result("ok", _("Cancelled message %(id)s."), id=message_id)
-    elif status == "asked":
+    elif status is CancelStatus.ASKED:
         result = make_result("ok", _("Asked the running task %(id)s to stop."), id=message_id)
     else:
         text = _("Message %(id)s is not scheduled or waiting, or wasn't found.")
         result = make_result("not scheduled", text, id=message_id)
-    return context.record(
-        result, message_id, count=int(status == "ok"), groups=[group] if group else []
-    )
+    count = int(status is CancelStatus.CANCELLED)
+    return context.record(result, message_id, count=count, groups=[group] if group else [])
 
 
-def cancel_message(queue: Queue, message_id: str, group: str = "", *, is_task: bool) -> str:
-    """Return a status of the `cancel_message` script, or "asked" if a leased task was marked.
+def cancel_message(
+    queue: Queue, message_id: str, group: str = "", *, is_task: bool
+) -> CancelStatus:
+    """Cancel a message wherever it waits.
 
     `group` is needed for a message that has neither a row nor a task record. With `is_task`, other
     messages are ignored.
     """
     if not (message_id.isascii() and message_id.isalnum()):
-        return "gone"
-    request, config = Cancellation(group, message_id), conf.get_config(queue.name)
-    # Look in the order in which a message moves.
+        return CancelStatus.GONE
+    # Look in the order in which a message moves, so that it can't be missed.
     unsent = transactions.find_unsent(queue.name, message_id)
-    envelope, using, key, is_rejected = _find_row(queue.name, message_id)
-    if envelope:
-        from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
+    row = _find_row(queue.name, message_id)
+    if row:
+        request = _build_row_request(queue.name, row)
+    elif unsent:
+        request = _build_envelope_request(queue.name, unsent, source="caller")
+    else:
+        request = _build_stored_request(queue, message_id, group, is_task=is_task)
+    found_task = request.retention_ms is not None
+    if not request.group or (is_task and not found_task):
+        return CancelStatus.GONE
 
-        source = "durable" if config.durable else "outbox"
-        with translate_errors(using):
-            request = request._replace(source=source, database=queries.read_database_name(using))
-    elif envelope := unsent:
-        request = request._replace(source="caller")
-    read = partial(calls.tasks.result, message_id=message_id)
-    if found := envelope or queue.run(queue.shards.run_for_message(message_id, read, bool)):
-        content = decode_body(message_id, 0, found.body, config.codec)
-        request = request._replace(
-            group=found.group,
-            body=found.body if envelope else b"",
-            retention_ms=conf.get_result_ms(content.topic, content.payload),
-        )
-    elif is_task:
-        request = request._replace(retention_ms=0)
-    if not request.group or (is_task and request.retention_ms is None):
-        return "gone"
-    flow = partial(cancellation.cancel, request=request._replace(may_stop=True))
-    status, _cursor = queue.run(queue.shards.run_for_group(request.group, flow))
-    if status in ("ok", "removed"):
+    flow = partial(cancellation.cancel, request=request)
+    reply, _cursor = queue.run(queue.shards.run_for_group(request.group, flow))
+    status = CancelStatus(reply)
+    if status is CancelStatus.LEASED and found_task:
+        return CancelStatus.ASKED
+    if status.is_cancelled:
         transactions.discard_unsent(queue.name, message_id)
-        # A sender or the relay deletes the other rows. A transaction would keep them locked.
-        if key and (unsent or is_rejected or not connections[using].in_atomic_block):
-            with translate_errors(using):
-                queries.delete_keys(using, [key])
-    return "asked" if status == "leased" and request.retention_ms is not None else status
+        if row:
+            _delete_row(row, is_uncommitted=unsent is not None)
+    return status
 
 
-def _find_row(queue: str, message_id: str) -> tuple[Envelope | None, str, int, bool]:
-    """Return a row's message and database, its key unless it is kept, and if it was rejected."""
+def _find_group(queue: Queue, message_id: str) -> str:
+    """Return a message's group, or an empty string if the message wasn't found."""
+    scheduled_groups = find_groups(queue, message_id)
+    if scheduled_groups:
+        return scheduled_groups[0]
+    with contextlib.suppress(InvalidArgument):  # The id is malformed.
+        return find_message(queue.partial(), message_id, max_calls=MAX_SEARCH_CALLS).group
+    return ""
+
+
+def _find_row(queue: str, message_id: str) -> _Row | None:
+    """Return a message's row, unless the message is a dead letter."""
     for using in get_outbox_databases(queue):
         from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
 
         with translate_errors(using):
-            for key, data, name, reason in queries.find(
-                using, [message_id], "id, envelope, queue, refused"
-            ):
+            rows = queries.find(using, [message_id], "id, envelope, queue, refused")
+            for key, data, name, reason in rows:
                 if name == queue:
-                    return queries.deserialize(bytes(data)), using, key, bool(reason)
-            if (kept := find_unfinished(queue, message_id, [using])) and not kept[1]:
-                return kept[0], using, 0, False
-    return None, "", 0, False
+                    envelope = queries.deserialize(bytes(data))
+                    return _Row(envelope, using, outbox_key=key, is_rejected=bool(reason))
+            kept = find_unfinished(queue, message_id, [using])
+        if kept:
+            envelope, is_dead = kept
+            if not is_dead:
+                return _Row(envelope, using)
+    return None
+
+
+def _build_row_request(queue: str, row: _Row) -> Cancellation:
+    from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
+
+    source = "durable" if conf.get_config(queue).durable else "outbox"
+    with translate_errors(row.using):
+        database = queries.read_database_name(row.using)
+    return _build_envelope_request(queue, row.envelope, source=source, database=database)
+
+
+def _build_envelope_request(
+    queue: str, envelope: Envelope, *, source: str, database: str = ""
+) -> Cancellation:
+    """Build the request for a message that may not have reached Redis yet."""
+    return Cancellation(
+        envelope.group,
+        envelope.id,
+        _get_retention_ms(queue, envelope.id, envelope.body),
+        may_stop=True,
+        source=source,
+        database=database,
+        body=envelope.body,
+    )
+
+
+def _build_stored_request(
+    queue: Queue, message_id: str, group: str, *, is_task: bool
+) -> Cancellation:
+    """Build the request for a message that can only be in Redis."""
+    read = partial(calls.tasks.result, message_id=message_id)
+    record = queue.run(queue.shards.run_for_message(message_id, read, bool))
+    retention_ms = None
+    if record:
+        group = record.group
+        retention_ms = _get_retention_ms(queue.name, message_id, record.body)
+    elif is_task:  # A task that stores no result has no record.
+        retention_ms = 0
+    return Cancellation(group, message_id, retention_ms, may_stop=True)
+
+
+def _get_retention_ms(queue: str, message_id: str, body: bytes) -> int | None:
+    """Return how long a task's result is kept, or None if the message isn't a task."""
+    content = decode_body(message_id, 0, body, conf.get_config(queue).codec)
+    return conf.get_result_ms(content.topic, content.payload)
+
+
+def _delete_row(row: _Row, *, is_uncommitted: bool) -> None:
+    """Delete a cancelled message's outbox row, or leave that to a sender or the relay."""
+    from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
+
+    if row.outbox_key is None:
+        return
+    is_read_by_senders = not is_uncommitted and not row.is_rejected
+    if is_read_by_senders and connections[row.using].in_atomic_block:
+        return  # The caller's transaction would keep the row locked, and block the senders.
+    with translate_errors(row.using):
+        queries.delete_keys(row.using, [row.outbox_key])

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from groupqueue import conf
-from groupqueue.actions.cancellation import cancel_message
+from groupqueue.actions.cancellation import CancelStatus, cancel_message
 from groupqueue.common.sync_calls import call_sync
 from groupqueue.core.task_results import Progress
 from groupqueue.core.validators import validate_string
@@ -65,10 +65,10 @@ def cancel(result: TaskResult[..., Any] | str) -> bool:
     for queue in (name for name in queues if not sending.is_captured(name)):
         hint = group if isinstance(group, str) else ""
         status = cancel_message(get_queue(queue), result_id, hint, is_task=True)
-        if status == "asked" and (reporter := progress.get_reporter()):
+        if status is CancelStatus.ASKED and (reporter := progress.get_reporter()):
             reporter.next_check_at = 0.0  # In a test, the task may be the caller.
-        if status != "gone":
-            return status in ("ok", "removed")
+        if status is not CancelStatus.GONE:
+            return status.is_cancelled
     return False
 
 
