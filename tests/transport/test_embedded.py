@@ -190,6 +190,17 @@ def test_connecting_during_shutdown_starts_new_server(directory):
         embedded.release()
 
 
+def test_directory_ignores_itself_unless_the_user_says_otherwise(directory):
+    gitignore = directory / ".gitignore"
+
+    embedded.ensure_running(directory)
+    assert "*" in gitignore.read_text().splitlines()
+
+    gitignore.write_text("*.log")
+    embedded.ensure_running(directory)
+    assert gitignore.read_text() == "*.log"
+
+
 def test_killed_server_restarts_with_its_data(directory):
     embedded.ensure_running(directory)
     execute(directory, "SET", "kept", "yes")

@@ -99,6 +99,7 @@ def ensure_running(directory: Path) -> Path:
             _acquire_user_lock(directory)
             # Acquire the lock first, because an exiting daemon holds it to remove this directory.
             _make_private(path.parent, is_data_directory=path.parent == directory)
+            _write_gitignore(directory)
             if not _is_running(directory, path):
                 _start(directory, path)
     except OSError as error:
@@ -280,6 +281,14 @@ def _make_private(directory: Path, *, is_data_directory: bool) -> None:
             " dedicated directory in the embedded:// URL"
         )
     directory.chmod(0o700)
+
+
+def _write_gitignore(directory: Path) -> None:
+    """Keep the server's files, which contain payloads, out of the project's repository."""
+    path = directory / ".gitignore"
+    if not path.exists():
+        path.touch(mode=0o600)
+        path.write_text("# Created by groupqueue's embedded server.\n*\n")
 
 
 def _file_id(status: os.stat_result) -> tuple[int, int]:
