@@ -37,21 +37,25 @@ _EXCEPTION_NAMES: dict[type[Exception], str] = {
 
 def has_custom_receivers(signal: Signal) -> bool:
     """Return whether a signal has receivers other than either framework's logging receivers."""
-    for entry in signal.receivers:  # Every task asks, so avoid a generator.
-        if entry[0][0] not in _BUILTIN_RECEIVERS:
+    for entry in signal.receivers:  # This runs for every task, so avoid a generator.
+        receiver_id, _sender_id = entry[0]
+        if receiver_id not in _BUILTIN_RECEIVERS:
             return True
     return _HAS_DJANGO_AND_BACKPORT and _has_backport_receivers(_SIGNAL_NAMES[signal])
 
 
 def is_logged(level: int = logging.INFO) -> bool:
     """Return whether the Tasks framework's records at this level would reach a log handler."""
-    logger = _framework_log if _framework_log.isEnabledFor(level) else None
-    # Django enables INFO by default, but its console handler drops the records unless DEBUG is on.
+    if not _framework_log.isEnabledFor(level):
+        return False
+    logger: logging.Logger | None = _framework_log
     while logger:
         for handler in logger.handlers:
-            if handler.level <= level and (
-                RequireDebugTrue not in map(type, handler.filters) or conf.is_debug()
-            ):
+            if handler.level > level:
+                continue
+            # Django enables INFO by default, but its console handler requires DEBUG.
+            requires_debug = RequireDebugTrue in map(type, handler.filters)
+            if not requires_debug or conf.is_debug():
                 return True
         logger = logger.parent if logger.propagate else None
     return False
@@ -63,17 +67,34 @@ def shared_exceptions() -> Iterator[None]:
     try:
         yield
     except tuple(_EXCEPTION_NAMES) as error:
-        module = sys.modules.get("django_tasks.exceptions")
-        for error_class, name in _EXCEPTION_NAMES.items():
-            other: Any = getattr(module, name, error_class)
-            if isinstance(error, error_class) and not isinstance(error, other):
-                own: Any = type(error)
-                error.__class__ = _combine(own, other)
-        raise
+        backport_class = _get_backport_class(error)
+        if backport_class is None or isinstance(error, backport_class):
+            raise
+        raise _copy_error(error, backport_class) from error.__cause__
+
+
+def _get_backport_class(error: Exception) -> type[Exception] | None:
+    module = sys.modules.get("django_tasks.exceptions")
+    for error_class, name in _EXCEPTION_NAMES.items():
+        if isinstance(error, error_class):
+            return getattr(module, name, None)
+    return None
+
+
+def _copy_error(error: Exception, extra_base: Any) -> Exception:
+    """Return a copy of an error that is also an instance of another class."""
+    own_class: Any = type(error)
+    shared_class = _combine(own_class, extra_base)
+    # Skip __init__(), whose parameters may differ from `args` in a subclass.
+    copy: Exception = shared_class.__new__(shared_class)
+    copy.args = error.args
+    vars(copy).update(vars(error))
+    return copy.with_traceback(error.__traceback__)
 
 
 @functools.cache
 def _combine(first: Any, second: Any) -> Any:
+    """Create a subclass of two exception classes, which is named and pickled like the first."""
     namespace = {"__module__": first.__module__, "__reduce__": lambda self: (first, self.args)}
     return type(first.__name__, (first, second), namespace)
 
@@ -85,8 +106,11 @@ def _get_logger_id(package: str, name: str) -> int:
 
 def _has_backport_receivers(name: str) -> bool:
     signal = getattr(sys.modules.get("django_tasks.signals"), name, None)
-    receivers = getattr(signal, "receivers", ())
-    return any(entry[0][0] != _get_logger_id("django_tasks", name) for entry in receivers)
+    for entry in getattr(signal, "receivers", ()):
+        receiver_id, _sender_id = entry[0]
+        if receiver_id != _get_logger_id("django_tasks", name):
+            return True
+    return False
 
 
 def _forward(signal: Signal, sender: object, **arguments: Any) -> None:
@@ -95,7 +119,9 @@ def _forward(signal: Signal, sender: object, **arguments: Any) -> None:
         signals.send(getattr(sys.modules["django_tasks.signals"], name), sender, **arguments)
 
 
-_BUILTIN_RECEIVERS = (id(_forward), *(_get_logger_id(_PACKAGE, n) for n in _SIGNAL_NAMES.values()))
+# Not a set, because a receiver's id is its dispatch_uid, which may be unhashable.
+_BUILTIN_RECEIVERS = [_get_logger_id(_PACKAGE, name) for name in _SIGNAL_NAMES.values()]
+_BUILTIN_RECEIVERS.append(id(_forward))
 if _HAS_DJANGO_AND_BACKPORT:
     for _signal in _SIGNAL_NAMES:
         _signal.connect(_forward)

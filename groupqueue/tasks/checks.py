@@ -14,8 +14,8 @@ from groupqueue.core.validators import reject_unknown_keys
 from groupqueue.exceptions import ConfigurationError, HandlerError, UnknownTask
 from groupqueue.handlers.discovery import may_import
 from groupqueue.tasks.compat import InvalidTask
-from groupqueue.tasks.decorators import validate_templates
 from groupqueue.tasks.loading import load_task
+from groupqueue.tasks.name_rules import validate_rules
 from groupqueue.tasks.options import (
     OPTIONS,
     apply_settings,
@@ -93,10 +93,10 @@ def _validate_queue(where: str, name: str | None, allowed: Collection[str]) -> N
 def _validate_entry(where: str, pattern: str, options: Mapping[str, Any]) -> None:
     reject_unknown_keys(where, options, OPTIONS)
     validate_options(where, options if may_import() else {**options, "on_error": None})
-    validate_templates(options)
+    validate_rules(options)
     if may_import() and set("*?[").isdisjoint(pattern):
         try:
-            validate_templates(options, load_task(pattern))
+            validate_rules(options, load_task(pattern))
         except UnknownTask as error:
             if isinstance(error.__cause__, InvalidTask):  # The import applied this entry.
                 raise error.__cause__ from None

@@ -18,6 +18,7 @@ from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import ConfigurationError, HandlerError, InvalidMessage
 from groupqueue.handlers import Handler, discover
 from groupqueue.tasks.compat import InvalidTask, Task
+from groupqueue.tasks.name_rules import RULE_OPTIONS, DerivedGroup, FixedName
 from groupqueue.worker import known_tasks
 
 HANDLER_OPTIONS = tuple(
@@ -25,6 +26,8 @@ HANDLER_OPTIONS = tuple(
 )
 """The options that a worker reads from its own code and settings, not from the message."""
 OPTIONS = ("queue_name", "group", "dedup_key", "expires_in", "result_retention", *HANDLER_OPTIONS)
+INTERNAL_FIELDS = ("_chosen", "_derived_group")
+"""The fields of `GroupTask` that record where its options came from."""
 
 _DECLARED = "_groupqueue_options"
 _once_databases: set[str] = set()
@@ -33,7 +36,12 @@ _time_limited_tasks: dict[str, Task[..., Any]] = {}
 
 def get_own_options(task: Task[..., Any]) -> dict[str, Any]:
     """Return the options that are set on a task object."""
-    return {name: value for name in OPTIONS if (value := getattr(task, name, None)) is not None}
+    options = {}
+    for name in OPTIONS:
+        value = getattr(task, name, None)
+        if value is not None:
+            options[name] = value
+    return options
 
 
 def record_declaration(task: Task[..., Any]) -> None:
@@ -50,20 +58,33 @@ def record_declaration(task: Task[..., Any]) -> None:
         known_tasks.record(task.module_path, task.func, queue)
     if has_time_limit(options):
         _time_limited_tasks.setdefault(task.module_path, task)
-    if once := options.get("once"):
+    once = options.get("once")
+    if once:
         _once_databases.add(_get_once_database(once, task.backend))
 
 
 def get_options(task: Task[..., Any], alias: str) -> dict[str, Any]:
-    """Return the options that apply to a task on a backend."""
-    path, own = task.module_path, get_own_options(task)
+    """Return the options that apply to a task on a backend.
+
+    Changes to a copy of the task take precedence over the result of `apply_settings`.
+    """
+    path = task.module_path
+    own = get_own_options(task)
     declared = getattr(task.func, _DECLARED, {}).get(path, own)
-    changed = {
-        name: value
-        for name, value in own.items()
-        if value != declared.get(name) or type(value) is not type(declared[name])
-    }
-    return apply_settings(path, alias, declared) | changed
+    options = apply_settings(path, alias, declared)
+    derived = _get_derived_group(task)
+    if derived is not None:
+        del own["group"]
+        options["group"] = derived.rule or options.get("group") or FixedName(derived.name)
+    chosen = getattr(task, "_chosen", {})
+    for name, value in own.items():
+        # Compare the values, because dataclasses.replace() may have changed the field since.
+        is_chosen = value == chosen.get(name)
+        if is_chosen and name in RULE_OPTIONS:
+            options[name] = FixedName(value)
+        elif is_chosen or value != declared.get(name):
+            options[name] = value
+    return options
 
 
 def apply_settings(path: str, alias: str, declared: Mapping[str, Any]) -> dict[str, Any]:
@@ -80,21 +101,19 @@ def apply_settings(path: str, alias: str, declared: Mapping[str, Any]) -> dict[s
             options = merge_options(options, entries[pattern])
     if declared.get("queue_name") == "default":  # Django's default, which patterns override.
         declared = {name: value for name, value in declared.items() if name != "queue_name"}
-    options = merge_options(merge_options(options, declared), entries.get(path, {}))
+    options = merge_options(options, declared)
+    options = merge_options(options, entries.get(path, {}))
     return {name: value for name, value in options.items() if value is not None}
 
 
 def validate_options(where: str, options: Mapping[str, Any]) -> None:
     """Raise InvalidTask if an option other than `group` is invalid."""
-    key, expires_in = options.get("dedup_key"), options.get("expires_in")
     try:
-        if key is not None or expires_in is not None:
-            key = None if callable(key) else key
-            message = Outgoing("", None, group=None, dedup_key=key, expires_in=expires_in)
-            build_envelope_options(message, b"", default_dedup_window=1, aware_only=False)
+        _validate_message_options(options)
         if select_handler_options(options):
             parse_handler_options(where, options)
-        if (retention := options.get("result_retention")) is not None:
+        retention = options.get("result_retention")
+        if retention is not None:
             TASK_KEYS["RESULT_RETENTION"].check("result_retention", retention)
     except (ConfigurationError, InvalidMessage) as error:
         raise InvalidTask(f"{where}: {error}") from None
@@ -121,7 +140,8 @@ def build_variant(
     options: Mapping[str, Any],
 ) -> Handler[Any]:
     """Create the handler for one task."""
-    if once := options.get("once"):
+    once = options.get("once")
+    if once:
         options = {**options, "once": _get_once_database(once, alias)}
     return handler.variant(name, function, parse_handler_options(name, options))
 
@@ -145,15 +165,33 @@ def has_time_limit(options: Mapping[str, Any]) -> bool:
     if options.get("max_block"):
         return True
     on_error = options.get("on_error")
-    return isinstance(on_error, Mapping) and any(
-        isinstance(policy, Mapping) and policy.get("max_block") for policy in on_error.values()
-    )
+    if not isinstance(on_error, Mapping):
+        return False
+    policies = [policy for policy in on_error.values() if isinstance(policy, Mapping)]
+    return any(policy.get("max_block") for policy in policies)
 
 
 def find_time_limited_tasks() -> list[Task[..., Any]]:
     """Return the tasks that are declared with `max_block`."""
     discover()
     return list(_time_limited_tasks.values())
+
+
+def _get_derived_group(task: Task[..., Any]) -> DerivedGroup | None:
+    derived: DerivedGroup | None = getattr(task, "_derived_group", None)
+    if derived is not None and derived.name == getattr(task, "group", None):
+        return derived
+    return None
+
+
+def _validate_message_options(options: Mapping[str, Any]) -> None:
+    key = options.get("dedup_key")
+    if callable(key):
+        key = None  # Its result is validated on each call.
+    expires_in = options.get("expires_in")
+    if key is not None or expires_in is not None:
+        message = Outgoing("", None, group=None, dedup_key=key, expires_in=expires_in)
+        build_envelope_options(message, b"", default_dedup_window=1, aware_only=False)
 
 
 def _import_error_classes(where: str, options: dict[str, Any]) -> dict[str, Any]:
@@ -166,14 +204,17 @@ def _import_error_classes(where: str, options: dict[str, Any]) -> dict[str, Any]
     policies = {}
     for key, policy in options["on_error"].items():
         try:
-            policies[pkgutil.resolve_name(key) if isinstance(key, str) else key] = policy
+            error_class = pkgutil.resolve_name(key) if isinstance(key, str) else key
         except (AttributeError, ImportError, ValueError) as error:
             raise InvalidTask(
                 f"{where}: on_error takes exception classes or their dotted paths, but {key!r}"
                 f" cannot be imported: {error}"
             ) from error
+        policies[error_class] = policy
     return options | {"on_error": policies}
 
 
 def _get_once_database(once: Any, alias: str) -> Any:
-    return (conf.task_options(alias).database or DEFAULT_DB_ALIAS) if once is True else once
+    if once is True:
+        return conf.task_options(alias).database or DEFAULT_DB_ALIAS
+    return once

@@ -18,14 +18,10 @@ from groupqueue.exceptions import ConfigurationError
 from groupqueue.handlers.discovery import is_startup_import
 from groupqueue.periodic import task_tick_published
 from groupqueue.tasks.compat import InvalidTask, Task, task_backends, task_enqueued
-from groupqueue.tasks.decorators import (
-    CONFIGURED,
-    apply_rule,
-    as_group_name,
-    copy_task,
-    resolve_queue,
-)
+from groupqueue.tasks.copying import copy_task
+from groupqueue.tasks.name_rules import apply_rule, to_plain_string
 from groupqueue.tasks.options import get_options, validate_options
+from groupqueue.tasks.routing import resolve_queue
 from groupqueue.tasks.serialization import (
     build_message,
     build_result,
@@ -100,7 +96,7 @@ def _build_task_schedule(
     except ConfigurationError as error:
         raise InvalidTask(str(error)) from None
     schedule = cast(Schedule, schedule)  # Without cron or every, the other options are errors.
-    task = copy_task(task, group=as_group_name(schedule.group, CONFIGURED))
+    task = copy_task(task, group=to_plain_string(schedule.group))
     message = build_message(task, [], {}, schedule.group, options | {"dedup_key": None})
     result_ms = get_record_ms(message)
     return replace(schedule, priority=message.priority, message=message, result_ms=result_ms)

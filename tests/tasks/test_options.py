@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 import functools
 import importlib
@@ -623,3 +624,10 @@ def test_enqueue_is_logged_without_other_receivers(
         result = job.enqueue()
 
     assert f"id={result.id}" in caplog.text
+
+
+def test_replacing_a_chosen_or_derived_group_gives_a_template(define: Define) -> None:
+    job = define("@task(group='declared:{n}')\ndef job(n): pass").job
+
+    for source in (job.using(group="chosen"), job.enqueue(1).task):
+        assert dataclasses.replace(source, group="new:{n}").enqueue(2).task.group == "new:2"

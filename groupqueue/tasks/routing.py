@@ -1,0 +1,33 @@
+"""Choose the queue and the group of a task's call."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, ParamSpec, TypeVar
+
+from groupqueue.tasks.compat import Task
+from groupqueue.tasks.copying import copy_task
+from groupqueue.tasks.name_rules import DerivedGroup, FixedName, Rule, apply_rule, to_plain_string
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+def resolve_queue(task: Task[P, R], options: Mapping[str, Any]) -> Task[P, R]:
+    """Return the task with the queue that its options select."""
+    name = to_plain_string(options.get("queue_name", task.queue_name))
+    if name is task.queue_name:
+        return task
+    return copy_task(task, queue_name=name)
+
+
+def resolve_group(
+    task: Task[P, R], args: Sequence[Any], kwargs: Mapping[str, Any], rule: Rule | None
+) -> tuple[Task[P, R], str | None]:
+    """Apply a task's `group` option, and return the updated task and the group name."""
+    group = to_plain_string(apply_rule(rule, task, args, kwargs))
+    if group is None:
+        return copy_task(task, group=rule), None
+    if isinstance(rule, FixedName):
+        return task, group
+    return copy_task(task, group=group, _derived_group=DerivedGroup(group, rule)), group
