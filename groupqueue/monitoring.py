@@ -19,7 +19,8 @@ from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 
 from groupqueue import conf
-from groupqueue.actions.problems import count_due_work, find_problems
+from groupqueue.actions.autoscaling import count_due_work
+from groupqueue.actions.problems import find_problems
 from groupqueue.actions.statistics import serialize_stats
 from groupqueue.common.trace_suppression import suppress_tracing
 from groupqueue.core import json_output

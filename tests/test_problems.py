@@ -10,6 +10,7 @@ import hashlib
 import re
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from inspect import getsource
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,8 @@ from django.test import Client
 
 import groupqueue
 from groupqueue import handler, handlers, monitoring, publish
-from groupqueue.actions import problems
+from groupqueue.actions.problems import find_problems
+from groupqueue.actions.problems.rules import failures, workers
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.snapshot import encode_running
@@ -478,7 +480,7 @@ def schedule_that_no_worker_has_loaded(site: Site) -> Steps:
 
 @state("import-failed", "shop.tasks")
 def broken_tasks_module(site: Site) -> Steps:
-    site.patch.setattr(problems, "get_unimported_modules", lambda: ["shop.tasks"])
+    site.patch.setattr(workers, "get_unimported_modules", lambda: ["shop.tasks"])
     yield
     site.settings.SILENCED_SYSTEM_CHECKS = ["groupqueue.W014"]
 
@@ -505,7 +507,7 @@ def overdue_task_with_busy_workers(site: Site) -> Steps:
 
 @state("schedule-failed", "'report'")
 def last_run_of_a_schedule_failed(site: Site) -> Steps:
-    site.patch.setattr(problems, "DEAD_LETTER_SECONDS", 0)
+    site.patch.setattr(failures, "DEAD_LETTER_SECONDS", 0)
     site.schedule()
     run_now(site.queue, "report")
     site.transport.settle(Settlement.dead(site.claim(), "max_attempts", "boom"))
@@ -517,7 +519,7 @@ def last_run_of_a_schedule_failed(site: Site) -> Steps:
 def recent_dead_letter(site: Site) -> Steps:
     site.dead_letter("order")
     yield
-    site.patch.setattr(problems, "DEAD_LETTER_SECONDS", 0)
+    site.patch.setattr(failures, "DEAD_LETTER_SECONDS", 0)
 
 
 @state("long-wait", r"'order' .* 6 min")
@@ -554,6 +556,24 @@ def import_that_no_worker_accepts(site: Site) -> Steps:
     site.beat(min_priority=2)
     yield
     site.beat(min_priority=0)
+
+
+@state("long-wait", "'import'")
+def import_that_strict_priorities_starve(site: Site) -> Steps:
+    site.configure(PRIORITY_SHARE=1)
+    site.fill("import", age=HOUR, tier=0)
+    site.fill("order", age=1)
+    site.count(acked=50)
+    yield
+    site.configure(PRIORITY_SHARE=0.8)
+
+
+@state("long-wait", "'import-1'")
+def imports_of_which_none_is_running(site: Site) -> Steps:
+    site.fill("import-1", age=2 * HOUR, tier=0)
+    site.fill("import-2", age=HOUR, tier=0)
+    yield
+    site.claim()
 
 
 @state("no-worker", r"'order' \(note\) .* 2 min")
@@ -709,6 +729,22 @@ def test_due_work_counts_what_needs_a_worker_now(site: Site, admin_client: Clien
     site.configure(OUTBOX=True, MAX_GROUP_DEPTH=1)
     publish("note", 1, group="halted")  # Stays in the outbox.
     assert get_due_work() == 5
+
+
+@pytest.mark.parametrize(("per_minute", "level"), [(2900, "notice"), (1500, "warning")])
+def test_one_busy_shard_has_only_its_part_of_the_rate_limit(
+    site: Site, per_minute: int, level: str
+) -> None:
+    site.stop_clock()
+    site.configure(RATE="100/s")
+    idle = site.queue.snapshot()
+    site.fill("mail", age=HOUR)
+    site.count(acked=per_minute)
+    busy = site.queue.snapshot()
+
+    [problem] = find_problems(site.queue, replace(busy, shards=(busy, idle)), None)
+
+    assert (problem.id, problem.level) == ("long-wait", level)
 
 
 def test_doctor_honours_both_ways_to_silence_a_server_check(site: Site) -> None:

@@ -12,7 +12,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from groupqueue import conf, handlers
-from groupqueue.actions.problems import describe_paused, describe_unhandled
+from groupqueue.actions.problems.wording import describe_paused, describe_unhandled
 from groupqueue.actions.topics import describe_older_workers
 from groupqueue.core.calls import Flow
 from groupqueue.core.display_names import TASK_TOPICS

@@ -1,8 +1,9 @@
-"""Read the groups that may be late, and estimate whether they are catching up."""
+"""Read the groups that may be late."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
@@ -28,18 +29,18 @@ class LateGroup:
     recorded_depth: int
     """The depth when publishing last took it past a multiple of 200, or 0."""
 
-    def is_falling_behind(self, limit_seconds: float, message_seconds: float) -> bool:
-        """Return whether the group is late and getting later, given its time per message."""
-        view, late_seconds = self.view, self.head_age_seconds
+    @property
+    def is_held(self) -> bool:
+        """Whether the group is halted or paused, or waits for a paused topic."""
+        return bool(self.view.held_since or self.view.paused_topic)
+
+    @property
+    def head_wait_seconds(self) -> float:
+        """How long the first message has waited, not counting its current call."""
+        view = self.view
         if view.token and view.head_published_at:  # A token is the time of the claim in µs.
-            late_seconds = view.token / 1_000_000 - view.head_published_at.timestamp()
-        # The last message will be later than the first if they drain slower than they arrived.
-        arrival_seconds = self.head_age_seconds - self.tail_age_seconds
-        drain_seconds = (view.depth - 1) * message_seconds
-        # The time per message may be unknown or too low, but a large group's growth is recorded.
-        is_growing = view.depth > self.recorded_depth > 0 and self.tail_age_seconds < limit_seconds
-        is_slow = drain_seconds > max(arrival_seconds, limit_seconds)
-        return late_seconds > limit_seconds and (is_slow or is_growing)
+            return view.token / 1_000_000 - view.head_published_at.timestamp()
+        return self.head_age_seconds
 
 
 def read_late_groups(
@@ -49,18 +50,22 @@ def read_late_groups(
     replies = yield from read_shards(
         shards, lambda prefix: calls.inspection.late(prefix, round(age_seconds * 1000)), skipped
     )
-    groups = [
-        LateGroup(
-            view=(view := decode_group(row, now_ms)),
-            name=view.name or decode_message(head, codec).name,
-            head_age_seconds=now_ms / 1000 - at.timestamp()
-            if (at := view.head_published_at)
-            else 0,
-            tail_age_seconds=(now_ms - split_element(tail)[1]) / 1000,
-            is_timed_out=view.last_error.startswith("HandlerTimeout: "),
-            recorded_depth=depth,
-        )
-        for now_ms, rows in replies.values()
-        for row, tail, depth, head in rows
-    ]
+    groups = [_decode_row(row, now_ms, codec) for now_ms, rows in replies.values() for row in rows]
     return sorted(groups, key=lambda group: -group.head_age_seconds)
+
+
+def _decode_row(row: list[Any], now_ms: int, codec: Codec) -> LateGroup:
+    fields, tail, recorded_depth, head = row
+    view = decode_group(fields, now_ms)
+    head_age_seconds = 0.0
+    if view.head_published_at:
+        head_age_seconds = now_ms / 1000 - view.head_published_at.timestamp()
+    tail_published_ms = split_element(tail)[1]
+    return LateGroup(
+        view=view,
+        name=view.name or decode_message(head, codec).name,
+        head_age_seconds=head_age_seconds,
+        tail_age_seconds=(now_ms - tail_published_ms) / 1000,
+        is_timed_out=view.last_error.startswith("HandlerTimeout: "),
+        recorded_depth=recorded_depth,
+    )

@@ -7,7 +7,7 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
-from groupqueue.actions import problems
+from groupqueue.actions.problems import wording
 from groupqueue.actions.statistics import serialize_stats
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
@@ -61,7 +61,7 @@ def status_lines(snapshot: Snapshot, document: dict[str, Any]) -> list[str]:
     """Return lines that describe whether the queue is stopped or rate-limited."""
     lines = []
     if snapshot.stopped_since is not None:
-        lines.append(problems.describe_stopped(snapshot))
+        lines.append(wording.describe_stopped(snapshot))
     if document["rate"]:
         suffix = " (reached; deliveries are being delayed)" if snapshot.is_rate_limited else ""
         lines.append(f"queue rate limit: {excerpt(document['rate'])}{suffix}")
@@ -114,8 +114,8 @@ def _get_exceeded_limits(document: dict[str, Any], options: Options) -> list[dic
 
 def _data_loss_lines(queue: Queue, snapshot: Snapshot) -> list[str]:
     if snapshot.data_lost_at:
-        return [problems.describe_data_loss(snapshot, is_durable=get_config(queue.name).durable)]
-    return [problems.describe_replayed(snapshot)] if snapshot.replayed else []
+        return [wording.describe_data_loss(snapshot, is_durable=get_config(queue.name).durable)]
+    return [wording.describe_replayed(snapshot)] if snapshot.replayed else []
 
 
 def _outbox_lines(backlog: Backlog) -> list[str]:
@@ -144,9 +144,9 @@ def _format_stats(
                     *_data_loss_lines(queue, snapshot),
                     *_resharding_lines(queue),
                     *_clock_warning_lines(snapshot),
-                    *map(problems.describe_unhandled, snapshot.unhandled),
-                    *map(problems.describe_paused, snapshot.paused_topics),
-                    *([problems.describe_snoozed(snapshot.snoozed)] if snapshot.snoozed else []),
+                    *map(wording.describe_unhandled, snapshot.unhandled),
+                    *map(wording.describe_paused, snapshot.paused_topics),
+                    *([wording.describe_snoozed(snapshot.snoozed)] if snapshot.snoozed else []),
                     *_outbox_lines(backlog or Backlog()),
                 )
             ),
@@ -176,7 +176,7 @@ def _resharding_lines(queue: Queue) -> list[str]:
 
 
 def _clock_warning_lines(snapshot: Snapshot) -> list[str]:
-    return [problems.describe_clock_rollback(snapshot)] if snapshot.clock_back_seconds else []
+    return [wording.describe_clock_rollback(snapshot)] if snapshot.clock_back_seconds else []
 
 
 def _format_wait(longest_seconds: float, due: int) -> str:

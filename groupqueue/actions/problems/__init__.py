@@ -1,0 +1,62 @@
+"""Find a queue's problems, for `doctor`, the admin and the metrics alike.
+
+`reading` collects the `Evidence`, and the modules in `rules` turn it into problems. `lateness`
+decides which delays are expected. A new problem also needs a row in docs/operations/doctor.md, and
+a state in tests/test_problems.py.
+"""
+
+from __future__ import annotations
+
+from django.utils.translation import gettext as _
+
+from groupqueue.actions.problems.base import SEVERITIES, Problem, Severity
+from groupqueue.actions.problems.reading import read_evidence, read_missing_counts
+from groupqueue.actions.problems.rules.controls import check_controls
+from groupqueue.actions.problems.rules.delays import check_delays
+from groupqueue.actions.problems.rules.failures import check_failures, check_undeliverable
+from groupqueue.actions.problems.rules.outbox import check_missing, check_outbox
+from groupqueue.actions.problems.rules.schedules import check_schedules
+from groupqueue.actions.problems.rules.server import check_resharding, check_server
+from groupqueue.actions.problems.rules.workers import check_imports, check_workers
+from groupqueue.conf import get_config
+from groupqueue.core.inspection.partial_reads import describe_skipped
+from groupqueue.core.inspection.snapshot import Snapshot
+from groupqueue.outbox.backlog import Backlog
+from groupqueue.queues import Queue
+
+__all__ = ["SEVERITIES", "Problem", "Severity", "find_problems"]
+
+
+def find_problems(
+    queue: Queue, snapshot: Snapshot | None, outbox: Backlog | None, *, error: str = ""
+) -> list[Problem]:
+    """Return a queue's problems that aren't silenced, most severe first.
+
+    Args:
+        queue: The queue. Given a snapshot, this makes about ten more calls to each shard.
+        snapshot: The queue's snapshot, or None if Redis couldn't be read.
+        outbox: The outbox backlog, or None if the queue has no outbox.
+        error: Why Redis couldn't be read.
+    """
+    view = queue.partial()
+    config = get_config(queue.name)
+    problems = [*check_resharding(view.shards), *check_imports()]
+    if snapshot:
+        evidence = read_evidence(view, snapshot)
+        problems += check_server(evidence)
+        problems += check_undeliverable(evidence)
+        problems += check_controls(snapshot)
+        problems += check_failures(evidence)
+        problems += check_schedules(evidence)
+        problems += check_delays(evidence)
+        problems += check_workers(evidence)
+    if outbox:
+        problems += check_outbox(config, outbox, snapshot)
+    if outbox and snapshot:
+        problems += check_missing(outbox, read_missing_counts(view, outbox))
+    if view.skipped and not error:
+        error = describe_skipped(view.skipped)
+    if error:
+        problems.insert(0, Problem("unavailable", "error", _("the queue can't be read"), error))
+    shown = (problem for problem in problems if problem.id not in config.silenced_problems)
+    return sorted(shown, key=lambda problem: SEVERITIES.index(problem.level))

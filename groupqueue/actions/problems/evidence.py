@@ -1,0 +1,60 @@
+"""The facts that problems are derived from."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from groupqueue.conf import QueueConfig
+from groupqueue.core.inspection.dead_letters import DeadLetter
+from groupqueue.core.inspection.lateness import LateGroup
+from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
+from groupqueue.core.inspection.trends import Minute, TopicSummary
+from groupqueue.core.inspection.worker_status import is_unresponsive
+from groupqueue.core.operations.error_summary import ErrorKind
+from groupqueue.core.periodic_schedules import Schedule, ScheduleStatus
+from groupqueue.handlers.base import Handler
+
+
+class Wait(NamedTuple):
+    """How long a group or a delayed message has been due. Waits sort by their length."""
+
+    seconds: float
+    group: str
+    name: str
+    message_id: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evidence:
+    """What is known about a queue. A field is left empty if no rule could need it."""
+
+    config: QueueConfig
+    snapshot: Snapshot
+    handlers: Mapping[str, Handler]
+    schedules: Mapping[str, Schedule]
+    schedule_statuses: Sequence[ScheduleStatus]
+    groups: Sequence[LateGroup]
+    """The groups that are most likely to be late, oldest first."""
+    overdue: Sequence[Wait]
+    """The delayed message that has been due the longest, if any is due."""
+    minutes: Sequence[Minute]
+    """The queue's recent throughput. The last minute is still in progress."""
+    topics: Mapping[str, TopicSummary]
+    """The recent statistics, by topic or task."""
+    errors: Sequence[ErrorKind]
+    dead_letters: Sequence[DeadLetter]
+    """The newest dead letters, newest first, except for those that an operator skipped."""
+
+    @property
+    def live_workers(self) -> list[WorkerView]:
+        """The workers that are sending heartbeats."""
+        return [worker for worker in self.snapshot.workers if not is_unresponsive(worker)]
+
+    def seconds_since(self, time: datetime.datetime | None) -> float:
+        """Return the age of a timestamp by the server's clock, or 0 if there is no timestamp."""
+        if time is None:
+            return 0.0
+        return max(0.0, (self.snapshot.taken_at - time).total_seconds())

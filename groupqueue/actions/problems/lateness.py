@@ -1,0 +1,175 @@
+"""Decide whether a delay is expected, or needs a person's attention.
+
+Work is late when it has waited longer than MAX_LATENESS. That is expected if the project asked for
+it, for example with a rate limit or a low priority, and the work is making progress. These are pure
+functions of the evidence. docs/operations/doctor.md has the resulting rules.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from groupqueue.actions.problems.evidence import Evidence
+from groupqueue.core.inspection.lateness import LateGroup
+from groupqueue.core.inspection.worker_status import has_own_timeout
+from groupqueue.core.periodic_schedules import ScheduleStatus
+from groupqueue.core.rate_limits import Rate, parse_rate
+from groupqueue.exceptions import InvalidArgument
+
+MIN_RATE_SHARE = 0.7
+"""A queue that delivers this share of its rate limit counts as limited by it."""
+
+
+def is_wait_expected(evidence: Evidence, late: LateGroup) -> bool:
+    """Return whether a due group may wait for a worker for longer than MAX_LATENESS."""
+    if _is_draining_at_rate_limit(evidence):
+        return True
+    return _has_low_priority(evidence, late) and _is_tier_served(evidence, late.view.tier)
+
+
+def is_backlog_expected(evidence: Evidence, late: LateGroup) -> bool:
+    """Return whether the project has accepted that a group falls behind."""
+    return (
+        _has_low_priority(evidence, late)
+        or _is_draining_at_rate_limit(evidence)
+        or _is_paced_by_rate_limit(evidence, late)
+        or _runs_long_jobs(evidence, late)
+    )
+
+
+def is_falling_behind(evidence: Evidence, late: LateGroup) -> bool:
+    """Return whether a group is being handled, but is late and getting later."""
+    view = late.view
+    limit = evidence.config.max_lateness
+    if view.state not in ("due", "leased") or view.last_error or view.held_since:
+        return False  # It is blocked, which other rules report.
+    if late.head_wait_seconds <= limit:
+        return False
+
+    turn_seconds = _get_call_seconds(evidence, late) + _get_seconds_between_turns(evidence, late)
+    drain_seconds = (view.depth - 1) * turn_seconds / _count_messages_per_turn(evidence, late)
+    arrival_seconds = late.head_age_seconds - late.tail_age_seconds
+    # The last message will be later than the first if they drain slower than they arrived.
+    if drain_seconds > max(arrival_seconds, limit):
+        return True
+
+    # That estimate may be too low, but a large group's growth is recorded.
+    has_grown = 0 < late.recorded_depth < view.depth
+    is_receiving_messages = late.tail_age_seconds < limit
+    return has_grown and is_receiving_messages
+
+
+def is_schedule_behind(evidence: Evidence, status: ScheduleStatus) -> bool:
+    """Return whether a schedule's ticks are piling up."""
+    if status.state != "active" or status.overlap != "queue" or not status.oldest_at:
+        return False
+    if (status.backlog or 0) <= 2:  # One tick may wait while another runs.
+        return False
+    second_tick_at = evidence.schedules[status.topic].times.following(status.oldest_at)
+    return evidence.seconds_since(second_tick_at) > evidence.config.max_lateness
+
+
+def _has_low_priority(evidence: Evidence, late: LateGroup) -> bool:
+    return late.view.tier < evidence.config.default_priority
+
+
+def _is_tier_served(evidence: Evidence, tier: int) -> bool:
+    tiers = evidence.snapshot.tiers
+    if any(other.leased for other in tiers if other.tier == tier):
+        return True  # Long calls may not have reached the statistics yet.
+    has_strict_priorities = evidence.config.priority_share >= 1
+    if has_strict_priorities and any(other.due for other in tiers if other.tier > tier):
+        return False
+    # Tiers have one digit, so they compare as text.
+    lowest_tiers = [worker.fields.get("min_priority", "0") for worker in evidence.live_workers]
+    is_accepted = str(tier) >= min(lowest_tiers, default="0")
+    has_recent_calls = any(minute.finished or minute.failed for minute in evidence.minutes)
+    return is_accepted and has_recent_calls
+
+
+def _is_draining_at_rate_limit(evidence: Evidence) -> bool:
+    complete_minutes = evidence.minutes[:-1]
+    is_growing = all(minute.published > minute.finished for minute in complete_minutes)
+    return not is_growing and _is_at_rate_limit(evidence)
+
+
+def _is_at_rate_limit(evidence: Evidence) -> bool:
+    snapshot = evidence.snapshot
+    if snapshot.is_rate_limited:
+        return True
+    # A fast limit is often open for a moment, so compare it with the throughput too.
+    rate = _get_rate(snapshot.rate, evidence.config.rates.queue)
+    shards = snapshot.shards or [snapshot]
+    busy_shards = [shard for shard in shards if any(tier.due for tier in shard.tiers)]
+    if not rate or not busy_shards:
+        return False
+    share = len(busy_shards) / len(shards)  # Each shard has an equal part of the limit.
+    allowed_per_minute = share * 60_000_000 / rate.interval_us
+    # The current minute is incomplete, so the previous minute counts too.
+    recent_per_minute = max(minute.finished + minute.failed for minute in evidence.minutes[-2:])
+    return recent_per_minute >= MIN_RATE_SHARE * allowed_per_minute
+
+
+def _is_paced_by_rate_limit(evidence: Evidence, late: LateGroup) -> bool:
+    """Return whether a rate limit, rather than its handler, determines a group's speed."""
+    message_seconds = _get_call_seconds(evidence, late) / _count_messages_per_turn(evidence, late)
+    queue_rate = _get_rate(evidence.snapshot.rate, evidence.config.rates.queue)
+    group_rate = _get_rate(late.view.rate, evidence.config.rates.group)
+    intervals = [rate.interval_us / 1_000_000 for rate in (queue_rate, group_rate) if rate]
+    return any(seconds >= message_seconds for seconds in intervals)
+
+
+def _runs_long_jobs(evidence: Evidence, late: LateGroup) -> bool:
+    """Return whether a group's calls have their own timeout, and outlast MAX_LATENESS."""
+    call = _find_running_call(evidence, late)
+    if call is None or not call.has_own_timeout:
+        return False
+    summary = evidence.topics.get(late.name)
+    if summary is None:
+        return True  # No call has ended for minutes.
+    return max(call.seconds, summary.median_seconds) > evidence.config.max_lateness
+
+
+def _get_call_seconds(evidence: Evidence, late: LateGroup) -> float:
+    if late.name in evidence.topics:
+        return evidence.topics[late.name].median_seconds
+    call = _find_running_call(evidence, late)
+    return call.seconds if call else 0.0
+
+
+def _get_seconds_between_turns(evidence: Evidence, late: LateGroup) -> float:
+    """Estimate how long a group waits for a worker after each call."""
+    peers = [other.view for other in evidence.groups if other.view.tier == late.view.tier]
+    seconds = max(view.wait_seconds for view in peers)
+    if seconds > evidence.config.max_lateness:
+        return 0.0  # `long-wait` reports this once, instead of once for each group.
+    return seconds
+
+
+def _count_messages_per_turn(evidence: Evidence, late: LateGroup) -> int:
+    count = late.view.width or 1
+    handler = evidence.handlers.get(late.name)
+    if handler and handler.batch:
+        count *= handler.batch
+    return count
+
+
+class _RunningCall(NamedTuple):
+    seconds: float
+    has_own_timeout: bool
+
+
+def _find_running_call(evidence: Evidence, late: LateGroup) -> _RunningCall | None:
+    for worker in evidence.live_workers:
+        for call in worker.running:
+            if call.group == late.view.group:
+                seconds = evidence.seconds_since(call.since)
+                return _RunningCall(seconds, has_own_timeout(worker, call.name))
+    return None
+
+
+def _get_rate(override: str, configured: Rate | None) -> Rate | None:
+    try:
+        return parse_rate(override) if override else configured
+    except InvalidArgument:  # "none", or an interval that isn't a whole number of seconds.
+        return None

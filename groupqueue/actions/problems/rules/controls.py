@@ -1,0 +1,38 @@
+"""Problems with the controls that operators have set."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from django.utils.translation import gettext as _
+
+from groupqueue.actions.problems.base import Problem
+from groupqueue.actions.problems.wording import describe_paused, describe_stopped, format_name
+from groupqueue.actions.topics import describe_older_workers
+from groupqueue.core.inspection.snapshot import Snapshot
+
+
+def check_controls(snapshot: Snapshot) -> Iterator[Problem]:
+    """Report a stopped queue, paused topics and overridden rate limits."""
+    if snapshot.stopped_since:
+        hint = _(
+            "Run `group_queues start` to resume delivery. Running handlers can finish, and"
+            " publishing still works."
+        )
+        yield Problem("stopped", "warning", describe_stopped(snapshot), hint)
+    for pause in snapshot.paused_topics:
+        hint = _("Run `group_queues resume-topic` to deliver its messages again.")
+        text = describe_paused(pause)
+        yield Problem("topic-paused", "warning", text, hint, "topic", {"topic": pause.topic})
+    older_workers = describe_older_workers(snapshot)
+    if snapshot.paused_topics and older_workers:
+        text = _("paused topics are still being delivered")
+        yield Problem("pause-ignored", "warning", text, older_workers, "workers")
+    if len({shard.rate for shard in snapshot.shards}) > 1:
+        text = _("the queue's rate limit is not the same in all of its shards")
+        hint = _("Set the rate limit again with `group_queues rate`.")
+        yield Problem("rates-differ", "warning", text, hint)
+    elif snapshot.rate:
+        text = _("an operator has set the queue's rate limit to %s") % format_name(snapshot.rate)
+        hint = _("Run `group_queues rate default` to restore the configured limit.")
+        yield Problem("rate-override", "notice", text, hint)

@@ -1,0 +1,158 @@
+"""Problems with work that is late."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from django.utils.translation import gettext as _
+
+from groupqueue.actions.problems import lateness
+from groupqueue.actions.problems.base import MAX_LISTED, Problem, warn_if
+from groupqueue.actions.problems.evidence import Evidence, Wait
+from groupqueue.actions.problems.wording import (
+    describe_snoozed,
+    format_count,
+    format_group,
+    format_seconds,
+)
+from groupqueue.core.inspection.lateness import LateGroup
+
+MIN_INTERRUPTIONS = 2
+"""A single interruption is normal for a long call during a deploy."""
+
+
+def check_delays(evidence: Evidence) -> Iterator[Problem]:
+    """Report groups that are blocked, wait for a worker or fall behind."""
+    snapshot = evidence.snapshot
+    yield from _check_snoozing(evidence)
+    yield from _check_paused(evidence)
+    yield from _check_timed_out(evidence)
+    yield from _check_interrupted(evidence)
+    if snapshot.has_worker_registry and not snapshot.workers_alive:
+        yield from _check_no_worker(evidence)
+    elif not snapshot.stopped_since:
+        yield from _check_long_waits(evidence)
+        yield from _check_backlogs(evidence)
+
+
+def _check_snoozing(evidence: Evidence) -> Iterator[Problem]:
+    snoozed = evidence.snapshot.snoozed
+    if snoozed and snoozed.longest_seconds >= 2 * evidence.config.max_lateness:
+        hint = _("Later messages in these groups are blocked. Check what the handler waits for.")
+        params = {"group": snoozed.longest_group}
+        yield Problem("snoozing", "notice", describe_snoozed(snoozed), hint, "group", params)
+
+
+def _check_paused(evidence: Evidence) -> Iterator[Problem]:
+    limit = evidence.config.max_lateness
+    groups = [
+        late
+        for late in evidence.groups
+        if late.view.state == "paused"
+        if late.head_age_seconds > limit
+        if evidence.seconds_since(late.view.held_since) > limit
+    ]
+    hint = _("Run `group_queues resume` to deliver its messages.")
+    yield from _report_groups("group-paused", groups, _("is paused"), hint)
+
+
+def _check_timed_out(evidence: Evidence) -> Iterator[Problem]:
+    groups = [
+        late
+        for late in evidence.groups
+        if late.is_timed_out and not late.is_held
+        if late.head_age_seconds > evidence.config.grace_seconds
+    ]
+    hint = _("Run `group_queues explain` to see where it hung. Fix that, or raise its timeout.")
+    yield from _report_groups("timed-out", groups, _("waits for a call that timed out"), hint)
+
+
+def _check_interrupted(evidence: Evidence) -> Iterator[Problem]:
+    groups = [
+        late
+        for late in evidence.groups
+        if late.view.is_quarantined or late.view.interruptions >= MIN_INTERRUPTIONS
+        if not late.is_held
+        if late.head_age_seconds > evidence.config.max_lateness
+    ]
+    hint = _(
+        "Run `group_queues explain` to see why. Let its call finish before the next deploy or"
+        " split it up. If it is quarantined, check for slow calls in the isolation processes."
+    )
+    yield from _report_groups("interrupted", groups, _("is interrupted or quarantined"), hint)
+
+
+def _check_no_worker(evidence: Evidence) -> Iterator[Problem]:
+    waits = [_get_wait(late) for late in evidence.groups if late.view.state == "due"]
+    waits += evidence.overdue
+    if not waits:
+        return
+    longest = max(waits)
+    level = warn_if(longest.seconds > evidence.config.grace_seconds)
+    text = _("no workers are running, and %(group)s has been waiting %(time)s")
+    hint = _("Start a worker with run_group_workers.")
+    yield Problem("no-worker", level, text % _format_wait(longest), hint, "workers")
+
+
+def _check_long_waits(evidence: Evidence) -> Iterator[Problem]:
+    """Check for groups that are due but that no worker claims."""
+    limit = evidence.config.max_lateness
+    expected = []
+    unexpected = [wait for wait in evidence.overdue if wait.seconds > limit]
+    for late in evidence.groups:
+        if late.view.wait_seconds <= limit:
+            continue
+        if lateness.is_wait_expected(evidence, late):
+            expected.append(_get_wait(late))
+        else:
+            unexpected.append(_get_wait(late))
+    waits = unexpected or expected
+    if waits:
+        text = _("%(group)s has been waiting %(time)s for a worker") % _format_wait(max(waits))
+        hint = _("Check for slow handlers and rate limits, or add workers.")
+        yield Problem("long-wait", warn_if(unexpected), text, hint, "groups")
+
+
+def _check_backlogs(evidence: Evidence) -> Iterator[Problem]:
+    """Check for groups that are handled, but not fast enough."""
+    reported_as_schedules = {
+        status.group
+        for status in evidence.schedule_statuses
+        if lateness.is_schedule_behind(evidence, status)
+    }
+    groups = [
+        late
+        for late in evidence.groups
+        if late.view.group not in reported_as_schedules
+        if lateness.is_falling_behind(evidence, late)
+        if not lateness.is_backlog_expected(evidence, late)
+    ]
+    hint = _(
+        "Make its handler faster, spread its messages over more groups, or add workers if all are"
+        " busy. If the messages can wait, publish them below the default priority."
+    )
+    yield from _report_groups("group-behind", groups, _("is falling behind"), hint)
+
+
+def _report_groups(
+    problem_id: str, groups: Sequence[LateGroup], state: str, hint: str
+) -> Iterator[Problem]:
+    for late in groups[:MAX_LISTED]:
+        text = _("%(group)s %(state)s; messages: %(count)s (oldest: %(time)s)") % {
+            "group": format_group(late.view.group, late.name, late.view.head_id),
+            "state": state,
+            "count": format_count(late.view.depth),
+            "time": format_seconds(late.head_age_seconds),
+        }
+        yield Problem(problem_id, "warning", text, hint, "group", {"group": late.view.group})
+
+
+def _get_wait(late: LateGroup) -> Wait:
+    return Wait(late.view.wait_seconds, late.view.group, late.name, late.view.head_id)
+
+
+def _format_wait(wait: Wait) -> dict[str, str]:
+    return {
+        "group": format_group(wait.group, wait.name, wait.message_id),
+        "time": format_seconds(wait.seconds),
+    }

@@ -1,0 +1,55 @@
+"""Problems with Redis and its shards."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from django.utils.translation import gettext as _
+
+from groupqueue.actions.problems.base import Problem
+from groupqueue.actions.problems.evidence import Evidence
+from groupqueue.actions.problems.wording import describe_clock_rollback, describe_data_loss
+from groupqueue.core.shard_router import Shards
+
+
+def check_resharding(shards: Shards) -> Iterator[Problem]:
+    """Report an unfinished change of the shard count."""
+    layout = shards.layout
+    command = shards.reshard_command
+    if layout.is_changing:
+        text = _("resharding from %(former)s to %(shards)s shards is in progress")
+        hint = _("Run `%s` to finish it. Until then, the queue's data can't be checked.")
+        yield Problem("resharding", "warning", text % layout._asdict(), hint % command)
+    elif layout.phase:
+        text = _(
+            "resharding from %(former)s to %(shards)s shards has finished, but processes with the"
+            " old shard count are still accepted"
+        )
+        hint = _("Once all processes use the new count, run `%s`.")
+        yield Problem("resharded", "warning", text % layout._asdict(), hint % command)
+
+
+def check_server(evidence: Evidence) -> Iterator[Problem]:
+    """Report lost data, and a clock that has moved backwards."""
+    snapshot = evidence.snapshot
+    if snapshot.data_lost_at:
+        if evidence.config.durable:
+            hint = _(
+                "Workers restore the messages that were published through the outbox, so don't"
+                " publish them again. Handlers without once=True may repeat messages. This error is"
+                " reported for a day."
+            )
+        else:
+            hint = _(
+                "Messages may be missing, repeated or out of order. Check whether the server was"
+                " flushed, restarted, restored or failed over, and publish the missing messages"
+                " again. This error is reported for a day."
+            )
+        text = describe_data_loss(snapshot, is_durable=evidence.config.durable)
+        yield Problem("data-lost", "error", text, hint)
+    if snapshot.clock_back_seconds:
+        hint = _(
+            "Messages that were already due will still be delivered. Scheduled messages will become"
+            " due according to the server's new time."
+        )
+        yield Problem("clock-back", "warning", describe_clock_rollback(snapshot), hint)
