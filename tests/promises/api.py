@@ -49,7 +49,7 @@ PUBLIC = {
     "groupqueue.middleware": "Call",
     "groupqueue.queues": "Queue get_queue",
     "groupqueue.signals": "",
-    "groupqueue.tasks": "DummyBackend GroupQueueBackend ImmediateBackend task",
+    "groupqueue.tasks": "",
     "groupqueue.testing": "",
     "groupqueue.transport.scripts": "exported load",
     "groupqueue.urls": "urlpatterns",

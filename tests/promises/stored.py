@@ -55,10 +55,9 @@ def _shift_timestamps(client: Any, key: bytes, shift_ms: int) -> None:
 
     def shift_match(match: re.Match[bytes]) -> bytes:
         timestamp = int(match[0])
-        return b"%0*d" % (
-            len(match[0]),
-            timestamp and timestamp + shift_ms * 10 ** (len(match[0]) - 13),
-        )
+        if timestamp < 10**12:  # Small expiry times stand for "never" or "cancelled".
+            return match[0]
+        return b"%0*d" % (len(match[0]), timestamp + shift_ms * 10 ** (len(match[0]) - 13))
 
     match client.type(key):
         case b"string":

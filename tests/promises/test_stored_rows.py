@@ -1,8 +1,8 @@
 """Tests for compatibility with outbox rows, inbox rows, task results and jobs of earlier releases.
 
 `store_rows.py` (commit ce9bbe3), `store_records.py` (commit 1a460bf0), `store_kept.py` and
-`store_recovery.py` (commit 10a58a04) and `store_controls.py` (commit 6ef0ffe8) generated the data
-and describe each group.
+`store_recovery.py` (commit 10a58a04), `store_controls.py` (commit 6ef0ffe8) and `store_tasks.py`
+(commit f01d80dd) generated the data and describe each group.
 """
 
 from __future__ import annotations
@@ -20,12 +20,14 @@ from django.core.management import call_command
 from django.db import connection
 from django.db.migrations.executor import MigrationExecutor
 
-from groupqueue import Delivery, JSONCodec, get_queue, handler, handlers, publish
+from groupqueue import Delivery, JSONCodec, conf, get_queue, handler, handlers, publish
 from groupqueue.core import calls
 from groupqueue.core.operations.bulk_runner import run_job
+from groupqueue.exceptions import TaskCancelled
 from groupqueue.outbox import queries
 from groupqueue.outbox.models import KeptMessage, OutgoingMessage
 from groupqueue.outbox.relay import TableRelay
+from groupqueue.tasks import get_progress
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from support.servers import Server
@@ -60,6 +62,16 @@ from_6ef0ffe8 = pytest.mark.parametrize(
     [
         pytest.param(
             "0005_waiting_indexes", Path(__file__).with_name("release-6ef0ffe8.json"), id="6ef0ffe8"
+        )
+    ],
+)
+from_f01d80dd = pytest.mark.parametrize(
+    ("migration", "file"),
+    [
+        pytest.param(
+            "0006_listing_function",
+            Path(__file__).with_name("release-f01d80dd.json"),
+            id="f01d80dd",
         )
     ],
 )
@@ -402,3 +414,36 @@ def test_interruptions_are_readable() -> None:
 
     assert [(view.interruptions, view.is_quarantined) for view in views] == [(1, False), (2, True)]
     assert queue.audit().faults == ()
+
+
+@from_f01d80dd
+@pytest.mark.usefixtures("migrated")
+def test_progress_errors_and_cancellations_are_readable(file: Path) -> None:
+    ids = json.loads(file.read_text())["tasks"]
+    get_result = shop.charge.get_backend().get_result
+    queue = get_queue("jobs")
+    [job] = queue.jobs()
+
+    queue.run(run_job(queue.shards, JSONCodec(), job.id, "new", get_result_ms=conf.get_result_ms))
+    run_until_empty()
+
+    assert shop.calls == [(2, 100)]
+    assert get_result(ids["waiting"]).return_value == {"charged": 100}
+    assert get_progress(ids["reported"]) == (4, 4, "")
+    halted = get_result(ids["halted"])
+    assert halted.status == "FAILED"
+    assert ["no such order" in error.traceback for error in halted.errors] == [True] * 5
+    for state in ("asked", "cancelled", "in a job"):
+        assert get_result(ids[state]).errors[-1].exception_class is TaskCancelled
+    [entry] = get_queue("workers").history("order:3").entries
+    assert (entry.outcome, entry.name) == ("cancelled", shop.charge.module_path)
+    assert get_queue().check_integrity().faults == ()
+
+
+@from_f01d80dd
+@pytest.mark.usefixtures("shift_ms")
+def test_count_of_interruptions_is_readable() -> None:
+    queue = get_queue("workers")
+
+    assert queue.explain("interrupted").group.interruptions == 3
+    assert queue.check_integrity().faults == ()
