@@ -18,7 +18,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.scheduling import TickResult
 from groupqueue.core.display_names import TASK_TOPICS
-from groupqueue.core.identifiers import derive_id, get_timestamp_ms, new_id
+from groupqueue.core.identifiers import derive_id, get_timestamp_ms, mark_id, new_id
 from groupqueue.core.inspection.partial_reads import read_shards
 from groupqueue.core.inspection.snapshot import GroupView, decode_group
 from groupqueue.core.message_options import build_envelope_options
@@ -68,8 +68,12 @@ def is_tick(queue: str, name: str, lease: Lease) -> bool:
         # The id identifies a tick even if its task has been removed or cannot be imported.
         if lease.id == derive_id(get_timestamp_ms(lease.id), queue, name):
             return True
+        if lease.id == mark_id(lease.id, queue, name):  # A manual run.
+            return True
     schedule = get_schedules(queue).get(name)
-    return schedule is not None and schedule.group == lease.group
+    if schedule is None or schedule.message is not None:
+        return False  # A task's other calls are ordinary ones, even in the schedule's group.
+    return schedule.group == lease.group  # Publishing there is a way to run a handler's schedule.
 
 
 def describe_schedules(queues: Iterable[str]) -> dict[str, str]:
@@ -110,7 +114,8 @@ def run_now(queue: Queue, topic: str) -> Envelope:
         )
     schedule = by_topic[topic]
     envelope = build_tick_envelope(schedule, datetime.datetime.now(datetime.UTC))
-    envelope = envelope._replace(id=new_id())  # Each manual run is a separate message.
+    # Each manual run is a separate message, which `is_tick` recognises by its id.
+    envelope = envelope._replace(id=mark_id(new_id(), queue.name, topic))
     result = queue.run(tick_flow(schedule, envelope, tick_ms=None))
     if result.word == "full":
         limit = get_config(queue.name).max_group_depth or 0

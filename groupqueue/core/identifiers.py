@@ -7,6 +7,8 @@ import os
 
 from uuid_utils import reseed_rng, uuid7
 
+_MARK_LENGTH = 8
+
 _seeded_pid = 0
 
 
@@ -28,6 +30,13 @@ def derive_id(timestamp_ms: int, *names: str) -> str:
     """Return an id that depends only on the arguments. It must be the same in every release."""
     digits = hashlib.sha256("\0".join([str(timestamp_ms), *names]).encode()).hexdigest()
     return f"{timestamp_ms:012x}7{digits[:3]}8{digits[3:18]}"
+
+
+def mark_id(identifier: str, *names: str) -> str:
+    """Replace the end of an id with a checksum. Marking the result again leaves it unchanged."""
+    start = identifier[:-_MARK_LENGTH]
+    checksum = hashlib.sha256("\0".join([start, *names]).encode()).hexdigest()
+    return start + checksum[:_MARK_LENGTH]
 
 
 def _reseed() -> None:

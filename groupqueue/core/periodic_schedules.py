@@ -10,6 +10,7 @@ from typing import Any, Literal, get_args
 from zoneinfo import ZoneInfo
 
 from groupqueue.core import validators
+from groupqueue.core.generated_groups import reject_generated
 from groupqueue.core.message_validation import priority_to_tier, validate_group
 from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import ConfigurationError, InvalidMessage
@@ -210,6 +211,7 @@ def build_schedule(
         except InvalidMessage as error:
             raise ConfigurationError(f"{describe(name)}: {error}") from error
 
+    validate("group", reject_generated, None)
     return Schedule(
         topic=topic,
         queue=queue,

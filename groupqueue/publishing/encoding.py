@@ -6,7 +6,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from groupqueue.conf import QueueConfig, is_aware
-from groupqueue.core.display_names import get_name
+from groupqueue.core.display_names import TASK_TOPICS, get_name
+from groupqueue.core.generated_groups import reject_generated
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.message_options import build_envelope_options
 from groupqueue.core.message_validation import priority_to_tier, validate_group, validate_topic
@@ -31,6 +32,8 @@ def prepare(config: QueueConfig, message: Outgoing) -> Envelope:
         _validate_headers(topic, message.headers)
     if group is not None:
         validate_group(group)
+        if topic not in TASK_TOPICS:  # A task's own group is checked when it is resolved.
+            reject_generated(group)
     if not (middleware := installed(config)):
         return _encode(config, message, tier)
     message = with_headers(middleware, message, config.name)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, ParamSpec, TypeVar
 
+from groupqueue.core.generated_groups import reject_generated
 from groupqueue.tasks.compat import Task
 from groupqueue.tasks.copying import copy_task
 from groupqueue.tasks.name_rules import DerivedGroup, FixedName, Rule, apply_rule, to_plain_string
@@ -28,6 +29,7 @@ def resolve_group(
     group = to_plain_string(apply_rule(rule, task, args, kwargs))
     if group is None:
         return copy_task(task, group=rule), None
+    reject_generated(group)
     if isinstance(rule, FixedName):
         return task, group
     return copy_task(task, group=group, _derived_group=DerivedGroup(group, rule)), group

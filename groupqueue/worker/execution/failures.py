@@ -14,6 +14,7 @@ from groupqueue.conf import QueueConfig
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import split_label
 from groupqueue.core.exception_chains import get_exc_info
+from groupqueue.core.generated_groups import is_generated
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
 from groupqueue.core.settlements import Settlement
@@ -107,10 +108,9 @@ def exhausted_settlement(
     lease: Lease, policy: RetryPolicy, reason: str, error_text: str, *, queue: str, label: str = ""
 ) -> Settlement:
     """Return the settlement for a message that has exhausted its attempts."""
-    if policy.on_exhausted == "dead_letter" or (
-        policy.on_exhausted == "halt_named"
-        and (lease.group == lease.id or periodic.is_tick(queue, split_label(label)[1], lease))
-    ):
+    if policy.on_exhausted == "dead_letter":
+        return Settlement.dead(lease, reason, error_text)
+    if policy.on_exhausted == "halt_named" and _is_independent(lease, queue, label):
         return Settlement.dead(lease, reason, error_text)
     if policy.on_exhausted == "dead_letter_group":
         return Settlement.dead_group(lease, reason, error_text)
@@ -131,6 +131,13 @@ def timeout_settlement(
     else:
         settlement = Settlement.crash(lease, _get_backoff_seconds(policy, crashes), text)
     return settlement.with_details(handler.label, format_traceback(error, -MAX_TRACEBACK_FRAMES))
+
+
+def _is_independent(lease: Lease, queue: str, label: str) -> bool:
+    """Return whether no later message of the group can depend on this one."""
+    is_ungrouped = lease.group == lease.id
+    _topic, name = split_label(label)
+    return is_ungrouped or is_generated(lease.group) or periodic.is_tick(queue, name, lease)
 
 
 def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: float) -> Settlement:
