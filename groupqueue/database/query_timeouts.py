@@ -3,6 +3,9 @@
 A server-side timeout can't end the wait for a server that is silent, and the drivers' timeouts
 would also apply to the project's queries. Instead, a thread shuts down the socket of an overdue
 query, which makes every driver raise an error.
+
+Here, a *connection* is Django's and a *session* is the driver's. `connection_patches` gives the
+order of the wrappers.
 """
 
 # ruff: noqa: S608 - the statements only contain numbers and a random tag
@@ -27,12 +30,15 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from groupqueue.common import fork_safety
 from groupqueue.common.service_threads import mark_progress, try_start
+from groupqueue.database.connection_patches import Connect, get_connect_wrappers
 from groupqueue.transport import deadlines
 
 TIMEOUT_SECONDS = 15.0
 TICK_SECONDS = 0.5
 CANCEL_TIMEOUT_SECONDS = 1.0
 GRACE_SECONDS = 0.05
+"""How long cancelling a statement may continue after a `time_limit()` deadline."""
+SQLITE_INSTRUCTIONS_PER_CHECK = 100_000
 
 _ATTRIBUTE = "groupqueue_query_timeout"
 _OUT_OF_TIME = "the database did not respond before the operation's deadline"
@@ -47,15 +53,7 @@ def query_timeout(connection: BaseDatabaseWrapper) -> AbstractContextManager[Non
     """
     if connection.vendor == "sqlite" and deadlines.current_deadline.get() is not None:
         return _limit_sqlite(connection)
-    timeout: AbstractContextManager[None] | None = vars(connection).get(_ATTRIBUTE)
-    if timeout is None:
-        timeout = contextlib.nullcontext()  # SQLite has its own timeout.
-        if connection.vendor in ("postgresql", "mysql"):
-            timeout = _Timeout(lambda: connection.connection, connection)
-            connect = partial(_connect, connection, connection.get_new_connection, timeout)
-            vars(connection)["get_new_connection"] = connect
-        vars(connection)[_ATTRIBUTE] = timeout
-    return timeout
+    return _get_timeout(connection) or contextlib.nullcontext()
 
 
 def get_tag(connection: BaseDatabaseWrapper) -> str:
@@ -66,9 +64,7 @@ def get_tag(connection: BaseDatabaseWrapper) -> str:
 def is_usable(connection: BaseDatabaseWrapper) -> bool:
     """Run Django's health check with a timeout. Near a deadline, only report known failures."""
     if deadlines.is_past_deadline(2 * GRACE_SECONDS):
-        session = connection.connection
-        aborted = getattr(query_timeout(connection), "aborted_session", None)
-        return session not in (None, aborted) and not getattr(session, "closed", False)
+        return not _is_known_to_be_broken(connection)
     try:
         with query_timeout(connection):
             return type(connection).is_usable(connection)
@@ -80,7 +76,8 @@ def limit_pool_checks(connection: BaseDatabaseWrapper) -> None:
     """Add a timeout to the health checks of a connection's pool, if it has one."""
     pool: Any = getattr(connection, "pool", None)
     check = getattr(pool, "_check", None)
-    if check and getattr(check, "func", None) is not _check_pooled:
+    is_limited = isinstance(check, partial) and check.func is _check_pooled
+    if check and not is_limited:
         pool._check = partial(_check_pooled, check)
 
 
@@ -107,8 +104,12 @@ def interrupt(driver: Any, vendor: str, condition: str, *, end_sessions: bool) -
         verb = "KILL" if end_sessions else "KILL QUERY"
         rows = f"information_schema.processlist WHERE ({condition})"
         kill = f"SELECT CONCAT('{verb} ', id) FROM {rows} AND command <> 'Killed' LIMIT 1"
-        statements = [f"SET @kill = COALESCE(({kill}), 'DO 0')", "PREPARE k FROM @kill"]
-        statements += ["EXECUTE k", f"SELECT id FROM {rows}"]
+        statements = [
+            f"SET @kill = COALESCE(({kill}), 'DO 0')",
+            "PREPARE k FROM @kill",
+            "EXECUTE k",
+            f"SELECT id FROM {rows}",
+        ]
     with driver.cursor() as cursor:
         for sql in statements:
             cursor.execute(sql)
@@ -126,6 +127,7 @@ class _Timeout:
         self.limits: list[float] = []
         """The `time_limit()` deadline of each open block."""
         self.deadline = math.inf
+        """The monotonic time at which the monitor aborts the block."""
         self.aborted_session: Any = None
         self._get_session = get_session
         self._connection = connection
@@ -139,28 +141,38 @@ class _Timeout:
     def __enter__(self) -> None:
         limit = _check_deadline()
         self.deadline = min(time.monotonic() + TIMEOUT_SECONDS, limit, *self.limits)
-        if (session := self._get_session()) is not self._session:
+        session = self._get_session()
+        if session is not self._session:
             self.watch(session)
-        if self._tag and self._connection and not self.limits:
+        is_outermost = not self.limits
+        if is_outermost and self._tag and self._connection:
             self._connection.execute_wrappers.append(self._add_tag)
         self.limits.append(limit)
         _Monitor.add(self)
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         limit = self.limits.pop()
-        is_aborted = self.restart()
-        if not self.limits:
+        was_aborted = self.restart()
+        is_outermost = not self.limits
+        if is_outermost:
             _Monitor.timeouts.discard(self)
             if self._tag and self._connection:
                 self._connection.execute_wrappers.remove(self._add_tag)
-        if is_aborted and (error is None or isinstance(error, Exception)):
-            mark_progress()
-            text = f"the database did not respond within {TIMEOUT_SECONDS:g} seconds"
-            raise OperationalError(text if time.monotonic() < limit else _OUT_OF_TIME) from error
+        if not was_aborted:
+            return
+        if error is not None and not isinstance(error, Exception):
+            return  # Don't replace KeyboardInterrupt or SystemExit.
+        mark_progress()
+        if time.monotonic() >= limit:
+            raise OperationalError(_OUT_OF_TIME) from error
+        raise OperationalError(
+            f"the database did not respond within {TIMEOUT_SECONDS:g} seconds"
+        ) from error
 
     def watch(self, session: Any) -> None:
         """Note a new connection's socket, which mysqlclient doesn't reveal during a query."""
-        self._session, self._descriptor = session, -1
+        self._session = session
+        self._descriptor = -1
         with contextlib.suppress(Exception):
             self._descriptor = session.fileno()
 
@@ -168,8 +180,9 @@ class _Timeout:
         """Restart the time limit, and return whether it had been exceeded."""
         with self._lock:
             self.deadline = min([time.monotonic() + TIMEOUT_SECONDS, *self.limits])
-            is_aborted, self._is_aborted = self._is_aborted, False
-        return is_aborted
+            was_aborted = self._is_aborted
+            self._is_aborted = False
+        return was_aborted
 
     def abort(self) -> None:
         """Break the connection if the block is still overdue."""
@@ -180,23 +193,55 @@ class _Timeout:
             # After a failed health check, the block continues with a new connection.
             self.deadline = time.monotonic() + TIMEOUT_SECONDS
             session = self._get_session()
-            try:
-                descriptor = getattr(session, "_sock", session).fileno()  # PyMySQL has no fileno().
-            except session.ProgrammingError:
-                descriptor = self._descriptor
-            with socket.socket(fileno=socket.dup(descriptor)) as duplicate:
-                self._is_aborted, self.aborted_session = True, session
-                if self._connection:
-                    cancel = partial(_cancel, self._connection, session, self._tag)
-                    self._tag = _new_tag(self._connection)  # A late cancel must match nothing.
-                    # PgBouncer only passes on a cancel request while the client is connected.
-                    if thread := _start_thread(cancel):
-                        thread.join(min(CANCEL_TIMEOUT_SECONDS, cancel_seconds))
+            with self._duplicate_socket(session) as duplicate:
+                self._is_aborted = True
+                self.aborted_session = session
+                # PgBouncer only passes on a cancel request while the client is connected.
+                self._cancel_statement(session, min(CANCEL_TIMEOUT_SECONDS, cancel_seconds))
                 duplicate.shutdown(socket.SHUT_RDWR)
+
+    def _duplicate_socket(self, session: Any) -> socket.socket:
+        try:
+            descriptor = getattr(session, "_sock", session).fileno()  # PyMySQL has no fileno().
+        except session.ProgrammingError:  # See `watch`.
+            descriptor = self._descriptor
+        return socket.socket(fileno=socket.dup(descriptor))
+
+    def _cancel_statement(self, session: Any, wait_seconds: float) -> None:
+        if self._connection is None:
+            return
+        cancel = partial(_cancel, self._connection, session, self._tag)
+        self._tag = _new_tag(self._connection)  # A late cancel must match nothing.
+        thread = _start_thread(cancel)
+        if thread:
+            thread.join(wait_seconds)
 
     def _add_tag(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
         # The tag comes first, because servers only show the start of a long statement.
-        return execute(self._tag + sql if isinstance(sql, str) else sql, *arguments)
+        if isinstance(sql, str):
+            sql = self._tag + sql
+        return execute(sql, *arguments)
+
+
+class _SQLiteLockTimeout:
+    """An execute wrapper that gives the next statement, or the commit, only the remaining time."""
+
+    def __init__(self, session: Any) -> None:
+        self._session = session
+        [self._usual_ms] = session.execute("PRAGMA busy_timeout").fetchone()
+
+    def __call__(self, execute: Callable[..., Any], *arguments: Any) -> Any:
+        try:
+            return execute(*arguments)
+        finally:
+            self.shorten()
+
+    def shorten(self) -> None:
+        seconds = deadlines.limit_timeout(self._usual_ms / 1000)
+        self._session.execute(f"PRAGMA busy_timeout = {math.ceil(seconds * 1000)}")
+
+    def restore(self) -> None:
+        self._session.execute(f"PRAGMA busy_timeout = {self._usual_ms}")
 
 
 class _Monitor:
@@ -206,11 +251,14 @@ class _Monitor:
     _lock: threading.Lock
     _is_running: bool
     _wakeup: threading.Event
-    _needed_until = _wake_at = 0.0
+    _needed_until = 0.0
+    _wake_at = 0.0
 
     @classmethod
     def reset(cls) -> None:
-        cls.timeouts, cls._lock, cls._is_running = set(), threading.Lock(), False
+        cls.timeouts = set()
+        cls._lock = threading.Lock()
+        cls._is_running = False
         cls._wakeup = threading.Event()
 
     @classmethod
@@ -219,7 +267,8 @@ class _Monitor:
         with cls._lock:
             cls.timeouts.add(timeout)
             cls._needed_until = timeout.deadline
-            cls._is_running = cls._is_running or bool(_start_thread(cls._run))
+            if not cls._is_running:
+                cls._is_running = _start_thread(cls._run) is not None
             if timeout.deadline < cls._wake_at:
                 cls._wakeup.set()
 
@@ -234,7 +283,8 @@ class _Monitor:
         """Return whether the thread is still needed."""
         with cls._lock:
             cls._wakeup.clear()
-            now, timeouts = time.monotonic(), cls.timeouts.copy()
+            now = time.monotonic()
+            timeouts = cls.timeouts.copy()
             if not timeouts and now > cls._needed_until:
                 cls._is_running = False
                 return False
@@ -250,6 +300,25 @@ _Monitor.reset()
 fork_safety.after_fork(_Monitor.reset)
 
 
+def _get_timeout(connection: BaseDatabaseWrapper) -> _Timeout | None:
+    if connection.vendor not in ("postgresql", "mysql"):
+        return None  # SQLite has its own timeout.
+    timeout: _Timeout | None = vars(connection).get(_ATTRIBUTE)
+    if timeout is None:
+        timeout = _Timeout(lambda: connection.connection, connection)
+        vars(connection)[_ATTRIBUTE] = timeout
+        get_connect_wrappers(connection).timeout = partial(_connect, connection, timeout)
+    return timeout
+
+
+def _is_known_to_be_broken(connection: BaseDatabaseWrapper) -> bool:
+    session = connection.connection
+    if session is None or getattr(session, "closed", False):
+        return True
+    timeout = _get_timeout(connection)
+    return timeout is not None and timeout.aborted_session is session
+
+
 def _start_thread(target: Callable[[], None]) -> threading.Thread | None:
     return try_start(threading.Thread(target=target, name="groupqueue-query-timeout", daemon=True))
 
@@ -263,10 +332,7 @@ def _check_deadline() -> float:
 
 
 def _connect(
-    connection: BaseDatabaseWrapper,
-    connect: Callable[[dict[str, Any]], Any],
-    timeout: _Timeout,
-    params: dict[str, Any],
+    connection: BaseDatabaseWrapper, timeout: _Timeout, connect: Connect, params: dict[str, Any]
 ) -> Any:
     """Open a connection. Within a block, use the driver's timeout, since there is no socket yet."""
     if not timeout.limits:
@@ -274,14 +340,17 @@ def _connect(
     mark_progress()
     limit_pool_checks(connection)
     limits = _get_connect_limits(connection)
-    with contextlib.ExitStack() as stack:
-        # A third-party pool would reuse the parameters for the project's connections.
-        is_builtin = type(connection).get_new_connection.__module__.startswith("django.")
-        if not is_builtin and limits.pop("read_timeout", 0):
-            stack.enter_context(deadlines.time_limit(deadlines.limit_timeout(TIMEOUT_SECONDS)))
+    is_builtin = type(connection).get_new_connection.__module__.startswith("django.")
+    if "read_timeout" not in limits:
         session = _connect_by_deadline(connect, limits | params)
-    if "read_timeout" in limits:
-        session._read_timeout = params.get("read_timeout")
+    elif is_builtin:
+        session = _connect_by_deadline(connect, limits | params)
+        session._read_timeout = params.get("read_timeout")  # Ours was only for the handshake.
+    else:
+        # A third-party pool would reuse the read timeout for the project's connections.
+        del limits["read_timeout"]
+        with deadlines.time_limit(deadlines.limit_timeout(TIMEOUT_SECONDS)):
+            session = _connect_by_deadline(connect, limits | params)
     timeout.watch(session)
     timeout.restart()
     return session
@@ -295,7 +364,7 @@ def _get_connect_limits(connection: Any) -> dict[str, int]:
     return limits
 
 
-def _connect_by_deadline(connect: Callable[[dict[str, Any]], Any], params: dict[str, Any]) -> Any:
+def _connect_by_deadline(connect: Connect, params: dict[str, Any]) -> Any:
     """Wait for a connection from another thread, as drivers and pools can't meet a deadline."""
     future: Future[Any] = Future()
 
@@ -308,10 +377,16 @@ def _connect_by_deadline(connect: Callable[[dict[str, Any]], Any], params: dict[
     def discard(_: object) -> None:
         with contextlib.suppress(Exception):
             session = future.result()
-            putconn = getattr(getattr(session, "_pool", None), "putconn", None)
-            putconn(session) if putconn else session.close()
+            pool: Any = getattr(session, "_pool", None)
+            if hasattr(pool, "putconn"):
+                pool.putconn(session)
+            else:
+                session.close()
 
-    if _check_deadline() == math.inf or not _start_thread(partial(copy_context().run, run)):
+    if _check_deadline() == math.inf:
+        return connect(params)
+    thread = _start_thread(partial(copy_context().run, run))
+    if thread is None:
         return connect(params)
     try:
         return future.result(deadlines.limit_timeout(math.inf))
@@ -325,35 +400,29 @@ def _limit_sqlite(connection: BaseDatabaseWrapper) -> Iterator[None]:
     """Make SQLite's statements, and its waits for locks, end by the deadline."""
     _check_deadline()
     if connection.connection is None:  # An init_command can wait for a lock.
-        connect = partial(_connect_by_deadline, connection.get_new_connection)
-        vars(connection)["get_new_connection"] = connect
+        connect_wrappers = get_connect_wrappers(connection)
+        connect_wrappers.timeout = _connect_by_deadline
         try:
             connection.ensure_connection()
         finally:
-            del connection.get_new_connection
-    session, wrappers = connection.connection, connection.execute_wrappers
-    if any(getattr(wrapper, "__module__", "") == __name__ for wrapper in wrappers):
+            connect_wrappers.timeout = None
+    wrappers = connection.execute_wrappers
+    if any(isinstance(wrapper, _SQLiteLockTimeout) for wrapper in wrappers):
         yield  # An enclosing block has set the limits.
         return
-    [usual_ms] = session.execute("PRAGMA busy_timeout").fetchone()
-
-    def shorten_wait(execute: Callable[..., Any], *arguments: Any) -> Any:
-        try:
-            return execute(*arguments)
-        finally:  # The next statement, or the commit, gets only the remaining time.
-            seconds = deadlines.limit_timeout(usual_ms / 1000)
-            session.execute(f"PRAGMA busy_timeout = {math.ceil(seconds * 1000)}")
-
-    shorten_wait(lambda: None)
-    session.set_progress_handler(deadlines.is_past_deadline, 100_000)
-    wrappers.append(shorten_wait)
+    session = connection.connection
+    lock_timeout = _SQLiteLockTimeout(session)
+    lock_timeout.shorten()
+    session.set_progress_handler(deadlines.is_past_deadline, SQLITE_INSTRUCTIONS_PER_CHECK)
+    wrappers.append(lock_timeout)
     try:
         yield
     finally:
-        wrappers.remove(shorten_wait)
-        if connection.connection is session and not connection.closed_in_transaction:
+        wrappers.remove(lock_timeout)
+        is_open = connection.connection is session and not connection.closed_in_transaction
+        if is_open:
             session.set_progress_handler(None, 0)
-            session.execute(f"PRAGMA busy_timeout = {usual_ms}")
+            lock_timeout.restore()
 
 
 def _check_pooled(check: Callable[[Any], None], session: Any) -> None:

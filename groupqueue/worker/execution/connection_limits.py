@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Callable
-from functools import partial
 from typing import Any, TypeVar
 
 from django.db import connections
+
+from groupqueue.database.connection_patches import Connect, get_connect_wrappers
+from groupqueue.transport import deadlines
 
 CONNECTIONS_PER_CALL = 2
 
@@ -18,34 +20,50 @@ T = TypeVar("T")
 class ConnectionLimit(threading.local):
     """Makes a thread wait before it connects. Functions that don't query never wait.
 
-    The first threads to connect take one of the `persistent` permits, and keep their connections.
-    The others need a permit of their call, and disconnect when their function returns.
+    The first threads to connect take one of the `persistent_permits`, and keep their connections.
+    The others need a permit of their call, and disconnect when their function returns. One permit
+    covers all databases. Each thread has its own copy of the attributes.
     """
 
-    def __init__(self, persistent: threading.Semaphore) -> None:
-        self._persistent, self._is_persistent = persistent, False
-        self._acquire: Callable[[], object] | None = None
+    def __init__(self, persistent_permits: threading.Semaphore) -> None:
+        self._persistent_permits = persistent_permits
+        self._has_persistent_permit = False
+        self._call_permits: threading.Semaphore | None = None
+        self._has_call_permit = False
 
-    def run(self, permits: threading.Semaphore, function: Callable[[], T]) -> T:
+    def run(self, call_permits: threading.Semaphore, function: Callable[[], T]) -> T:
         """Call a function with the permits of the call that submitted it."""
+        self._patch_connections()
+        self._call_permits = call_permits
+        try:
+            return function()
+        finally:
+            self._call_permits = None
+            if self._has_call_permit:
+                self._disconnect(call_permits)
+
+    def _patch_connections(self) -> None:
         for alias, settings in connections.settings.items():
             with contextlib.suppress(Exception):  # An unused alias may lack its driver.
                 connection = connections[alias]
-                is_exempt = connection.vendor == "sqlite" or settings["OPTIONS"].get("pool")
-                if not is_exempt and "get_new_connection" not in vars(connection):
-                    connect = partial(self._connect, connection.get_new_connection)
-                    vars(connection)["get_new_connection"] = connect
-        with contextlib.ExitStack() as stack:
-            self._acquire = lambda: (
-                stack.enter_context(permits),
-                stack.callback(connections.close_all),
-            )
-            return function()
+                has_own_limit = settings["OPTIONS"].get("pool")
+                if connection.vendor != "sqlite" and not has_own_limit:
+                    get_connect_wrappers(connection).limit = self._connect
 
-    def _connect(self, connect: Callable[[Any], Any], params: Any) -> Any:
-        acquire, self._acquire = self._acquire, None
-        if acquire and not self._is_persistent:
-            self._is_persistent = self._persistent.acquire(blocking=False)
-            if not self._is_persistent:
-                acquire()
+    def _connect(self, connect: Connect, params: dict[str, Any]) -> Any:
+        has_permit = self._has_persistent_permit or self._has_call_permit
+        can_wait = deadlines.current_deadline.get() is None
+        if self._call_permits and can_wait and not has_permit:
+            if self._persistent_permits.acquire(blocking=False):
+                self._has_persistent_permit = True
+            else:
+                self._call_permits.acquire()
+                self._has_call_permit = True
         return connect(params)
+
+    def _disconnect(self, call_permits: threading.Semaphore) -> None:
+        try:
+            connections.close_all()
+        finally:
+            self._has_call_permit = False
+            call_permits.release()

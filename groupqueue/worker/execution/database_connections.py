@@ -22,6 +22,7 @@ from django.db.transaction import TransactionManagementError
 
 from groupqueue.common import fork_safety
 from groupqueue.database import failover, query_timeouts
+from groupqueue.database.connection_patches import install_execute_wrapper
 from groupqueue.database.connection_reuse import closed_in_transaction
 from groupqueue.database.uncommitted_work import TransactionTracker
 from groupqueue.handlers.call import check_scope
@@ -205,14 +206,13 @@ def _install_wrappers(
     sessions: SessionRecorder, connection: BaseDatabaseWrapper, *, is_new: bool = True, **_: object
 ) -> None:
     query_timeouts.limit_pool_checks(connection)
-    wrappers = connection.execute_wrappers
-    if watch_query not in wrappers:
-        # Insert it first, because an enclosing execute_wrapper() block pops the last wrapper.
-        wrappers.insert(0, watch_query)
+    if watch_query not in connection.execute_wrappers:
+        install_execute_wrapper(connection, watch_query)
         if not connection.settings_dict["AUTOCOMMIT"]:
-            wrappers.insert(0, TransactionTracker(connection))
-    if not sessions.record(connection, is_new=is_new) and sessions.add_comment not in wrappers:
-        wrappers.insert(wrappers.index(watch_query) + 1, sessions.add_comment)
+            install_execute_wrapper(connection, TransactionTracker(connection))
+    is_identified = sessions.record(connection, is_new=is_new)
+    if not is_identified:
+        install_execute_wrapper(connection, sessions.add_comment, inside=watch_query)
 
 
 def _get_tracker(connection: BaseDatabaseWrapper) -> TransactionTracker | None:

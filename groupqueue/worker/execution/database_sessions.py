@@ -9,7 +9,6 @@ the same values as the driver, statements carry a comment instead.
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
 import mmap
 import os
@@ -44,6 +43,10 @@ class Identity(NamedTuple):
     low: float
     high: float
 
+    def overlaps(self, other: Identity) -> bool:
+        """Return whether the two ranges have a value in common."""
+        return self.low <= other.high and other.low <= self.high
+
 
 class Session(NamedTuple):
     """The latest session of one Django connection."""
@@ -59,10 +62,14 @@ class Session(NamedTuple):
 def read_sessions(memory: mmap.mmap, offsets: range) -> list[Session]:
     """Return the sessions that a process has recorded."""
     sessions = []
-    for offset in itertools.takewhile(memory.__getitem__, offsets[::RECORD_BYTES]):
+    for offset in offsets[::RECORD_BYTES]:
+        if memory[offset] == 0:  # This record and the later ones have never been used.
+            break
         with contextlib.suppress(ValueError, TypeError):  # The process died while writing.
             alias, address, tag, identity = json.loads(memory[offset : offset + RECORD_BYTES])
-            sessions.append(Session(alias, tuple(address), tag, identity and Identity(*identity)))
+            if identity is not None:
+                identity = Identity(*identity)
+            sessions.append(Session(alias, tuple(address), tag, identity))
     return sessions
 
 
@@ -73,10 +80,12 @@ class SessionRecorder:
         self._memory = memory
         self._pid = os.getpid()
         self._tag = secrets.token_hex(8)
-        self._free = list(reversed(offsets[::RECORD_BYTES]))
+        self._free_offsets = list(reversed(offsets[::RECORD_BYTES]))
         self._offsets: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._reused: weakref.WeakKeyDictionary[Any, Identity | None] = weakref.WeakKeyDictionary()
+        """The identities of the driver's connections that outlast a message."""
         self._is_direct: dict[tuple[str, ...], bool] = {}
+        """For each address, whether the server sees the same identity as the driver."""
 
     def record(self, connection: Any, *, is_new: bool) -> bool:
         """Record a connection's session. Return False if its statements need `add_comment`."""
@@ -86,34 +95,45 @@ class SessionRecorder:
             return False
         address = tuple(str(connection.settings_dict[name] or "") for name in ADDRESS_SETTINGS)
         identity = self._identify(connection, address, is_new=is_new)
-        record = json.dumps((connection.alias, address, self._tag, identity)).encode()
+        record = json.dumps(Session(connection.alias, address, self._tag, identity)).encode()
         try:
-            if (offset := self._offsets.get(connection)) is None:
-                offset = self._offsets[connection] = self._free.pop()
-                weakref.finalize(connection, self._free.append, offset)
+            offset = self._reserve_offset(connection)
             self._memory[offset : offset + RECORD_BYTES] = record.ljust(RECORD_BYTES)
-        except IndexError:  # There is no room.
+        except IndexError:  # No offset is free, or the record is too long.
             return False
         return identity is not None
 
-    def add_comment(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
+    def add_comment(
+        self, execute: Callable[..., Any], sql: Any, params: Any, many: object, context: Any
+    ) -> Any:
         """Run a statement with this process's comment. A database execute wrapper."""
         if hasattr(sql, "as_string"):  # From psycopg's `sql` module.
-            sql = sql.as_string(arguments[-1]["cursor"].cursor)
-        if isinstance(sql, str) and (start := _STATEMENT_START.match(sql)):
+            sql = sql.as_string(context["cursor"].cursor)
+        start = _STATEMENT_START.match(sql) if isinstance(sql, str) else None
+        if start:
             # Servers only show the start of a long statement.
             sql = f"{start[0]} /* groupqueue {self._tag} */{sql[start.end() :]}"
-        return execute(sql, *arguments)
+        return execute(sql, params, many, context)
+
+    def _reserve_offset(self, connection: Any) -> int:
+        if connection not in self._offsets:
+            offset = self._free_offsets.pop()
+            self._offsets[connection] = offset
+            weakref.finalize(connection, self._free_offsets.append, offset)
+        return self._offsets[connection]
 
     def _identify(
         self, connection: Any, address: tuple[str, ...], *, is_new: bool
     ) -> Identity | None:
         """Ask the server once for each reused session, and once per address for the others."""
-        session, settings = connection.connection, connection.settings_dict
+        session = connection.connection
+        settings = connection.settings_dict
         driver = getattr(session, "driver_connection", session)  # From a SQLAlchemy pool.
         is_pooled = driver is not session or settings["OPTIONS"].get("pool")
+        is_persistent = settings["CONN_MAX_AGE"] != 0
         try:
-            if is_pooled or settings["CONN_MAX_AGE"] != 0 or not is_new:
+            # `_ask_driver` only knows the start time of a session that has just been opened.
+            if is_pooled or is_persistent or not is_new:
                 if driver not in self._reused:
                     self._reused[driver] = _ask_server(connection, driver)
                 return self._reused[driver]
@@ -122,21 +142,22 @@ class SessionRecorder:
             return None
         if address not in self._is_direct:
             seen = _ask_server(connection, driver)
-            self._is_direct[address] = bool(
-                seen and seen.low <= expected.high and expected.low <= seen.high
-            )
+            self._is_direct[address] = seen is not None and seen.overlaps(expected)
         return expected if self._is_direct[address] else None
 
 
 def _get_id(connection: Any, driver: Any) -> int:
-    return int(driver.thread_id() if connection.vendor == "mysql" else driver.info.backend_pid)
+    if connection.vendor == "mysql":
+        return int(driver.thread_id())
+    return int(driver.info.backend_pid)
 
 
 def _ask_driver(connection: Any, driver: Any) -> Identity:
     if connection.vendor == "postgresql":
         # With CONN_MAX_AGE = 0, `close_at` is the time at which Django began to connect.
         return Identity(_get_id(connection, driver), connection.close_at, time.monotonic())
-    with socket.socket(fileno=os.dup(getattr(driver, "_sock", driver).fileno())) as duplicate:
+    descriptor = getattr(driver, "_sock", driver).fileno()  # PyMySQL has no fileno().
+    with socket.socket(fileno=os.dup(descriptor)) as duplicate:
         port = int(duplicate.getsockname()[1])
     return Identity(_get_id(connection, driver), port, port)
 
@@ -152,8 +173,12 @@ def _ask_server(connection: Any, driver: Any) -> Identity | None:
         with query_timeout(connection), driver.cursor() as cursor:
             sent_at = time.monotonic()
             cursor.execute(_IDENTIFY[connection.vendor])
-            session_id, value = map(float, cursor.fetchone())
-        low, high = (sent_at - value, time.monotonic() - value) if is_postgresql else (value, value)
-        if session_id == _get_id(connection, driver):
-            return Identity(int(session_id), low, high)
+            session_id, age_or_port = cursor.fetchone()
+        if session_id != _get_id(connection, driver):
+            return None
+        if is_postgresql:
+            age_seconds = float(age_or_port)
+            return Identity(session_id, sent_at - age_seconds, time.monotonic() - age_seconds)
+        port = int(age_or_port)
+        return Identity(session_id, port, port)
     return None

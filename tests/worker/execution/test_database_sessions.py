@@ -9,7 +9,7 @@ import signal
 import socket
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -327,8 +327,10 @@ def test_composed_statement_gets_the_comment(project: Project) -> None:
 def test_comment_follows_the_first_keyword_and_hints(expected: str) -> None:
     with contextlib.closing(Board()) as board:
         recorder = SessionRecorder(*board.sessions)
-    execute: Callable[[str], str] = str
 
-    sql = recorder.add_comment(execute, expected.replace("@", ""))
+    def execute(sql: str, *_: object) -> str:
+        return sql
+
+    sql = recorder.add_comment(execute, expected.replace("@", ""), None, many=False, context={})
 
     assert sql == expected.replace("@", f" /* groupqueue {recorder._tag} */")
