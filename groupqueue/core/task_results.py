@@ -40,6 +40,14 @@ class Progress(NamedTuple):
     text: str = ""
 
 
+class TaskLink(NamedTuple):
+    """What a duplicate or a superseded call has instead of a record."""
+
+    target_id: str
+    """The id of the task that runs in its place."""
+    is_superseded: bool
+
+
 class TaskRecord(NamedTuple):
     """A task's current state and history."""
 
@@ -57,6 +65,8 @@ class TaskRecord(NamedTuple):
     """The encoded fields of the last `Progress`, if any."""
     cancelled_ms: int = 0
     """When the task was cancelled, if that is why it has failed."""
+    rejection: str = ""
+    """Why the queue rejected the task's outbox row, if that is why it has failed."""
 
     def events_with_state(self, state: TaskState) -> list[TaskEvent]:
         """Return the transitions into the given state."""

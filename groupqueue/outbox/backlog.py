@@ -50,6 +50,20 @@ class Backlog(NamedTuple):
         return ", ".join(filter(None, (waiting, refused, self.trouble)))
 
 
+class FoundRow(NamedTuple):
+    """A message in the outbox table, or among a durable queue's kept rows."""
+
+    envelope: Envelope
+    is_dead: bool = False
+    rejection: str = ""
+    """Why the queue rejected the message, if it did."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the row says that the message has yet to finish."""
+        return not self.is_dead and not self.rejection
+
+
 def get_outbox_databases(queue: str) -> Sequence[str]:
     """Return the aliases of the databases that may hold outbox rows for a queue."""
     return tuple(dict.fromkeys((*conf.get_config(queue).outbox, *get_once_databases())))
@@ -73,35 +87,37 @@ def get_backlog(queue: str, group: str | None = None) -> Backlog | None:
     )
 
 
-def has_row(queue: str, message_id: str) -> bool:
-    """Return whether a message is still in the outbox."""
-    for using in get_outbox_databases(queue):
-        from groupqueue.outbox.queries import existing_ids  # noqa: PLC0415 - imports models
+def find_row(queue: str, message_id: str, databases: Sequence[str] = ()) -> FoundRow | None:
+    """Return a message's row. By default, search all of the queue's databases."""
+    if not (message_id.isascii() and message_id.isalnum()):
+        return None
+    for using in databases or get_outbox_databases(queue):
+        from groupqueue.outbox import queries  # noqa: PLC0415 - imports models
+        from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415 - likewise
 
-        if existing_ids(using, [message_id]):
-            return True
-    return False
+        # Look here first, because a row moves to the other table.
+        for data, name, reason in queries.find(using, [message_id], "envelope, queue, refused"):
+            if name == queue:
+                return FoundRow(queries.deserialize(bytes(data)), rejection=reason)
+        if not conf.get_config(queue).durable:
+            continue
+        rows = KeptRows(queue, using)
+        for data, key, is_live in rows.find([message_id], "envelope, queue_key, dead IS NULL"):
+            if key == rows.queue_key:
+                return FoundRow(queries.deserialize(bytes(data)), is_dead=not is_live)
+    return None
 
 
 def find_unfinished(
     queue: str, message_id: str, databases: Sequence[str] = ()
 ) -> tuple[Envelope, bool] | None:
     """Return a durable queue's message that has a row, and whether it is a dead letter."""
-    if not (conf.get_config(queue).durable and message_id.isascii() and message_id.isalnum()):
+    if not conf.get_config(queue).durable:
         return None
-    from groupqueue.outbox import queries  # noqa: PLC0415 - imports models
-    from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415 - likewise
-
-    for using in databases or get_outbox_databases(queue):
-        # Look here first, because a row moves to the other table.
-        for data, name, reason in queries.find(using, [message_id], "envelope, queue, refused"):
-            if name == queue and not reason:
-                return queries.deserialize(bytes(data)), False
-        rows = KeptRows(queue, using)
-        for data, key, is_live in rows.find([message_id], "envelope, queue_key, dead IS NULL"):
-            if key == rows.queue_key:
-                return queries.deserialize(bytes(data)), not is_live
-    return None
+    row = find_row(queue, message_id, databases)
+    if row is None or row.rejection:
+        return None
+    return row.envelope, row.is_dead
 
 
 def has_kept_rows(queue: str, using: str) -> bool:

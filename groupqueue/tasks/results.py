@@ -15,8 +15,9 @@ from groupqueue.core.validators import validate_string
 from groupqueue.publishing import sending
 from groupqueue.queues import get_queue
 from groupqueue.tasks import progress
-from groupqueue.tasks.backends import GroupQueueBackend, read_record
+from groupqueue.tasks.backends import GroupQueueBackend
 from groupqueue.tasks.compat import TaskResult, task_backends
+from groupqueue.tasks.lookup import read_task
 
 
 def get_progress(result: TaskResult[..., Any] | str) -> Progress | None:
@@ -34,7 +35,8 @@ def get_progress(result: TaskResult[..., Any] | str) -> Progress | None:
     progress.unsent.flush()  # In a test, the task may be running in this process.
     result_id, queues = _get_id_and_queues(result)
     for queue in queues:
-        if (record := read_record(queue, result_id)) and record.progress:
+        record = read_task(queue, result_id).record
+        if record and record.progress:
             return Progress(*conf.get_config(queue).codec.decode(record.progress).payload)
     return None
 

@@ -955,6 +955,7 @@ def test_lua_scripts_include_exactly_the_sections_they_call():
             words |= set(re.findall(r"pcall\((\w+),", code))
             with row(part):
                 assert words & others == included
+    all_included |= {"link_tasks", "is_link_finished"}  # No script writes or deletes links yet.
     assert all_included == set(SECTIONS) - {"validate_publish"}  # Only used by exported().
 
 

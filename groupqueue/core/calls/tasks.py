@@ -16,7 +16,7 @@ from groupqueue.core.calls.common import (
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Lease
 from groupqueue.core.settlements import TaskSuccess
-from groupqueue.core.task_results import TaskRecord, TaskState, Unrecorded, decode_record
+from groupqueue.core.task_results import TaskLink, TaskRecord, TaskState, Unrecorded, decode_record
 from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import InvalidArgument, StaleLease
 
@@ -143,18 +143,32 @@ def encode_results(
 
 
 def result(prefix: str, message_id: str) -> ScriptCall[TaskRecord | None]:
-    """Read a task's record. The result is None if the task has no record."""
-    validate_string("task id", message_id)
+    """Read a task's record. The result is None if the task has no record of its own."""
+    arguments = (encode_name(validate_string("task id", message_id)),)
+    return ScriptCall("result", prefix, arguments, _decode_result, repeatable=True)
 
-    def decode(reply: Reply) -> TaskRecord | None:
-        location, token, error, report, cancelled_ms, *parts = reply
-        if not parts:
-            return None
-        record = decode_record(parts, location.decode(), int(token or 0), error)
-        is_cancelled = location == b"cancelled" and record.state == "FAILED"
-        return record._replace(progress=report, cancelled_ms=is_cancelled and int(cancelled_ms))
 
-    return ScriptCall("result", prefix, (encode_name(message_id),), decode, repeatable=True)
+def result_or_link(prefix: str, message_id: str) -> ScriptCall[TaskRecord | TaskLink | None]:
+    """Like `result`, but return the link of a duplicate or a superseded call."""
+
+    def decode(reply: Reply) -> TaskRecord | TaskLink | None:
+        if reply[0] != b"linked":
+            return _decode_result(reply)
+        _, target_id, is_superseded = reply
+        return TaskLink(target_id.decode(errors="surrogateescape"), bool(is_superseded))
+
+    arguments = result(prefix, message_id).arguments
+    return ScriptCall("result", prefix, arguments, decode, repeatable=True)
+
+
+def _decode_result(reply: Reply) -> TaskRecord | None:
+    if reply[0] in (b"unknown", b"linked"):
+        return None
+    location, token, error, report, cancelled_ms, *parts = reply
+    record = decode_record(parts, location.decode(), int(token or 0), error)
+    if location == b"cancelled" and record.state == "FAILED":
+        record = record._replace(cancelled_ms=int(cancelled_ms))
+    return record._replace(progress=report)
 
 
 def _to_bytes(message_id: str) -> bytes:

@@ -34,6 +34,7 @@ local function classify_key(name)
   if name == "clock" or name == "watched" or name == "history:state" then return "string", true, name end
   if name == "deep" or name == "history" or name == "workers:lost" then return "zset", true, name end
   if name == "quarantine" or name == "tasks" then return "zset", true, name end
+  if name == "links" then return "list", true, name end
   if name == "snoozed:logged" then return "string", true, name end
   if KEY_TYPES[name] then return KEY_TYPES[name], false end
   local family, suffix = string.match(name, "^(%a+):(.*)$")

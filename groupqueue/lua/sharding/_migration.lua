@@ -152,7 +152,8 @@ function packers.copy(shard, batch, name)
   local id = kind == "list" and string.match(name, "^result:(.*)$")
   local values = kind == "string" and { redis.call("GET", key) } or kind == "hash" and flatten(read_hash(key))
     or id and read_task_record(shard, id)
-  if id then table.insert(batch.ids, id) end
+  local task_id = id or string.match(name, "^task:(.*)$") -- A link has no record.
+  if task_id then table.insert(batch.ids, task_id) end
   if values then batch.add("key", name, format_int(redis.call("PTTL", key)), kind, unpack(values)) end
   return values
 end

@@ -1,6 +1,17 @@
 -- Read and write stored task results.
 -- `task:<id>` is kept for at least this long, because a task may run for longer than its result is kept.
 --@const MIN_TASK_TTL_MS 86400000
+-- How long the record of an unfinished task is kept. Must match PENDING_RESULT_RETENTION_SECONDS.
+--@const PENDING_TASK_TTL_MS 2592000000
+
+--@define is_task_head
+-- Return whether a task is the head of its group or subgroup.
+--@include try_read
+--@include get_lease_name
+local function is_task_head(shard, group, id)
+  local head = try_read("LINDEX", shard.prefix .. ":q:" .. get_lease_name(shard, group, id), "0")
+  return string.sub(head or "", 1, ID_LENGTH) == id
+end
 
 --@define read_task_record
 -- Return a task's record: its group, its message body and up to 100 status entries; see `record_task`. To tolerate a

@@ -5,6 +5,7 @@
 -- Reply {location, lease token or "", last error of the head or "", progress or "", time of cancellation or "", group,
 -- body, entry, …}; see `record_task` and `report_task`
 --   location  "head", "halted" (head of a halted group), "behind", "gone", "cancelled" or "unknown"
+--   | {"linked", id of the task that runs in its place, 1 if it was superseded or else 0}; that id may be linked too
 -- Invariants: read-only. At most the first 1,000 messages of the group are searched.
 --@include open_shard
 --@lazy check_id_route
@@ -14,21 +15,52 @@
 --@include find_position
 --@include read_task_record
 --@include format_start_entry
+--@include follow_links
+--@include read_durable
+--@include parse_kept
+--@include parse_scheduled_group
 local MAX_SHORT_DEPTH = 16
+local MAX_HOPS = 1000
+local SCHEDULED_HEADER_LENGTH = 10 -- See encode_scheduled.
 
 local id = ARGV[1]
 local shard = open_shard(KEYS[1], { "paused", "errors", "scheduled:data" })
 local prefix = shard.prefix
 if shard.move then check_id_route(shard, id) end
 reset_read_budget(shard)
-local record = read_task_record(shard, id)
-if #record == 0 then
-  -- An ungrouped task has no record until it runs. Its group is named after its id.
-  local element = try_read("LINDEX", prefix .. ":q:" .. id, 0)
-    or string.sub(redis.call("HGET", prefix .. ":scheduled:data", id) or "", 11 + ID_LENGTH)
-  if id == "" or string.sub(element, 1, ID_LENGTH) ~= id then return { "unknown", "", "", "", "" } end
-  record = { id, string.sub(element, BODY_START) }
+local target = follow_links(shard, id, MAX_HOPS)
+if target.id ~= id then return { "linked", target.id, target.is_superseded and 1 or 0 } end
+
+local function find_group()
+  local durable = read_durable(shard)
+  for _, database in ipairs(durable and durable.databases or {}) do
+    local kept = try_read("HGET", prefix .. ":kept:" .. database, id)
+    if kept then
+      local _, group = parse_kept(id, kept)
+      return group
+    end
+  end
+  return id -- The group of an ungrouped task is named after its id.
 end
+
+-- Return a record without entries if the message is scheduled, or is the head of a known group.
+local function build_record()
+  local group, element
+  local scheduled = redis.call("HGET", prefix .. ":scheduled:data", id)
+  if scheduled then
+    group = parse_scheduled_group(scheduled)
+    element = string.sub(scheduled, SCHEDULED_HEADER_LENGTH + #group + 1)
+  else
+    group = find_group()
+    element = try_read("LINDEX", prefix .. ":q:" .. get_lease_name(shard, group, id), 0)
+  end
+  if not element or string.sub(element, 1, ID_LENGTH) ~= id then return nil end
+  return { group, string.sub(element, BODY_START) }
+end
+
+local record = read_task_record(shard, id)
+if #record == 0 then record = build_record() end
+if not record then return { "unknown", "", "", "", "" } end
 local progress, cancel, cancelled_ms =
   unpack(try_read("HMGET", prefix .. ":task:" .. id, "progress", "cancel", "cancelled") or {})
 
