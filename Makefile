@@ -85,9 +85,9 @@ mutants: $(TEST) ## Run mutation tests and list the surviving mutants (COUNT=100
 soak: $(TEST) ## Run the fault-injection soak test (SECONDS=3600 SEED=7 SERVER=redis KEEP=1)
 	@$(RUN) -m proof.soak --seconds $(SECONDS) --seed $(SEED) --server $(SERVER) $(if $(KEEP),--keep)
 
-commits: $(TEST) ## Test all features end to end under faults (SECONDS=600 SEED=7 DURABLE=1 LOSSES=1 PIPELINE=1)
+commits: $(TEST) ## Test all features end to end under faults (SECONDS=600 SEED=7 DURABLE=1 LOSSES=1)
 	@$(RUN) -m proof.commits --seconds $(SECONDS) --seed $(SEED) $(if $(KEEP),--keep) \
-		$(if $(DURABLE),--durable) $(if $(LOSSES),--losses) $(if $(PIPELINE),--pipeline)
+		$(if $(DURABLE),--durable) $(if $(LOSSES),--losses)
 
 deploys: $(TEST) ## Run a site through deploys, pauses and kills (SEED=7 DEPLOYS=10)
 	DEPLOYS_SEED=$(SEED) DEPLOYS_COUNT=$(DEPLOYS) $(RUN) -m pytest -m long tests/worker/test_ordinary_day.py

@@ -17,7 +17,6 @@ NO_MESSAGE = "No message"
 OUTBOX = f"{OURS}, outbox"
 DURABLE = f"{OURS}, durable"
 TASK = f"{OURS}, production task"
-UNPIPELINED_TASK = f"{TASK} without `PIPELINE_COMMIT`"
 CELERY = "Celery"
 
 # Every queue runs the handler with the same package versions.
@@ -65,7 +64,6 @@ END_TO_END = (
     _CELERY._replace(options=(*_CELERY.options, ("unlocked", True))),
     _contender(OUTBOX, "groupqueue", outbox=True),
     _contender(DURABLE, "groupqueue", durable=True),
-    _contender(UNPIPELINED_TASK, "groupqueue", production_unpipelined=True),
     _contender(TASK, "groupqueue", production=True),
     PROCRASTINATE,
 )

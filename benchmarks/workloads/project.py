@@ -16,7 +16,6 @@ QUEUE_OPTIONS = {
     "outbox": {"OUTBOX": True},
     "durable": {"OUTBOX": True, "DURABLE": True},
     "production": None,
-    "production_unpipelined": None,
 }
 """The options of each kind of queue. None stands for the settings of docs/production.md."""
 

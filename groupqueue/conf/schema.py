@@ -434,12 +434,7 @@ KEYS: Mapping[str, Key] = {
         "whether to keep outbox rows until their messages are finished, and restore the messages"
         " that Redis loses; requires OUTBOX",
     ),
-    "PIPELINE_COMMIT": Key(
-        False,
-        validators.boolean,
-        "whether to send the outbox's statements along with the commit, on PostgreSQL with"
-        " psycopg 3",
-    ),
+    "PIPELINE_COMMIT": Key(False, validators.boolean, "accepted for compatibility; has no effect"),
     "INBOX_RETENTION": Key(
         86400,
         validators.long_seconds,

@@ -9,7 +9,7 @@ import hashlib
 import itertools
 import json
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from django.db import DataError, Error, connections, transaction
@@ -31,14 +31,22 @@ MAX_HEADER_BYTES = 16_384
 LAST_MIGRATION = ("groupqueue_outbox", "0006_listing_function")
 
 _TABLE = OutgoingMessage._meta.db_table
-_COLUMNS = ("message_id", "queue", "group_key", "size", "envelope", "published_ms", "refused")
 # Unlike a comparison with '', this doesn't make the indexes of waiting rows eligible.
 _IS_WAITING = "LENGTH(refused) = 0"
 
 _database_names: dict[str, str] = {}
 
-NewRow = tuple[str, str, str, int, bytes, int, str]
-"""The values of `_COLUMNS`."""
+
+class NewRow(NamedTuple):
+    """The columns of a row that is about to be inserted."""
+
+    message_id: str
+    queue: str
+    group_key: str
+    size: int
+    envelope: bytes
+    published_ms: int
+    refused: str = ""
 
 
 class _Sized(Protocol):
@@ -59,16 +67,10 @@ class Row(NamedTuple):
         return self.committed_ms == get_timestamp_ms(self.envelope.id)
 
 
-def write(
-    using: str,
-    queue: str,
-    envelopes: Sequence[Envelope],
-    store: Callable[[str, Sequence[NewRow]], None] | None = None,
-) -> None:
+def write(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
     """Add messages to the outbox. Outside a transaction, reconnect once if necessary."""
-    store = store or insert
     try:
-        store(using, build_rows(using, queue, envelopes))
+        insert(using, build_rows(using, queue, envelopes))
     except Error as error:
         if classify(error) is ErrorKind.MISSING_SCHEMA:
             error.args = (
@@ -78,7 +80,7 @@ def write(
         if not discard_if_broken(using, error):
             raise
         # The first attempt may have been committed, but rows with the same id are stored once.
-        store(using, build_rows(using, queue, envelopes))
+        insert(using, build_rows(using, queue, envelopes))
 
 
 def build_rows(using: str, queue: str, envelopes: Sequence[Envelope]) -> list[NewRow]:
@@ -86,38 +88,32 @@ def build_rows(using: str, queue: str, envelopes: Sequence[Envelope]) -> list[Ne
     connection = connections[using]
     is_provisional = connection.in_atomic_block and connection.commit_on_exit
     time_ms = commit_time_ms()
-    values = []
+    rows = []
     for envelope in envelopes:
-        data, id_ms = serialize(envelope), get_timestamp_ms(envelope.id)
-        row_ms = id_ms if is_provisional else time_ms
-        values.append(
-            (envelope.id, queue, get_group_key(envelope.group), len(data), data, row_ms, "")
-        )
-    return values
+        data = serialize(envelope)
+        group_key = get_group_key(envelope.group)
+        published_ms = get_timestamp_ms(envelope.id) if is_provisional else time_ms
+        rows.append(NewRow(envelope.id, queue, group_key, len(data), data, published_ms))
+    return rows
 
 
-def build_insert(rows: Sequence[NewRow]) -> sql.Fragment:
-    """Return a statement that inserts a few rows."""
-    tuples = ", ".join([sql.placeholders(_COLUMNS)] * len(rows))
-    values = list(itertools.chain.from_iterable(rows))
-    return f"INSERT INTO {_TABLE} ({', '.join(_COLUMNS)}) VALUES {tuples}", values
-
-
-def insert(using: str, values: Sequence[NewRow]) -> None:
+def insert(using: str, rows: Sequence[NewRow]) -> None:
     """Insert rows atomically."""
-    if not values:
+    if not rows:
         return
-    if len(values) == 1:
-        sql.insert(using, *build_insert(values))
+    if len(rows) == 1:
+        columns = ", ".join(NewRow._fields)
+        statement = f"INSERT INTO {_TABLE} ({columns}) VALUES {sql.placeholders(NewRow._fields)}"
+        sql.insert(using, statement, list(rows[0]))
         return
     connection = connections[using]
     # Databases limit the size of a statement, for example to 16 MiB on MariaDB.
-    max_rows = MAX_BATCH_BYTES // max(row[3] for row in values)
+    max_rows = MAX_BATCH_BYTES // max(row.size for row in rows)
     with query_timeout(connection), transaction.atomic(using=using, savepoint=False):
-        for chunk in chunked(values, max(1, min(max_rows, MAX_BATCH_ROWS))):
-            rows = [OutgoingMessage(**dict(zip(_COLUMNS, row, strict=True))) for row in chunk]
+        for chunk in chunked(rows, max(1, min(max_rows, MAX_BATCH_ROWS))):
+            objects = [OutgoingMessage(**row._asdict()) for row in chunk]
             with query_timeout(connection):
-                OutgoingMessage.objects.using(using).bulk_create(rows)
+                OutgoingMessage.objects.using(using).bulk_create(objects)
 
 
 class RowInfo(NamedTuple):

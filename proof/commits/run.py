@@ -37,7 +37,6 @@ def main() -> int:
     parser.add_argument("--quick", action="store_true", help="use fewer defects and shorter pauses")
     parser.add_argument("--losses", action="store_true", help="make Redis lose data; omit CONFIRM")
     parser.add_argument("--durable", action="store_true", help="set DURABLE; implies --losses")
-    parser.add_argument("--pipeline", action="store_true", help="set PIPELINE_COMMIT in the mix")
     parser.add_argument("--only", choices=("mix", "interruptions"), help="run one of the two parts")
     options = parser.parse_args()
     folder = Path(tempfile.mkdtemp(prefix="groupqueue-commits-"))
@@ -67,7 +66,6 @@ def _run_parts(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
         is_quick=options.quick,
         has_losses=options.losses or options.durable,
         is_durable=options.durable,
-        is_pipelined=options.pipeline,
     )
     if options.only or options.losses or options.durable:
         return prove_mix()
@@ -112,7 +110,6 @@ def prove(
     is_quick: bool,
     has_losses: bool,
     is_durable: bool,
-    is_pipelined: bool = False,
 ) -> dict[str, Any]:
     """Start the servers, set up Django, and run the scenario."""
     with contextlib.ExitStack() as stack:
@@ -143,7 +140,6 @@ def prove(
             database=database.settings(),
             has_losses=has_losses,
             is_durable=is_durable,
-            is_pipelined=is_pipelined,
         )
         _set_up_django(config)
         call_command("migrate", run_syncdb=True, verbosity=0)

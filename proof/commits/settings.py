@@ -31,7 +31,6 @@ GROUPQUEUE = {
         "OUTBOX": True,
         **({} if CONFIG.has_losses else {"CONFIRM": 1}),
         **({"DURABLE": True} if CONFIG.is_durable else {}),
-        **({"PIPELINE_COMMIT": True} if CONFIG.is_pipelined else {}),
         "VISIBILITY_TIMEOUT": 2,
         "BACKOFF": (0.05, 0.3),
         "DEDUP_WINDOW": 900,

@@ -41,7 +41,6 @@ class RunConfig:
     has_losses: bool = False
     """Whether Redis loses data that it has acknowledged. Publishers don't wait for replicas."""
     is_durable: bool = False
-    is_pipelined: bool = False
 
     @property
     def path(self) -> Path:

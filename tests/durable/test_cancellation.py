@@ -17,7 +17,6 @@ from tests.durable.conftest import (
     ALL_DATABASES,
     ALL_SERVERS,
     ON_POSTGRESQL,
-    Configure,
     Snapshots,
     count_rows,
     relay,
@@ -114,9 +113,7 @@ def test_callers_transaction_may_hold_the_last_connection_of_a_pool(snapshots: S
 
 
 @ON_POSTGRESQL
-def test_row_that_is_deferred_to_the_commit(configure: Configure, snapshots: Snapshots) -> None:
-    configure(PIPELINE_COMMIT=True)
-
+def test_uncommitted_row_stays_cancelled_after_a_loss(snapshots: Snapshots) -> None:
     with transaction.atomic():
         assert cancel(enqueue_three()[1].id)
         snapshots.flush()

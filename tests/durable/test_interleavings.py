@@ -112,8 +112,7 @@ class Scenario:
 
 @ALL_DATABASES
 @pytest.mark.parametrize("losses", ["flush", "snapshot", "split"])
-def test_no_message_is_lost_or_overtaken(losses, configure, snapshots, monkeypatch) -> None:
-    configure(PIPELINE_COMMIT=True)
+def test_no_message_is_lost_or_overtaken(losses, snapshots, monkeypatch) -> None:
     scenario, perform = (
         Scenario(snapshots, losses, int(os.environ.get("SEED", "1"))),
         RedisTransport.perform,

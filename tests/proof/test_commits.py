@@ -375,7 +375,7 @@ def test_run_fails_if_a_feature_was_never_exercised():
         pytest.param(["--seconds=10", "--only=mix"], id="confirmed"),
         pytest.param(["--seconds=10"], id="with interruptions", marks=pytest.mark.extended),
         pytest.param(
-            ["--seconds=1", "--durable", "--pipeline"],
+            ["--seconds=1", "--durable"],
             id="durable",
             marks=pytest.mark.skipif(not is_available("valkey"), reason="requires Valkey"),
         ),

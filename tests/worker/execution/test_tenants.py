@@ -45,7 +45,6 @@ def test_all_handler_types_write_to_schema_of_publishing_tenant(
             f"{PROJECT}.middleware.{name}" for name in ("TenantMiddleware", "BrokenSchedule")
         ],
         "OUTBOX": True,
-        "PIPELINE_COMMIT": True,
         "MAX_ATTEMPTS": 1,
         "ON_EXHAUSTED": "dead_letter",
     }
