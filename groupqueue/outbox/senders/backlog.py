@@ -47,7 +47,7 @@ class BacklogSender(Sender):
     @property
     def has_blocked_groups(self) -> bool:
         """Whether rows were skipped because their groups can't accept them yet."""
-        return bool(self._blocked_groups)
+        return bool(self._worklist.blocked_keys)
 
     def send_all(self, seconds: float) -> int:
         """Send pending rows for up to about `seconds`, and return how many were sent.
@@ -70,18 +70,20 @@ class BacklogSender(Sender):
     def retry_restored(self, groups: set[str]) -> None:
         """Try some of the `broken_groups` again."""
         keys = set(map(queries.get_group_key, groups))
-        self._blocked_groups -= keys
-        self._list_again(keys)
+        self._worklist.blocked_keys -= keys
+        self._worklist.list_again(keys)
 
     def _send_page(self) -> None:
-        self._pending = self._pending or self._list()
-        size = queries.get_page_size(self._pending)
-        page, self._pending = self._pending[:size], self._pending[size:]
+        if not self._worklist.rows:
+            self._worklist.rows = self._list()
+        page = self._worklist.take_page()
         last_inherited = self._progress.last_inherited
-        self._blocked_groups.update(row.group_key for row in page if row.key <= last_inherited)
+        self._worklist.blocked_keys.update(
+            row.group_key for row in page if row.key <= last_inherited
+        )
         first_ids = {row.group_key: row.message_id for row in reversed(page)}
         keys = (row.group_key for row in page)
-        for attempt in self._progress.failures.isolate(keys, self._blocked_groups):
+        for attempt in self._progress.failures.isolate(keys, self._worklist.blocked_keys):
             with attempt.catch(first_ids.__getitem__):
                 # The rows are read again, so the listing's age doesn't matter.
                 rows = [row for row in page if row.group_key in attempt.keys]
@@ -93,22 +95,22 @@ class BacklogSender(Sender):
         progress, groups = self._progress, None
         if progress.cursor is None:
             rows, listed = self._list_sendable(groups, MAX_LISTED_ROWS)
-            if not self._is_done and 2 * len(rows) < listed:
+            if not self._worklist.is_complete and 2 * len(rows) < listed:
                 progress.cursor = ""  # Go through the groups instead, skipping the blocked ones.
         if progress.cursor is not None:
             keys = pending_rows.list_group_keys(
                 self._using, self._queue, progress.cursor, MAX_GROUPS_PER_QUERY
             )
-            groups = set(keys) - self._blocked_groups
+            groups = set(keys) - self._worklist.blocked_keys
             rows, _ = self._list_sendable(groups, MAX_LISTED_ROWS)
-            if self._is_done:
+            if self._worklist.is_complete:
                 progress.cursor = keys[-1] if len(keys) == MAX_GROUPS_PER_QUERY else None
-        is_complete = self._is_done
+        is_complete = self._worklist.is_complete
         if len(rows) > queries.get_page_size(rows):
             rows, overdue_groups = self._sort(rows)
             if overdue_groups and not is_complete:
                 rows, _ = self._sort(self._list_sendable(groups, MAX_SORTED_ROWS)[0])
-        self._is_done = is_complete and progress.cursor is None
+        self._worklist.is_complete = is_complete and progress.cursor is None
         return rows
 
     def _list_sendable(self, groups: set[str] | None, limit: int) -> tuple[list[RowInfo], int]:
@@ -121,6 +123,6 @@ class BacklogSender(Sender):
         )
         # A cursor can't replace skipping, because keys are not in commit order.
         rows = list_rows(self._using, self._queue, limit=limit + len(skipped)).rows
-        self._is_done = len(rows) < limit + len(skipped)
+        self._worklist.is_complete = len(rows) < limit + len(skipped)
         rows = [row for row in rows if row.message_id not in skipped]
-        return [row for row in rows if row.group_key not in self._blocked_groups], len(rows)
+        return [row for row in rows if row.group_key not in self._worklist.blocked_keys], len(rows)

@@ -24,6 +24,8 @@ MAX_PREDECESSORS = 15
 """The most rows that publishers leave pending in a group."""
 MAX_LEFT_BYTES = 16_384
 """The relay reads and sends a pending row again, so moving a larger one at once is cheaper."""
+NOT_STORED = 0
+"""The position of a message that no durable send has stored, such as a duplicate."""
 
 
 class KeepingDisposal(Disposal):
@@ -42,25 +44,32 @@ class KeepingDisposal(Disposal):
         """Return only the commit's own rows if they can stay pending, or else all rows."""
         if not self._may_leave(listing, own):
             return listing.rows
-        rows, groups, earlier = [], dict[str, str](), dict[str, list[str]]()
+        own_rows = []
+        group_names: dict[str, str] = {}
+        earlier_ids: dict[str, list[str]] = {}
         for row in listing.rows:
-            if envelope := own.get(row.message_id):
-                rows.append(row)
-                groups[row.group_key] = envelope.group
-            elif row.group_key in groups:
+            if row.message_id in own:
+                own_rows.append(row)
+                group_names[row.group_key] = own[row.message_id].group
+            elif row.group_key in group_names:
+                # Another transaction's later row may have been sent first. After a loss, pending
+                # rows are sent by key, which would reverse the two.
                 return listing.rows
             else:
-                earlier.setdefault(row.group_key, []).append(row.message_id)
-        if earlier.keys() - groups.keys() or queries.get_page_size(rows) < len(rows):
+                earlier_ids.setdefault(row.group_key, []).append(row.message_id)
+        if earlier_ids.keys() - group_names.keys():  # Another sender has taken a group's own rows.
             return listing.rows
-        self._predecessors = {groups[key]: ids for key, ids in earlier.items()}
-        return rows
+        if queries.get_page_size(own_rows) < len(own_rows):  # Predecessors apply to one page.
+            return listing.rows
+        self._predecessors = {group_names[key]: ids for key, ids in earlier_ids.items()}
+        return own_rows
 
     def prepare(self, listing: Listing, own_ids: Collection[str]) -> set[str]:
         """Note the tails, and return the keys of the groups that have inherited rows."""
         self._tails = listing.tails or {}
         check = origins.check(self._rows, listing.origin, own_ids)
-        if not (inherited := perform_flow(check, self._transport.perform)):
+        inherited = perform_flow(check, self._transport.perform)
+        if not inherited:
             return set()
         kept = {key for key, tail in self._tails.items() if tail.key <= inherited.kept}
         return kept | {row.group_key for row in listing.rows if row.key <= inherited.pending}
@@ -76,45 +85,71 @@ class KeepingDisposal(Disposal):
 
     def dispose(self, reply: Reply) -> Outcome:
         """Keep the rows that the shard has stored, and delete those that it didn't need."""
-        result, accepted = reply.result, list[Accepted]()
-        previous = {key: tail.position for key, tail in self._tails.items()}
-        unsent, rejected_tails = dict[str, str](), set[str]()
-        for (position, due_ms), row in sorted(zip(result.kept, reply.rows, strict=True)):
-            if not position:
-                continue
-            key = unsent[row.envelope.id] = queries.get_group_key(row.envelope.group)
-            if position == BROKEN:
-                rejected_tails.add(self._tails[key].message_id)
-            if position < 0:
-                continue
-            committed_ms = min(reply.committed_ms.get(row.envelope.id, 0), result.now_ms)
-            accepted.append(Accepted(row, position, previous.get(key, 0), committed_ms, due_ms))
-            previous[key] = position
-        kept = {item.row.envelope.id for item in accepted}
-        if accepted and not result.may_leave:
-            kept = self._rows.keep(accepted)
-        for message_id in kept:
-            del unsent[message_id]
-        sent = [row for row in reply.accepted if row.envelope.id not in unsent]
-        queries.delete(self._using, [row for row in sent if row.envelope.id not in kept])
-        broken = self._rows.confirm_lost(rejected_tails).values()
-        return Outcome(sent, set(unsent.values()), set(broken), are_pending=result.may_leave)
+        may_leave = reply.result.may_leave
+        stored = self._get_stored(reply)
+        if stored and not may_leave:
+            durable_ids = self._rows.keep(stored)
+        else:
+            durable_ids = {item.row.envelope.id for item in stored}
+
+        unneeded_ids = set()
+        outdated_keys = set()
+        missing_tail_ids = set()
+        for (position, _due_ms), row in zip(reply.result.kept, reply.rows, strict=True):
+            if position == NOT_STORED:
+                unneeded_ids.add(row.envelope.id)
+            elif row.envelope.id not in durable_ids:
+                # The shard lacks earlier messages, or another sender has extended the tail first.
+                group_key = queries.get_group_key(row.envelope.group)
+                outdated_keys.add(group_key)
+                if position == BROKEN:
+                    missing_tail_ids.add(self._tails[group_key].message_id)
+
+        sent_ids = durable_ids | unneeded_ids
+        sent = [row for row in reply.accepted if row.envelope.id in sent_ids]
+        queries.delete(self._using, [row for row in sent if row.envelope.id in unneeded_ids])
+        broken = set(self._rows.confirm_lost(missing_tail_ids).values())
+        return Outcome(sent, outdated_keys, broken, are_pending=may_leave)
 
     def restore(self, groups: Collection[str]) -> set[str]:
         """Restore the groups that fit in one call, and return the others."""
         return Restorer(self._rows).restore_now(groups, self._transport.perform, is_quick=True)
 
+    def _get_stored(self, reply: Reply) -> list[Accepted]:
+        """Return the rows that the shard has given a position, each linked to the one before it."""
+        result = reply.result
+        last_positions = {key: tail.position for key, tail in self._tails.items()}
+        stored = []
+        for (position, due_ms), row in sorted(zip(result.kept, reply.rows, strict=True)):
+            if position <= NOT_STORED:  # A negative position rejects the whole group.
+                continue
+            group_key = queries.get_group_key(row.envelope.group)
+            previous = last_positions.get(group_key, 0)
+            committed_ms = min(reply.committed_ms.get(row.envelope.id, 0), result.now_ms)
+            stored.append(Accepted(row, position, previous, committed_ms, due_ms))
+            last_positions[group_key] = position
+        return stored
+
     def _may_leave(self, listing: Listing, own: Mapping[str, Envelope]) -> bool:
-        counts = Counter(row.group_key for row in listing.rows)
-        return not (
-            listing.tails is None
-            or message_published.receivers
-            or self._rows.config.max_group_depth
-            or connections[self._using].in_atomic_block  # A TestCase has no relay.
-            or max(counts.values(), default=0) > MAX_PREDECESSORS
-            or any(row.size > MAX_LEFT_BYTES for row in listing.rows)
-            or any(map(commit_times.is_timed, own.values()))
-            or not all(tail.joins_last for tail in listing.tails.values())
+        """Return whether the commit's rows may stay pending after they have been sent."""
+        rows_per_group = Counter(row.group_key for row in listing.rows)
+        return (
+            # Predecessors are verified against the tails, so both must come from one listing.
+            listing.tails is not None
+            # The relay would send the signal again when it takes the row out of the outbox.
+            and not message_published.receivers
+            # Sending the row again after a loss could find its group full.
+            and not self._rows.config.max_group_depth
+            # Only a TestCase sends inside a transaction, and it has no relay.
+            and not connections[self._using].in_atomic_block
+            # Every later sender of a group lists and verifies its pending rows.
+            and max(rows_per_group.values(), default=0) <= MAX_PREDECESSORS
+            # The relay would have to read and send a large row again.
+            and all(row.size <= MAX_LEFT_BYTES for row in listing.rows)
+            # Sending the row again would evaluate its delay, expiry or dedup key again.
+            and not any(commit_times.is_timed(envelope) for envelope in own.values())
+            # A scheduled kept row could become due, and be restored ahead of the pending row.
+            and all(tail.joins_last for tail in listing.tails.values())
         )
 
     def _describe_tail(self, group: str) -> str:

@@ -21,10 +21,10 @@ class SentRowKeeper(Sender):
         """Keep the pending rows of these groups, as far as their shards have them."""
         self._disposal = _LookupDisposal(self._queue, self._using, self._transport)
         while self.has_more:
-            keys, limit = group_keys - self._blocked_groups, queries.MAX_BATCH_ROWS
+            keys, limit = group_keys - self._worklist.blocked_keys, queries.MAX_BATCH_ROWS
             rows = pending_rows.list_groups(self._using, self._queue, keys, limit).rows
             page = rows[: queries.get_page_size(rows)]
-            self._is_done = len(page) == len(rows) < limit
+            self._worklist.is_complete = len(page) == len(rows) < limit
             try:
                 if page:
                     self._send(Listing(page), time.monotonic())

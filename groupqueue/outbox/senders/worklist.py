@@ -1,0 +1,64 @@
+"""Track which rows a sender has yet to try."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+
+from groupqueue.outbox import queries
+from groupqueue.outbox.queries import RowInfo
+
+# A sender must start again whenever another process has changed the group's tail in the meantime.
+MAX_RELISTS_PER_GROUP = 10
+
+
+class Worklist:
+    """The listed rows that are still to be sent, and the groups that are left to a later sender."""
+
+    def __init__(self) -> None:
+        self.rows: list[RowInfo] = []
+        """In sending order."""
+        self.is_complete = False
+        """Whether no further listing is needed after these rows."""
+        self.blocked_keys: set[str] = set()
+        """The keys of the groups that currently cannot accept messages."""
+        self._relists = Counter[str]()
+
+    @property
+    def max_relists(self) -> int:
+        """The most times that any group had to be listed again."""
+        return max(self._relists.values(), default=0)
+
+    def take_page(self, max_rows: int | None = None) -> list[RowInfo]:
+        """Remove and return the first rows, as many as fit in one script call."""
+        size = queries.get_page_size(self.rows)
+        if max_rows is not None:
+            size = min(size, max_rows)
+        page = self.rows[:size]
+        self.rows = self.rows[size:]
+        return page
+
+    def block(self, groups: Iterable[str]) -> None:
+        """Leave groups, given by name, to a later sender."""
+        self.blocked_keys.update(map(queries.get_group_key, groups))
+
+    def drop_blocked(self) -> None:
+        """Remove the rows of the blocked groups."""
+        if self.blocked_keys:
+            self.rows = [row for row in self.rows if row.group_key not in self.blocked_keys]
+
+    def list_again(self, group_keys: Collection[str]) -> None:
+        """Start some groups afresh, or block them if that keeps happening."""
+        if not group_keys:
+            return
+        self.rows = [row for row in self.rows if row.group_key not in group_keys]
+        self.is_complete = False
+        for key in group_keys:
+            self._relists[key] += 1
+            if self._relists[key] > MAX_RELISTS_PER_GROUP:
+                self.blocked_keys.add(key)
+
+    def restart(self) -> None:
+        """Discard a listing that is out of date."""
+        self.rows = []
+        self.is_complete = False
