@@ -14,6 +14,7 @@ from groupqueue.core.validators import reject_unknown_keys
 from groupqueue.exceptions import ConfigurationError, HandlerError, UnknownTask
 from groupqueue.handlers.discovery import may_import
 from groupqueue.tasks.compat import InvalidTask
+from groupqueue.tasks.concurrency import validate_concurrency
 from groupqueue.tasks.loading import load_task
 from groupqueue.tasks.name_rules import validate_rules
 from groupqueue.tasks.options import (
@@ -42,7 +43,7 @@ def check_task_options(**_kwargs: Any) -> list[checks.CheckMessage]:
                 _validate_queue(
                     where, options.get("queue_name"), backend.get("QUEUES", ["default"])
                 )
-                _validate_entry(where, pattern, options)
+                _validate_entry(where, alias, pattern, options)
             except (ConfigurationError, InvalidTask) as error:
                 messages.append(checks.Error(str(error), id=f"{TAG}.E008"))
             except UnknownTask as error:
@@ -90,14 +91,17 @@ def _validate_queue(where: str, name: str | None, allowed: Collection[str]) -> N
         )
 
 
-def _validate_entry(where: str, pattern: str, options: Mapping[str, Any]) -> None:
+def _validate_entry(where: str, alias: str, pattern: str, options: Mapping[str, Any]) -> None:
     reject_unknown_keys(where, options, OPTIONS)
     validate_options(where, options if may_import() else {**options, "on_error": None})
     validate_rules(options)
+    validate_concurrency(where, options, is_merged=False)
     if may_import() and set("*?[").isdisjoint(pattern):
         try:
-            validate_rules(options, load_task(pattern))
+            task = load_task(pattern)
         except UnknownTask as error:
             if isinstance(error.__cause__, InvalidTask):  # The import applied this entry.
                 raise error.__cause__ from None
             raise
+        validate_rules(options, task)
+        validate_concurrency(where, get_options(task, alias), is_merged=True)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from groupqueue.common.signatures import get_cached_signature
 from groupqueue.tasks.compat import InvalidTask, Task
 
-RULE_OPTIONS = ("group", "dedup_key")
+RULE_OPTIONS = ("group", "dedup_key", "concurrency_key")
 """The options whose value is a `Rule`."""
 
 

@@ -18,6 +18,10 @@ from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import ConfigurationError, HandlerError, InvalidMessage
 from groupqueue.handlers import Handler, discover
 from groupqueue.tasks.compat import InvalidTask, Task
+from groupqueue.tasks.concurrency import (
+    CONCURRENCY_OPTIONS,
+    get_overruled_defaults,
+)
 from groupqueue.tasks.name_rules import RULE_OPTIONS, DerivedGroup, FixedName
 from groupqueue.worker import known_tasks
 
@@ -25,9 +29,17 @@ HANDLER_OPTIONS = tuple(
     name for name in handler_options.OPTIONS if name not in handler_options.QUEUE_AND_HANDLER_ONLY
 )
 """The options that a worker reads from its own code and settings, not from the message."""
-OPTIONS = ("queue_name", "group", "dedup_key", "expires_in", "result_retention", *HANDLER_OPTIONS)
-INTERNAL_FIELDS = ("_chosen", "_derived_group")
-"""The fields of `GroupTask` that record where its options came from."""
+OPTIONS = (
+    "queue_name",
+    "group",
+    "dedup_key",
+    "expires_in",
+    "result_retention",
+    *CONCURRENCY_OPTIONS,
+    *HANDLER_OPTIONS,
+)
+INTERNAL_FIELDS = ("_chosen", "_derived_group", "_generated_group")
+"""The fields of `GroupTask` that aren't options."""
 
 _DECLARED = "_groupqueue_options"
 _once_databases: set[str] = set()
@@ -64,50 +76,60 @@ def record_declaration(task: Task[..., Any]) -> None:
 
 
 def get_options(task: Task[..., Any], alias: str) -> dict[str, Any]:
-    """Return the options that apply to a task on a backend.
-
-    Changes to a copy of the task take precedence over the result of `apply_settings`.
-    """
+    """Return the options that apply to a task on a backend."""
     path = task.module_path
     own = get_own_options(task)
     declared = getattr(task.func, _DECLARED, {}).get(path, own)
-    options = apply_settings(path, alias, declared)
+    changes: dict[str, Any] = {}
     derived = _get_derived_group(task)
     if derived is not None:
         del own["group"]
-        options["group"] = derived.rule or options.get("group") or FixedName(derived.name)
+        current_rule = apply_settings(path, alias, declared).get("group")
+        changes["group"] = derived.rule or current_rule or FixedName(derived.name)
     chosen = getattr(task, "_chosen", {})
     for name, value in own.items():
         # Compare the values, because dataclasses.replace() may have changed the field since.
         is_chosen = value == chosen.get(name)
         if is_chosen and name in RULE_OPTIONS:
-            options[name] = FixedName(value)
+            changes[name] = FixedName(value)
         elif is_chosen or value != declared.get(name):
-            options[name] = value
-    return options
+            changes[name] = value
+    return apply_settings(path, alias, declared, **changes)
 
 
-def apply_settings(path: str, alias: str, declared: Mapping[str, Any]) -> dict[str, Any]:
+def apply_settings(
+    path: str, alias: str, declared: Mapping[str, Any], **changes: Any
+) -> dict[str, Any]:
     """Merge a task's declared options with TASK_OPTIONS.
 
     Options are applied in this order, with later ones taking precedence: TASK_OPTIONS entries whose
-    wildcard pattern matches the task (shortest pattern first), the declared options, and the entry
-    for the task's exact path.
+    wildcard pattern matches the task (shortest pattern first), the declared options, the entry for
+    the task's exact path, and the `changes` that were made to a copy of the task.
     """
     entries = conf.task_options(alias).task_options
     options: dict[str, Any] = {}
     for pattern in sorted(entries, key=len):
-        if fnmatchcase(path, pattern):
+        if pattern != path and fnmatchcase(path, pattern):
             options = merge_options(options, entries[pattern])
     if declared.get("queue_name") == "default":  # Django's default, which patterns override.
         declared = {name: value for name, value in declared.items() if name != "queue_name"}
+    exact = entries.get(path, {})
+    for name in get_overruled_defaults(options, {**declared, **exact, **changes}):
+        options.pop(name, None)
     options = merge_options(options, declared)
-    options = merge_options(options, entries.get(path, {}))
+    options = merge_options(options, exact)
+    options.update(changes)
     return {name: value for name, value in options.items() if value is not None}
 
 
+def has_own_concurrency(task: Task[..., Any], alias: str) -> bool:
+    """Return whether a task has a limit that doesn't come from a pattern in TASK_OPTIONS."""
+    exact = conf.task_options(alias).task_options.get(task.module_path, {})
+    return exact.get("concurrency", getattr(task, "concurrency", None)) is not None
+
+
 def validate_options(where: str, options: Mapping[str, Any]) -> None:
-    """Raise InvalidTask if an option other than `group` is invalid."""
+    """Raise InvalidTask if an option is invalid, apart from those that select the group."""
     try:
         _validate_message_options(options)
         if select_handler_options(options):

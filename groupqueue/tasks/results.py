@@ -18,6 +18,7 @@ from groupqueue.tasks import progress
 from groupqueue.tasks.backends import GroupQueueBackend
 from groupqueue.tasks.compat import TaskResult, task_backends
 from groupqueue.tasks.lookup import read_task
+from groupqueue.tasks.routing import get_message_group
 
 
 def get_progress(result: TaskResult[..., Any] | str) -> Progress | None:
@@ -63,10 +64,9 @@ def cancel(result: TaskResult[..., Any] | str) -> bool:
         GroupQueueError: If Redis or the outbox's database is unavailable. Call it again.
     """
     result_id, queues = _get_id_and_queues(result)
-    group = getattr(getattr(result, "task", None), "group", None)
+    group = get_message_group(getattr(result, "task", None))
     for queue in (name for name in queues if not sending.is_captured(name)):
-        hint = group if isinstance(group, str) else ""
-        status = cancel_message(get_queue(queue), result_id, hint, is_task=True)
+        status = cancel_message(get_queue(queue), result_id, group, is_task=True)
         if status is CancelStatus.ASKED and (reporter := progress.get_reporter()):
             reporter.next_check_at = 0.0  # In a test, the task may be the caller.
         if status is not CancelStatus.GONE:

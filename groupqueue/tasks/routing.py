@@ -7,8 +7,9 @@ from typing import Any, ParamSpec, TypeVar
 
 from groupqueue.core.generated_groups import reject_generated
 from groupqueue.tasks.compat import Task
+from groupqueue.tasks.concurrency import get_limited_group
 from groupqueue.tasks.copying import copy_task
-from groupqueue.tasks.name_rules import DerivedGroup, FixedName, Rule, apply_rule, to_plain_string
+from groupqueue.tasks.name_rules import DerivedGroup, FixedName, apply_rule, to_plain_string
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -23,9 +24,13 @@ def resolve_queue(task: Task[P, R], options: Mapping[str, Any]) -> Task[P, R]:
 
 
 def resolve_group(
-    task: Task[P, R], args: Sequence[Any], kwargs: Mapping[str, Any], rule: Rule | None
+    task: Task[P, R], args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> tuple[Task[P, R], str | None]:
-    """Apply a task's `group` option, and return the updated task and the group name."""
+    """Return the task for a call's result, and the group of the call's message."""
+    if "concurrency" in options:
+        generated = get_limited_group(task, args, kwargs, options)
+        return copy_task(task, group=None, _generated_group=generated), generated
+    rule = options.get("group")
     group = to_plain_string(apply_rule(rule, task, args, kwargs))
     if group is None:
         return copy_task(task, group=rule), None
@@ -33,3 +38,11 @@ def resolve_group(
     if isinstance(rule, FixedName):
         return task, group
     return copy_task(task, group=group, _derived_group=DerivedGroup(group, rule)), group
+
+
+def get_message_group(task: object) -> str:
+    """Return the group of a result's message, or "" if its task doesn't say."""
+    group = getattr(task, "group", None)
+    if isinstance(group, str):
+        return group
+    return getattr(task, "_generated_group", None) or ""

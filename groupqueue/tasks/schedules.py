@@ -18,9 +18,10 @@ from groupqueue.exceptions import ConfigurationError
 from groupqueue.handlers.discovery import is_startup_import
 from groupqueue.periodic import task_tick_published
 from groupqueue.tasks.compat import InvalidTask, Task, task_backends, task_enqueued
+from groupqueue.tasks.concurrency import get_limited_group
 from groupqueue.tasks.copying import copy_task
 from groupqueue.tasks.name_rules import apply_rule, to_plain_string
-from groupqueue.tasks.options import get_options, validate_options
+from groupqueue.tasks.options import get_options, has_own_concurrency, validate_options
 from groupqueue.tasks.routing import resolve_queue
 from groupqueue.tasks.serialization import (
     build_message,
@@ -45,6 +46,8 @@ def declare_schedule(task: Task[..., Any], alias: str) -> None:
             )
     elif options:
         merged = get_options(task, alias)
+        if not has_own_concurrency(task, alias):
+            merged.pop("concurrency", None)  # A pattern never removes the order of ticks.
         _declared[path] = task, _build_task_schedule(resolve_queue(task, merged), options, merged)
         if not is_startup_import():
             log.warning(
@@ -80,6 +83,9 @@ def _build_task_schedule(
         # Check the outermost signature, since a decorator may supply arguments.
         get_signature(task.func, follow_wrapped=False).bind(*context)
         group = apply_rule(options.get("group"), task, (), {})
+        limited_group = None
+        if "concurrency" in options:
+            limited_group = get_limited_group(task, (), {}, options)
     except (TypeError, LookupError) as error:
         raise InvalidTask(
             f"{path} is called without arguments on its schedule, so its parameters and those of"
@@ -96,7 +102,10 @@ def _build_task_schedule(
     except ConfigurationError as error:
         raise InvalidTask(str(error)) from None
     schedule = cast(Schedule, schedule)  # Without cron or every, the other options are errors.
-    task = copy_task(task, group=to_plain_string(schedule.group))
+    if limited_group:
+        schedule = replace(schedule, group=limited_group)
+    else:
+        task = copy_task(task, group=to_plain_string(schedule.group))
     message = build_message(task, [], {}, schedule.group, options | {"dedup_key": None})
     result_ms = get_record_ms(message)
     return replace(schedule, priority=message.priority, message=message, result_ms=result_ms)

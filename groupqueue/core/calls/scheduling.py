@@ -19,7 +19,7 @@ from groupqueue.core.calls.common import (
     validate_start,
 )
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.messages import Envelope
+from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.core.rate_limits import MAX_DIGITS
 from groupqueue.core.validators import validate_string
 
@@ -68,6 +68,7 @@ def tick(
     message id, so `operation` tells a retry from another worker's call. `name` identifies the
     schedule, and defaults to the message's topic.
     """
+    options = envelope.options or EnvelopeOptions()
     arguments = (
         name or envelope.topic,
         times,
@@ -82,9 +83,10 @@ def tick(
         envelope.id,
         envelope.body,
         operation or envelope.id,
-        (envelope.options.expires_ms if envelope.options else None) or 0,
+        options.expires_ms or 0,
         envelope.result_ms,
         envelope.topic,
+        options.width or 0,
     )
     return ScriptCall(
         "tick",

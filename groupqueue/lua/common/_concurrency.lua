@@ -59,14 +59,17 @@ end
 
 --@define set_width
 -- Set a group's concurrency limit and offer any new slots. The default of 1 is only stored if it replaces
--- another value.
+-- another value, or if a task's `concurrency` generated the group, whose messages must never block each other.
 --@include get_width
 --@include set_flag
 --@include offer_slot
 --@include try_read
+local CONCURRENCY_PREFIX = "groupqueue:concurrency:" -- See core/generated_groups.py.
+
 local function set_width(shard, group, width)
   local previous = get_width(shard, group)
-  if not previous and width == "1" then return end
+  local is_generated = string.sub(group, 1, #CONCURRENCY_PREFIX) == CONCURRENCY_PREFIX
+  if not previous and width == "1" and not is_generated then return end
   redis.call("HSET", shard.prefix .. ":wide", group, width)
   if not previous then return set_flag(shard, "wide", true) end
   if not try_read("ZCARD", shard.prefix .. ":places:" .. group) then return end

@@ -117,10 +117,11 @@ local function defer_messages(shard, staged)
   local count = 0
   for number, group in ipairs(staged.groups) do
     local items, tier = staged.elements[number], string.sub(staged.tiers, number, number)
+    local width = staged.widths and staged.widths[number]
     for _, element in ipairs(type(items) == "table" and items or { items }) do
       local id = string.sub(element, 1, ID_LENGTH)
       redis.call("ZADD", shard.prefix .. ":scheduled", format_score(shard.now + count / 1000), id)
-      redis.call("HSET", shard.prefix .. ":scheduled:data", id, encode_scheduled(group, tier, nil, element))
+      redis.call("HSET", shard.prefix .. ":scheduled:data", id, encode_scheduled(group, tier, width, element))
       if shard.move then
         mark_for_migration(shard, group, "scheduled " .. id, format_score(shard.now + count / 1000))
       end

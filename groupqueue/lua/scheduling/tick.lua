@@ -17,6 +17,7 @@
 -- ARGV[14] expires_ms integer       the message's time to live; 0 for no limit
 -- ARGV[15] result_ms integer        how long to keep a new task record; 0 for none
 -- ARGV[16] message_topic string     differs from `topic` for a task; a pause of either skips the tick
+-- ARGV[17] width     integer        the group's concurrency limit; 0 leaves it unchanged
 -- Reply {status, now_ms}
 --   status  "published", "known" (already processed), "early", or the reason for skipping the tick: "new" (it
 --           predates the schedule), "paused", "late", "running" or "full"
@@ -46,6 +47,7 @@ local since_ms, late_ms, overlap = tonumber(ARGV[4]), ARGV[5], ARGV[6]
 local arrival, max_depth, group = ARGV[7], tonumber(ARGV[8]), ARGV[9]
 local tier, id, body, operation = ARGV[10], ARGV[11], ARGV[12], ARGV[13]
 local expires_ms, result_ms, message_topic = tonumber(ARGV[14]), ARGV[15], ARGV[16]
+local width = ARGV[17]
 local shard = open_shard(KEYS[1], { "paused" })
 local prefix, now_ms, key = shard.prefix, shard.now_ms, shard.prefix .. ":schedule:" .. topic
 local times, last_ms, last_id, last_group, last_operation =
@@ -83,6 +85,11 @@ local function publish()
   local staged, claimable = { groups = { group }, tiers = tier }, 0
   local expires = expires_ms > 0 and string.format(TIMESTAMP_FORMAT, now_ms + expires_ms) or NO_EXPIRY
   staged.elements = { id .. format_int(now_ms) .. expires .. body }
+  if width ~= "0" then
+    read("HLEN", prefix .. ":wide")
+    for number = 0, 4 do read("ZCARD", prefix .. ":ready:" .. format_int(number)) end
+    staged.widths = { width }
+  end
   if is_scheduled_due(shard) and promote_before_publish(shard) then
     defer_messages(shard, staged)
   else
