@@ -27,7 +27,7 @@ def count_duplicates(queue: str, messages: Sequence[Outgoing]) -> int:
     names: dict[int, list[str]] = {}
     for message in messages:
         if key := message.dedup_key:
-            # See parse_message in lua/publish/_append.lua; at most one of the two keys exists.
+            # See parse_messages in lua/publish/_options.lua; at most one of the two keys exists.
             candidates = (key, f"{key}\udcff{message.group or ''}")
             names.setdefault(layout.shard_of(message.group or key), []).extend(candidates)
     return sum(len(_get_values(queue, keys, shard)) for shard, keys in names.items())

@@ -9,23 +9,23 @@
 -- The messages and tails follow, as for a durable send; see publish/publish_with.lua.
 -- Reply the same as for a durable send. The messages that the shard lacks are listed in `full`.
 -- Invariants: only positions are written.
---@include expand_arguments
 --@include open_shard
 --@include read
---@include parse_message
+--@include parse_messages
 --@include verify_tails
 --@include keep_messages
 --@include check_layout
 --@lazy check_message_routes
-local database, count = string.match(ARGV[1], "^@(%S+)"), tonumber(ARGV[5])
+local database = string.match(ARGV[1], "^@(%S+)")
+local count = tonumber(ARGV[5])
 local shard = open_shard(KEYS[1], {})
-local args, tails, layout = expand_arguments(ARGV), ARGV[6 + count * 7], read("GET", shard.prefix .. ":layout")
+local layout = read("GET", shard.prefix .. ":layout")
 check_layout(shard, layout)
-local messages, unsent = {}, {}
-for index = 1, count do messages[index] = parse_message(shard, args, index - 1, layout) end
+local messages, tails = parse_messages(shard, count, layout)
 if shard.move then check_message_routes(shard, messages, database, true) end
-local send = verify_tails(shard, database, messages, tails, {})
-for index, message in ipairs(messages) do
-  if not send.positions[message.id] then unsent[#unsent + 1] = index - 1 end
+local send = verify_tails(shard, database, messages, tails)
+local unsent = {}
+for _, message in ipairs(messages) do
+  if not send.positions[message.id] then unsent[#unsent + 1] = message.number end
 end
 return { "ok", 0, {}, shard.now_ms, unsent, {}, keep_messages(shard, database, send, messages, {}), send.known, 0 }

@@ -9,39 +9,36 @@
 --@include read
 local MAX_READ_AGE_MS = 60000
 
-local function find_relayed(shard, database, args, is_durable)
-  local read_ms, required_call_id = string.match(args[2], "^(%S+) ?%S* ?(%S*)$")
-  if tonumber(read_ms) < shard.now_ms - MAX_READ_AGE_MS then return nil end
-  local relayed, known = shard.prefix .. ":relayed:" .. database, {}
-  if required_call_id ~= "" and not read("ZSCORE", relayed, required_call_id) then return nil end
+local function find_relayed(shard, sender, messages, is_durable)
+  if sender.read_ms < shard.now_ms - MAX_READ_AGE_MS then return nil end
+  local relayed = shard.prefix .. ":relayed:" .. sender.database
+  if sender.required_call_id ~= "" and not read("ZSCORE", relayed, sender.required_call_id) then return nil end
   -- A crash of the database can return a kept row to the outbox. A durable send checks for that in verify_tails.
-  local kept = shard.prefix .. ":kept:" .. database
+  local kept = shard.prefix .. ":kept:" .. sender.database
   local has_kept = not is_durable and read("HLEN", kept) > 0
+  local known = {}
   if read("ZCARD", relayed) == 0 and not has_kept then return known end
-  for offset = 8, #args, 11 do
-    local id = args[offset]
+  for _, message in ipairs(messages) do
+    local id = message.id
     if redis.call("ZSCORE", relayed, id) or has_kept and redis.call("HEXISTS", kept, id) == 1 then known[id] = true end
   end
   return known
 end
 
 --@define record_relayed
--- Record this call's outbox messages as stored. `known` is the result of find_relayed. Duplicates are
--- recorded too, because a dedup key may expire before the row is deleted. `deleted` holds the space-separated
--- ids of deleted rows; see expire_relayed. The call's id, if any, expires like a deleted row.
+-- Record outbox messages as stored, and expire the records of the rows that the sender has deleted; see
+-- expire_relayed. The call's id, if any, expires like a deleted row.
 --@include format_int
 --@include expire_relayed
-local function record_relayed(shard, database, known, new_messages, duplicates, args, deleted)
-  local relayed = shard.prefix .. ":relayed:" .. database
-  for _, message in ipairs(new_messages) do known[message.id] = true end
-  for offset = 1, #duplicates, 2 do known[args[8 + duplicates[offset] * 11]] = true end
-  for id in pairs(known) do redis.call("ZADD", relayed, "NX", format_int(-shard.now_ms), id) end
-  local call_id = string.match(args[2], " (%S+)")
-  if call_id then
-    redis.call("ZADD", relayed, "0", call_id)
-    deleted = deleted .. " " .. call_id
+local function record_relayed(shard, sender, stored_ids)
+  local relayed = shard.prefix .. ":relayed:" .. sender.database
+  for id in pairs(stored_ids) do redis.call("ZADD", relayed, "NX", format_int(-shard.now_ms), id) end
+  local expiring = sender.deleted_ids
+  if sender.call_id ~= "" then
+    redis.call("ZADD", relayed, "0", sender.call_id)
+    expiring = expiring .. " " .. sender.call_id
   end
-  expire_relayed(shard, relayed, string.gmatch(deleted, "%S+"))
+  expire_relayed(shard, relayed, string.gmatch(expiring, "%S+"))
 end
 
 --@define expire_relayed

@@ -11,7 +11,7 @@
 -- ARGV[5] count      integer       number of messages, 1..500
 -- then per message:
 --   group      string
---   options    id, tier, expires_ms, due, hold and optionally committed_ms and result_ms; see expand_arguments
+--   options    id, tier, expires_ms, due, hold and optionally committed_ms and result_ms; see parse_messages
 --   body       opaque bytes
 --   dedup_key  string or ""
 --   dedup_ms   length of the deduplication window, or ""
@@ -29,172 +29,122 @@
 -- Only a holding message can overtake due scheduled messages that are still awaiting promotion. An outbox
 -- message is stored once, however often its row is read (see find_relayed), and a rejected one does not fail
 -- the call.
---@include expand_arguments
 --@include open_shard
---@include format_int
 --@include read
---@include parse_message
+--@include parse_messages
+--@include deduplicate
+--@include stage_messages
+--@include store_messages
+--@include prepare_shard
 --@include increment_stat
---@include wake_worker
---@include stage_message
---@include append
 --@include format_score
---@include encode_scheduled
---@include is_scheduled_due
---@lazy promote_before_publish
 --@include is_repeated
+--@include record_call
+--@lazy find_full_group
 --@lazy find_relayed
 --@lazy split_by_capacity
 --@lazy order_rows
 --@lazy record_relayed
 --@lazy verify_tails
 --@lazy keep_messages
---@include record_call
 --@lazy check_layout
 --@lazy check_message_routes
---@lazy mark_for_migration
 --@lazy create_task_record
-local publisher, sequence, arrival = ARGV[1], ARGV[2], ARGV[3]
-local max_depth, count = tonumber(ARGV[4]), tonumber(ARGV[5])
+local publisher = ARGV[1]
+local sequence = ARGV[2]
+local arrival = ARGV[3]
+local max_depth = tonumber(ARGV[4])
+local count = tonumber(ARGV[5])
 local shard = open_shard(KEYS[1], { "paused", "scheduled", "scheduled:data", "scheduled:held",
   "scheduled:dedup" })
-local args = expand_arguments(ARGV)
-local prefix, tails = shard.prefix, ARGV[6 + count * 7]
-local database = string.match(publisher, "^@(%S+)")
-local is_retry, layout = false, database and read("GET", prefix .. ":layout")
-if not database then is_retry, layout = is_repeated(shard, publisher, sequence) end
-if (layout or #KEYS > 1) and not is_retry then check_layout(shard, layout) end
-local messages, relayed = {}, {}
-for index = 1, count do messages[index] = parse_message(shard, args, index - 1, layout) end
-if shard.move then check_message_routes(shard, messages, database, tails) end
-if database then relayed = find_relayed(shard, database, args, tails) end
-if not relayed then return { "late", 0, {} } end
-local send = tails and verify_tails(shard, database, messages, tails, relayed)
+local has_route = #KEYS > 1
 
--- Return the id of the original message with the same dedup key, and whether they conflict. They conflict if
--- their content differs, unless the message is deduplicated by key only.
-local seen = {}
-local function find_original(message)
-  if message.dedup_key == "" then return nil end
-  message.window_end = message.committed_ms + tonumber(message.dedup_ms)
-  local earlier = seen[message.dedup_key]
-  local overlaps = earlier and message.committed_ms < earlier.window_end and earlier.committed_ms < message.window_end
-  local stored = overlaps and earlier.id .. earlier.digest or read("GET", prefix .. ":dedup:" .. message.dedup_key)
-    -- Stored before sharding.
-    or message.unscoped_key and read("GET", prefix .. ":dedup:" .. message.unscoped_key)
-  -- An outbox row's dedup window may have ended before the original was published. Ids start with that time.
-  if stored and not overlaps
-    and message.window_end <= math.min(shard.now_ms, tonumber(string.sub(stored, 1, 12), 16) or 0) then
-    stored = nil
-  end
-  -- Cancelling a task frees its key, which only the publisher knew.
-  if stored and redis.pcall("HEXISTS", prefix .. ":task:" .. string.sub(stored, 1, ID_LENGTH), "cancel") == 1 then
-    stored = nil
-  end
-  if not stored and not (earlier and earlier.window_end > message.window_end) then
-    seen[message.dedup_key] = message
-  end
-  if not stored or string.sub(stored, 1, ID_LENGTH) == message.id then return nil end
-  return string.sub(stored, 1, ID_LENGTH), message.by_key == "" and string.sub(stored, ID_LENGTH + 1) ~= message.digest
-end
+-- Store the messages of a publisher that doesn't use the outbox. A conflict or a full group rejects all of them.
+local function publish_directly()
+  local is_retry, layout = is_repeated(shard, publisher, sequence)
+  if (layout or has_route) and not is_retry then check_layout(shard, layout) end
+  local messages = parse_messages(shard, count, layout)
+  if shard.move then check_message_routes(shard, messages) end
+  local new_messages, duplicates, conflicts = deduplicate(shard, messages, {}, {})
+  -- In a retry, a conflict means that the message was stored and its key has since been reused.
+  if is_retry then return { "repeated", 0, duplicates } end
+  if #conflicts > 0 then return { "conflict", unpack(conflicts, 1, 2) } end
 
-local new_messages, duplicates, first_numbers, full, conflicts = {}, {}, {}, {}, {}
-local staged = { numbers = {}, groups = {}, tiers = "", elements = {}, holds = {}, widths = {} }
-for number = 0, count - 1 do
-  local message = messages[number + 1]
-  local is_blocked, original_id, is_conflict = send and send.broken[message.group], nil, nil
-  if not is_blocked then original_id, is_conflict = find_original(message) end
-  if is_conflict and is_retry then original_id = nil end -- Already stored; the key has since been reused.
-  if relayed[message.id] or is_blocked then
-    -- Already stored by an earlier call, or waiting for its group to be restored.
-  elseif original_id then
-    if is_conflict and not database then return { "conflict", number, original_id } end
-    local items = is_conflict and conflicts or duplicates
-    items[#items + 1], items[#items + 2] = number, original_id
-  else
-    new_messages[#new_messages + 1] = message
-    message.number = number
+  local has_due_backlog = prepare_shard(shard, new_messages)
+  local staged = stage_messages(shard, new_messages, has_due_backlog)
+  if max_depth > 0 then
+    local number, depth = find_full_group(shard, staged, max_depth)
+    if number then return { "full", number, depth } end
   end
-end
-if is_retry then return { "repeated", 0, duplicates } end
-
-local has_width, has_due = false, false
-for _, message in ipairs(database and new_messages or {}) do has_due = has_due or message.due_ms end
-local commit_scores = has_due and order_rows(shard, database, new_messages) or {}
-for _, message in ipairs(new_messages) do
-  has_width = has_width or (message.width ~= "" and (message.hold or not message.due))
-end
-if has_width then
-  read("HLEN", prefix .. ":wide")
-  for tier = 0, 4 do read("ZCARD", prefix .. ":ready:" .. format_int(tier)) end
-end
-local has_due_backlog = shard.size.scheduled > 0 and is_scheduled_due(shard) and promote_before_publish(shard)
-if database and max_depth > 0 then new_messages, full = split_by_capacity(shard, new_messages, max_depth) end
-for index, message in ipairs(new_messages) do
-  -- Queue it after the due messages that are still awaiting promotion; see defer_messages.
-  if has_due_backlog and not (message.hold or message.due) then message.due = shard.now + index / 1000 end
-  if message.hold or not message.due then
-    local group_index = stage_message(staged, message.group, message.tier, message.element)
-    if not first_numbers[group_index] then
-      first_numbers[group_index], staged.holds[group_index] = message.number, message.due
-    end
-    if message.width ~= "" then staged.widths[group_index] = message.width end
-  end
-end
-for group_index, group in ipairs(max_depth > 0 and staged.groups or {}) do
-  local items, depth = staged.elements[group_index], read("LLEN", prefix .. ":q:" .. group)
-  local added = type(items) == "table" and #items or 1
-  if depth + added > max_depth then return { "full", first_numbers[group_index], depth } end
-end
-
-local claimable, earliest, is_earliest = append(shard, staged, arrival), nil, false
-if shard.size.scheduled > 0 then
-  earliest = redis.call("ZRANGE", prefix .. ":scheduled", 0, 0, "WITHSCORES")[2]
-end
-for _, message in ipairs(new_messages) do
-  message.is_stored = true
-  if message.due then
-    redis.call("ZADD", prefix .. ":scheduled",
-      message.due % 1 == 0 and format_int(message.due) or format_score(message.due), message.id)
-    if message.hold then -- Already in its group.
-      redis.call("HSET", prefix .. ":scheduled:held", message.id, message.group)
-    else
-      redis.call("HSET", prefix .. ":scheduled:data", message.id,
-        encode_scheduled(message.group, message.tier, message.width, message.element))
-      if shard.move then
-        mark_for_migration(shard, message.group, "scheduled " .. message.id, format_score(message.due))
-      end
-    end
-    if message.dedup_key ~= "" then
-      redis.call("HSET", prefix .. ":scheduled:dedup", message.id, message.dedup_key)
-    end
-    is_earliest = is_earliest or not earliest or message.due < tonumber(earliest)
-  end
-  if message.dedup_key ~= "" and message.window_end > shard.now_ms then
-    redis.call("SET", prefix .. ":dedup:" .. message.dedup_key, message.id .. message.digest, "PX",
-      format_int(message.window_end - shard.now_ms))
-  end
-end
-for _, message in ipairs(next(args.result_ms) and messages or {}) do
-  -- Another sender may have relayed the row, but only its publisher knows the retention.
-  local ttl_ms = (message.is_stored or relayed[message.id]) and args.result_ms[message.id]
-  if ttl_ms then create_task_record(shard, message.id, message.group, message.body, ttl_ms) end
-end
-if database then
-  for member, expires_ms in pairs(commit_scores) do
-    redis.call("ZADD", prefix .. ":relayed:" .. database, format_score(expires_ms), member)
-  end
-  record_relayed(shard, database, relayed, new_messages, duplicates, args, string.sub(publisher, #database + 2))
-else
+  local claimable = store_messages(shard, new_messages, staged, arrival)
   record_call(shard, publisher, sequence)
+  increment_stat(shard, "duplicates", #duplicates / 2)
+  return { "ok", claimable, duplicates }
 end
-increment_stat(shard, "published", #new_messages)
-increment_stat(shard, "duplicates", #duplicates / 2)
--- A new earliest due time also needs a wake-up, so that a worker shortens its wait.
-if claimable > 0 or is_earliest or shard.has_free_slot then wake_worker(shard) end
-if send then
-  local kept = keep_messages(shard, database, send, messages, new_messages)
-  return { "ok", claimable, duplicates, shard.now_ms, full, conflicts, kept, send.known, send.may_leave and 1 or 0 }
+
+-- Store the outbox messages that are new and fit in their groups. Return the reply and those messages.
+local function store_rows(sender, messages, stored_ids, blocked_groups)
+  local new_messages, duplicates, conflicts = deduplicate(shard, messages, stored_ids, blocked_groups)
+  local commit_scores = {}
+  for _, message in ipairs(new_messages) do
+    if message.due_ms then
+      commit_scores = order_rows(shard, sender.database, new_messages)
+      break
+    end
+  end
+
+  local has_due_backlog = prepare_shard(shard, new_messages)
+  local full = {}
+  if max_depth > 0 then new_messages, full = split_by_capacity(shard, new_messages, max_depth) end
+  local staged = stage_messages(shard, new_messages, has_due_backlog)
+  local claimable = store_messages(shard, new_messages, staged, arrival)
+  for _, message in ipairs(messages) do
+    -- Another sender may have relayed the row, but only its publisher knows the retention.
+    if message.result_ms and stored_ids[message.id] then
+      create_task_record(shard, message.id, message.group, message.body, message.result_ms)
+    end
+  end
+  for member, expires_ms in pairs(commit_scores) do
+    redis.call("ZADD", shard.prefix .. ":relayed:" .. sender.database, format_score(expires_ms), member)
+  end
+  for _, message in ipairs(new_messages) do stored_ids[message.id] = true end
+  -- Duplicates are recorded too, because a dedup key may expire before the row is deleted.
+  for offset = 1, #duplicates, 2 do
+    local duplicate = messages[duplicates[offset] + 1]
+    stored_ids[duplicate.id] = true
+  end
+  record_relayed(shard, sender, stored_ids)
+  increment_stat(shard, "duplicates", #duplicates / 2)
+  return { "ok", claimable, duplicates, shard.now_ms, full, conflicts }, new_messages
 end
-if database then return { "ok", claimable, duplicates, shard.now_ms, full, conflicts } end
-return { "ok", claimable, duplicates }
+
+-- Like store_rows, but only append to groups that have lost nothing, and keep the ids of the messages.
+local function store_durable_rows(sender, messages, stored_ids, tails)
+  local send = verify_tails(shard, sender.database, messages, tails)
+  for _, number in ipairs(send.known) do stored_ids[messages[number + 1].id] = true end
+  local reply, new_messages = store_rows(sender, messages, stored_ids, send.broken)
+  reply[#reply + 1] = keep_messages(shard, sender.database, send, messages, new_messages)
+  reply[#reply + 1] = send.known
+  reply[#reply + 1] = send.may_leave and 1 or 0
+  return reply
+end
+
+local function publish_from_outbox(database)
+  local read_ms, call_id, required_call_id = string.match(sequence, "^(%S+) ?(%S*) ?(%S*)$")
+  local sender = { database = database, deleted_ids = string.sub(publisher, #database + 2),
+    read_ms = tonumber(read_ms), call_id = call_id, required_call_id = required_call_id }
+  local layout = read("GET", shard.prefix .. ":layout")
+  if layout or has_route then check_layout(shard, layout) end
+  local messages, tails = parse_messages(shard, count, layout)
+  local is_durable = tails ~= nil
+  if shard.move then check_message_routes(shard, messages, database, is_durable) end
+  local stored_ids = find_relayed(shard, sender, messages, is_durable)
+  if not stored_ids then return { "late", 0, {} } end
+  if is_durable then return store_durable_rows(sender, messages, stored_ids, tails) end
+  local reply = store_rows(sender, messages, stored_ids, {})
+  return reply
+end
+
+local database = string.match(publisher, "^@(%S+)")
+if database then return publish_from_outbox(database) end
+return publish_directly()

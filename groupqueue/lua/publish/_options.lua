@@ -1,0 +1,223 @@
+-- Parse, deduplicate and store the messages of publish_with.
+
+--@define parse_messages
+-- Return the messages of a call, and the argument that follows them, if any. Some values are packed, because hosted
+-- services may allow only 3,999 arguments per command. The `options` argument has these, separated by spaces:
+--   id            32 hex digits
+--   tier          0..4, used if the group is new
+--   expires_ms    time to live from now, or ""
+--   due           when the message joins its group: "", +delay_ms or epoch_ms
+--   hold          1 to join the group now and block it until the message is due, otherwise 0
+--   committed_ms  optional commit time of an outbox row, which replaces "now"
+--   result_ms     optional, after an "r": how long to keep a new task record
+-- A message also gets these fields:
+--   number        its index in the call, from 0
+--   element       the value to store
+--   due_ms        the due time that was requested, if any, and `delay_ms` if that was relative
+--   due           the same time, but only if it is in the future
+-- If the queue has a shard layout, dedup keys are scoped to the group: "<key>\255<group, if any>".
+--@include format_int
+local FIRST_MESSAGE_OFFSET = 6
+local ARGUMENTS_PER_MESSAGE = 7
+
+local function parse_message(shard, number, layout)
+  local offset = FIRST_MESSAGE_OFFSET + number * ARGUMENTS_PER_MESSAGE
+  local group, options, body, dedup_key, dedup_ms, digest, width = unpack(ARGV, offset, offset + 6)
+  local id, tier, expires_ms, due, hold, committed, result_ms =
+    string.match(options, "^(%S*) (%S*) (%S*) (%S*) (%S*) ?(%d*) ?r?(%d*)$")
+  local committed_ms = shard.now_ms
+  if committed ~= "" then committed_ms = math.min(tonumber(committed), shard.now_ms) end
+  local expires = NO_EXPIRY
+  if expires_ms ~= "" then expires = string.format(TIMESTAMP_FORMAT, committed_ms + tonumber(expires_ms)) end
+  local message = { number = number, id = id, group = group, tier = tier, body = body, width = width,
+    hold = hold == "1", committed_ms = committed_ms, dedup_key = dedup_key,
+    element = id .. format_int(shard.now_ms) .. expires .. body }
+  if result_ms ~= "" then message.result_ms = result_ms end
+  if due ~= "" then
+    if string.sub(due, 1, 1) == "+" then
+      message.delay_ms = tonumber(due)
+      message.due_ms = committed_ms + message.delay_ms
+    else
+      message.due_ms = tonumber(due)
+    end
+    if message.due_ms > shard.now_ms then message.due = message.due_ms end
+  end
+  if dedup_key ~= "" then
+    message.window_end = committed_ms + tonumber(dedup_ms)
+    message.compares_digest = string.sub(digest, 1, 1) ~= "*"
+    message.digest = string.match(digest, "^%*?(.*)$")
+    if layout then
+      message.unscoped_key = dedup_key
+      message.dedup_key = dedup_key .. "\255" .. (group == id and "" or group)
+    end
+  end
+  return message
+end
+
+local function parse_messages(shard, count, layout)
+  local messages = {}
+  for index = 1, count do messages[index] = parse_message(shard, index - 1, layout) end
+  return messages, ARGV[FIRST_MESSAGE_OFFSET + count * ARGUMENTS_PER_MESSAGE]
+end
+
+--@define find_original
+-- Return the id of the original message with the same dedup key, and whether they conflict. They conflict if their
+-- content differs, unless the message is deduplicated by key only. `seen` has this call's originals, by key.
+--@include read
+local function read_original(shard, message)
+  local stored = read("GET", shard.prefix .. ":dedup:" .. message.dedup_key)
+  if not stored and message.unscoped_key then
+    stored = read("GET", shard.prefix .. ":dedup:" .. message.unscoped_key) -- Stored before sharding.
+  end
+  if not stored then return nil end
+  -- An outbox row's dedup window may have ended before the original was published. Ids start with that time.
+  local published_ms = tonumber(string.sub(stored, 1, 12), 16) or 0
+  if message.window_end <= math.min(shard.now_ms, published_ms) then return nil end
+  return { id = string.sub(stored, 1, ID_LENGTH), digest = string.sub(stored, ID_LENGTH + 1) }
+end
+
+local function find_original(shard, message, seen)
+  local earlier = seen[message.dedup_key]
+  local overlaps = earlier and message.committed_ms < earlier.window_end and earlier.committed_ms < message.window_end
+  local original = overlaps and earlier or read_original(shard, message)
+  -- Cancelling a task frees its key, which only the publisher knew.
+  local is_cancelled = original and redis.pcall("HEXISTS", shard.prefix .. ":task:" .. original.id, "cancel") == 1
+  if not original or is_cancelled then
+    if not earlier or earlier.window_end <= message.window_end then seen[message.dedup_key] = message end
+    return nil
+  end
+  if original.id == message.id then return nil end
+  return original.id, message.compares_digest and original.digest ~= message.digest
+end
+
+--@define deduplicate
+-- Return the new messages, the duplicates and the conflicts. The last two are {index, original id, …}.
+-- The messages whose ids are in `stored_ids` or whose groups are in `blocked_groups` are left out.
+--@include find_original
+local function deduplicate(shard, messages, stored_ids, blocked_groups)
+  local new_messages = {}
+  local duplicates = {}
+  local conflicts = {}
+  local seen = {}
+  for _, message in ipairs(messages) do
+    local is_blocked = blocked_groups[message.group]
+    local original_id, is_conflict
+    if message.dedup_key ~= "" and not is_blocked then
+      original_id, is_conflict = find_original(shard, message, seen)
+    end
+    if stored_ids[message.id] or is_blocked then
+      -- Already stored by an earlier call, or waiting for its group to be restored.
+    elseif original_id then
+      local list = is_conflict and conflicts or duplicates
+      list[#list + 1] = message.number
+      list[#list + 1] = original_id
+    else
+      new_messages[#new_messages + 1] = message
+    end
+  end
+  return new_messages, duplicates, conflicts
+end
+
+--@define prepare_shard
+-- Type-check the keys that `append` needs for concurrent groups, and then promote the scheduled messages that are
+-- due, which is the call's first write. Return whether some of them are still awaiting promotion.
+--@include format_int
+--@include read
+--@include is_scheduled_due
+--@lazy promote_before_publish
+local function prepare_shard(shard, new_messages)
+  for _, message in ipairs(new_messages) do
+    local joins_now = message.hold or not message.due
+    if joins_now and message.width ~= "" then
+      read("HLEN", shard.prefix .. ":wide")
+      for tier = 0, 4 do read("ZCARD", shard.prefix .. ":ready:" .. format_int(tier)) end
+      break
+    end
+  end
+  return shard.size.scheduled > 0 and is_scheduled_due(shard) and promote_before_publish(shard)
+end
+
+--@define stage_messages
+-- Stage the messages that join their groups now; see append. `first_numbers` has the number of each group's first.
+--@include stage_message
+local function stage_messages(shard, new_messages, has_due_backlog)
+  local staged = { numbers = {}, groups = {}, tiers = "", elements = {}, holds = {}, widths = {}, first_numbers = {} }
+  for index, message in ipairs(new_messages) do
+    -- Queue it after the due messages that are still awaiting promotion; see defer_messages.
+    if has_due_backlog and not (message.hold or message.due) then message.due = shard.now + index / 1000 end
+    if message.hold or not message.due then
+      local group_index = stage_message(staged, message.group, message.tier, message.element)
+      if not staged.first_numbers[group_index] then
+        staged.first_numbers[group_index] = message.number
+        staged.holds[group_index] = message.due
+      end
+      if message.width ~= "" then staged.widths[group_index] = message.width end
+    end
+  end
+  return staged
+end
+
+--@define find_full_group
+-- If a staged group would exceed `max_depth`, return the number of its first message and its current depth.
+--@include read
+local function find_full_group(shard, staged, max_depth)
+  for group_index, group in ipairs(staged.groups) do
+    local items = staged.elements[group_index]
+    local added = type(items) == "table" and #items or 1
+    local depth = read("LLEN", shard.prefix .. ":q:" .. group)
+    if depth + added > max_depth then return staged.first_numbers[group_index], depth end
+  end
+  return nil
+end
+
+--@define store_messages
+-- Append the staged messages, schedule those that aren't due, and store the dedup keys and task records. Wake a
+-- worker if necessary, and return how many groups became claimable.
+--@include append
+--@include format_int
+--@include format_score
+--@include encode_scheduled
+--@include increment_stat
+--@include wake_worker
+--@lazy mark_for_migration
+--@lazy create_task_record
+local function schedule_message(shard, message)
+  local key = shard.prefix .. ":scheduled"
+  redis.call("ZADD", key, message.due % 1 == 0 and format_int(message.due) or format_score(message.due), message.id)
+  if message.hold then -- Already in its group.
+    redis.call("HSET", shard.prefix .. ":scheduled:held", message.id, message.group)
+  else
+    redis.call("HSET", shard.prefix .. ":scheduled:data", message.id,
+      encode_scheduled(message.group, message.tier, message.width, message.element))
+    if shard.move then
+      mark_for_migration(shard, message.group, "scheduled " .. message.id, format_score(message.due))
+    end
+  end
+  if message.dedup_key ~= "" then
+    redis.call("HSET", shard.prefix .. ":scheduled:dedup", message.id, message.dedup_key)
+  end
+end
+
+local function store_messages(shard, new_messages, staged, arrival)
+  local claimable = append(shard, staged, arrival)
+  local should_wake = claimable > 0 or shard.has_free_slot
+  local earliest_due
+  if shard.size.scheduled > 0 then
+    earliest_due = tonumber(redis.call("ZRANGE", shard.prefix .. ":scheduled", 0, 0, "WITHSCORES")[2] or "")
+  end
+  for _, message in ipairs(new_messages) do
+    if message.due then
+      schedule_message(shard, message)
+      -- A worker must shorten its wait for a new earliest due time.
+      if not earliest_due or message.due < earliest_due then should_wake = true end
+    end
+    if message.dedup_key ~= "" and message.window_end > shard.now_ms then
+      redis.call("SET", shard.prefix .. ":dedup:" .. message.dedup_key, message.id .. message.digest, "PX",
+        format_int(message.window_end - shard.now_ms))
+    end
+    if message.result_ms then create_task_record(shard, message.id, message.group, message.body, message.result_ms) end
+  end
+  increment_stat(shard, "published", #new_messages)
+  if should_wake then wake_worker(shard) end
+  return claimable
+end
