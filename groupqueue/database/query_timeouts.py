@@ -13,6 +13,7 @@ order of the wrappers.
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import secrets
 import socket
@@ -25,13 +26,15 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any
 
-from django.db import OperationalError
+from django.db import Error, OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from groupqueue.common import fork_safety
 from groupqueue.common.service_threads import mark_progress, try_start
 from groupqueue.database.connection_patches import Connect, get_connect_wrappers
 from groupqueue.transport import deadlines
+
+log = logging.getLogger("groupqueue")
 
 TIMEOUT_SECONDS = 15.0
 TICK_SECONDS = 0.5
@@ -54,11 +57,6 @@ def query_timeout(connection: BaseDatabaseWrapper) -> AbstractContextManager[Non
     if connection.vendor == "sqlite" and deadlines.current_deadline.get() is not None:
         return _limit_sqlite(connection)
     return _get_timeout(connection) or contextlib.nullcontext()
-
-
-def get_tag(connection: BaseDatabaseWrapper) -> str:
-    """Return the prefix that lets a timeout cancel a statement that bypasses Django's cursor."""
-    return getattr(query_timeout(connection), "_tag", "")
 
 
 def is_usable(connection: BaseDatabaseWrapper) -> bool:
@@ -182,6 +180,8 @@ class _Timeout:
             self.deadline = min([time.monotonic() + TIMEOUT_SECONDS, *self.limits])
             was_aborted = self._is_aborted
             self._is_aborted = False
+        if was_aborted and self._connection:
+            _report_closed(self._connection.alias)
         return was_aborted
 
     def abort(self) -> None:
@@ -317,6 +317,17 @@ def _is_known_to_be_broken(connection: BaseDatabaseWrapper) -> bool:
         return True
     timeout = _get_timeout(connection)
     return timeout is not None and timeout.aborted_session is session
+
+
+def _report_closed(alias: str) -> None:
+    # The project's log handler may write to the connection that has just been closed.
+    with contextlib.suppress(Error):
+        log.warning(
+            "Closed a connection to database %r because a query exceeded groupqueue's time limit."
+            " Its session state, such as advisory locks and temporary tables, is lost",
+            alias,
+            extra={"action": "database_connection_closed", "database": alias},
+        )
 
 
 def _start_thread(target: Callable[[], None]) -> threading.Thread | None:

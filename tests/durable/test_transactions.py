@@ -30,7 +30,7 @@ from groupqueue.outbox.models import KeptMessage, OutgoingMessage
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.deadlines import time_limit
 from support.servers import wait_until
-from tests.durable.conftest import ALL_DATABASES, ON_POSTGRESQL, payloads, relay
+from tests.durable.conftest import ALL_DATABASES, ON_POSTGRESQL, logged_actions, payloads, relay
 from tests.durable.test_query_costs import other_session, run
 from tests.outbox.test_databases import SERVERS
 from tests.worker.databases import PostgreSQL, migrate_outbox
@@ -382,3 +382,16 @@ def test_missing_function_is_not_called_by_every_commit() -> None:
 
     assert sum(FUNCTION in query["sql"] for query in captured) == 1
     assert payloads() == [0, 1]
+
+
+@ON_POSTGRESQL
+def test_each_connection_that_a_time_limit_closes_is_logged(monkeypatch, caplog) -> None:
+    run_before_listing("pg_sleep(600)")
+    monkeypatch.setattr(commit_times, "MAX_SECONDS_AFTER_COMMIT", 0.5)
+    sessions = set(run("SELECT pg_backend_pid()"))
+
+    while len(sessions) < 3:  # On a slow machine, the time can run out before the listing starts.
+        publish("t", 0, group="group")
+        sessions.update(run("SELECT pg_backend_pid()"))
+
+    assert logged_actions(caplog).count("database_connection_closed") == 2
