@@ -1,7 +1,8 @@
 """Tests that processes of earlier releases keep working next to durable ones of the current code.
 
 Commit 1a460bf0 is the last release without DURABLE, and 10a58a04 is the first with it. The
-publishers of 6ef0ffe8 are the last that leave no sent rows pending.
+publishers of 6ef0ffe8 are the last that leave no sent rows pending. Those of f01d80dd send their
+statements with the commit, and depend on the function of migration 0006.
 
 `MIXED_SECONDS=180` keeps them running together for longer. A relay only asks about ids that are
 over a minute old, so only such a run covers that.
@@ -179,7 +180,12 @@ def test_old_and_new_processes_deliver_each_message_once_and_in_order(
 @pytest.mark.long
 @pytest.mark.timeout(300 + 2 * SECONDS)
 @pytest.mark.parametrize(
-    "old_commit", [pytest.param("10a58a04", marks=pytest.mark.extended), "6ef0ffe8"]
+    "old_commit",
+    [
+        pytest.param("10a58a04", marks=pytest.mark.extended),
+        pytest.param("6ef0ffe8", marks=pytest.mark.extended),
+        "f01d80dd",
+    ],
 )
 @requires_postgresql
 def test_old_and_new_durable_processes_restore_each_message_once_and_in_order(
