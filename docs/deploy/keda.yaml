@@ -13,6 +13,6 @@ spec:
     - type: prometheus
       metadata:
         serverAddress: http://prometheus:9090
-        query: sum(groupqueue_due_work)
+        query: sum(max by(queue) (groupqueue_due_work)) # Every web pod reports the same value.
         threshold: "20" # Due work per replica
         ignoreNullValues: "false" # Don't scale to zero when scraping fails.

@@ -67,6 +67,23 @@ def test_alerts_fire_and_resolve(scenario: str, tmp_path: Path) -> None:
     subprocess.run([PROMTOOL, "test", "rules", path], check=True)
 
 
+@pytest.mark.long
+@pytest.mark.skipif(not PROMTOOL, reason="promtool is not installed; see scripts/promtool")
+def test_autoscaler_counts_each_queue_once_however_many_pods_report_it(tmp_path: Path) -> None:
+    [trigger] = yaml.safe_load((DOCS / "deploy" / "keda.yaml").read_text())["spec"]["triggers"]
+    series = [
+        {"series": f'groupqueue_due_work{{queue="{queue}",pod="{pod}"}}', "values": due}
+        for queue, due in {"default": "30", "mail": "5"}.items()
+        for pod in range(3)
+    ]
+    query = {"expr": trigger["metadata"]["query"], "exp_samples": [{"labels": "{}", "value": 35}]}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [query]}
+    path = tmp_path / "test.yaml"
+    path.write_text(yaml.safe_dump({"tests": [test]}))
+
+    subprocess.run([PROMTOOL, "test", "rules", path], check=True)
+
+
 def test_alerts_on_scraped_metrics_keep_firing_after_a_failed_scrape() -> None:
     [group] = yaml.safe_load(RULES.read_text())["groups"]
 
