@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from groupqueue.tasks.progress import araise_if_cancelled as araise_if_cancelled
     from groupqueue.tasks.progress import raise_if_cancelled as raise_if_cancelled
     from groupqueue.tasks.progress import report_progress as report_progress
+    from groupqueue.tasks.redaction import redact_arguments as redact_arguments
     from groupqueue.tasks.results import acancel as acancel
     from groupqueue.tasks.results import aget_progress as aget_progress
     from groupqueue.tasks.results import cancel as cancel
@@ -31,6 +32,7 @@ export_lazily(
         "backends": "DummyBackend GroupQueueBackend ImmediateBackend",
         "decorators": "GroupTask task",
         "progress": "Progress araise_if_cancelled raise_if_cancelled report_progress",
+        "redaction": "redact_arguments",
         "results": "acancel aget_progress cancel get_progress",
     },
 )
