@@ -320,4 +320,4 @@ def test_each_script_has_a_builder_in_the_module_named_after_its_folder():
         # `publish()` builds the call to publish_with.lua too.
         for script in scripts - {"publish_with"}:
             if not script.startswith("_"):
-                assert getattr(module, script).__module__ == module.__name__
+                assert getattr(module, script).__module__.startswith(module.__name__)

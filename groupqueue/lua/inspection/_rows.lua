@@ -62,7 +62,8 @@ local function describe_group(shard, group, tier, due)
   local id, blame = string.sub(head, 1, ID_LENGTH), read_blame(shard, group)
   local is_quarantined = not is_leased and type(redis.pcall("ZSCORE", prefix .. ":quarantine", id .. group)) == "string"
   return {
-    interruptions = blame and blame.id == id and blame.count or 0, is_quarantined = is_quarantined and 1 or 0,
+    interruptions = blame and blame.id == id and blame.interruptions or 0,
+    is_quarantined = is_quarantined and 1 or 0,
     group = group, tier = tier, due = due, depth = read("LLEN", prefix .. ":q:" .. group),
     head = string.sub(head, 1, HEADER_LENGTH), token = token,
     left_ms = is_leased and redis.call("PTTL", prefix .. ":lock:" .. group) or 0,

@@ -6,14 +6,22 @@
 -- Return a group's record, or nil. A corrupt id may contain spaces.
 --@include try_read
 local function read_blame(shard, group)
-  local id, token, text = string.match(try_read("GET", shard.prefix .. ":blame:" .. group) or "", "^(.*) (%d+) (%S+)$")
+  local stored = try_read("GET", shard.prefix .. ":blame:" .. group) or ""
+  local id, token, text = string.match(stored, "^(.*) (%d+) (%S+)$")
   if not id then return nil end
-  local stage, ending, count = string.match(text, "^(.*)/(.*)/(%d%d?%d?%d?)$")
+  local stage, ending, interruptions = string.match(text, "^(.*)/(.*)/(%d%d?%d?%d?)$")
   if not stage then -- An earlier release stored only a stage, or a count in its place.
-    count = string.match(text, "^interrupted%-(%d)$")
-    stage, ending = count == "1" and "" or count and "quarantined" or text, "unknown"
+    ending = "unknown"
+    interruptions = string.match(text, "^interrupted%-(%d)$")
+    if not interruptions then
+      stage = text
+    elseif interruptions == "1" then
+      stage = ""
+    else
+      stage = "quarantined"
+    end
   end
-  return { id = id, token = token, stage = stage, ending = ending, count = tonumber(count or "0") }
+  return { id = id, token = token, stage = stage, ending = ending, interruptions = tonumber(interruptions or "0") }
 end
 
 --@define write_blame
@@ -22,8 +30,18 @@ end
 local BLAME_TTL_MS = "604800000" -- One week.
 
 local function write_blame(shard, group, record)
-  redis.call("SET", shard.prefix .. ":blame:" .. group, record.id .. " " .. record.token .. " " .. record.stage .. "/"
-    .. record.ending .. "/" .. format_int(math.min(record.count, 9999)), "PX", BLAME_TTL_MS)
+  local interruptions = format_int(math.min(record.interruptions, 9999))
+  local text = record.id .. " " .. record.token .. " " .. record.stage .. "/" .. record.ending .. "/" .. interruptions
+  redis.call("SET", shard.prefix .. ":blame:" .. group, text, "PX", BLAME_TTL_MS)
+end
+
+--@define excuse_lease
+-- Store that a record's lease ended without proving anything. A suspect returns to quarantine.
+--@include write_blame
+local function excuse_lease(shard, group, record)
+  if record.stage ~= "" then record.stage = "quarantined" end
+  record.ending = "unknown"
+  write_blame(shard, group, record)
 end
 
 --@define clear_blame
@@ -41,15 +59,15 @@ end
 -- Delete the record of an isolated message that is being settled. If its lease recorded a stage and is given back
 -- unstarted, keep the message quarantined instead.
 --@include read_blame
---@include write_blame
+--@include excuse_lease
 local function end_blame(shard, settlement)
   local record = read_blame(shard, settlement.group)
-  if record and record.token == settlement.token and settlement.outcome == "release"
-    and string.find(settlement.value, "^at ") then
-    record.stage, record.ending = record.stage ~= "" and "quarantined" or "", "unknown"
-    return write_blame(shard, settlement.group, record)
+  local is_unstarted = settlement.outcome == "release" and string.find(settlement.value, "^at ")
+  if is_unstarted and record and record.token == settlement.token then
+    excuse_lease(shard, settlement.group, record)
+  else
+    redis.call("DEL", shard.prefix .. ":blame:" .. settlement.group)
   end
-  redis.call("DEL", shard.prefix .. ":blame:" .. settlement.group)
 end
 
 --@define move_blame
@@ -67,8 +85,9 @@ end
 -- Apply the records of the groups that have just been claimed.
 --@lazy review_lease
 local function review_leases(shard, leases)
-  local keys, blame = {}, shard.prefix .. ":blame:"
-  for index, row in ipairs(leases) do keys[index] = blame .. row[1] end
+  local keys = {}
+  local blame = shard.prefix .. ":blame:"
+  for index, row in ipairs(leases) do keys[index] = blame .. row[LEASE_GROUP] end
   for index, record in ipairs(redis.call("MGET", unpack(keys))) do
     if record then review_lease(shard, leases[index]) end
   end
@@ -76,23 +95,30 @@ end
 
 --@define review_lease
 -- If a head has crashed since its last worker was asked to stop, count that as an interruption instead. No counter
--- shows an interruption, so append a fifth number to the row's failures, which makes the worker read the record.
+-- shows an interruption, so the lease is marked, which makes the worker read the record.
 --@include read_blame
---@include write_blame
+--@include excuse_lease
 --@include decrement_deliveries
+local function mark_interrupted(row)
+  local padded = string.match(row[LEASE_FAILURES] .. " 0 0 0", "^%d+ %d+ %d+ %d+")
+  row[LEASE_FAILURES] = padded .. " 1"
+end
+
 local function review_lease(shard, row)
-  local record = read_blame(shard, row[1])
-  if not record or record.id ~= string.sub(row[6], 1, ID_LENGTH) then return end
-  local crashes = tonumber(string.match(record.ending, "^stopping%-(%d+)$") or "")
-  if crashes then
-    if row[3] - 1 - tonumber(string.match(row[4], "^%d+")) > crashes then
-      decrement_deliveries(shard, row[1])
-      row[3], record.count = row[3] - 1, record.count + 1
+  local group = row[LEASE_GROUP]
+  local record = read_blame(shard, group)
+  if not record or record.id ~= string.sub(row[LEASE_ELEMENT], 1, ID_LENGTH) then return end
+  local crashes_before_stop = string.match(record.ending, "^stopping%-(%d+)$")
+  if crashes_before_stop then
+    local earlier_deliveries = row[LEASE_DELIVERIES] - 1
+    local failures = tonumber(string.match(row[LEASE_FAILURES], "^%d+"))
+    local crashes = earlier_deliveries - failures
+    if crashes > tonumber(crashes_before_stop) then
+      decrement_deliveries(shard, group)
+      row[LEASE_DELIVERIES] = earlier_deliveries
+      record.interruptions = record.interruptions + 1
     end
-    record.stage, record.ending = record.stage ~= "" and "quarantined" or "", "unknown"
-    write_blame(shard, row[1], record)
+    excuse_lease(shard, group, record)
   end
-  if record.count > 0 or record.stage == "quarantined" then
-    row[4] = string.match(row[4] .. " 0 0 0", "^%d+ %d+ %d+ %d+") .. " 1"
-  end
+  if record.interruptions > 0 or record.stage == "quarantined" then mark_interrupted(row) end
 end

@@ -1,5 +1,14 @@
 -- Select due groups and lease their messages to a worker.
 
+-- The fields of a lease's row, which core/calls/worker/lease_rows.py decodes.
+--@const LEASE_GROUP 1
+--@const LEASE_TOKEN 2
+--@const LEASE_DELIVERIES 3
+-- "<failures> <time of the first> <outages> <time of the first> <1 if interrupted>", without trailing zeros.
+--@const LEASE_FAILURES 4
+--@const LEASE_ELEMENT 6
+--@const LEASE_REST 7
+
 --@define claim
 -- Lease the heads of due groups to a worker. `request` has these fields:
 --   worker         the worker id
@@ -45,14 +54,14 @@
 
 -- Increment the delivery count of a lease's head, and fill in the row's deliveries and failures.
 local function count_delivery(shard, row)
-  row[3] = increment(shard.prefix .. ":attempts", row[1], "1")
-  if row[3] > 1 then row[4] = read_failures(shard, row[1]) end
+  row[LEASE_DELIVERIES] = increment(shard.prefix .. ":attempts", row[LEASE_GROUP], "1")
+  if row[LEASE_DELIVERIES] > 1 then row[LEASE_FAILURES] = read_failures(shard, row[LEASE_GROUP]) end
 end
 
 -- Like count_delivery for each row, but with two commands for all first deliveries.
 local function count_deliveries(shard, rows)
   local attempts, groups, fields = shard.prefix .. ":attempts", {}, {}
-  for index, row in ipairs(rows) do groups[index] = row[1] end
+  for index, row in ipairs(rows) do groups[index] = row[LEASE_GROUP] end
   for index, count in ipairs(redis.call("HMGET", attempts, unpack(groups))) do
     if count then
       count_delivery(shard, rows[index])
@@ -88,12 +97,12 @@ local function lease(shard, request, group, tier, uncounted)
   shard.token, shard.lease_budget_bytes = shard.token + 1, shard.lease_budget_bytes - #element
   limit = math.min(limit, shard.lease_budget)
   if limit > 1 and not width then extend_batch(shard, request, row, limit) end
-  local count = row[7] == "" and 1 or #row - 5 -- "" marks an isolated head; see extend_batch.
+  local count = row[LEASE_REST] == "" and 1 or #row - 5 -- "" marks an isolated head; see extend_batch.
   shard.lease_budget, shard.leased = shard.lease_budget - count, shard.leased + count
   if rate then consume_rate(shard, rate, count) end
   if request.mark_last and redis.call("LLEN", prefix .. ":q:" .. group) == 1
     and redis.call("EXISTS", prefix .. ":batch:" .. group) == 0 then
-    row[7] = 0
+    row[LEASE_REST] = 0
   end
   return row, width
 end
@@ -130,10 +139,10 @@ local function claim_once(shard, request, leases)
         -- Starting a subgroup requeues its parent at `now`. A subgroup that returns must stay ahead of it.
         places[#leases] = is_concurrent and tonumber(score) >= shard.now and format_score(shard.now - 0.001) or score
       end
-      holders[#holders + 1], holders[#holders + 2] = row[1], request.worker
+      holders[#holders + 1], holders[#holders + 2] = row[LEASE_GROUP], request.worker
       local members = leased[tier] or {}
       leased[tier] = members
-      members[#members + 1], members[#members + 2] = deadline, row[1]
+      members[#members + 1], members[#members + 2] = deadline, row[LEASE_GROUP]
     end
     if not row or is_concurrent then revisit_count = revisit_count + 1 end
   end
@@ -266,11 +275,11 @@ end
 --@include isolate_batch
 --@include append_batch
 local function extend_batch(shard, request, row, limit)
-  local record = try_read("GET", shard.prefix .. ":batch:" .. row[1])
-  if record and isolate_batch(shard, row[1], record) then
-    row[7] = ""
-  elseif row[3] <= 1 then
-    append_batch(shard, row, row[1], row[2], 1, limit, request.visibility_ms)
+  local record = try_read("GET", shard.prefix .. ":batch:" .. row[LEASE_GROUP])
+  if record and isolate_batch(shard, row[LEASE_GROUP], record) then
+    row[LEASE_REST] = ""
+  elseif row[LEASE_DELIVERIES] <= 1 then
+    append_batch(shard, row, row[LEASE_GROUP], row[LEASE_TOKEN], 1, limit, request.visibility_ms)
   end
 end
 

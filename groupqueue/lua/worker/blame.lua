@@ -31,7 +31,7 @@ local head = try_read("LINDEX", prefix .. ":q:" .. group, "0")
 local is_head = head and string.sub(head, 1, ID_LENGTH) == id
 local has_lease = is_head and try_read("GET", prefix .. ":lock:" .. group) == token
 local stored = read_blame(shard, group)
-if not stored or stored.id ~= id then stored = { stage = "", ending = "unknown", count = 0 } end
+if not stored or stored.id ~= id then stored = { stage = "", ending = "unknown", interruptions = 0 } end
 local stored_error = redis.call("HGET", prefix .. ":errors", group)
 local stored_details = stored_error and (try_read("HMGET", prefix .. ":details", group) or {})[1]
 
@@ -41,7 +41,7 @@ end
 
 local function update_record()
   local record = { id = id, token = token, stage = stage ~= "" and stage or stored.stage, ending = stored.ending,
-    count = tonumber(count) or stored.count }
+    interruptions = tonumber(count) or stored.interruptions }
   local is_stopping = stored.token == token and string.find(stored.ending, "^stopping")
   if record.stage == "timeout" then
     record.ending = "proven"
@@ -58,4 +58,4 @@ if has_lease or (is_head and error_text ~= "") then
   if error_text ~= "" then record_error(shard, group, error_text, nil, details) end
 end
 return { has_lease and 1 or 0, stored.stage, stored_error or "", string.match(stored_details or "", "^%d+ (.*)$") or "",
-  stored.ending, stored.count }
+  stored.ending, stored.interruptions }

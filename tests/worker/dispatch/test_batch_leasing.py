@@ -129,6 +129,7 @@ def test_lost_reply_is_not_mistaken_for_a_crash(leased, monkeypatch):
 
 
 def test_leases_are_extended_in_several_calls_if_needed(monkeypatch):
+    monkeypatch.setattr(calls.worker.leases, "MAX_LEASED_BYTES", 1)
     monkeypatch.setattr(calls.worker, "MAX_LEASED_BYTES", 1)
     for group in "abc":
         send(group, ["large"] * 3)

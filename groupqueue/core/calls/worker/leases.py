@@ -1,49 +1,40 @@
-"""Script calls that workers use to claim, renew and settle leases and to report their status."""
+"""Script calls that workers use to claim, renew and settle leases."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Literal, NamedTuple
+from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple
 
 from groupqueue.common.compat import accept_old_names
 from groupqueue.core.calls.common import (
     Argument,
     Reply,
     ScriptCall,
-    decode_count,
     encode_name,
     validate_batch_size,
 )
 from groupqueue.core.calls.tasks import encode_results
-from groupqueue.core.messages import HIGHEST_TIER, Lease, Leased, split_element, split_subgroup
-from groupqueue.core.rate_limits import MAX_DIGITS, NO_RATES, Rates
+from groupqueue.core.calls.worker.lease_rows import ISOLATED, LeaseRow, decode_lease
+from groupqueue.core.messages import HIGHEST_TIER, Lease, Leased
+from groupqueue.core.rate_limits import NO_RATES, Rates
 from groupqueue.core.settlements import Settled, Settlement
 from groupqueue.core.text_formatting import truncate_for_storage
-from groupqueue.core.topic_statistics import TopicStats, encode_stats
 from groupqueue.core.validators import validate_integer
 from groupqueue.exceptions import InvalidArgument, StaleLease
 
-SCHEMA_VERSION = 2
-"""The newest schema version that this version of groupqueue supports. Sharded queues use it."""
-FIRST_SCHEMA_VERSION = 1
-"""The schema version of single-shard queues, which older workers can still serve."""
 MAX_LEASES_PER_CALL = 400
 MAX_BATCH = 1000
-MAX_LEASED_MESSAGES, MAX_LEASED_BYTES = 10_000, 4 * 1024 * 1024
+MAX_LEASED_MESSAGES = 10_000
+MAX_LEASED_BYTES = 4 * 1024 * 1024
 """Per-call limits on leased messages and bytes. Also defined in lua/worker/_claim.lua."""
-MAX_TOPICS_PER_CALL = 100
 ALL_FETCHES = 2**53
 """A sentinel that is greater than any fetch sequence number."""
 STILL_PROMOTING = -2
 """The wait time that a fetch returns while due messages are still being added to their groups."""
-_LEASE_DEFAULTS = tuple(Lease._field_defaults.values())
-_STAGE = re.compile(r"[A-Za-z0-9_-]{0,32}")
-NO_REPORT = (0, "")
-"""Leaves the stored list of a worker's running calls unchanged."""
-FIRST_EVIDENCE = "0"
-LeaseRow = list[Any]
-"""A raw lease from a reply. See `decode_lease()`."""
+_SINGLE_AND_MARK_LAST = 0
+_ISOLATED_MODE = 2
+_FETCH_REPLY_DEFAULTS = (None, None, None, (), (), b"", b"")
+"""A fetch omits the empty fields at the end of its reply."""
 
 
 class RemovedMessage(NamedTuple):
@@ -146,20 +137,23 @@ def fetch(
             f"'min_tier' must be from 0 to {HIGHEST_TIER}, 'threshold' must be from -1 to"
             f" {HIGHEST_TIER}, and 'preferred' must not be negative, got {preference}"
         )
+    if mark_last and batch == 1:
+        batch = _SINGLE_AND_MARK_LAST
+    mode = _ISOLATED_MODE if is_isolated else int(with_places)
     arguments: list[Argument] = [
         worker_id,
         number,
         visibility_ms,
         max_groups,
         free_threads,
-        0 if mark_last and batch == 1 else batch,
+        batch,
         min_tier,
         preferred,
         threshold,
         rates.queue.argument if rates.queue else "",
         rates.group.argument if rates.group else "",
         len(settlements),
-        2 if is_isolated else int(with_places),
+        mode,
     ]
     _add_settlements(arguments, settlements)
     if history:
@@ -190,7 +184,8 @@ def claim(
     """Lease the longest-waiting group. The result is None if no group is due."""
 
     def decode(reply: Reply) -> Lease | None:
-        return decode_lease(reply[0][0]) if reply[0] else None
+        rows = reply[0]
+        return decode_lease(rows[0]) if rows else None
 
     arguments = (worker_id, visibility_ms, min_tier)
     return ScriptCall("claim", prefix, arguments, decode, repeatable=False)
@@ -222,69 +217,6 @@ def nack(prefix: str, lease: Lease, *, delay_ms: int = 0, error: str = "") -> Sc
         truncate_for_storage(error),
     )
     return ScriptCall("nack", prefix, arguments, _backlog_decoder(lease), repeatable=True)
-
-
-class Blame(NamedTuple):
-    """The evidence against a group's first message, as it was before a `blame()` call.
-
-    Attributes:
-        has_lease: Whether the token and the message id match the group's lease.
-        stage: The stage that is stored for this message, or "".
-        error: The group's last error, or "".
-        details: The topic and traceback of that error, in the format of `Settlement.details`.
-        ending: What it means if the lease that stored the stage has ended without a settlement.
-        interruptions: How often the message has been interrupted.
-    """
-
-    has_lease: bool
-    stage: str
-    error: str
-    details: str
-    ending: str = "unknown"
-    interruptions: int = 0
-
-
-def blame(
-    prefix: str,
-    key: bytes,
-    token: int,
-    message_id: str,
-    stage: str = "",
-    *,
-    error: str = "",
-    details: str = "",
-    ending: Literal["", "unknown", "proven", "stopping"] = "",
-    interruptions: int | None = None,
-) -> ScriptCall[Blame]:
-    """Read and record evidence that a group's first message caused a crash.
-
-    `key` is `Lease.key`. Each of `stage`, `ending` and `interruptions` replaces the stored value if
-    it is given. They are kept for a week, or until the message is settled with `Lease.is_alone` set
-    or its lease is released. A non-empty `error` is stored with `details` as it is for a retry.
-
-    Nothing is stored unless the message is first in its group. The lease must also be valid, unless
-    `error` is given.
-    """
-    if not _STAGE.fullmatch(stage):
-        raise InvalidArgument(
-            f"stage must consist of up to 32 letters, digits, '_' and '-', got {stage!r}"
-        )
-
-    def decode(reply: Reply) -> Blame:
-        stage, error, details, ending = (text.decode(errors="replace") for text in reply[1:5])
-        return Blame(bool(reply[0]), stage, error, details, ending, reply[5])
-
-    arguments = (
-        key,
-        token,
-        encode_name(message_id),
-        stage,
-        truncate_for_storage(error),
-        details.encode(errors="replace"),
-        ending,
-        "" if interruptions is None else interruptions,
-    )
-    return ScriptCall("blame", prefix, arguments, decode, repeatable=True)
 
 
 def renew(prefix: str, leases: Sequence[Lease], *, visibility_ms: int) -> ScriptCall[list[Lease]]:
@@ -321,7 +253,7 @@ def extend(
         leases = [lease for lease, _ in requests]
         for number, *elements in reply:
             lease = leases[number - 1]
-            if elements == [b""] and not lease.rest:
+            if elements == ISOLATED and not lease.rest:
                 leases[number - 1] = lease._replace(is_alone=True)
             else:
                 leases[number - 1] = lease._replace(rest=(*lease.rest, *map(Leased, elements)))
@@ -331,7 +263,7 @@ def extend(
         visibility_ms,
         max(0, min(max_messages, MAX_LEASED_MESSAGES)),
         max(0, min(max_bytes, MAX_LEASED_BYTES)),
-        *_encode_rates(rates),
+        *encode_rates(rates),
         len(requests),
     ]
     for lease, max_size in requests:
@@ -353,17 +285,6 @@ def adopt(prefix: str, topics: Sequence[str], cursor: str = "0") -> ScriptCall[A
         prefix,
         (cursor, len(topics), *topics),
         lambda reply: AdoptionPage(reply[0].decode(), reply[1]),
-        repeatable=True,
-    )
-
-
-def share_tasks(prefix: str, tasks: str) -> ScriptCall[list[str]]:
-    """Record a worker's list of tasks, and return the recent lists that differ from it."""
-    return ScriptCall(
-        "share_tasks",
-        prefix,
-        (tasks,),
-        lambda reply: [other.decode(errors="replace") for other in reply],
         repeatable=True,
     )
 
@@ -404,7 +325,7 @@ def recover(
         cursor,
         int(is_dead),
         "all" if started is None else " ".join(map(str, started)),
-        *_encode_rates(rates),
+        *encode_rates(rates),
     )
     return ScriptCall(
         "recover",
@@ -416,239 +337,45 @@ def recover(
     )
 
 
-class Heartbeat(NamedTuple):
-    """The server's response to a heartbeat."""
-
-    schema: int | str
-    """The stored schema version, or the raw string if it isn't an integer."""
-    workers: int
-    """The number of registered workers."""
-    unhandled: int
-    """The number of groups parked because of a missing handler. See `adopt()`."""
-    clock_rollback_ms: int = 0
-    """How far the server's clock is behind the start of the latest lease, if it was set back."""
-    jobs: Sequence[str] = ()
-    """The ids of bulk jobs that no live worker is running."""
-    peers: int = 1
-    """The approximate number of live workers with the same `peer` field, including this one."""
-    behind: Sequence[int] = ()
-    """Shards on which other workers have recently left due groups unclaimed."""
-    snoozes: Sequence[int | bytes] = ()
-    """The encoded summary of snoozed groups, if this worker should log it."""
-    evidence: str = ""
-    """A record of what the shard has confirmed, to send with the next heartbeat."""
-    data_lost_ms: int = 0
-    """When the shard was found to have lost data, if that was since the previous evidence."""
-
-
-def heartbeat(
-    prefix: str,
-    worker_id: str,
-    fields: Mapping[str, str | int],
-    *,
-    retention_ms: int,
-    evidence: str = "",
-    report: tuple[int, str] = NO_REPORT,
-) -> ScriptCall[Heartbeat]:
-    """Register a worker or refresh its registration.
-
-    To check for lost data, pass FIRST_EVIDENCE at first, and then the last reply's `evidence`.
-    `report` is the number of running calls and their encoded list.
-    """
-    arguments: list[Argument] = [worker_id, retention_ms, FIRST_SCHEMA_VERSION, evidence]
-    arguments += (*report, len(fields))
-    for name, value in fields.items():
-        arguments += (name, value)
-
-    def decode(reply: Reply) -> Heartbeat:
-        _, stored_schema, workers, unhandled, clock_rollback_ms, unclaimed_jobs, *rest = reply
-        next_evidence, lost_ms, *fleet = rest
-        is_number = stored_schema.isdigit() and len(stored_schema) <= MAX_DIGITS
-        schema = int(stored_schema) if is_number else stored_schema.decode(errors="replace")
-        jobs = [job_id.decode(errors="replace") for job_id in unclaimed_jobs]
-        result = Heartbeat(schema, workers, unhandled, clock_rollback_ms, jobs, *fleet)
-        return result._replace(evidence=next_evidence.decode(), data_lost_ms=lost_ms)
-
-    return ScriptCall("heartbeat", prefix, arguments, decode, repeatable=True)
-
-
-def report_metrics(prefix: str, topic_stats: Sequence[tuple[str, TopicStats]]) -> ScriptCall[None]:
-    """Add a worker's per-topic statistics to the totals for the current minute."""
-    validate_batch_size(topic_stats, MAX_TOPICS_PER_CALL, "topics")
-    arguments: list[Argument] = [len(topic_stats)]
-    for topic, stats in topic_stats:
-        arguments += (encode_name(topic), encode_stats(stats))
-    return ScriptCall("report_metrics", prefix, arguments, lambda _: None, repeatable=False)
-
-
-def unregister(
-    prefix: str,
-    worker_id: str,
-    *,
-    is_lost: bool = False,
-    evidence: str = "",
-    report: tuple[int, str] = NO_REPORT,
-) -> ScriptCall[int]:
-    """Unregister a worker. Pass `is_lost=True` if it died instead of shutting down.
-
-    The result is the same as a heartbeat's `data_lost_ms`.
-    """
-    arguments = (worker_id, int(is_lost), evidence, *report)
-    return ScriptCall("unregister", prefix, arguments, lambda reply: int(reply[1]), repeatable=True)
-
-
 def validate_min_priority(min_priority: object) -> int:
     """Validate `min_priority` and return it as a tier."""
     return validate_integer("min_priority", min_priority, 0, HIGHEST_TIER)
 
 
-def decode_token(row: LeaseRow) -> int:
-    """Return the fencing token of a raw lease."""
-    return int(row[1])
-
-
-def is_last_message(row: LeaseRow) -> bool:
-    """Return whether a lease's reply row says that its message is the only one in the group."""
-    return isinstance(row[-1], int)
-
-
-def was_interrupted(row: LeaseRow) -> bool:
-    """Return whether a lease's reply row says that its message has been interrupted."""
-    return len(row[3].split()) > 4
-
-
-def decode_lease(row: LeaseRow) -> Lease:
-    """Decode a lease."""
-    group, token, deliveries, failures, tier, element = row[:6]
-    message_id, published_ms, expires_ms, body = split_element(element)
-    subgroup_id = b""
-    if not group.isascii():  # Only then can it contain the separator.
-        group, subgroup_id = split_subgroup(group)
-    name = group.decode("utf-8", "surrogateescape")
-    head = (name, int(token), message_id, body, int(tier), deliveries, 0, published_ms, expires_ms)
-    lease = tuple.__new__(Lease, head + _LEASE_DEFAULTS)
-    # This is a hot path, so rarely used fields are only set when present.
-    if failures != b"0":
-        # Another client may have stored oversized numbers.
-        numbers = [int(number[:MAX_DIGITS]) for number in failures.split()]
-        count, since_ms, outages, outage_since_ms = (*numbers, 0, 0, 0)[:4]
-        if outage_since_ms < since_ms:
-            outages = outage_since_ms = 0  # Left over from an earlier head by a 0.1 worker.
-        lease = lease._replace(
-            failures=count,
-            failing_since_ms=since_ms,
-            outages=outages,
-            outage_since_ms=outage_since_ms,
-        )
-    if subgroup_id:
-        lease = lease._replace(lane=subgroup_id.decode(errors="surrogateescape"))
-    if len(row) > 6 and not is_last_message(row):
-        is_alone = row[6:] == [b""]
-        rest = () if is_alone else tuple(map(Leased, row[6:]))
-        lease = lease._replace(rest=rest, is_alone=is_alone)
-    return lease
-
-
-class Survivor(NamedTuple):
-    """The message that coalescing keeps. It replaces the earlier messages in its group."""
-
-    lease: Lease
-    """The lease as it will be once this message is the head, including its delivery count."""
-    position: int
-    """The message's index in its group. If it is 0, no messages are removed."""
-    read_limit: int
-    """The number of following messages to read."""
-    window_ms: int = 0
-
-
-class Candidates(NamedTuple):
-    """The messages that may supersede a group's first message. See `supersede.lua`."""
-
-    status: Literal["ok", "more", "moved", "stale"]
-    messages: Sequence[Leased]
-
-
-class Window(NamedTuple):
-    """The period during which a topic's messages accumulate before the handler is called."""
-
-    topic: str
-    duration_ms: int
-    size: int = 0
-    """The message count at which the window closes early, or 0 for no limit."""
-    is_shared: bool = False
-    """Whether a batch combines messages from several groups on the same shard."""
-
-
-def supersede(
-    prefix: str, survivors: Sequence[Survivor], *, rates: Rates = NO_RATES
-) -> ScriptCall[list[Candidates]]:
-    """Coalesce messages by removing those that a newer message (a `Survivor`) replaces.
-
-    Each survivor becomes the first message of its group and takes over the group's lease. The
-    result lists the messages that follow each survivor.
-    """
-    validate_batch_size(survivors, MAX_LEASES_PER_CALL, "leases")
-
-    def decode(reply: Reply) -> list[Candidates]:
-        return [Candidates(row[0].decode(), list(map(Leased, row[1:]))) for row in reply]
-
-    arguments = [*_encode_rates(rates), len(survivors)]
-    for lease, position, limit, window_ms in survivors:
-        arguments += (lease.key, lease.token, position, encode_name(lease.id), limit, window_ms)
-        arguments.append(max(1, lease.deliveries))
-    return ScriptCall("supersede", prefix, arguments, decode, repeatable=False)
-
-
-def open_windows(
-    prefix: str, window: Window, leases: Sequence[Lease], *, rates: Rates = NO_RATES
-) -> ScriptCall[list[bool]]:
-    """Release leases and park their groups until their batching windows close.
-
-    The result has one boolean per lease, which is True if that lease was released.
-    """
-    validate_batch_size(leases, MAX_LEASES_PER_CALL, "leases")
-    arguments = [*_encode_window(window), *_encode_rates(rates), len(leases)]
-    for lease in leases:
-        arguments += (lease.key, lease.token)
-    return ScriptCall(
-        "open_windows", prefix, arguments, lambda reply: list(map(bool, reply)), repeatable=False
-    )
-
-
-def sweep_windows(prefix: str, window: Window, *, interval_ms: int = 0) -> ScriptCall[int]:
-    """Check one page of a topic's batching windows, and close those that have a full batch.
-
-    If the duration of `window` is 0, close the windows even if their batches aren't full. The
-    result is the number of windows that are still open.
-    """
-    arguments = [*_encode_window(window), interval_ms]
-    return ScriptCall("sweep_windows", prefix, arguments, decode_count, repeatable=True)
+def encode_rates(rates: Rates) -> list[Argument]:
+    """Return the arguments for the queue's rate limit and the default limit per group."""
+    return [rate.argument if rate else "" for rate in (rates.queue, rates.group)]
 
 
 def _add_settlements(arguments: list[Argument], settlements: Sequence[Settlement]) -> None:
     for settlement in settlements:
         outcome, lease, value, error, done, note, details, unused, result = settlement
-        is_plain = not (lease.rest or lease.is_alone or lease.lane or unused or result)
-        if is_plain and outcome == "ack" and done == 1 and (lease.group + lease.id).isascii():
+        is_ack = outcome == "ack"
+        has_span = lease.rest or lease.is_alone
+        is_plain = not (has_span or lease.lane or unused or result)
+        if is_ack and is_plain and done == 1 and (lease.group + lease.id).isascii():
             arguments += (outcome, lease.group, lease.token, lease.id)  # The hot path.
             continue
-        span = settlement.span if lease.rest or lease.is_alone else ""
-        if not span and done != (outcome == "ack"):
+        span = settlement.span if has_span else ""
+        if not span and done != int(is_ack):
             raise InvalidArgument(
-                f"'done' must be {int(outcome == 'ack')} when the lease has one message and"
+                f"'done' must be {int(is_ack)} when the lease has one message and"
                 f" the outcome is {outcome!r}, got {done}"
             )
         if not 0 <= unused <= MAX_BATCH:
             raise InvalidArgument(f"'unused' must be from 0 to {MAX_BATCH}, got {unused}")
+        # See fetch.lua. A span is two fields, so a space stands for a missing one.
         if result:
             retention_ms, index, *task = encode_results(lease, (result, *result.others))
             action = f"{outcome} {span or ' '} {int(unused) or ''} {retention_ms:d} {index:d}"
         elif unused:
             action = f"{outcome} {span or ' '} {unused:d}"
+        elif span:
+            action = f"{outcome} {span}"
         else:
-            action = f"{outcome} {span}" if span else outcome
+            action = outcome
         arguments += (action, _lease_key(lease), lease.token, encode_name(lease.id))
-        if outcome != "ack":
+        if not is_ack:
             arguments += (f"{value} {note}" if note else value, error, details)
         if result:
             arguments += task
@@ -664,11 +391,12 @@ def _decode_fetch(reply: Reply) -> FetchResult:
 
 
 def _decode_fetch_rows(reply: Reply) -> FetchResult:
-    statuses, rows, wait_ms = reply[:3]
-    expired = _decode_removed(reply[3]) if len(reply) > 3 and reply[3] else []
-    dead_lettered = _decode_removed(reply[4]) if len(reply) > 4 and reply[4] else []
-    places = reply[5].split() if len(reply) > 5 else ()
-    paused = reply[6].decode(errors="replace").split("\n")[1:] if len(reply) > 6 else ()
+    fields = (*reply, *_FETCH_REPLY_DEFAULTS[len(reply) :])
+    statuses, rows, wait_ms, expired_pairs, dead_pairs, scores, topic_lines = fields
+    expired = _decode_removed(expired_pairs) if expired_pairs else []
+    dead_lettered = _decode_removed(dead_pairs) if dead_pairs else []
+    places = scores.split() if scores else ()
+    paused = topic_lines.decode(errors="replace").split("\n")[1:] if topic_lines else ()
     settled = [
         tuple.__new__(Settled, (statuses[index].decode(), statuses[index + 1]))
         for index in range(0, len(statuses), 2)
@@ -692,16 +420,9 @@ def _decode_removed(pairs: list[bytes]) -> list[RemovedMessage]:
 
 def _backlog_decoder(lease: Lease) -> Callable[[Reply], int]:
     def decode(reply: Reply) -> int:
-        if reply[0] != b"ok":
-            raise StaleLease(lease, reply[0].decode())
-        return int(reply[1])
+        status, backlog = reply
+        if status != b"ok":
+            raise StaleLease(lease, status.decode())
+        return int(backlog)
 
     return decode
-
-
-def _encode_window(window: Window) -> list[Argument]:
-    return [window.topic, window.duration_ms, window.size, int(window.is_shared)]
-
-
-def _encode_rates(rates: Rates) -> list[Argument]:
-    return [rate.argument if rate else "" for rate in (rates.queue, rates.group)]
