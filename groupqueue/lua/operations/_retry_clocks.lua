@@ -30,7 +30,7 @@ local function read_failures(shard, group)
   local entries, first_ms, resumed_ms = {}, nil, nil
   for _, name in ipairs({ ":failures", ":outages" }) do
     local count, since = string.match(try_read("HGET", shard.prefix .. name, group) or "", "^(%d+) (%d+)$")
-    -- An older `outages` entry is left over from an earlier head; see record_failure.
+    -- An older `outages` entry is left over from an earlier head; see record_outage.
     if not count or tonumber(since) < (first_ms or 0) then break end
     first_ms, resumed_ms = tonumber(since), resumed_ms or get_resumed_ms(shard, group)
     entries[#entries + 1] = count .. " " .. (first_ms < resumed_ms and format_int(resumed_ms) or since)

@@ -62,7 +62,7 @@ end
 --@include excuse_lease
 local function end_blame(shard, settlement)
   local record = read_blame(shard, settlement.group)
-  local is_unstarted = settlement.outcome == "release" and string.find(settlement.value, "^at ")
+  local is_unstarted = settlement.release_kind == "unclaim"
   if is_unstarted and record and record.token == settlement.token then
     excuse_lease(shard, settlement.group, record)
   else

@@ -1,0 +1,303 @@
+-- Apply the outcomes other than ack, and record failures and errors.
+
+--@define parse_outcome
+-- Set a settlement's named fields from its `value`:
+--   dead, dead_group, halt  `reason`
+--   retry                   `delay_ms`, and `is_outage` if " outage" follows, which marks a transient error
+--   crash                   `delay_ms`
+--   release                 `release_kind`, and the fields in angle brackets below
+-- release_kind  value                     effect
+--   delay       "<delay_ms>"              park the group
+--   error       "<delay_ms>"              the same, and store the settlement's error
+--   unhandled   "<delay_ms> <topic>"      the same as `error`, and wait for a worker that has the topic's handler
+--   snooze      "<delay_ms> snooze"       park it, and record when its head was first snoozed
+--   quarantine  "<delay_ms> quarantine"   park it for an isolation process
+--   split       "<delay_ms> split"        park it, and isolate the unfinished messages
+--   pause       "<delay_ms> <reason>"     park it while a topic is paused; the reason is "<label>\npaused <topic>"
+--   cancel      "0 cancel"                remove a task that has stopped
+--   front       "front"                   make the group due since its head was published
+--   unclaim     "at <claimed_score>"      restore the score that the group had when it was claimed
+local function parse_release(settlement, note)
+  if settlement.value == "front" then return "front" end
+  if not settlement.delay_ms then
+    settlement.claimed_score = tonumber(string.match(settlement.value, "^at (.*)$") or "")
+    return "unclaim"
+  end
+  -- Only the error distinguishes a topic that is named "snooze" from a snooze.
+  if settlement.error ~= "" then
+    if note == "" then return "error" end
+    settlement.topic = note
+    return "unhandled"
+  end
+  if note == "" then return "delay" end
+  if note == "snooze" or note == "quarantine" or note == "split" or note == "cancel" then return note end
+  settlement.reason = note
+  return "pause"
+end
+
+local function parse_outcome(settlement)
+  local outcome = settlement.outcome
+  if outcome == "dead" or outcome == "dead_group" or outcome == "halt" then
+    settlement.reason = settlement.value
+    return
+  end
+  local delay_ms, note = string.match(settlement.value, "^(%d+) ?(.*)$")
+  settlement.delay_ms = delay_ms and tonumber(delay_ms)
+  if outcome == "retry" then settlement.is_outage = note == "outage" end
+  if outcome == "release" then settlement.release_kind = parse_release(settlement, note) end
+end
+
+--@define settle_unacked
+-- Apply an outcome other than ack. Return the number of messages removed and the group's next due time. If the
+-- group must get an exact score instead, set `settlement.place`.
+--@include format_int
+--@include decrement_deliveries
+--@include record_failure
+--@include record_error
+--@include try_read
+--@include set_flag
+--@include dead_letter
+--@include get_parent_group
+--@lazy record_outage
+--@lazy record_snooze
+--@lazy record_doom
+--@lazy isolate_unfinished
+--@lazy add_suspect
+--@lazy park_for_pause
+--@lazy settle_cancelled
+local outcomes = {}
+
+function outcomes.retry(shard, settlement)
+  local first_ms = record_failure(shard, settlement.group)
+  if settlement.is_outage then record_outage(shard, settlement.group, first_ms) end
+  record_error(shard, settlement.group, settlement.error, nil, settlement.details)
+  return 0, settlement.now + settlement.delay_ms
+end
+
+-- The delivery stays counted and no failure is recorded, which is also what a real crash leaves behind.
+function outcomes.crash(shard, settlement)
+  record_error(shard, settlement.group, settlement.error, nil, settlement.details)
+  if settlement.batch_size and tonumber(settlement.batch_size) - tonumber(settlement.done) > 1 then
+    isolate_unfinished(shard, settlement)
+  end
+  return 0, settlement.now + settlement.delay_ms
+end
+
+function outcomes.release(shard, settlement)
+  local kind = settlement.release_kind
+  decrement_deliveries(shard, settlement.group)
+  if kind == "front" then
+    local head = redis.call("LINDEX", settlement.list, "0")
+    local published = string.match(string.sub(head, PUBLISHED_START, PUBLISHED_END), "^%d+$")
+    return 0, math.min(settlement.now, tonumber(published or "") or settlement.now)
+  elseif kind == "unclaim" then
+    local score = settlement.claimed_score
+    if score and score <= shard.now then settlement.place = string.format("%.17g", score) end
+    return 0, settlement.now
+  elseif kind == "pause" then
+    return 0, park_for_pause(shard, settlement)
+  elseif kind == "error" or kind == "unhandled" then
+    record_error(shard, settlement.group, settlement.error, settlement.topic)
+  elseif kind == "snooze" then
+    record_snooze(shard, settlement.group)
+  elseif kind == "quarantine" then
+    add_suspect(shard, settlement)
+  elseif kind == "split" then
+    isolate_unfinished(shard, settlement)
+  end
+  return 0, settlement.now + settlement.delay_ms
+end
+
+-- Count the final handler failure. Worker crashes (reason "poison") do not count as failures.
+local function count_last_failure(shard, settlement)
+  if settlement.reason ~= "poison" then record_failure(shard, settlement.group) end
+end
+
+-- Halt a group until an operator resumes it.
+local function halt_group(shard, settlement)
+  -- Preserve a pause that was set during the lease by storing it on a second line.
+  local paused = shard.size.paused > 0 and redis.call("HGET", shard.prefix .. ":paused", settlement.group)
+  redis.call("HSET", shard.prefix .. ":paused", settlement.group,
+    "halted " .. format_int(shard.now_ms) .. " " .. settlement.reason .. (paused and "\n" .. paused or ""))
+  record_error(shard, settlement.group, settlement.error, nil, settlement.details)
+  shard.size.paused = 1
+  return 0, settlement.now
+end
+
+function outcomes.halt(shard, settlement)
+  count_last_failure(shard, settlement)
+  return halt_group(shard, settlement)
+end
+
+function outcomes.dead(shard, settlement)
+  count_last_failure(shard, settlement)
+  local ok, error_text = dead_letter(shard, settlement.group, settlement.tier, settlement.reason,
+    settlement.error, settlement.details)
+  if ok then return 1, settlement.now end
+  -- The dead-letter stream rejected the entry. Halt the group so that the message is neither lost nor
+  -- overtaken, and operators can see the error.
+  settlement.outcome = "halt"
+  settlement.error = error_text .. "; " .. settlement.error
+  return halt_group(shard, settlement)
+end
+
+-- Dead-letter the head and mark the messages after it. There can be any number of them, so later claims
+-- dead-letter them 100 at a time.
+function outcomes.dead_group(shard, settlement)
+  -- In a batch, the failed message may differ from settlement.id, which is the first leased message.
+  local id = string.sub(redis.call("LINDEX", shard.prefix .. ":q:" .. settlement.group, 0), 1, ID_LENGTH)
+  local parent = get_parent_group(settlement.group) or settlement.group
+  local remaining = try_read("LLEN", shard.prefix .. ":q:" .. parent) or 0
+  if parent == settlement.group then remaining = remaining - 1 end -- Don't count the head.
+  -- Journal this first, so that the head is never restored as a dead letter while the rest would run.
+  if remaining > 0 then record_doom(shard, parent, id) end
+  local popped, due = outcomes.dead(shard, settlement)
+  if remaining > 0 and popped == 0 then
+    record_doom(shard, parent, "")
+  elseif remaining > 0 then
+    redis.call("HSET", shard.prefix .. ":doomed", parent, format_int(remaining) .. " " .. id)
+    set_flag(shard, "doomed", true)
+  end
+  return popped, due
+end
+
+local function settle_unacked(shard, settlement)
+  local outcome = settlement.outcome
+  if outcome == "retry" or outcome == "crash" or outcome == "release" then
+    local head = settlement.head
+    local has_new_head = (settlement.done or "0") ~= "0"
+    if has_new_head then head = redis.call("LINDEX", settlement.list, "0") or "" end
+    local has_stopped = settlement.release_kind == "cancel"
+    if has_stopped or string.sub(head, EXPIRES_START, HEADER_LENGTH) == CANCELLED_EXPIRY then
+      return settle_cancelled(shard, settlement, head, has_stopped)
+    end
+  end
+  return outcomes[settlement.outcome](shard, settlement)
+end
+
+--@define settle_cancelled
+-- Remove a cancelled head instead of delivering it again. Its worker has a history entry only if the task has stopped.
+--@include record_removed
+--@include record_changes
+--@include mark_cancelled
+local function settle_cancelled(shard, settlement, head, has_stopped)
+  settlement.outcome = "cancel"
+  settlement.is_recorded = not has_stopped
+  if not has_stopped then record_removed(shard, settlement.group, { head }, "cancelled") end
+  record_changes(shard, "F", { head })
+  mark_cancelled(shard, string.sub(head, 1, ID_LENGTH), "stopped")
+  redis.call("LPOP", settlement.list)
+  return 1, settlement.now
+end
+
+--@define park_for_pause
+-- Record in `unhandled` that a group is waiting for a paused topic, and return its next due time. The head keeps its
+-- last error. If it has none, it gets an empty one, so that clear_head_state deletes the record.
+--@include get_paused_topic
+--@include find_topic_pause
+--@include reserve_slot
+--@include record_unhandled
+local function park_for_pause(shard, settlement)
+  local group = settlement.group
+  local is_still_paused = find_topic_pause(shard, get_paused_topic(settlement.reason) or "")
+  if not is_still_paused then return settlement.now end
+  reserve_slot(shard, group)
+  redis.call("HSETNX", shard.prefix .. ":errors", group, "")
+  shard.size.errors = math.max(shard.size.errors, 1)
+  record_unhandled(shard, group, settlement.reason)
+  local due = settlement.now + settlement.delay_ms
+  local head = redis.call("LINDEX", settlement.list, "0")
+  local expires_ms = tonumber(string.sub(head, EXPIRES_START, HEADER_LENGTH)) or 0
+  if expires_ms > 0 then return math.min(due, expires_ms) end
+  return due
+end
+
+--@define isolate_unfinished
+-- Isolate the unfinished messages of a lease; see extend_batch. Call this after ack_batch_prefix, which deletes
+-- the lease's own record. A record that remains already isolates the head, and is kept.
+--@include format_int
+--@include get_batch_ttl_ms
+local function isolate_unfinished(shard, settlement)
+  local count = math.max(1, tonumber(settlement.batch_size or "1") - tonumber(settlement.done or "0"))
+  local lease_ms = redis.call("PTTL", shard.prefix .. ":lock:" .. settlement.group)
+  redis.call("SET", shard.prefix .. ":batch:" .. settlement.group, format_int(-count),
+    "PX", format_int(tonumber(get_batch_ttl_ms(lease_ms)) + settlement.delay_ms), "NX")
+end
+
+--@define increment_failures
+-- Increment a group's "<count> <time of the first>" in a hash, and return that time. An entry that is older than
+-- `min_since_ms` starts again.
+--@include format_int
+local function increment_failures(shard, key, group, min_since_ms)
+  -- Use pcall because `outages` is not type-checked and the script has already written.
+  local stored = redis.pcall("HGET", key, group)
+  local count, since = string.match(type(stored) == "string" and stored or "", "^(%d+) (%d+)$")
+  if not since or tonumber(since) < min_since_ms then
+    count = "0"
+    since = format_int(shard.now_ms)
+  end
+  redis.pcall("HSET", key, group, format_int(tonumber(count) + 1) .. " " .. since)
+  return tonumber(since)
+end
+
+--@define record_failure
+-- Count a failure of a group's head and return the time of its first failure.
+--@include increment_failures
+local function record_failure(shard, group)
+  shard.size.failures = math.max(shard.size.failures, 1)
+  return increment_failures(shard, shard.prefix .. ":failures", group, 0)
+end
+
+--@define record_outage
+-- Count a transient error. A count from before the head's first failure was left by an older worker.
+--@include increment_failures
+local function record_outage(shard, group, first_failure_ms)
+  increment_failures(shard, shard.prefix .. ":outages", group, first_failure_ms)
+end
+
+--@define get_failure_count
+-- Return the failure count of a group's head as a string.
+local function get_failure_count(shard, group)
+  return string.match(redis.call("HGET", shard.prefix .. ":failures", group) or "", "^%d+") or "0"
+end
+
+--@define record_error
+-- Store the last error of a group's head. If `topic` is given, also record when the group started waiting for
+-- a handler of that topic. The optional `details` are the topic and traceback; the number of stored
+-- tracebacks is capped.
+--@include format_int
+--@include record_unhandled
+local MAX_TRACEBACKS = 10000
+
+local function record_details(shard, group, details)
+  local key = shard.prefix .. ":details"
+  -- Use pcall because `details` is not type-checked and the script has already written.
+  local count = redis.pcall("HLEN", key)
+  if type(count) == "number" and count >= MAX_TRACEBACKS then
+    -- Errors are grouped by their innermost frame.
+    local frame = string.match(details, '^.*(  File "[^\n]*)')
+    details = string.match(details, "^[^\n]*") .. (frame and "\n" .. frame or "")
+  end
+  redis.pcall("HSET", key, group, format_int(shard.now_ms) .. " " .. details)
+end
+
+local function record_error(shard, group, text, topic, details)
+  if (details or "") ~= "" then record_details(shard, group, details) end
+  local is_first = redis.call("HSET", shard.prefix .. ":errors", group, text) == 1
+  shard.size.errors = math.max(shard.size.errors, 1)
+  if topic then
+    record_unhandled(shard, group, topic)
+  elseif not is_first then
+    redis.pcall("HDEL", shard.prefix .. ":unhandled", group)
+  end
+end
+
+--@define record_unhandled
+-- Record what a parked group is waiting for, keeping the time at which it began to wait.
+--@include format_int
+local function record_unhandled(shard, group, reason)
+  local key = shard.prefix .. ":unhandled"
+  local stored = redis.pcall("HGET", key, group)
+  local since = type(stored) == "string" and string.match(stored, "^%d+") or format_int(shard.now_ms)
+  redis.pcall("HSET", key, group, since .. " " .. reason)
+end
