@@ -126,7 +126,7 @@ def _find_row(queue: str, message_id: str) -> _Row | None:
         with translate_errors(using):
             rows = queries.find(using, [message_id], "id, envelope, queue, refused")
             for key, data, name, reason in rows:
-                if name == queue:
+                if name == queries.get_stored_name(queue):
                     envelope = queries.deserialize(bytes(data))
                     return _Row(envelope, using, outbox_key=key, is_rejected=bool(reason))
             kept = find_unfinished(queue, message_id, [using])

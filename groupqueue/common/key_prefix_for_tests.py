@@ -16,6 +16,7 @@ import re
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 if sys.platform != "win32":
@@ -30,6 +31,9 @@ MAX_RUN_SECONDS = 24 * 3600.0
 _RUN_NAME = re.compile(r"test-(\d+)-[0-9a-f]{8}(?=-|$)")
 # Django's entry points, including the wrappers that IDEs use.
 _DJANGO_COMMAND = re.compile(r"manage\.py$|django-admin(\.exe)?$|django[\\/]__main__\.py$")
+
+row_cleanups: set[Callable[[], bool]] = set()
+"""Functions that delete this process's test rows from a database, and return whether they could."""
 
 _run_name: str | None = None
 _worker_id = ""
@@ -60,11 +64,13 @@ def begin(worker_id: str = "") -> None:
 
 
 def needs_cleanup() -> bool:
-    """Return whether this process must delete test keys when it exits.
+    """Return whether this process must delete test keys or rows when it exits.
 
     Parallel workers clean up after themselves. The main process exits last and cleans up the rest.
     """
-    return bool(_servers if is_parallel() else _main_pid == os.getpid() and recorded_servers())
+    if is_parallel():
+        return bool(_servers or row_cleanups)
+    return _main_pid == os.getpid() and bool(recorded_servers() or row_cleanups)
 
 
 def is_parallel() -> bool:

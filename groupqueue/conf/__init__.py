@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import hashlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple, cast
@@ -68,6 +69,8 @@ class QueueConfig:
     connection: Connection = field(repr=False)
     prefix: str
     """The key prefix of shard 0, such as `gq:{default:0}`."""
+    stored_name: str
+    """The queue's name in database rows. A test run that has its own keys has its own name too."""
     shards: Shards = field(repr=False, compare=False)
     visibility_timeout: float
     default_priority: int
@@ -411,6 +414,7 @@ def _build_config(
     values: dict[str, Any] = {
         "name": name,
         "prefix": shard_prefix(name, prefix=key_prefix),
+        "stored_name": _get_stored_name(name, options),
         "shards": Shards(name, options["SHARDS"], prefix=key_prefix),
         "policy": policy,
         "has_explicit_max_attempts": "MAX_ATTEMPTS" in explicit_keys,
@@ -428,6 +432,16 @@ def _key_prefix(options: Mapping[str, Any]) -> str:
         return str(options["PREFIX"])
     # Extend the site's prefix so that the same ACL rule applies.
     return options["TEST"] or f"{options['PREFIX']}:{run}"
+
+
+def _get_stored_name(name: str, options: Mapping[str, Any]) -> str:
+    """Keep a test run's rows apart from the site's, in case they share a database."""
+    run = key_prefix_for_tests.current()
+    if not run or options["TEST"]:
+        return name
+    # Together, the two names could be too long for the column.
+    digest = hashlib.blake2b(f"{run} {name}".encode(), digest_size=16).hexdigest()
+    return f"test:{digest}"
 
 
 def _on_setting_changed(*, setting: str, **_kwargs: object) -> None:

@@ -97,7 +97,7 @@ def find_row(queue: str, message_id: str, databases: Sequence[str] = ()) -> Foun
 
         # Look here first, because a row moves to the other table.
         for data, name, reason in queries.find(using, [message_id], "envelope, queue, refused"):
-            if name == queue:
+            if name == queries.get_stored_name(queue):
                 return FoundRow(queries.deserialize(bytes(data)), rejection=reason)
         if not conf.get_config(queue).durable:
             continue

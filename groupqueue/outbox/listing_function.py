@@ -31,9 +31,15 @@ def call(using: str, queue: str, group_keys: Collection[str], limit: int) -> lis
         return None
     if not _is_idle(connection):  # An error would abort the application's transaction.
         return None
-    queue_key = queries.get_digest(queue.encode())
+    queue_key = queries.get_queue_key(queue)
     origin_key = queries.get_digest(state.ORIGIN)
-    values = [queue, queue_key, origin_key, sql.to_array(group_keys), limit]
+    values = [
+        queries.get_stored_name(queue),
+        queue_key,
+        origin_key,
+        sql.to_array(group_keys),
+        limit,
+    ]
     try:
         return sql.select(using, _QUERY, values, settings={})
     except Error:

@@ -15,13 +15,14 @@ from typing import Any, NamedTuple, Protocol
 from django.db import DataError, Error, connections, transaction
 from django.db.models import Q, QuerySet
 
+from groupqueue import conf
 from groupqueue.core.calls.common import chunked
 from groupqueue.core.database_errors import ErrorKind, classify
 from groupqueue.core.identifiers import get_timestamp_ms, new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.database.query_timeouts import query_timeout
-from groupqueue.outbox import sql
+from groupqueue.outbox import cleanup_after_tests, sql
 from groupqueue.outbox.models import DatabaseName, OutgoingMessage
 
 MAX_BATCH_ROWS = 500
@@ -69,6 +70,7 @@ class Row(NamedTuple):
 
 def write(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
     """Add messages to the outbox. Outside a transaction, reconnect once if necessary."""
+    track_test_rows(using, queue)
     try:
         insert(using, build_rows(using, queue, envelopes))
     except Error as error:
@@ -85,6 +87,7 @@ def write(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
 
 def build_rows(using: str, queue: str, envelopes: Sequence[Envelope]) -> list[NewRow]:
     """Return the column values for messages that are being published."""
+    stored_name = get_stored_name(queue)
     connection = connections[using]
     is_provisional = connection.in_atomic_block and connection.commit_on_exit
     time_ms = commit_time_ms()
@@ -93,7 +96,7 @@ def build_rows(using: str, queue: str, envelopes: Sequence[Envelope]) -> list[Ne
         data = serialize(envelope)
         group_key = get_group_key(envelope.group)
         published_ms = get_timestamp_ms(envelope.id) if is_provisional else time_ms
-        rows.append(NewRow(envelope.id, queue, group_key, len(data), data, published_ms))
+        rows.append(NewRow(envelope.id, stored_name, group_key, len(data), data, published_ms))
     return rows
 
 
@@ -297,8 +300,9 @@ def get_queue_rows(using: str, queue: str) -> QuerySet[OutgoingMessage]:
     """Return the pending and rejected rows of a queue."""
     # Naming both states lets the database combine their indexes.
     rows = OutgoingMessage.objects.using(using).filter(Q(refused="") | ~Q(refused=""))
+    name = get_stored_name(queue)
     # On MySQL, startswith is case-sensitive but equality is not.
-    return rows.filter(queue=queue, queue__startswith=queue)
+    return rows.filter(queue=name, queue__startswith=name)
 
 
 def retry_rejected(using: str, queue: str) -> None:
@@ -309,6 +313,23 @@ def retry_rejected(using: str, queue: str) -> None:
 def delete_rejected(using: str, queue: str) -> int:
     """Delete rejected rows without sending model signals, and return the number deleted."""
     return get_queue_rows(using, queue).exclude(refused="")._raw_delete(using)
+
+
+def get_stored_name(queue: str) -> str:
+    """Return the value of the `queue` columns for a queue."""
+    return conf.get_config(queue).stored_name
+
+
+def get_queue_key(queue: str) -> str:
+    """Return the value of the `queue_key` columns for a queue."""
+    return get_digest(get_stored_name(queue).encode())
+
+
+def track_test_rows(using: str, queue: str) -> None:
+    """Have a queue's rows deleted along with the test run's keys. Does nothing outside tests."""
+    stored_name = get_stored_name(queue)
+    if stored_name != queue:
+        cleanup_after_tests.register(using, stored_name, get_queue_key(queue))
 
 
 def get_group_key(group: str) -> str:

@@ -41,9 +41,11 @@ def flush_outbox(queue: str) -> int:
     """
     sent = 0
     for using in get_outbox_databases(queue):
+        from groupqueue.outbox import queries  # noqa: PLC0415 - optional app
         from groupqueue.outbox.senders.backlog import BacklogSender  # noqa: PLC0415 - optional app
 
         if _only_testcase_is_open(connections[using]) and _is_allowed(connections[using]):
+            queries.track_test_rows(using, queue)  # A `once` handler may have written some.
             sent += BacklogSender(queue, using, get_transport(queue)).send_all(math.inf)
             if get_config(queue).durable:
                 _apply_journals(queue, using)

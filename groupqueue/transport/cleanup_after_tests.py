@@ -29,6 +29,7 @@ def clear() -> None:
     In a parallel run, the main process cleans up the servers named in the settings. Errors are
     ignored, so that they don't affect the test result.
     """
+    _delete_rows()
     if key_prefix_for_tests.is_parallel():
         with contextlib.suppress(Exception):
             _clear_overridden_servers()
@@ -45,6 +46,7 @@ def reset_queues() -> None:
     """Delete the keys under this process's test prefix, on the servers that the run has used."""
     if not (run := key_prefix_for_tests.current()):
         return
+    _delete_rows()  # Or else their messages would be sent again.
     known = {location for location, _ in connections.used_in_tests}
     if others := key_prefix_for_tests.recorded_servers() - known:  # Used only by subprocesses.
         _register_servers(others)
@@ -52,6 +54,14 @@ def reset_queues() -> None:
         # An earlier test may have stopped its own server.
         with contextlib.suppress(redis.ConnectionError, ServerUnavailable):
             _clear(client, prefix, run)
+
+
+def _delete_rows() -> None:
+    for cleanup in list(key_prefix_for_tests.row_cleanups):
+        # The test framework may forbid queries at the moment, or the tables may be missing.
+        with contextlib.suppress(Exception):
+            if cleanup():
+                key_prefix_for_tests.row_cleanups.discard(cleanup)
 
 
 def _clear_overridden_servers() -> None:

@@ -60,6 +60,62 @@ class RolledBackTests(Leaking, TestCase): ...
 
 class CommittingTests(Leaking, TransactionTestCase): ...
 """
+ONCE_TASKS = """# shop/tasks.py
+from groupqueue.tasks import task
+
+
+@task(once=True)
+def job(name):
+    print(name)
+"""
+PLAIN_TESTS = """# shop/test_plain.py
+import os
+from unittest import TestCase
+
+from groupqueue import get_queue
+from groupqueue.testing import run_until_empty
+from shop.tasks import job
+
+
+class PlainTests(TestCase):
+    def test_first(self):
+        job.using(group="g").enqueue("test")
+        self.assertEqual(run_until_empty().processed, 1)
+        job.using(group="g").enqueue("leftover")
+        job.enqueue("leftover")
+        get_queue().pause("g")
+        if "KILLED" in os.environ:
+            os._exit(0)
+
+    test_second = test_first
+"""
+PRINT_ROWS = """
+from django.apps import apps
+for model in apps.get_app_config("groupqueue_outbox").get_models():
+    print(list(model.objects.values()))
+"""
+
+
+@pytest.mark.long
+def test_run_without_a_test_database_shares_no_rows_with_the_site(
+    project: Project, default_server: Server, default_client: redis.Redis
+) -> None:
+    project.create_from_manual()
+    project.write(Block("python", ONCE_TASKS), Block("python", PLAIN_TESTS))
+    project.environment["REDIS_URL"] = default_server.url
+    del project.environment[key_prefix_for_tests.VARIABLE]
+    project.run("django-admin migrate")
+    enqueue = "from shop.tasks import job; job.using(group='g').enqueue('a'); job.enqueue('b')"
+    rows = project.shell(enqueue + PRINT_ROWS)
+
+    project.run("django-admin test")
+    assert project.shell(PRINT_ROWS) == rows
+
+    project.environment["KILLED"] = "1"
+    project.run("django-admin test")
+    default_client.flushdb()  # The site's tasks now depend on their rows.
+    output = project.shell("from groupqueue.testing import run_until_empty; run_until_empty()")
+    assert sorted(output.split()) == ["a", "b"]
 
 
 @pytest.mark.parametrize(

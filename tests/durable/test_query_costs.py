@@ -14,7 +14,6 @@ from groupqueue import Outgoing, get_queue, publish, publish_many
 from groupqueue.core.identifiers import new_id
 from groupqueue.outbox import backlog, queries, sql
 from groupqueue.outbox.durable import checkpoints
-from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.models import (
     HandledMessages,
     InboxRecord,
@@ -79,7 +78,7 @@ def read_counters() -> int:
 
 def fill_other_tables() -> None:
     """Add rows that no operation has a reason to read."""
-    deep, key = queries.get_group_key("deep"), inbox_queries.queue_key("default")
+    deep, key = queries.get_group_key("deep"), queries.get_queue_key("default")
     OutgoingMessage.objects.bulk_create(
         OutgoingMessage(
             message_id=new_id(), queue=queue, group_key=deep, size=0, published_ms=0, refused=reason

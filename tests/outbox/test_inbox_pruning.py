@@ -47,7 +47,7 @@ def prune(before_scan: Callable[[calls.ScriptCall[Any]], object] = lambda call: 
 def record(message_id: str, group: str = "group", seen_ms: int = 0, queue: str = "default") -> str:
     InboxRecord.objects.create(
         message_id=message_id,
-        queue_key=inbox_queries.queue_key(queue),
+        queue_key=queries.get_digest(queue.encode()),
         group_name=group.encode(),
         seen_ms=seen_ms,
     )

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from groupqueue.outbox.inbox.queries import queue_key
 from groupqueue.outbox.models import InboxRecord
+from groupqueue.outbox.queries import get_queue_key
 from groupqueue.testing import run_until_empty
 from tests.management.conftest import run_cli
 from tests.tasks.conftest import Define
@@ -29,7 +29,7 @@ def test_halted_task_arguments_can_be_edited(define: Define) -> None:
     for assignment in ("by=2", "task=a.b", "kwargs.by=2"):
         assert run_cli("edit", "g", "--set", assignment, "--yes").code == 2
     record = InboxRecord.objects.create(
-        message_id=result.id, queue_key=queue_key("default"), seen_ms=0
+        message_id=result.id, queue_key=get_queue_key("default"), seen_ms=0
     )
     assert run_cli(*fix).document["outcome"] == "handled"
     record.delete()

@@ -6,7 +6,6 @@ import pytest
 from django.db import connection
 
 from groupqueue.outbox import queries
-from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.models import InboxRecord, OutgoingMessage
 from groupqueue.publishing import publish
 from tests.worker.harness import WorkerHarness
@@ -73,7 +72,7 @@ def test_recycled_process_finishes_pruning_the_inbox(harness: WorkerHarness) -> 
         "from groupqueue.outbox.inbox import pruning as inbox_pruning\n"
         "relay.RENEWAL_INTERVAL_SECONDS, inbox_pruning.MAX_SLICE_SECONDS = 3600, 0",
     )
-    queue_key = inbox_queries.queue_key(harness.queue)
+    queue_key = queries.get_digest(harness.queue.encode())
     InboxRecord.objects.create(message_id="0" * 32, queue_key=queue_key, group_name=b"g", seen_ms=0)
     harness.publish("kept")
 

@@ -94,7 +94,7 @@ class KeptRows:
     def __init__(self, queue: str, using: str) -> None:
         self.config = conf.get_config(queue)
         self.using = using
-        self.queue_key = queries.get_digest(queue.encode())
+        self.queue_key = queries.get_queue_key(queue)
 
     @property
     def database(self) -> str:

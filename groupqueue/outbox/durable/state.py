@@ -49,7 +49,7 @@ def read(using: str, queue: str, names: Collection[bytes]) -> dict[bytes, Any]:
 
 def read_pages(using: str, queue: str) -> Iterator[dict[bytes, Any]]:
     """Yield all of a queue's names and values, a page at a time."""
-    after, queue_key, limit = 0, queries.get_digest(queue.encode()), queries.MAX_BATCH_ROWS
+    after, queue_key, limit = 0, queries.get_queue_key(queue), queries.MAX_BATCH_ROWS
     query = (
         f"SELECT id, queue_key, name, value FROM {sql.scan(using, QueueState, sql.PRIMARY)}"
         f" WHERE id > %s ORDER BY id LIMIT {limit:d}"
@@ -79,7 +79,8 @@ def clear(using: str, queue: str, keep: Collection[bytes] = ()) -> None:
 
 def add(using: str, queue: str, values: Mapping[bytes, Any]) -> None:
     """Set the values of those names that don't exist yet."""
-    queue_key = queries.get_digest(queue.encode())
+    queries.track_test_rows(using, queue)
+    queue_key = queries.get_queue_key(queue)
     rows = [
         QueueState(
             queue_key=queue_key,
@@ -112,4 +113,4 @@ def select_names(using: str, queue: str, names: Collection[bytes], columns: str)
 
 def _is_named(using: str, queue: str, names: Collection[bytes]) -> sql.Fragment:
     condition, keys = sql.is_in(using, "name_key", list(map(queries.get_digest, names)))
-    return f"{condition} AND queue_key = %s", [*keys, queries.get_digest(queue.encode())]
+    return f"{condition} AND queue_key = %s", [*keys, queries.get_queue_key(queue)]

@@ -20,7 +20,6 @@ from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import queries, sql
 from groupqueue.outbox.backlog import get_outbox_databases, has_kept_rows
 from groupqueue.outbox.durable.rows import KeptRows
-from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.models import HandledMessages, InboxRecord
 from groupqueue.outbox.sliced_flows import SlicedFlow
 from groupqueue.transport.redis import RedisTransport
@@ -65,13 +64,14 @@ class InboxPruner:
     def full_pass(self) -> Flow[None]:
         """Check every expired inbox row, and delete those that are no longer needed."""
         queue = self._config.name
-        records = InboxRecord.objects.filter(queue_key=inbox_queries.queue_key(queue))
+        records = InboxRecord.objects.filter(queue_key=queries.get_queue_key(queue))
         yield from self._prune_table(records, "seen_ms", "group_name", "message_id")
         # Given the plain column, SQLite picks its index and visits all rows in every query.
         is_sqlite = connections[self._using].vendor == "sqlite"
         fences = HandledMessages.objects.alias(name=Substr("queue", 1) if is_sqlite else F("queue"))
+        name = self._config.stored_name
         # On MySQL, equality ignores case but `startswith` does not.
-        fences = fences.filter(name=queue, name__startswith=queue)
+        fences = fences.filter(name=name, name__startswith=name)
         yield from self._prune_table(fences, "handled_ms", "place", "message_ids")
 
     def _prune_table(

@@ -102,7 +102,12 @@ def read(using: str, deliveries: Sequence[Delivery]) -> State:
         for lease_key in _possible_lease_keys(batch[0])
     }
     if connections[using].vendor == "postgresql":
-        values = [to_array(lease_keys), queue, queue_key(queue), to_array(message_ids)]
+        values = [
+            to_array(lease_keys),
+            queries.get_stored_name(queue),
+            queries.get_queue_key(queue),
+            to_array(message_ids),
+        ]
         settings = sql.LOOKUP if len(message_ids) == 1 else sql.INDEXED
         rows = sql.select(using, _READ_POSTGRESQL, values, settings)
     else:
@@ -163,7 +168,7 @@ def probe(using: str, delivery: Delivery) -> bool | None:
     A transaction can stay open, or finish its commit, after its client has died. A plain query
     can't see its record, but its lock shows. The wait is brief, since many groups may be affected.
     """
-    vendor, key = connections[using].vendor, queue_key(delivery.queue)
+    vendor, key = connections[using].vendor, queries.get_queue_key(delivery.queue)
     if vendor not in ("postgresql", "mysql"):
         return False  # SQLite's transactions end with the process.
     try:
@@ -187,7 +192,10 @@ def probe(using: str, delivery: Delivery) -> bool | None:
 
 def record_superseded(using: str, delivery: Delivery, message_ids: Collection[str]) -> None:
     """Record the messages that a delivery has replaced, so that they are skipped if they return."""
-    fields = {"queue_key": queue_key(delivery.queue), "group_name": _group_bytes(delivery)}
+    fields = {
+        "queue_key": queries.get_queue_key(delivery.queue),
+        "group_name": _group_bytes(delivery),
+    }
     for chunk in chunked(list(message_ids), MAX_ROWS_PER_QUERY):
         records = [InboxRecord(message_id=name, seen_ms=now_ms(), **fields) for name in chunk]
         with query_timeout(connections[using]):
@@ -201,16 +209,11 @@ def refresh(using: str, queue: str, message_ids: Collection[str]) -> None:
     sql.execute(
         using,
         f"{query} WHERE queue_key = %s AND {condition}",
-        [now_ms(), queue_key(queue), *values],
+        [now_ms(), queries.get_queue_key(queue), *values],
     )
 
 
 @cache
-def queue_key(queue: str) -> str:
-    """Return the value of `InboxRecord.queue_key` for a queue."""
-    return queries.get_digest(queue.encode())
-
-
 def _get_fence_ms(queue: str) -> int:
     """Round the time up, so that most updates of a busy group's fence row change no index."""
     step_ms = max(1, min(MAX_FENCE_STEP_MS, round(conf.get_config(queue).inbox_retention * 10)))
@@ -228,7 +231,7 @@ def _select_fences(using: str, queue: str, keys: Collection[str]) -> sql.Fragmen
         f"SELECT group_key, token, {sql.as_text(using, 'message_ids')}, recorded_token"
         f" FROM {sql.scan(using, HandledMessages, 'gq_handled_group')}"
     )
-    return f"{query} WHERE queue = %s AND {condition}", [queue, *values]
+    return f"{query} WHERE queue = %s AND {condition}", [queries.get_stored_name(queue), *values]
 
 
 def _select_records(using: str, queue: str, message_ids: Collection[str]) -> sql.Fragment:
@@ -237,7 +240,7 @@ def _select_records(using: str, queue: str, message_ids: Collection[str]) -> sql
         f"SELECT NULL, NULL, {sql.as_text(using, 'message_id')}, NULL"
         f" FROM {sql.scan(using, InboxRecord, 'gq_inbox_message')}"
     )
-    return f"{query} WHERE queue_key = %s AND {condition}", [queue_key(queue), *values]
+    return f"{query} WHERE queue_key = %s AND {condition}", [queries.get_queue_key(queue), *values]
 
 
 def _write_portable(
@@ -247,7 +250,7 @@ def _write_portable(
     for write in writes:
         if not sql.insert(using, *_fence_statement(using, queue, write)):
             return False
-    common = (queue_key(queue), now_ms())
+    common = (queries.get_queue_key(queue), now_ms())
     for chunk in chunked(records, MAX_ROWS_PER_QUERY):
         query = f"{_INSERT_RECORDS} VALUES {', '.join(['(%s, %s, %s, %s)'] * len(chunk))}"
         sql.insert(using, query, [value for row in chunk for value in (*row, *common)])
@@ -262,7 +265,7 @@ def _write_postgresql(
     idle_seconds: float | None,
 ) -> bool:
     """Like `_write_portable`, but in one statement."""
-    common = (queue_key(queue), now_ms())
+    common = (queries.get_queue_key(queue), now_ms())
     condition = _limit_idle_time(idle_seconds) if idle_seconds else "true"
     if len(records) == 1:  # Planning the general statement costs more than running this one.
         fences, values = _fence_statement(using, queue, writes[0])
@@ -282,7 +285,14 @@ def _write_postgresql(
 
 
 def _fence_statement(using: str, queue: str, write: _FenceWrite) -> sql.Fragment:
-    values = [write.token, write.token, write.message_ids, _get_fence_ms(queue), queue, write.key]
+    values = [
+        write.token,
+        write.token,
+        write.message_ids,
+        _get_fence_ms(queue),
+        queries.get_stored_name(queue),
+        write.key,
+    ]
     insert = f"{_INSERT_FENCES} VALUES (%s, %s, %s, %s, %s, %s, %s)"
     if write.expected is None:
         return insert, [*values, write.lease_key]
@@ -311,7 +321,7 @@ def _upsert_statement(queue: str, writes: Sequence[_FenceWrite]) -> tuple[str, l
     )
     values = [
         _get_fence_ms(queue),
-        queue,
+        queries.get_stored_name(queue),
         *map(to_array, (tokens, ids, keys, map(bytes.hex, lease_keys))),
     ]
     expected = [f"{key} {fence.token} {fence.message_ids}" for key, *_, fence in writes if fence]
