@@ -37,6 +37,8 @@ class Job(NamedTuple):
     """The index of this worker process."""
     is_flat_out: bool = False
     """Whether requests run as fast as they can, instead of at a steady rate."""
+    reconnects: bool = False
+    """Whether each request opens its own database connection, as with CONN_MAX_AGE = 0."""
 
     @property
     def backlog(self) -> int:
@@ -74,5 +76,11 @@ def run(
         publish()
     send_result(is_ready=True)
     if job().role == "request":
-        run_requests(send, job().accounts, Path(job().journal), is_flat_out=job().is_flat_out)
+        run_requests(
+            send,
+            job().accounts,
+            Path(job().journal),
+            is_flat_out=job().is_flat_out,
+            reconnects=job().reconnects,
+        )
         threading.Event().wait()  # Shutting down would count as CPU time of the requests.

@@ -181,7 +181,10 @@ def test_database_benchmark_preserves_order(tmp_path: Path) -> None:
     sys.platform != "linux" or not find_program("initdb"), reason="needs Linux and initdb"
 )
 @pytest.mark.extended
-@pytest.mark.parametrize(("mode", "others"), [((), {NO_MESSAGE}), (("--flat-out",), set())])
+@pytest.mark.parametrize(
+    ("mode", "others"),
+    [((), {NO_MESSAGE}), (("--reconnect",), {NO_MESSAGE}), (("--flat-out",), set())],
+)
 def test_end_to_end_benchmark_times_requests_and_handlers(
     tmp_path: Path, mode: tuple[str, ...], others: set[str]
 ) -> None:
