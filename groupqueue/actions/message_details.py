@@ -30,6 +30,7 @@ from groupqueue.core.message_history import History
 from groupqueue.core.message_validation import validate_group
 from groupqueue.core.messages import SUBGROUP_SEPARATOR, from_epoch_ms
 from groupqueue.core.operations.dead_letter_reader import read_newest
+from groupqueue.core.task_errors import StoredError, read_errors
 from groupqueue.core.task_results import Progress, TaskRecord
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, ServerUnavailable
 from groupqueue.outbox.backlog import find_unfinished
@@ -407,6 +408,7 @@ class _Lookup:
 
 def _decode_attempts(record: TaskRecord, codec: Codec) -> tuple[TaskAttempt, ...]:
     attempts: list[TaskAttempt] = []
+    errors = dict(read_errors(record.entries, codec))
     for event in record.entries:
         at = from_epoch_ms(event.at_ms)
         if event.state == "RUNNING":
@@ -417,13 +419,12 @@ def _decode_attempts(record: TaskRecord, codec: Codec) -> tuple[TaskAttempt, ...
         attempt = attempts.pop() if attempts and not attempts[-1].outcome else TaskAttempt()
         attempt = replace(attempt, ended_at=at, outcome="succeeded")
         if event.state != "SUCCESSFUL":
-            error = decode_body("", 0, event.detail, codec).payload
-            fields = error if isinstance(error, dict) else {}
+            error = errors.get(event, StoredError("", ""))
             attempt = replace(
                 attempt,
                 outcome="failed",
-                exception=str(fields.get("exception_class_path", "")),
-                traceback=str(fields.get("traceback", "")),
+                exception=error.exception_class_path,
+                traceback=error.traceback,
             )
         attempts.append(attempt)
     return tuple(attempts)

@@ -182,6 +182,8 @@ class Envelope(NamedTuple):
     """The headers in the body, for tracing. Only set if the queue has middleware."""
     result_ms: int = 0
     """How long to keep the task record that is created with the message. Not kept in the outbox."""
+    needs_link: bool = False
+    """Whether a duplicate's id must lead to the original's result. Not kept in the outbox."""
 
 
 class Leased(bytes):

@@ -94,6 +94,11 @@ def decode_record(
     )
 
 
+def encode_event(event: TaskEvent) -> bytes:
+    """Return an entry as it is stored in a record."""
+    return f"{event.token} {event.state} {event.at_ms} ".encode() + event.detail
+
+
 def _decode_event(line: bytes) -> TaskEvent:
     token, state, at_ms, detail = line.split(b" ", 3)
     return TaskEvent(int(token), cast(TaskState, state.decode()), int(at_ms), detail)

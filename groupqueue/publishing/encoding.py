@@ -92,10 +92,12 @@ def _encode(
 
 def _build_options(config: QueueConfig, message: Outgoing, body: bytes) -> EnvelopeOptions:
     content = body
-    if message.dedup_key is not None and message.headers:
+    if message.dedup_key is not None:
         # Headers such as trace ids can change when a message is republished, so they are
-        # excluded from conflict detection.
-        content = config.codec.encode(message.topic, message.payload, None)
+        # excluded from conflict detection. So is a task's due time, like any other message's.
+        payload = _without_run_after(message)
+        if message.headers or payload is not message.payload:
+            content = config.codec.encode(message.topic, payload, None)
     return build_envelope_options(
         message,
         content,
@@ -103,6 +105,14 @@ def _build_options(config: QueueConfig, message: Outgoing, body: bytes) -> Envel
         default_dedup_by=config.dedup_by,
         aware_only=is_aware(),
     )
+
+
+def _without_run_after(message: Outgoing) -> Any:
+    """Return a message's payload. For a delayed task, return that of the same task undelayed."""
+    match message.payload:
+        case {"using": {"run_after": str()} as using} if message.topic in TASK_TOPICS:
+            return {**message.payload, "using": {**using, "run_after": None}}
+    return message.payload
 
 
 def _validate_headers(topic: str, headers: object) -> None:

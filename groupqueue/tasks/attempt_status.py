@@ -13,6 +13,7 @@ from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.exception_chains import get_traceback
 from groupqueue.core.settlements import TaskSuccess
+from groupqueue.core.task_errors import shorten_errors
 from groupqueue.core.task_results import MAX_ENTRIES, TaskEvent, TaskRecord, TaskState, Unrecorded
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable, StaleLease
 from groupqueue.queues import get_queue
@@ -146,6 +147,8 @@ class Attempt:
             return False
         except ServerUnavailable:  # The status can still be derived from the message's location.
             self._record_locally(state, detail)
+        else:
+            self._shorten_errors()
         return True
 
     def send_failed(self, task: Task[..., Any], sender: type, error: BaseException) -> None:
@@ -157,6 +160,18 @@ class Attempt:
             self._send(task_finished, sender, task)
         finally:
             BaseException.with_traceback(error, traceback)  # Assignment fails if it is frozen.
+
+    def _shorten_errors(self) -> None:
+        delivery = self._delivery
+        entries = shorten_errors(self._entries, delivery.topic, self._config.codec)
+        if not entries:
+            return
+        flow = self._config.shards.run_for_group(
+            delivery.lease.group,
+            lambda prefix: calls.tasks.replace_errors(prefix, delivery.lease.id, entries),
+        )
+        with contextlib.suppress(GroupQueueError):  # The next failure shortens them too.
+            get_queue(self._config.name).run(flow)
 
     def _is_large(self) -> bool:
         is_alone = self._delivery.is_head and not self._delivery.lease.rest

@@ -66,7 +66,7 @@ def cancel(result: TaskResult[..., Any] | str) -> bool:
     result_id, queues = _get_id_and_queues(result)
     group = get_message_group(getattr(result, "task", None))
     for queue in (name for name in queues if not sending.is_captured(name)):
-        status = cancel_message(get_queue(queue), result_id, group, is_task=True)
+        status = _cancel_in_queue(queue, result_id, group)
         if status is CancelStatus.ASKED and (reporter := progress.get_reporter()):
             reporter.next_check_at = 0.0  # In a test, the task may be the caller.
         if status is not CancelStatus.GONE:
@@ -77,6 +77,18 @@ def cancel(result: TaskResult[..., Any] | str) -> bool:
 async def acancel(result: TaskResult[..., Any] | str) -> bool:
     """Async version of `cancel`."""
     return await call_sync(cancel, result)
+
+
+def _cancel_in_queue(queue: str, result_id: str, group: str) -> CancelStatus:
+    """Cancel a task or, if it was a duplicate, the original."""
+    status = cancel_message(get_queue(queue), result_id, group, is_task=True)
+    if status is not CancelStatus.GONE:
+        return status
+    task = read_task(queue, result_id)
+    # The run that replaces a superseded call was requested by another caller.
+    if task.id == result_id or task.is_superseded:
+        return status
+    return cancel_message(get_queue(queue), task.id, group, is_task=True)
 
 
 def _get_id_and_queues(result: TaskResult[..., Any] | str) -> tuple[str, list[str]]:

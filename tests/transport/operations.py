@@ -13,6 +13,7 @@ from groupqueue.core.inspection.snapshot import decode_held_groups, snapshot_dec
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease
 from groupqueue.core.rate_limits import Rate, Rates
 from groupqueue.core.settlements import TaskSuccess
+from groupqueue.core.task_results import TaskEvent
 from groupqueue.core.topic_statistics import TopicStats
 from tests.transport.envelopes import expiring, held, keyed, scheduled, send
 from tests.transport.shards import Shard, envelope
@@ -322,6 +323,9 @@ OPERATIONS: dict[str, Prepare] = {
     "audit_log": _script_call(lambda prefix: calls.operations.audit_log(prefix, "", "+", 20)),
     "record_task": _record,
     "progress": _progress,
+    "replace_errors": _script_call(
+        lambda prefix: calls.tasks.replace_errors(prefix, "0" * 32, [TaskEvent(7, "READY", 9, b"")])
+    ),
     "report_task": _report,
     "cancel_message": _cancel_message,
     "result": _script_call(lambda prefix: calls.tasks.result(prefix, "0" * 32)),

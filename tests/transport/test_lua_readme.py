@@ -9,7 +9,7 @@ from groupqueue import RedisTransport
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.messages import Envelope
+from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.core.operations.resharding import Resharding
 from groupqueue.core.shard_router import Shards
 from tests.shards.conftest import group_in_shard
@@ -74,6 +74,12 @@ async def create_durable_keys(shard: Shard) -> None:
     await shard.transport.perform(calls.operations.resume(shard.prefix, "other"))
 
 
+async def create_link(shard: Shard) -> None:
+    options = EnvelopeOptions(dedup_key="key", dedup_ms=60_000)
+    twice = [Envelope(new_id(), "linked", 0, b"1", options, needs_link=True) for _ in range(2)]
+    await shard.transport.publish_envelopes(twice)
+
+
 async def test_key_types_match_server(sync_shard: Shard):
     shard = sync_shard
     key_types: dict[str, str] = {}
@@ -95,6 +101,7 @@ async def test_key_types_match_server(sync_shard: Shard):
         await operation(shard)
         record_key_types()
     await shard.publish_many([("many", b"1", 0)] * 200)
+    await create_link(shard)
     record_key_types()
     shard.redis.flushdb()
     await shard.publish("group")

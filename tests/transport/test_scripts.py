@@ -17,6 +17,7 @@ from groupqueue.core.inspection.snapshot import snapshot_decoder
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, Leased, from_epoch_ms
 from groupqueue.core.rate_limits import Rate, Rates
 from groupqueue.core.settlements import TaskSuccess
+from groupqueue.core.task_results import TaskEvent
 from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.transport import scripts
 from tests.transport import lua_files
@@ -538,6 +539,11 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         },
         [],
     ),
+    "replace_errors": (
+        calls.tasks.replace_errors("prefix", "an id", [TaskEvent(7, "READY", 9, b"short")]),
+        {"id": "an id", "count": 1},
+        [{"entry": b"7 READY 9 short"}],
+    ),
     "report_task": (
         calls.tasks.report_task("prefix", LEASES[1], 3, b"half", retention_ms=10**9),
         {
@@ -956,7 +962,7 @@ def test_lua_scripts_include_exactly_the_sections_they_call():
             words |= set(re.findall(r"pcall\((\w+),", code))
             with row(part):
                 assert words & others == included
-    all_included |= {"link_tasks", "is_link_finished"}  # No script writes or deletes links yet.
+    all_included |= {"is_link_finished"}  # No script deletes links yet.
     assert all_included == set(SECTIONS) - {"validate_publish"}  # Only used by exported().
 
 

@@ -267,6 +267,8 @@ def _publish_with_options(
             metadata += f" {committed_ms[envelope.id]}"
         if envelope.result_ms:
             metadata += f" r{envelope.result_ms}"
+        if envelope.needs_link:
+            metadata += " l"
         arguments += (envelope.group, metadata, envelope.body)
         arguments += (
             options.dedup_key,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import itemgetter
 from typing import NamedTuple
 
 from groupqueue.core.calls.common import (
@@ -16,7 +17,15 @@ from groupqueue.core.calls.common import (
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Lease
 from groupqueue.core.settlements import TaskSuccess
-from groupqueue.core.task_results import TaskLink, TaskRecord, TaskState, Unrecorded, decode_record
+from groupqueue.core.task_results import (
+    TaskEvent,
+    TaskLink,
+    TaskRecord,
+    TaskState,
+    Unrecorded,
+    decode_record,
+    encode_event,
+)
 from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import InvalidArgument, StaleLease
 
@@ -73,6 +82,14 @@ def record_task(
     message = (lease.id, encode_name(lease.group), lease.payload)
     arguments = (*message, retention_ms, lease.token, state, detail, unrecorded, int(read_back))
     return ScriptCall("record_task", prefix, arguments, decode, repeatable=True)
+
+
+def replace_errors(prefix: str, message_id: str, entries: Sequence[TaskEvent]) -> ScriptCall[int]:
+    """Replace the details of a record's entries. The result is the number that were found."""
+    arguments = (message_id, len(entries), *map(encode_event, entries))
+    return ScriptCall(
+        "replace_errors", prefix, arguments, itemgetter(0), repeatable=True, fail_fast=True
+    )
 
 
 def progress(prefix: str, lease: Lease, results: Sequence[TaskSuccess]) -> ScriptCall[bool]:

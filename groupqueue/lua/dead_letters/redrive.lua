@@ -25,6 +25,7 @@
 --@include wake_worker
 --@include watch_message
 --@include record_changes
+--@include keep_task_record
 local position, count = ARGV[1], tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused", "dead",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
@@ -107,6 +108,7 @@ for index, group in ipairs(groups) do
 end
 for id, history in pairs(redriven) do
   redis.call("SET", prefix .. ":redriven:" .. id, history, "EX", REDRIVEN_TTL_SECONDS)
+  keep_task_record(shard, id)
 end
 if #entries > 0 then
   redis.call("XDEL", prefix .. ":dead", unpack(entries))

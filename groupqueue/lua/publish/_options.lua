@@ -10,6 +10,7 @@
 --   hold          1 to join the group now and block it until the message is due, otherwise 0
 --   committed_ms  optional commit time of an outbox row, which replaces "now"
 --   result_ms     optional, after an "r": how long to keep a new task record
+--   needs_link    optional "l": link the id to the original's if this is a duplicate; see link_duplicates
 -- A message also gets these fields:
 --   number        its index in the call, from 0
 --   element       the value to store
@@ -23,8 +24,8 @@ local ARGUMENTS_PER_MESSAGE = 7
 local function parse_message(shard, number, layout)
   local offset = FIRST_MESSAGE_OFFSET + number * ARGUMENTS_PER_MESSAGE
   local group, options, body, dedup_key, dedup_ms, digest, width = unpack(ARGV, offset, offset + 6)
-  local id, tier, expires_ms, due, hold, committed, result_ms =
-    string.match(options, "^(%S*) (%S*) (%S*) (%S*) (%S*) ?(%d*) ?r?(%d*)$")
+  local id, tier, expires_ms, due, hold, committed, result_ms, needs_link =
+    string.match(options, "^(%S*) (%S*) (%S*) (%S*) (%S*) ?(%d*) ?r?(%d*) ?(l?)$")
   local committed_ms = shard.now_ms
   if committed ~= "" then committed_ms = math.min(tonumber(committed), shard.now_ms) end
   local expires = NO_EXPIRY
@@ -32,6 +33,7 @@ local function parse_message(shard, number, layout)
   local message = { number = number, id = id, group = group, tier = tier, body = body, width = width,
     hold = hold == "1", committed_ms = committed_ms, dedup_key = dedup_key,
     element = id .. format_int(shard.now_ms) .. expires .. body }
+  if expires_ms ~= "" then message.can_expire = true end
   if result_ms ~= "" then message.result_ms = result_ms end
   if due ~= "" then
     if string.sub(due, 1, 1) == "+" then
@@ -44,6 +46,7 @@ local function parse_message(shard, number, layout)
   end
   if dedup_key ~= "" then
     message.window_end = committed_ms + tonumber(dedup_ms)
+    message.needs_link = needs_link == "l"
     message.compares_digest = string.sub(digest, 1, 1) ~= "*"
     message.digest = string.match(digest, "^%*?(.*)$")
     if layout then
@@ -116,6 +119,22 @@ local function deduplicate(shard, messages, stored_ids, blocked_groups)
     end
   end
   return new_messages, duplicates, conflicts
+end
+
+--@define link_duplicates
+-- Link the ids of duplicate tasks to their originals. `duplicates` is from `deduplicate`.
+--@lazy link_tasks
+local function link_duplicates(shard, messages, duplicates)
+  local links = {}
+  for offset = 1, #duplicates, 2 do
+    local message = messages[duplicates[offset] + 1]
+    local original_id = duplicates[offset + 1]
+    if message.needs_link then
+      local group = message.group == message.id and original_id or message.group
+      table.insert(links, { id = message.id, target = original_id, group = group, kind = "duplicate" })
+    end
+  end
+  if #links > 0 then link_tasks(shard, links) end
 end
 
 --@define prepare_shard

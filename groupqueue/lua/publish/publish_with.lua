@@ -11,7 +11,7 @@
 -- ARGV[5] count      integer       number of messages, 1..500
 -- then per message:
 --   group      string
---   options    id, tier, expires_ms, due, hold and optionally committed_ms and result_ms; see parse_messages
+--   options    id, tier, expires_ms, due, hold and optionally committed_ms, result_ms and needs_link; see parse_messages
 --   body       opaque bytes
 --   dedup_key  string or ""
 --   dedup_ms   length of the deduplication window, or ""
@@ -25,7 +25,7 @@
 --   duplicates, conflicts  {index, original id, …}; message indexes start at 0
 --   full                   {index, …} of messages whose groups are full
 --   kept, known, may_leave only for a durable queue; see durable/_sending.lua
--- Invariants: same as `publish`. A call stores all of its messages or none, and duplicates have no effect.
+-- Invariants: same as `publish`. A call stores all of its messages or none, and duplicates at most get a link.
 -- Only a holding message can overtake due scheduled messages that are still awaiting promotion. An outbox
 -- message is stored once, however often its row is read (see find_relayed), and a rejected one does not fail
 -- the call.
@@ -49,7 +49,9 @@
 --@lazy keep_messages
 --@lazy check_layout
 --@lazy check_message_routes
---@lazy create_task_record
+--@lazy link_duplicates
+local MAX_COPIED_BYTES = 2048
+
 local publisher = ARGV[1]
 local sequence = ARGV[2]
 local arrival = ARGV[3]
@@ -77,6 +79,7 @@ local function publish_directly()
     if number then return { "full", number, depth } end
   end
   local claimable = store_messages(shard, new_messages, staged, arrival)
+  if #duplicates > 0 then link_duplicates(shard, messages, duplicates) end
   record_call(shard, publisher, sequence)
   increment_stat(shard, "duplicates", #duplicates / 2)
   return { "ok", claimable, duplicates }
@@ -98,12 +101,7 @@ local function store_rows(sender, messages, stored_ids, blocked_groups)
   if max_depth > 0 then new_messages, full = split_by_capacity(shard, new_messages, max_depth) end
   local staged = stage_messages(shard, new_messages, has_due_backlog)
   local claimable = store_messages(shard, new_messages, staged, arrival)
-  for _, message in ipairs(messages) do
-    -- Another sender may have relayed the row, but only its publisher knows the retention.
-    if message.result_ms and stored_ids[message.id] then
-      create_task_record(shard, message.id, message.group, message.body, message.result_ms)
-    end
-  end
+  if #duplicates > 0 then link_duplicates(shard, messages, duplicates) end
   for member, expires_ms in pairs(commit_scores) do
     redis.call("ZADD", shard.prefix .. ":relayed:" .. sender.database, format_score(expires_ms), member)
   end
@@ -122,6 +120,11 @@ end
 local function store_durable_rows(sender, messages, stored_ids, tails)
   local send = verify_tails(shard, sender.database, messages, tails)
   for _, number in ipairs(send.known) do stored_ids[messages[number + 1].id] = true end
+  for _, message in ipairs(messages) do
+    -- A record would store the arguments again. Until the task runs, its row and its kept id serve instead, but
+    -- they are deleted if it expires.
+    if #message.body > MAX_COPIED_BYTES and not message.can_expire then message.result_ms = nil end
+  end
   local reply, new_messages = store_rows(sender, messages, stored_ids, send.broken)
   reply[#reply + 1] = keep_messages(shard, sender.database, send, messages, new_messages)
   reply[#reply + 1] = send.known

@@ -90,12 +90,9 @@ end
 local function expire_links(shard, count)
   local list = shard.prefix .. ":links"
   if (try_read("LLEN", list) or 0) == 0 then return end
-  local waiting = {}
   for _, id in ipairs(redis.call("LPOP", list, format_int(count))) do
-    if check_link(shard, id) then table.insert(waiting, id) end
+    if check_link(shard, id) then redis.call("RPUSH", list, id) end
   end
-  if #waiting == 0 then return end
-  redis.call("RPUSH", list, unpack(waiting))
   redis.call("PEXPIRE", list, format_int(PENDING_TASK_TTL_MS))
 end
 

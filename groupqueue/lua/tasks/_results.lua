@@ -33,6 +33,13 @@ local function create_task_record(shard, id, group, body, ttl_ms)
   redis.call("PEXPIRE", key, ttl_ms)
 end
 
+--@define keep_task_record
+-- Keep the record of a failed task that may run again for as long as that of a waiting one. Other messages have none.
+--@include format_int
+local function keep_task_record(shard, id)
+  redis.call("PEXPIRE", shard.prefix .. ":result:" .. id, format_int(PENDING_TASK_TTL_MS), "GT")
+end
+
 --@define mark_cancelled
 -- Set the `cancel` field of an existing `task:<id>`: "asked" while the task is leased, "stopped" once that lease has
 -- ended, or "removed" if it wasn't leased. The last two start the retention of its result.

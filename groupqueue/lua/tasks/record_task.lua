@@ -21,6 +21,8 @@
 --@include try_read
 --@include read_task_record
 --@include write_task_record
+--@lazy is_task_head
+--@lazy keep_task_record
 local change = { id = ARGV[1], group = ARGV[2], body = ARGV[3], ttl_ms = ARGV[4], token = ARGV[5],
   status = ARGV[6], detail = ARGV[7], missing = ARGV[8] }
 local should_read = ARGV[9] == "1"
@@ -38,4 +40,9 @@ if #record == 0 and (change.status == "RUNNING" or change.status == "READY") the
 end
 local is_stale = write_task_record(shard, record, change)
 if is_lost then redis.call("DEL", shard.prefix .. ":result:" .. change.id) end
+-- A crash is recorded after the settlement that has halted the group.
+if change.status == "FAILED" and is_task_head(shard, change.group, change.id) then
+  local lock = shard.prefix .. ":lock:" .. get_lease_name(shard, change.group, change.id)
+  if try_read("GET", lock) ~= change.token then keep_task_record(shard, change.id) end
+end
 return { is_stale and "stale" or "ok", unpack(should_read and record or {}) }

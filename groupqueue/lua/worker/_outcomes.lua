@@ -65,6 +65,7 @@ end
 --@lazy add_suspect
 --@lazy park_for_pause
 --@lazy settle_cancelled
+--@lazy keep_task_record
 local outcomes = {}
 
 function outcomes.retry(shard, settlement)
@@ -120,6 +121,7 @@ local function halt_group(shard, settlement)
   redis.call("HSET", shard.prefix .. ":paused", settlement.group,
     "halted " .. format_int(shard.now_ms) .. " " .. settlement.reason .. (paused and "\n" .. paused or ""))
   record_error(shard, settlement.group, settlement.error, nil, settlement.details)
+  keep_task_record(shard, string.sub(redis.call("LINDEX", settlement.list, "0"), 1, ID_LENGTH))
   shard.size.paused = 1
   return 0, settlement.now
 end

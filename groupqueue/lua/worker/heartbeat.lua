@@ -30,6 +30,8 @@
 --@lazy sample_peers
 --@lazy review_snoozes
 --@lazy may_adopt
+--@lazy expire_links
+local LINKS_PER_HEARTBEAT = 100
 local MAX_CLOCK_JUMP_MS = 3660 * 86400000 -- Anything further ahead is a manual edit.
 local MAX_SILENT = "100"
 local ALL_FETCHES = "9007199254740992" -- Stored by `recover` when a worker has exited.
@@ -64,6 +66,7 @@ if try_read("GET", prefix .. ":turn:" .. worker) ~= ALL_FETCHES then
   redis.call("PEXPIRE", worker_key, ttl_ms)
   if report ~= "" then store_calls(shard, worker, call_count, report) end
 end
+if redis.call("EXISTS", prefix .. ":links") == 1 then expire_links(shard, LINKS_PER_HEARTBEAT) end
 local lost_ms = check_evidence(shard, worker, evidence)
 local next_evidence = evidence ~= "" and renew_evidence(shard, worker, evidence) or ""
 local jump_ms = string.match(try_read("GET", prefix .. ":clock") or "", "^%d+ (%d+) ")

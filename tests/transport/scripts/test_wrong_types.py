@@ -14,6 +14,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.inspection.snapshot import decode_held_groups, snapshot_decoder
 from groupqueue.core.settlements import TaskSuccess
+from groupqueue.core.task_results import TaskEvent
 from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.exceptions import WrongKeyType
 from groupqueue.transport import scripts
@@ -452,6 +453,11 @@ async def _record(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(call)
 
 
+async def _replace_errors(shard: Shard) -> Operation:
+    call = calls.tasks.replace_errors(shard.prefix, "0" * 32, [TaskEvent(7, "READY", 9, b"")])
+    return lambda: shard.transport.perform(call)
+
+
 async def _result(shard: Shard) -> Operation:
     await (await _record(shard))()
     return lambda: shard.transport.perform(calls.tasks.result(shard.prefix, "0" * 32))
@@ -634,6 +640,7 @@ CASES = {
     "audit_log": Case("audit_log", _actions),
     "record_task": Case("record_task", _record, ("result:" + "0" * 32,)),
     "progress": Case("progress", _progress, ("holders", "lock:first", "q:first")),
+    "replace_errors": Case("replace_errors", _replace_errors, ("result:" + "0" * 32,)),
     "report_task": Case("report_task", _report_task, ("task:" + "0" * 32,)),
     "cancel_message": Case(
         "cancel_message", _cancel_message, ("q:second", "relayed:db", "kept:db")
