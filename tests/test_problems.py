@@ -21,6 +21,7 @@ from django.test import Client
 
 import groupqueue
 from groupqueue import handler, handlers, monitoring, publish
+from groupqueue.actions.autoscaling import count_due_work
 from groupqueue.actions.problems import find_problems
 from groupqueue.actions.problems.rules import failures, workers
 from groupqueue.core import calls
@@ -664,6 +665,82 @@ def scrape(client: Client) -> str:
     return client.get("/queues/metrics").content.decode()
 
 
+# Tasks with `concurrency` ---------------------------------------------------------------------
+
+LIMITED = "groupqueue:concurrency:export"
+
+
+def fill_limited(site: Site, *, width: int, until: float = HOUR) -> None:
+    publish("django.tasks", {"task": "note"}, group=LIMITED, width=width, on_commit=False)
+    site.fill(LIMITED, 250, age=HOUR, until=until)
+
+
+def run_limited(site: Site, count: int, *, seconds: float) -> list[Lease]:
+    """Start calls as if that had happened some time ago, and no thread had been free since."""
+    leases = [site.claim() for _ in range(count)]
+    for lease in leases:
+        lock = site.key("lock:").encode() + lease.key
+        site.client.set(lock, site.ms_ago(seconds) * 1000, keepttl=True)
+    site.client.zadd(site.key("ready:2"), {LIMITED: site.ms_ago(seconds)})
+    return [lease._replace(token=site.ms_ago(seconds) * 1000) for lease in leases]
+
+
+@state()
+def limited_backlog_that_drains(site: Site) -> None:
+    fill_limited(site, width=2)
+    run_limited(site, 2, seconds=5)
+    site.report(seconds=10, handled=60)
+
+
+@state()
+def limited_backlog_between_two_calls(site: Site) -> None:
+    fill_limited(site, width=2)
+    run_limited(site, 1, seconds=1)
+    site.report(seconds=10, handled=60)
+
+
+@state("group-behind", "concurrency:export")
+def limited_backlog_without_enough_workers(site: Site) -> Steps:
+    fill_limited(site, width=20)
+    run_limited(site, 2, seconds=1)
+    site.report(seconds=10, handled=60)
+    yield
+    run_limited(site, 15, seconds=1)
+
+
+@state("group-behind", "concurrency:export")
+def limited_backlog_that_keeps_growing(site: Site) -> Steps:
+    fill_limited(site, width=1, until=0)
+    run_limited(site, 1, seconds=5)
+    site.report(seconds=30, handled=10)
+    site.count(published=4, acked=2)
+    yield
+    site.count(published=1)
+
+
+@state("group-stalled", "concurrency:export")
+def limited_backlog_without_progress(site: Site) -> Steps:
+    site.configure(HANDLER_TIMEOUT="1h")
+    fill_limited(site, width=2)
+    leases = run_limited(site, 2, seconds=11 * MINUTE)
+    yield
+    site.transport.settle(Settlement.ack(leases[0]))
+    run_limited(site, 1, seconds=1)
+
+
+@state("long-wait", "'reset'")
+def limited_long_tasks_that_take_every_thread(site: Site) -> Steps:
+    fill_limited(site, width=2)
+    retried = site.claim()
+    site.transport.settle(Settlement.retry(retried, HOUR, "OSError"))
+    run_limited(site, 2, seconds=HOUR / 2)
+    site.client.zadd(site.key("ready:2"), {retried.key: site.ms_ago(20 * MINUTE)})
+    site.beat(("note", LIMITED, HOUR / 2), **{TIMED_FIELD: "note"})
+    site.fill("reset", age=10 * MINUTE)
+    yield
+    site.queue.purge("reset")
+
+
 def check(client: Client) -> dict[str, str]:
     """Return the text of each warning and error by id, and check that all three sources agree."""
     result = run_cli("doctor", "--json", "--fail-level=warning")
@@ -729,6 +806,25 @@ def test_due_work_counts_what_needs_a_worker_now(site: Site, admin_client: Clien
     site.configure(OUTBOX=True, MAX_GROUP_DEPTH=1)
     publish("note", 1, group="halted")  # Stays in the outbox.
     assert get_due_work() == 5
+
+
+def test_due_work_counts_the_calls_that_a_limit_allows(site: Site) -> None:
+    def get_due_work() -> int:
+        return count_due_work(site.queue, site.queue.snapshot())
+
+    for _ in range(2):
+        publish("django.tasks", {"task": "note"}, group=LIMITED, width=3, on_commit=False)
+    assert get_due_work() == 2
+    site.publish(LIMITED, *range(10))
+    assert get_due_work() == 3
+
+    retried = site.claim()
+    site.transport.settle(Settlement.retry(retried, HOUR, "OSError"))
+    run_limited(site, 2, seconds=1)
+    site.client.zadd(site.key("ready:2"), {retried.key: site.ms_ago(MINUTE)})
+    assert get_due_work() == 3
+    site.queue.pause(LIMITED)
+    assert get_due_work() == 2
 
 
 @pytest.mark.parametrize(("per_minute", "level"), [(2900, "notice"), (1500, "warning")])

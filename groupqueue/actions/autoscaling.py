@@ -8,12 +8,12 @@ from groupqueue.queues import Queue
 
 
 def count_due_work(queue: Queue, snapshot: Snapshot) -> int:
-    """Count the groups, delayed messages and schedules that need a worker now."""
+    """Count the calls, delayed messages and schedules that need a worker now."""
     # Running calls count, so that an autoscaler doesn't stop their worker.
     count = sum(tier.leased for tier in snapshot.tiers)
     for shard in snapshot.shards or [snapshot]:
         if not shard.stopped_since:
-            count += shard.overdue + sum(tier.due for tier in shard.tiers)
+            count += shard.overdue + shard.runnable
     for status in read_schedule_statuses(queue):
         is_enabled = status.state in ("active", "overdue")
         # A schedule has no due time until a worker has loaded it.

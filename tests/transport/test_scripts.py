@@ -899,6 +899,7 @@ def test_scripts_use_only_commands_with_bounded_cost():
     assert senders["LRANGE"] <= ranges
     assert not any(re.search(r'"LRANGE".*, -1', lua_files.read_code(part)) for part in ranges)
     assert senders["HSCAN"] <= {
+        "@count_runnable",
         "read_controls",
         "scan_messages",
         "scan_kept",

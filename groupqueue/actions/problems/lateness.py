@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from groupqueue.actions.problems.evidence import Evidence
+from groupqueue.core.generated_groups import CONCURRENCY_PREFIX
 from groupqueue.core.inspection.lateness import LateGroup
 from groupqueue.core.inspection.worker_status import has_own_timeout
 from groupqueue.core.periodic_schedules import ScheduleStatus
@@ -18,6 +19,8 @@ from groupqueue.exceptions import InvalidArgument
 
 MIN_RATE_SHARE = 0.7
 """A queue that delivers this share of its rate limit counts as limited by it."""
+MIN_SLOT_SHARE = 0.7
+"""A task that uses this share of its `concurrency` counts as limited by it."""
 
 
 def is_wait_expected(evidence: Evidence, late: LateGroup) -> bool:
@@ -33,6 +36,7 @@ def is_backlog_expected(evidence: Evidence, late: LateGroup) -> bool:
         _has_low_priority(evidence, late)
         or _is_draining_at_rate_limit(evidence)
         or _is_paced_by_rate_limit(evidence, late)
+        or _is_draining_at_concurrency_limit(evidence, late)
         or _runs_long_jobs(evidence, late)
     )
 
@@ -59,10 +63,34 @@ def is_falling_behind(evidence: Evidence, late: LateGroup) -> bool:
     return has_grown and is_receiving_messages
 
 
+def is_waiting_for_slot(late: LateGroup) -> bool:
+    """Return whether a concurrent group is at its limit, so that more workers wouldn't help."""
+    return 0 < late.view.width <= late.view.in_flight
+
+
+def is_stalled(evidence: Evidence, late: LateGroup) -> bool:
+    """Return whether a backlog is late because calls that don't end use up its `concurrency`."""
+    limit = evidence.config.max_lateness
+    if not _is_limited(late.view.group) or not is_waiting_for_slot(late):
+        return False
+    if late.is_held or late.head_age_seconds <= limit:
+        return False
+    call = _find_running_call(evidence, late)
+    if call and call.has_own_timeout:
+        return False  # The project expects long calls.
+    # A token is the time of the claim in microseconds.
+    cutoff_us = (evidence.snapshot.taken_at.timestamp() - 2 * limit) * 1_000_000
+    tokens = [other.view.token for other in evidence.groups if other.view.group == late.view.group]
+    long_calls = sum(1 for token in tokens if token and token < cutoff_us)
+    return long_calls >= late.view.width
+
+
 def is_schedule_behind(evidence: Evidence, status: ScheduleStatus) -> bool:
     """Return whether a schedule's ticks are piling up."""
     if status.state != "active" or status.overlap != "queue" or not status.oldest_at:
         return False
+    if _is_limited(status.group):
+        return False  # The backlog has other calls too, so the rules for groups apply.
     if (status.backlog or 0) <= 2:  # One tick may wait while another runs.
         return False
     second_tick_at = evidence.schedules[status.topic].times.following(status.oldest_at)
@@ -87,10 +115,28 @@ def _is_tier_served(evidence: Evidence, tier: int) -> bool:
     return is_accepted and has_recent_calls
 
 
+def _is_limited(group: str) -> bool:
+    return group.startswith(CONCURRENCY_PREFIX)
+
+
+def _is_draining_at_concurrency_limit(evidence: Evidence, late: LateGroup) -> bool:
+    view = late.view
+    if not _is_limited(view.group):
+        return False
+    is_receiving_messages = late.tail_age_seconds < evidence.config.max_lateness
+    if is_receiving_messages and _is_queue_growing(evidence):
+        return False
+    # Round down, because a slot is free for a moment between two calls.
+    return view.in_flight >= int(MIN_SLOT_SHARE * view.width)
+
+
 def _is_draining_at_rate_limit(evidence: Evidence) -> bool:
+    return not _is_queue_growing(evidence) and _is_at_rate_limit(evidence)
+
+
+def _is_queue_growing(evidence: Evidence) -> bool:
     complete_minutes = evidence.minutes[:-1]
-    is_growing = all(minute.published > minute.finished for minute in complete_minutes)
-    return not is_growing and _is_at_rate_limit(evidence)
+    return all(minute.published > minute.finished for minute in complete_minutes)
 
 
 def _is_at_rate_limit(evidence: Evidence) -> bool:
@@ -147,6 +193,8 @@ def _get_seconds_between_turns(evidence: Evidence, late: LateGroup) -> float:
 
 
 def _count_messages_per_turn(evidence: Evidence, late: LateGroup) -> int:
+    if _is_limited(late.view.group):
+        return late.view.in_flight or 1  # The workers may have fewer threads than the limit.
     count = late.view.width or 1
     handler = evidence.handlers.get(late.name)
     if handler and handler.batch:

@@ -217,6 +217,8 @@ class Snapshot:
         paused_topics: The topics that are paused in any shard, oldest pause first.
         scheduled: Number of scheduled messages.
         overdue: Number of those that are due, but that no worker has seen yet.
+        runnable: Number of calls that could start now: one for each due group, or as many as a
+            concurrent group's limit allows.
     """
 
     taken_at: datetime.datetime
@@ -248,6 +250,7 @@ class Snapshot:
     paused_topics: tuple[PausedTopic, ...] = ()
     scheduled: int = 0
     overdue: int = 0
+    runnable: int = 0
 
     @property
     def has_worker_registry(self) -> bool:
@@ -342,6 +345,7 @@ def snapshot_decoder(limit: int) -> Any:
             data_lost_at=from_epoch_ms(data_lost_ms) if data_lost_ms else None,
             replayed=fields.get("replayed", 0),
             scheduled=fields.get("scheduled", 0),
+            runnable=fields.get("runnable", 0),
             overdue=fields.get("overdue", 0),
             paused_topics=decode_pauses(
                 fields.get("topic_pauses", b""), pairs_to_dict(fields.get("pause_counts", ()))

@@ -91,6 +91,7 @@ def merge_snapshots(
         data_lost_at=max(filter(None, (shard.data_lost_at for shard in snapshots)), default=None),
         replayed=sum(snapshot.replayed for snapshot in snapshots),
         scheduled=sum(snapshot.scheduled for snapshot in snapshots),
+        runnable=sum(snapshot.runnable for snapshot in snapshots),
         overdue=sum(snapshot.overdue for snapshot in snapshots),
         paused_topics=merge_pauses(pause for shard in snapshots for pause in shard.paused_topics),
         shards=tuple(snapshots),

@@ -19,6 +19,7 @@
 --   dead_letters     the number of dead letters
 --   scheduled        the number of scheduled messages
 --   overdue          the number of those that are due
+--   runnable         see count_runnable in inspection/_slots.lua
 --   stopped          "<ms> <reason>" if the queue is stopped, or ""
 --   rate             the queue's rate override, or ""
 --   queue_free_us    when the queue's rate limit allows the next message, or ""
@@ -42,6 +43,7 @@
 --@include summarize_snoozes
 --@include read_data_loss
 --@include count_replayed
+--@include count_runnable
 --@include read_topic_pauses
 --@lazy get_unhandled_topics
 local MAX_SCANNED, MAX_IN_FRONT = 2000, 100
@@ -111,14 +113,17 @@ end
 -- Groups without a handler are parked but still count towards the waiting time.
 local topics, since_by_tier, pause_counts = {}, {}, {}
 if shard.size.unhandled > 0 then topics, since_by_tier, pause_counts = get_unhandled_topics(shard) end
+local total_due = 0
 for tier = 4, 0, -1 do
   local name = TIER_NAMES[tier]
   local ready = prefix .. ":ready:" .. name
   local due = collect(waiting, name, "-inf", now, 0)
   collect(parked, name, "(" .. now, "(+inf", leased[name] or 0)
   local since = math.min(get_oldest_due_ms(ready, due[2]) or math.huge, since_by_tier[name] or math.huge)
+  local due_count = redis.call("ZCOUNT", ready, "-inf", now)
+  total_due = total_due + due_count
   table.insert(tiers, flatten({
-    tier = tier, groups = redis.call("ZCARD", ready), due = redis.call("ZCOUNT", ready, "-inf", now),
+    tier = tier, groups = redis.call("ZCARD", ready), due = due_count,
     leased = leased[name] or 0, held = redis.call("ZCOUNT", ready, "+inf", "+inf") - (leased_held[name] or 0),
     messages = tonumber(redis.call("HGET", prefix .. ":backlog", name) or "0") or 0,
     wait_ms = since < math.huge and math.max(0, math.floor(shard.now - since)) or 0,
@@ -164,6 +169,7 @@ return flatten({
   lost_workers = lost_workers, data_lost_ms = data_lost_ms, replayed = count_replayed(shard),
   scheduled = shard.size.scheduled, topic_pauses = read_topic_pauses(shard), pause_counts = pause_counts,
   overdue = redis.call("ZCOUNT", prefix .. ":scheduled", "-inf", now),
+  runnable = count_runnable(shard, total_due),
   now_ms = shard.now_ms, tiers = tiers, waiting = waiting, leased = leased_rows, parked = parked, held = held,
   workers = workers, counters = redis.call("HGETALL", prefix .. ":stats"), leases_seen = scanned,
   halted = #halted, held_cursor = cursor, dead_letters = shard.size.dead, snoozed = summarize_snoozes(shard),

@@ -14,6 +14,7 @@
 --@include flatten
 --@include format_score
 --@include get_parent_group
+--@include is_waiting_for_slot
 local MAX_GROUPS, MAX_ERROR_PAGES, MAX_HEAD_BYTES, MAX_READ_BYTES = 100, 20, 16384, 16777216
 
 local age_ms = tonumber(ARGV[1])
@@ -41,7 +42,13 @@ end
 for tier = 0, 4 do
   -- Groups at the front have the score 0 and are claimed in order of name, so the last one waits longest.
   examine(read_first("ready:" .. tier, "0", "-inf", "BYSCORE", "REV", "LIMIT", "0", "1")[1], true)
-  examine(read_first("ready:" .. tier, "(0", format_score(shard.now), "BYSCORE", "LIMIT", "0", "1")[1], true)
+  local due = read_first("ready:" .. tier, "(0", format_score(shard.now), "BYSCORE", "LIMIT", "0", MAX_GROUPS)
+  for _, group in ipairs(due) do
+    if not is_waiting_for_slot(shard, group) then
+      examine(group, true)
+      break
+    end
+  end
 end
 local cursor, timeouts = "0", 0
 for _ = 1, MAX_ERROR_PAGES do

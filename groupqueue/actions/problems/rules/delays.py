@@ -33,6 +33,7 @@ def check_delays(evidence: Evidence) -> Iterator[Problem]:
     elif not snapshot.stopped_since:
         yield from _check_long_waits(evidence)
         yield from _check_backlogs(evidence)
+        yield from _check_stalled(evidence)
 
 
 def _check_snoozing(evidence: Evidence) -> Iterator[Problem]:
@@ -100,7 +101,7 @@ def _check_long_waits(evidence: Evidence) -> Iterator[Problem]:
     expected = []
     unexpected = [wait for wait in evidence.overdue if wait.seconds > limit]
     for late in evidence.groups:
-        if late.view.wait_seconds <= limit:
+        if late.view.wait_seconds <= limit or lateness.is_waiting_for_slot(late):
             continue
         if lateness.is_wait_expected(evidence, late):
             expected.append(_get_wait(late))
@@ -131,7 +132,18 @@ def _check_backlogs(evidence: Evidence) -> Iterator[Problem]:
         "Make its handler faster, spread its messages over more groups, or add workers if all are"
         " busy. If the messages can wait, publish them below the default priority."
     )
+    if groups and all(map(lateness.is_waiting_for_slot, groups)):
+        hint = _("It is at its concurrency limit. Raise the limit, or make its calls faster.")
     yield from _report_groups("group-behind", groups, _("is falling behind"), hint)
+
+
+def _check_stalled(evidence: Evidence) -> Iterator[Problem]:
+    groups = [late for late in evidence.groups if lateness.is_stalled(evidence, late)]
+    hint = _(
+        "Long calls are using all of its concurrency. If they are stuck, restart their workers."
+        " If they need the time, give the task its own timeout."
+    )
+    yield from _report_groups("group-stalled", groups, _("makes no progress"), hint)
 
 
 def _report_groups(

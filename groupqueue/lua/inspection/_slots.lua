@@ -1,0 +1,76 @@
+-- Work out which due messages the limits of concurrent groups allow to start.
+
+--@define count_free_slots
+-- Return how many more of a concurrent group's messages may be in flight, or nil for any other group.
+--@include get_width
+--@include try_read
+local function count_free_slots(shard, group)
+  local width = get_width(shard, group)
+  local slots_key = shard.prefix .. ":places:" .. group
+  if not width or not try_read("ZCARD", slots_key) then return nil end
+  return math.max(0, width - redis.call("ZCOUNT", slots_key, "1", "1"))
+end
+
+--@define is_waiting_for_slot
+-- Return whether a due group or subgroup couldn't start even if a worker were free. It stays due until a worker
+-- tries to claim it.
+--@include count_free_slots
+--@include get_parent_group
+local function is_waiting_for_slot(shard, group)
+  local parent = get_parent_group(group)
+  if count_free_slots(shard, parent or group) ~= 0 then return false end
+  if not parent then return true end
+  -- A subgroup whose lease has expired still has its slot.
+  return redis.call("ZSCORE", shard.prefix .. ":places:" .. parent, group) ~= "1"
+end
+
+--@define count_runnable
+-- Return how many calls could start now, given the number of due groups and subgroups. Beyond about 500 concurrent
+-- groups or 2,000 subgroups, each due one counts as one call.
+--@include count_free_slots
+--@include get_subgroups
+--@include get_tier
+--@include has_flag
+--@include try_read
+local MAX_CONCURRENT_GROUPS = "500"
+local MAX_EXAMINED_SUBGROUPS = 2000
+local STATES_WITHOUT_SLOT = { "0", "2" } -- See offer_slot.
+
+local function is_group_due(shard, group)
+  local score = redis.call("ZSCORE", shard.prefix .. ":ready:" .. get_tier(shard, group), group)
+  return score and score ~= "inf" and tonumber(score) <= shard.now
+end
+
+local function count_due_retries(shard, group, budget)
+  local count = 0
+  for _, state in ipairs(STATES_WITHOUT_SLOT) do
+    if budget.subgroups <= 0 then break end
+    for _, subgroup in ipairs(get_subgroups(shard, group, state)) do
+      budget.subgroups = budget.subgroups - 1
+      if is_group_due(shard, subgroup) then count = count + 1 end
+    end
+  end
+  return count
+end
+
+local function count_runnable(shard, due_count)
+  local prefix = shard.prefix
+  if not has_flag(shard, "wide") then return due_count end
+  local count = due_count
+  local budget = { subgroups = MAX_EXAMINED_SUBGROUPS }
+  local widths = redis.call("HSCAN", prefix .. ":wide", "0", "COUNT", MAX_CONCURRENT_GROUPS)[2]
+  for index = 1, #widths, 2 do
+    local group = widths[index]
+    local waiting = count_due_retries(shard, group, budget)
+    local already_counted = waiting
+    if is_group_due(shard, group) then
+      waiting = waiting + (try_read("LLEN", prefix .. ":q:" .. group) or 0)
+      already_counted = already_counted + 1
+    end
+    local is_paused = redis.call("HEXISTS", prefix .. ":paused", group) == 1
+    local free = 0
+    if waiting > 0 and not is_paused then free = count_free_slots(shard, group) or 1 end
+    count = count - already_counted + math.min(waiting, free)
+  end
+  return count
+end
