@@ -100,6 +100,8 @@ class Transport(ABC, Generic[N]):
         has_failover = self.cluster or has_sentinels(self._default_node.client)
         self._failover_timeout_seconds = failover_timeout if has_failover else 0
         self._sequences = PublisherSequences()
+        self._peers: weakref.WeakSet[Transport[N]] = weakref.WeakSet([self])
+        """The transports that use the same nodes, including this one."""
         _transports.add(self)
 
     @property
@@ -118,7 +120,20 @@ class Transport(ABC, Generic[N]):
         :meta private:
         """
         self._sequences.reset()
-        self._default_node, self._nodes = self._new_node(self._default_node.client), {}
+        self._default_node = self._new_node(self._default_node.client)
+        self._nodes = {}
+        for peer in list(self._peers):
+            peer.share_connections(self)
+
+    def share_connections(self, other: Transport[N]) -> None:
+        """Use the connections of a transport that has the same server and timeouts.
+
+        :meta private:
+        """
+        self._default_node = other._default_node
+        self._nodes = other._nodes
+        self._peers = other._peers
+        self._peers.add(self)
 
     @abstractmethod
     def _new_node(self, client: Any) -> N:

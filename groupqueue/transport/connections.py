@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import threading
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import redis
@@ -70,6 +71,7 @@ def get_transport(queue: str = "default") -> RedisTransport:
     if transport is None:
         created = new_transport(queue)
         with _get_lock():
+            _share_connections(queue, created, _transports)
             transport = _transports.setdefault(queue, created)
     return transport
 
@@ -136,6 +138,16 @@ def new_transport(queue: str, *, fail_fast: bool = False) -> RedisTransport:
     )
 
 
+def new_transports(queues: Iterable[str], *, fail_fast: bool) -> dict[str, RedisTransport]:
+    """Return a transport for each queue. They share connections only with each other."""
+    transports: dict[str, RedisTransport] = {}
+    for queue in queues:
+        transport = new_transport(queue, fail_fast=fail_fast)
+        _share_connections(queue, transport, transports)
+        transports[queue] = transport
+    return transports
+
+
 def location(queue: str) -> str:
     """Return the URL of a queue's server for display, without credentials."""
     return _format_location(_get_client(conf.get_config(queue)))
@@ -171,6 +183,17 @@ def shares_cache_database(queue: str, alias: str) -> bool:
 def check_url(url: str, path: str) -> None:
     """Raise ConfigurationError if `url` is invalid. `path` names the setting in the message."""
     (cluster_from_url if url.startswith(CLUSTER_SCHEMES) else from_url)(url, path)
+
+
+def _share_connections(
+    queue: str, transport: RedisTransport, others: Mapping[str, RedisTransport]
+) -> None:
+    """Make a new transport use the connections of another queue with the same CONNECTION."""
+    connection = conf.get_config(queue).connection
+    for name, other in others.items():
+        if conf.get_config(name).connection == connection:
+            transport.share_connections(other)
+            return
 
 
 def _options(config: conf.QueueConfig) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from groupqueue.core import calls
 from groupqueue.core.settlements import Settlement
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import get_handler
-from groupqueue.transport.connections import new_transport
+from groupqueue.transport.connections import new_transports
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.background_threads import PeriodicThread, ShardThreads
 from groupqueue.worker.lease_table import LeaseTable
@@ -48,7 +48,7 @@ class LeaseRenewer(PeriodicThread):
         super().__init__("lease-renewer", self._renew_due, min(seconds, MAX_TICK_SECONDS))
         self._table = table
         queues = {source.queue.name for source in sources}
-        self._transports = {queue: new_transport(queue, fail_fast=True) for queue in queues}
+        self._transports = new_transports(queues, fail_fast=True)
         self._outages = outages
         self._failing: set[OutageLogger] = set()
         self._send_signal = send_signal

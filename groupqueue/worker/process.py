@@ -29,7 +29,7 @@ from groupqueue.database.connection_reuse import (
 )
 from groupqueue.database.schema_changes import record_migration_files
 from groupqueue.exceptions import GroupQueueError, WrongShards
-from groupqueue.transport.connections import new_transport
+from groupqueue.transport.connections import new_transport, new_transports
 from groupqueue.worker import log_thread
 from groupqueue.worker.background_threads import PeriodicThread
 from groupqueue.worker.board import Board
@@ -117,7 +117,7 @@ class WorkerProcess:
             for index, config in enumerate(configs)
         ]
         self._signal_thread = SignalThread()
-        self._transports = {name: new_transport(name, fail_fast=True) for name in options.queues}
+        self._transports = new_transports(options.queues, fail_fast=True)
         self._outages = outages = OutageLoggers()
         clients = [
             ShardClient(

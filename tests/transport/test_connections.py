@@ -159,3 +159,24 @@ def test_async_transport_is_cached_per_event_loop(default_client: redis.Redis):
 
     assert seen[0] is not seen[1]
     assert default_client.llen("gq:{default:0}:q:group") == 2
+
+
+def test_queues_with_the_same_connection_share_connections(default_server: Server, settings):
+    url = default_server.url
+    settings.GROUPQUEUE = {
+        "default": {"CONNECTION": url},
+        "mail": {"CONNECTION": url},
+        "other": {"CONNECTION": f"{url}?client_name=other"},
+    }
+
+    def get_ids() -> list[int]:
+        return [get_transport(name).client.client_id() for name in settings.GROUPQUEUE]
+
+    before = get_ids()
+    for name in settings.GROUPQUEUE:
+        get_transport(name).close()
+        get_transport(name).begin_anew_after_fork()
+    after = get_ids()
+
+    for default, mail, other in (before, after):
+        assert default == mail != other
