@@ -95,6 +95,9 @@ def cancel_message(
     found_task = request.retention_ms is not None
     if not request.group or (is_task and not found_task):
         return CancelStatus.GONE
+    # An operator may still remove such a task, for example if it has halted its group.
+    if is_task and _has_committed(queue.name, message_id):
+        return CancelStatus.GONE
 
     flow = partial(cancellation.cancel, request=request)
     reply, _cursor = queue.run(queue.shards.run_for_group(request.group, flow))
@@ -135,6 +138,17 @@ def _find_row(queue: str, message_id: str) -> _Row | None:
             if not is_dead:
                 return _Row(envelope, using)
     return None
+
+
+def _has_committed(queue: str, message_id: str) -> bool:
+    """Return whether a `once` task has taken effect. After a crash, its message still waits."""
+    for using in get_outbox_databases(queue):
+        from groupqueue.outbox.inbox.queries import has_record  # noqa: PLC0415 - imports models
+
+        with translate_errors(using):
+            if has_record(using, queue, message_id):
+                return True
+    return False
 
 
 def _build_row_request(queue: str, row: _Row) -> Cancellation:

@@ -335,6 +335,64 @@ def test_claimed_task_is_never_claimed_again(ending: str) -> None:
     assert_cancelled(result)
 
 
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("stops", [False, True])
+def test_running_task_frees_its_dedup_key_only_by_stopping(
+    define: Define, settings: Any, *, stops: bool
+) -> None:
+    def work() -> None:
+        assert not cancel(result)
+        assert job.enqueue().id == result.id
+        if stops:
+            raise_if_cancelled()
+
+    set_options(settings, OUTBOX=True, DURABLE=True)
+    job = define_job(define, work, "dedup_key='key'")
+    result = job.enqueue()
+    run_until_empty()
+
+    assert (job.enqueue().id != result.id) is stops
+
+
+@pytest.mark.parametrize("ending", ["released", "worker died"])
+def test_interrupted_task_keeps_its_dedup_key(ending: str) -> None:
+    charge = shop.charge.using(dedup_key="key")
+    result = charge.enqueue(17)
+    transport = get_transport()
+    lease = transport.claim("worker", 3600)
+    assert lease
+    assert not cancel(result)
+
+    if ending == "released":
+        transport.settle(Settlement.release(lease))
+    else:
+        transport.recover("worker", 0, is_dead=True)
+
+    assert charge.enqueue(17).id == result.id
+    assert run_until_empty().processed == 0
+
+
+@pytest.mark.django_db(transaction=True)
+def test_once_task_that_has_committed_cannot_be_cancelled(
+    define: Define, settings: Any, default_client: redis.Redis
+) -> None:
+    set_options(settings, OUTBOX=True, DURABLE=True)
+    job = define_job(define, lambda: shop.calls.append("charged"), "once=True, dedup_key='key'")
+    result = job.enqueue()
+    before_run = {key: default_client.dump(key) for key in default_client.scan_iter()}
+    run_until_empty()
+    default_client.flushdb()  # As if the worker had died before its acknowledgement.
+    for key, value in before_run.items():
+        default_client.restore(key, 0, value)
+
+    assert not cancel(result)
+
+    job.enqueue()
+    run_until_empty()
+    result.refresh()
+    assert (shop.calls, result.status) == (["charged"], "SUCCESSFUL")
+
+
 def test_checks_are_throttled_and_survive_an_outage(
     define: Define, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -79,13 +79,18 @@ local function read_original(shard, message)
   return { id = string.sub(stored, 1, ID_LENGTH), digest = string.sub(stored, ID_LENGTH + 1) }
 end
 
+-- A cancellation doesn't know the task's dedup key, so it can't delete it. A task that was asked to stop but hasn't
+-- done so keeps the key, because it may take effect anyway. See `mark_cancelled`.
+local function has_freed_key(shard, id)
+  local state = redis.pcall("HGET", shard.prefix .. ":task:" .. id, "cancel")
+  return state == "removed" or state == "stopped"
+end
+
 local function find_original(shard, message, seen)
   local earlier = seen[message.dedup_key]
   local overlaps = earlier and message.committed_ms < earlier.window_end and earlier.committed_ms < message.window_end
   local original = overlaps and earlier or read_original(shard, message)
-  -- Cancelling a task frees its key, which only the publisher knew.
-  local is_cancelled = original and redis.pcall("HEXISTS", shard.prefix .. ":task:" .. original.id, "cancel") == 1
-  if not original or is_cancelled then
+  if not original or has_freed_key(shard, original.id) then
     if not earlier or earlier.window_end <= message.window_end then seen[message.dedup_key] = message end
     return nil
   end

@@ -202,6 +202,11 @@ def record_superseded(using: str, delivery: Delivery, message_ids: Collection[st
             InboxRecord.objects.using(using).bulk_create(records, ignore_conflicts=True)
 
 
+def has_record(using: str, queue: str, message_id: str) -> bool:
+    """Return whether a `once` handler has committed a message."""
+    return bool(sql.select(using, *_select_records(using, queue, [message_id])))
+
+
 def refresh(using: str, queue: str, message_ids: Collection[str]) -> None:
     """Postpone the expiry of these messages' inbox records, as they may be delivered again."""
     condition, values = sql.is_in(using, "message_id", message_ids)
