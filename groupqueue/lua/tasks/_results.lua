@@ -41,8 +41,11 @@ local function keep_task_record(shard, id)
 end
 
 --@define mark_cancelled
--- Set the `cancel` field of an existing `task:<id>`: "asked" while the task is leased, "stopped" once that lease has
--- ended, or "removed" if it wasn't leased. The last two start the retention of its result.
+-- Set the `cancel` field of an existing `task:<id>`. All states but the first start the retention of its result.
+--   asked    the task is leased, and has been asked to stop
+--   stopped  it has stopped by raising TaskCancelled
+--   ended    its lease has ended in another way, so it may have taken effect
+--   removed  it wasn't leased
 --@include format_int
 local function mark_cancelled(shard, id, state)
   local key = shard.prefix .. ":task:" .. id
