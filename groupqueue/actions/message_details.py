@@ -125,7 +125,18 @@ class MessageDetails:
         """The names of the subcommands that apply to the message."""
         is_task = self.message is not None and self.message.topic in TASK_TOPICS
         may_cancel = self.state in _CANCELLABLE or (is_task and self.state == "running")
-        return (*self._get_other_actions(), *["cancel"] * may_cancel)
+        actions = self._get_other_actions()
+        if may_cancel:
+            actions += ("cancel",)
+        if self.can_run_again:
+            actions += ("run-again",)
+        return actions
+
+    @property
+    def can_run_again(self) -> bool:
+        """Whether the message is a finished task whose arguments are still stored."""
+        is_task = self.message is not None and self.message.topic in TASK_TOPICS
+        return is_task and self.state in (*FINAL_OUTCOMES, "dead")
 
     def _get_other_actions(self) -> tuple[str, ...]:
         if self.dead_letter:
@@ -211,6 +222,12 @@ def _describe_retention(queue: str, details: MessageDetails) -> str:
     """Name the settings that would have kept more of a message that has left the queue."""
     if details.state == "dead":
         return _("Its dead letter was redriven, deleted, or trimmed by DEAD_RETENTION.")
+    entries = details.history.entries if details.history else ()
+    had_result = any(
+        entry.topic in TASK_TOPICS and entry.outcome != "superseded" for entry in entries
+    )
+    if had_result and not details.message:
+        return _("Its arguments and result have expired; see RESULT_RETENTION.")
     if details.state != "unknown":
         return "" if details.message else _("The payloads of finished messages aren't kept.")
     if not details.history:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import math
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
@@ -20,17 +18,10 @@ from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.running_calls import CallReport, read_reports
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.core.inspection.snapshot_merging import read_snapshot
-from groupqueue.core.inspection.topic_backlog import estimate_backlog
-from groupqueue.core.inspection.topic_messages import (
-    MAX_ROWS,
-    WaitingMessage,
-    read_runs,
-    read_waiting,
-)
+from groupqueue.core.inspection.topic_messages import Unfinished, read_unfinished
 from groupqueue.core.inspection.topic_pauses import PausedTopic
 from groupqueue.core.inspection.trends import read_topic_minutes
 from groupqueue.core.inspection.worker_status import is_unresponsive
-from groupqueue.core.message_history import History
 from groupqueue.core.message_validation import validate_topic
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.dead_letter_reader import (
@@ -73,15 +64,11 @@ class TopicDetails:
     """The pauses that may apply: the topic's own and, for a task, those of the task topics."""
     minutes: Mapping[int, str]
     """Encoded statistics by minute since the epoch. Empty if shard 0 is unavailable."""
-    backlog: int
     errors: ErrorPage
     reports: list[tuple[WorkerView, CallReport]]
     """The workers that are running the topic, each with only those calls."""
     dead_letters: DeadLetterScan
-    history: History | None
-    """The newest finished messages, or None if HISTORY is disabled."""
-    waiting: list[WaitingMessage]
-    has_all_waiting: bool
+    unfinished: Unfinished
 
     def summarize(self, minutes: int) -> PeriodSummary | None:
         """Summarize the last minutes, including the current one."""
@@ -115,9 +102,8 @@ def read_topic(
     *,
     max_calls: int,
     make_key: Callable[[bytes], str] = bytes.hex,
-    before_us: float = math.inf,
 ) -> Flow[TopicDetails]:
-    """Read a topic's details. `max_calls` bounds each scan, and `before_us` the history."""
+    """Read a topic's details. `max_calls` bounds each scan."""
     config = conf.get_config(queue.name)
     shards, skipped, codec = queue.shards, queue.skipped, config.codec
     validate_topic(name)
@@ -150,32 +136,19 @@ def read_topic(
         skipped=skipped,
     )
     has_halted = bool(errors.halted) or not errors.overview.is_complete
-    waiting, is_complete = yield from read_waiting(
+    unfinished = yield from read_unfinished(
         shards, name, codec, max_calls, skipped, has_halted=has_halted
     )
-    backlog = Counter(item.message.topic for item in waiting if item.source != "scheduled")
-    if not is_complete:
-        estimates = yield from estimate_backlog(shards, codec, skipped)
-        backlog.clear()
-        for estimate in estimates:
-            if name in (estimate.topic, estimate.name):
-                backlog[estimate.topic] += estimate.messages
-    history = config.history and (
-        yield from read_runs(shards, name, config.history, max_calls, skipped, before_us=before_us)
-    )
-    names = {name, *backlog}
+    names = {name, *unfinished.backlog}
     return TopicDetails(
         name=name,
         snapshot=snapshot,
         pauses=tuple(pause for pause in snapshot.paused_topics if pause.topic in names),
         minutes=minutes,
-        backlog=backlog.total(),
         errors=errors,
         reports=reports,
         dead_letters=dead_letters,
-        history=history,
-        waiting=waiting[:MAX_ROWS],
-        has_all_waiting=is_complete and len(waiting) <= MAX_ROWS,
+        unfinished=unfinished,
     )
 
 
@@ -196,6 +169,18 @@ def describe_topic(details: TopicDetails) -> Iterator[str]:
         yield warning
     if details.name in TASK_TOPICS:
         yield _("Each task has its own statistics. These cover only tasks without a recorded name.")
+
+
+def describe_unfinished(unfinished: Unfinished) -> str:
+    """Say how many messages a topic has, for an operator who is about to cancel them."""
+    delayed = f"{unfinished.delayed:,}"
+    if not unfinished.is_delayed_exact:
+        delayed = _("%s or more") % delayed
+    backlog = f"{unfinished.backlog.total():,}"
+    if not unfinished.is_backlog_exact:
+        backlog = _("about %s") % backlog
+    text = _("Messages now: %(delayed)s delayed, and %(backlog)s in the backlog.")
+    return text % {"delayed": delayed, "backlog": backlog}
 
 
 def _sum(minutes: Iterable[str]) -> TopicStats:

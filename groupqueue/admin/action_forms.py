@@ -18,6 +18,7 @@ from groupqueue.actions import (
     groups,
     outbox,
     queues,
+    reruns,
     scheduled_messages,
     topics,
 )
@@ -105,7 +106,7 @@ class AdminAction(NamedTuple):
     run: Callable[[ActionContext, ActionForm], ActionResult]
     permission: Literal["act", "act_in_bulk", "edit_payloads"] = "act"
     follows_message: bool = False
-    """Whether to go from the group's page to that of the retried message after the action."""
+    """Whether to show the page of the retried or new message after the action."""
     links_message: bool = True
     """False if the id in the action's result is that of a job."""
 
@@ -130,6 +131,15 @@ def _reschedule(context: ActionContext, form: ActionForm) -> ActionResult:
         raise InvalidArgument(_("The due time is invalid. %s") % error.messages[0]) from None
     duration = f"{delay}s" if delay.replace(".", "", 1).isdecimal() else delay or None
     return scheduled_messages.reschedule(context, message_id, delay=duration, eta=eta)
+
+
+def _run_again(context: ActionContext, form: ActionForm) -> ActionResult:
+    return reruns.run_again(
+        context,
+        form.get_required("id"),
+        group=unquote(form.get_text("back_group")),
+        request_id=form.get_required("request"),
+    )
 
 
 def _reason_with_user(context: ActionContext) -> str:
@@ -214,6 +224,7 @@ QUEUE_ACTIONS: Actions = {
         lambda context, form: cancellation.cancel(context, form.get_required("id"), form.group),
         "act_in_bulk",
     ),
+    "run-again": AdminAction(_run_again, "act_in_bulk", follows_message=True),
     "run-now": AdminAction(
         lambda context, form: scheduled_messages.run_periodic(context, form.data.get("topic", ""))
     ),

@@ -68,6 +68,10 @@ class Column(NamedTuple):
     style: str = ""
     term: str = ""
     """The glossary term that the heading uses, if any. It is defined below the table."""
+    link: str = ""
+    """The URL that sorts the table by this column, if any."""
+    order: str = ""
+    """Either "ascending" or "descending" if the table is sorted by this column."""
 
 
 class Segment(NamedTuple):
@@ -208,6 +212,8 @@ class Filter:
     label: str
     clear_url: str
     """The URL of the unfiltered page."""
+    id: str = ""
+    """If set, the filtered page opens at the form instead of at its top."""
 
 
 class Line(NamedTuple):

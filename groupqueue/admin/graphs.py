@@ -34,6 +34,11 @@ Series = tuple[str, str, Sequence[float]]
 """The CSS name and the label of a line, and its value in each interval."""
 
 
+def get_hours(context: PageContext) -> int:
+    """Return the length of the selected period, which is 1 or 24 hours."""
+    return 24 if context.params.get("hours") == "24" else 1
+
+
 def trend_graph(context: PageContext, page: str, *, index: int = 0) -> Graph:
     """Return a graph of the queue's throughput and backlog in the last hour or 24 hours.
 
@@ -52,7 +57,10 @@ def trend_graph(context: PageContext, page: str, *, index: int = 0) -> Graph:
         (_("estimated, with scheduled messages"), [series("backlog", _("Backlog"))]),
     ]
     caption = _("Activity of %(queue)s") % {"queue": context.queue_name}
-    times, url = [minute.at for minute in minutes], partial(context.url, page)
+    times = [minute.at for minute in minutes]
+    url = partial(context.url, page)
+    if "sort" in context.params:
+        url = partial(url, sort=context.params["sort"])
     return _graph(context, f"trend-{index}", caption, times, plots, url=url)
 
 
@@ -82,7 +90,7 @@ def topic_graph(context: PageContext, details: TopicDetails) -> Graph:
 
 def _get_range(context: PageContext) -> tuple[int, int, str]:
     """Return the number of complete intervals to show, their length in minutes and their unit."""
-    if context.params.get("hours") != "24":
+    if get_hours(context) == 1:
         return 59, 1, _("per minute")
     unit = _("per %(minutes)s minutes") % {"minutes": DAY_STEP_MINUTES}
     return 24 * 60 // DAY_STEP_MINUTES, DAY_STEP_MINUTES, unit
@@ -97,7 +105,7 @@ def _graph(
     *,
     url: Callable[..., str],
 ) -> Graph:
-    hours = "24" if context.params.get("hours") == "24" else "1"
+    hours = str(get_hours(context))
     table = _table(name, times, [line for _title, lines in plots for line in lines])
     return Graph(
         id=name,

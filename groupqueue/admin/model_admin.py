@@ -292,6 +292,8 @@ class GroupQueueAdmin(_ModelAdmin):
                 url = self._page_url(queue, "message", id=message_id, group=form.group, follow="1")
             case "group":
                 url = self._page_url(queue, "group", group=form.group)
+            case "message" if message_id and not form.group:  # The action has created a message.
+                url = self._page_url(queue, "message", id=message_id, follow="1")
             case "message":
                 group = unquote(form.get_text("back_group"))
                 message_id = form.get_text("back_id")

@@ -11,7 +11,8 @@ from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Notice, Tab
 from groupqueue.admin.filter_params import get_filter_params
-from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES, SEARCH, Page
+from groupqueue.admin.graphs import get_hours
+from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES, SEARCH, Page, runs
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.totals import read_totals
 from groupqueue.core.text_formatting import printable
@@ -54,8 +55,12 @@ def get_layout_context(page: str, context: PageContext) -> dict[str, Any]:
     refresh_seconds = current.refresh_seconds
     if context.params.get("follow"):  # The user is waiting for the result of an action.
         refresh_seconds = 1
-    elif page == "dead" and get_filter_params(context.params):  # It may be a long search.
+    elif (page == "dead" and get_filter_params(context.params)) or (
+        page == "topic" and runs.is_searching(context)
+    ):  # It may be a long search.
         refresh_seconds = 0
+    elif page == DASHBOARD and get_hours(context) > 1:  # A day of statistics is slow to read.
+        refresh_seconds = 60
     return {
         **titles,
         "search_url": context.url(SEARCH),
@@ -131,8 +136,8 @@ def _partial_notices(context: PageContext) -> Iterator[Notice]:
         if 0 in skipped:
             details.append(
                 _(
-                    "Topic statistics, jobs and the audit log are unavailable. Worker data may be"
-                    " outdated."
+                    "Topic statistics, bulk actions and the audit log are unavailable. Worker data"
+                    " may be outdated."
                 )
             )
         yield Notice(

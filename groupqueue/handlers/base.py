@@ -18,6 +18,7 @@ from groupqueue.core.display_names import to_label
 from groupqueue.core.handler_source_locations import (
     get_dotted_path,
 )
+from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.payload_types import PayloadConverter, PayloadType, get_payload_type
 from groupqueue.core.periodic_schedules import Schedule
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
@@ -90,6 +91,8 @@ class Handler(TopicPublisher, Generic[R_co]):
         """Returns the variant that handles a message. See `set_resolver`."""
         self.check_arguments: Callable[[Any], str] | None = None
         """For tasks, validates the arguments and returns an error message or an empty string."""
+        self.enqueue_again: Callable[[str, StoredMessage, str], str] | None = None
+        """For tasks, enqueues a new call, given a queue, an earlier message and a dedup key."""
         self.get_result: Callable[[Delivery], TaskSuccess | None] | None = None
         """For tasks, returns the result to store for a message that committed before a crash."""
         self.find_once_databases: Callable[[], list[str]] = list

@@ -9,11 +9,18 @@ from django.core.management.base import DjangoHelpFormatter
 
 SECTIONS = {
     "Monitor a queue": ("stats", "watch", "workers", "groups", "topics", "errors", "log"),
-    "Inspect groups and messages": ("find", "message", "explain", "peek", "history"),
+    "Inspect groups and messages": ("find", "runs", "message", "explain", "peek", "history"),
     "Manage groups": ("pause", "resume", "retry", "edit", "skip", "release", "set-tier", "purge"),
     "Manage topics": ("topic", "pause-topic", "resume-topic", "retry-topic", "cancel-topic"),
     "Manage dead letters and bulk jobs": ("dead", "redrive", "drop", "jobs", "stop-job"),
-    "Publish and schedule messages": ("publish", "scheduled", "reschedule", "cancel", "schedule"),
+    "Publish and schedule messages": (
+        "publish",
+        "run-again",
+        "scheduled",
+        "reschedule",
+        "cancel",
+        "schedule",
+    ),
     "Manage the outbox": ("outbox", "outbox-retry", "outbox-delete", "relay", "kept-rows"),
     "Control and maintain a queue": ("stop", "start", "rate", "reshard", "doctor"),
 }
@@ -24,6 +31,7 @@ EXAMPLES = {
     "groups": ("--order messages --limit 10", "--state held --all"),
     "log": ("--group order-17",),
     "find": ("order-1", "ada@example.com --payloads"),
+    "runs": ("ada@example.com", "--name send_email --outcome dead --since 2h"),
     "message": ("019a4c0e5b7d7c31a2f4e8d09b6c1f57 --payloads",),
     "explain": ("order-17",),
     "peek": ("order-17 --payloads",),

@@ -45,16 +45,17 @@ def format_related(related: RelatedMessages) -> str:
         (*message_cells(item.message.id, item.group, item.message.name), "dead", item.entry)
         for item in related.dead_letters
     )
+    no_history = "no record of finished messages with this group or id"
     sources = ", ".join(related.incomplete)
     parts = (
         output.table((*_COLUMNS, "state", "detail"), rows),
-        format_history(related.history) if related.history else "",
+        format_history(related.history, empty=no_history) if related.history else "",
         sources and f"the search was incomplete; there may be more messages in: {sources}",
     )
     return "\n\n".join(filter(None, parts))
 
 
-def format_history(history: History) -> str:
+def format_history(history: History, *, empty: str = "no record of finished messages") -> str:
     """Return a table of finished messages, and a line that says how far back the history goes."""
     rows: list[tuple[str | int, ...]] = [
         (
@@ -71,7 +72,7 @@ def format_history(history: History) -> str:
     ]
     columns = ("finished", *_COLUMNS, "outcome", "attempts", "duration", "worker")
     coverage = f"goes back to {format_time(history.since)}" if history.since else "is empty"
-    table = output.table(columns, rows, empty="no record of finished messages")
+    table = output.table(columns, rows, empty=empty)
     return f"{table}\nthe history {coverage}"
 
 

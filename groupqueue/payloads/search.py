@@ -1,17 +1,11 @@
-"""Find messages by text in their payloads, with a bounded scan that can be continued.
-
-Payloads are matched here rather than in Redis, after decoding and redaction. A search therefore
-works with any codec, and reveals nothing that the operator couldn't read.
-"""
+"""Find unfinished messages and dead letters by text in their payloads, with a bounded scan."""
 
 from __future__ import annotations
 
-import json
 import re
 import time
-import unicodedata
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple, cast, get_args
 
 from django.utils.translation import gettext as _
@@ -21,20 +15,17 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
 from groupqueue.core.calls.inspection import MessageSource, ScannedPage, ScanPosition
-from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.inspection.dead_letter_ids import with_shard
+from groupqueue.core.inspection.message_status import read_activity
 from groupqueue.core.inspection.stored_messages import StoredMessage, decode_message
 from groupqueue.core.messages import get_group_name
-from groupqueue.core.text_formatting import truncate
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
-from groupqueue.payloads.visibility import get_visible_data
+from groupqueue.payloads.matching import PayloadMatcher
 from groupqueue.queues import PartialQueue
 
 SOURCES: tuple[MessageSource, ...] = get_args(MessageSource)
 MAX_SCANNED = 50_000
 MAX_SECONDS = 5.0
-MAX_TEXT_LENGTH = 1000
-EXCERPT_LENGTH, EXCERPT_MARGIN = 120, 30
 
 _CURSOR = re.compile(
     r"([a-z]+)\.(\d{1,3})\.(\d{1,19}(-\d{1,19})?)\.(\d{1,19})\.(\d{1,10})\.((?:[0-9a-f]{2})*)",
@@ -47,6 +38,8 @@ class Match:
     """A message whose payload contains the text."""
 
     source: MessageSource
+    status: str
+    """The source or, for a queued message, "running" or "retrying" if that applies."""
     group: str
     entry: str
     """The entry id of a dead letter, otherwise an empty string."""
@@ -70,7 +63,7 @@ class PayloadMatches(NamedTuple):
         """A description of how far the search got."""
         text = _("Messages searched: %s.") % f"{self.scanned:,}"
         if not self.remaining:
-            return f"{text} {_('The search reached the end.')}"
+            return f"{text} {_('Finished messages and the outbox are not part of this search.')}"
         labels = get_source_labels()
         sources = ", ".join(labels[source] for source in self.remaining)
         return f"{text} {_('Not yet fully searched: %s.') % sources}"
@@ -96,16 +89,12 @@ def search_payloads(
     Raises:
         InvalidArgument: If an argument is invalid, or `SHOW_PAYLOADS` hides all payloads.
     """
-    if not conf.get_config(queue.name).show_payloads:
-        raise InvalidArgument(_("Payloads can't be searched, because SHOW_PAYLOADS hides them."))
-    if not 0 < len(text := text.strip()) <= MAX_TEXT_LENGTH:
-        message = _("The search text must be 1 to %(limit)d characters long, got %(length)d.")
-        raise InvalidArgument(message % {"limit": MAX_TEXT_LENGTH, "length": len(text)})
+    matcher = PayloadMatcher(queue.name, text)
     if not (sources := [name for name in SOURCES if source in ("", name)]):
         message = _("The source must be one of %(sources)s, got %(source)r.")
         raise InvalidArgument(message % {"sources": ", ".join(SOURCES), "source": source})
     start = _Cursor.parse(cursor, sources) if cursor else _Cursor(sources[0], 0, ScanPosition())
-    return queue.run(_Search(queue, text, limit).run(sources, start))
+    return queue.run(_Search(queue, matcher, limit).run(sources, start))
 
 
 class _Cursor(NamedTuple):
@@ -128,15 +117,12 @@ class _Cursor(NamedTuple):
 
 
 class _Search:
-    def __init__(self, queue: PartialQueue, text: str, limit: int) -> None:
+    def __init__(self, queue: PartialQueue, matcher: PayloadMatcher, limit: int) -> None:
         self._queue, self._limit = queue, limit
         self._codec = conf.get_config(queue.name).codec
-        text = unicodedata.normalize("NFC", text)
-        # The text can be part of a string, in which JSON escapes quotes, or of the JSON itself.
-        self._spellings = {text, json.dumps(text, ensure_ascii=False)[1:-1]}
+        self._matcher = matcher
         self._matches: dict[tuple[str, str], Match] = {}  # Pages may overlap.
         self._scanned = 0
-        self._failed_topics: set[str] = set()
 
     def run(self, sources: Sequence[MessageSource], start: _Cursor) -> Flow[PayloadMatches]:
         deadline = time.monotonic() + MAX_SECONDS
@@ -147,8 +133,15 @@ class _Search:
             if is_exhausted or len(self._matches) >= self._limit:
                 break
         remaining = tuple(sources[sources.index(cursor.source) :]) if cursor else ()
-        matches = tuple(self._matches.values())
+        matches = yield from self._add_statuses(list(self._matches.values()))
         return PayloadMatches(matches, self._scanned, remaining, str(cursor or ""))
+
+    def _add_statuses(self, matches: list[Match]) -> Flow[tuple[Match, ...]]:
+        queued = [(match.group, match.message.id) for match in matches if match.source == "queued"]
+        activity = yield from read_activity(self._queue.shards, queued)
+        return tuple(
+            replace(match, status=activity.get(match.message.id, match.source)) for match in matches
+        )
 
     def _advance(self, cursor: _Cursor, sources: Sequence[MessageSource]) -> Flow[_Cursor | None]:
         """Search one page, and return the cursor of the next."""
@@ -187,33 +180,14 @@ class _Search:
 
     def _match(self, cursor: _Cursor, name: bytes, element: bytes, entry: bytes) -> Match | None:
         message = decode_message(element, self._codec)
-        if not message.topic:  # The body is corrupt.
-            return None
-        data = get_visible_data(self._queue.name, message, self._failed_topics)
-        if "payload" not in data:
-            return None
-        payload = data["payload"]
-        if message.topic in TASK_TOPICS and isinstance(payload, dict):
-            # The other fields are options, which are the same for many tasks.
-            payload = [payload.get("args"), payload.get("kwargs")]
-        text = unicodedata.normalize("NFC", json.dumps(payload, ensure_ascii=False))
-        folded = text.casefold()
-        if not any(spelling.casefold() in folded for spelling in self._spellings):
+        excerpt = self._matcher.find(message)
+        if not excerpt:
             return None
         return Match(
             source=cursor.source,
             group=get_group_name(name),
             entry=with_shard(entry.decode(), cursor.shard, self._queue.shards.layout.in_use),
-            excerpt=self._get_excerpt(text),
+            excerpt=excerpt,
+            status=cursor.source,
             message=message,
         )
-
-    def _get_excerpt(self, text: str) -> str:
-        # Case folding can change a text's length, so its offsets don't apply here.
-        found = re.search("|".join(map(re.escape, self._spellings)), text, re.IGNORECASE)
-        start = (
-            max(0, min(found.start() - EXCERPT_MARGIN, len(text) - EXCERPT_LENGTH + 1))
-            if found
-            else 0
-        )
-        return truncate(f"…{text[start:]}" if start else text, EXCERPT_LENGTH)

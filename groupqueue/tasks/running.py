@@ -40,6 +40,7 @@ from groupqueue.tasks.compat import (
 )
 from groupqueue.tasks.loading import load_task
 from groupqueue.tasks.progress import current_delivery, redis_threads
+from groupqueue.tasks.rerunning import enqueue_again
 from groupqueue.tasks.schedules import find_schedules
 from groupqueue.tasks.serialization import ASYNC_TOPIC, TOPIC
 
@@ -302,6 +303,7 @@ def _clear_variants(**_: object) -> None:
 run.set_resolver(partial(_resolve, run))
 arun.set_resolver(partial(_resolve, arun))
 run.check_arguments = arun.check_arguments = _check_arguments
+run.enqueue_again = arun.enqueue_again = enqueue_again
 run.get_result = arun.get_result = recover_result
 # These include the async tasks.
 run.find_once_databases, run.find_schedules = options.find_once_databases, find_schedules

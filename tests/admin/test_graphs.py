@@ -29,7 +29,7 @@ def test_graph_shows_data_for_the_selected_time_range(
         calls_made.clear()
         page = get_page(viewer, admin_url(name), hours=hours)
 
-        assert len(calls_made) <= 10
+        assert len(calls_made) <= 20  # A day of the topics' statistics takes twelve.
         rows = page.tables["trend-0-table"]
         assert sum(int(row["Published"].text) for row in rows) == published
         assert any("Published: 7" in (attrs.get("data-tooltip") or "") for _, attrs in page.tags)

@@ -64,4 +64,4 @@ def test_jobs_page_uses_local_time(viewer: Client, shard: RedisTransport, settin
 
     [row] = get_page(viewer, admin_url("jobs")).tables["jobs"]
 
-    assert "2026-01-05 13:00:00 CET" in row["Job"].title
+    assert "2026-01-05 13:00:00 CET" in row["Bulk action"].title

@@ -94,7 +94,7 @@ def test_errors_page_submits_resume_job(
         reason="fixed",
     )
     jobs = get_page(manager, admin_url("jobs"))
-    description = jobs.tables["jobs"][0]["Job"].title
+    description = jobs.tables["jobs"][0]["Bulk action"].title
     assert "orders.paid" in description
     assert "ValueError: no rate" in description
     [entry] = get_queue().audit_log()

@@ -97,6 +97,7 @@ def test_page_and_subcommand_show_only_their_topic(viewer: Client, calls_made: l
 
     assert page.counters == {
         "Backlog (estimate)": "2",
+        "Delayed": "0",
         "Running calls": "1",
         "Retrying groups": "1",
         "Halted groups": "1",
@@ -138,6 +139,31 @@ def test_page_lists_the_longest_calls_and_counts_all(helper: QueueHelper, viewer
 
     assert page.counters["Running calls"] == "30"
     assert page.groups("calls") == [f"g{n}" for n in range(29, 9, -1)]
+
+
+def test_dashboard_topics_follow_the_period_and_the_order(
+    helper: QueueHelper, viewer: Client
+) -> None:
+    add_statistics(helper, "busy", 30, handled=50)
+    add_statistics(helper, "failing", 30, handled=1, failed=9)
+    for minutes_ago in (121, 120, 119, 1400, 1445):
+        add_statistics(helper, "slow", minutes_ago, handled=1, **{"80": 100})
+
+    def list_topics(**query: str) -> list[tuple[str, str]]:
+        rows = get_page(viewer, admin_url("now"), **query).tables["topics"]
+        return [(row["Topic"].text, row["Handled"].text) for row in rows]
+
+    assert list_topics(sort="unknown") == [("busy", "50"), ("failing", "1")]
+    assert list_topics(sort="failed") == [("failing", "1"), ("busy", "50")]
+    assert list_topics(sort="p95_seconds", hours="24")[0] == ("slow", "4")
+
+
+def test_queue_that_only_waits_for_a_retry_has_nothing_due(
+    helper: QueueHelper, viewer: Client
+) -> None:
+    fail(helper, "retrying", TOPIC)
+
+    assert get_page(viewer, admin_url("now")).counters["Time to drain"] == "nothing due"
 
 
 def test_task_has_its_own_statistics(helper: QueueHelper) -> None:

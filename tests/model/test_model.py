@@ -56,6 +56,8 @@ SHARDING_SCRIPTS = {
     *("seal", "replicated", "move_status", "clear_retired", "move_history"),
 }
 """Scripts that tests/shards covers instead, because the model has only one shard."""
+RUN_SCRIPTS = {"read_history", "read_bodies"}
+"""Scripts that tests/tasks/test_run_list.py covers instead."""
 TOPIC_SCRIPTS = {"pause_topic", "resume_topic", "share_tasks"}
 """These only take effect through a worker, and are covered by tests/management and tests/tasks."""
 
@@ -162,7 +164,7 @@ def test_model_steps_call_every_script_of_a_plain_queue(
     machine.teardown()
 
     missing = set(scripts.names()) - set(machine.transport.call_counts) - SHARDING_SCRIPTS
-    missing -= DURABLE_SCRIPTS | TOPIC_SCRIPTS
+    missing -= DURABLE_SCRIPTS | RUN_SCRIPTS | TOPIC_SCRIPTS
     assert not missing, f"add steps that call these scripts: {sorted(missing)}"
 
 

@@ -14,7 +14,7 @@ from uuid_utils import uuid7
 from groupqueue import Outgoing, get_queue, handler, handlers, publish, publish_many
 from groupqueue.core import calls
 from groupqueue.core.display_names import to_label
-from groupqueue.core.inspection import topic_messages
+from groupqueue.core.inspection import history_scan, topic_messages
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.message_history import RawEntry, encode_entry, encode_page
 from groupqueue.tasks import cancel
@@ -106,7 +106,7 @@ def test_topic_page_lists_only_its_own_runs_and_waiting_messages(
     page = get_page(admin_client, admin_url("topic"), topic=SEND)
     document = run_cli("topic", SEND, "--json").document
 
-    runs = {(row["Group"].text, row["Outcome"].text) for row in page.tables["history"]}
+    runs = {(row["Group"].text, row["Outcome"].text) for row in page.tables["runs"]}
     assert runs == {("order", "handled"), ("—", "dead-lettered")}
     assert [
         [row[name].text for name in ("Status", "Group", "Payload")]
@@ -152,7 +152,7 @@ def test_old_run_is_found_behind_those_of_a_similar_name(
     jobs: Any, settings: Any, default_client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     configure(settings, HISTORY=HISTORY)
-    monkeypatch.setattr(topic_messages, "FIRST_READ_BYTES", 1)
+    monkeypatch.setattr(history_scan, "FIRST_READ_BYTES", 1)
     message_id = jobs.sendMail.enqueue(1).id
     run_until_empty()
     key = f"{get_queue().prefix}:history"
@@ -227,10 +227,10 @@ def test_topic_page_finds_a_run_behind_newer_ones(
     default_client.zadd(f"{get_queue().prefix}:history", {page: time_us})
 
     def get_runs(text: str) -> Any:
-        return get_page(admin_client, admin_url("topic"), topic=SEND, before=text).tables["history"]
+        return get_page(admin_client, admin_url("topic"), topic=SEND, before=text).tables["runs"]
 
     assert column(get_runs(f"{before:%Y-%m-%dT%H:%M}"), "Group") == ["yesterday"]
-    for text in ("", "soon", "2026-13-01T00:00", "9999-12-31T23:59"):
+    for text in ("", "9999-12-31T23:59"):
         assert column(get_runs(text), "Group") == ["—"] * 20
 
 

@@ -303,6 +303,10 @@ OPERATIONS: dict[str, Prepare] = {
     "lookup": _script_call(
         lambda prefix: calls.inspection.lookup(prefix, calls.inspection.FIRST_CURSORS)
     ),
+    "read_history": _script_call(
+        lambda prefix: calls.history.read_history(prefix, 1, until_us=1, text=b"", max_bytes=1)
+    ),
+    "read_bodies": _script_call(lambda prefix: calls.history.read_bodies(prefix, ["0" * 32])),
     "late": _script_call(lambda prefix: calls.inspection.late(prefix, 0)),
     "sample": _script_call(lambda prefix: calls.inspection.sample(prefix, 20)),
     "move_history": _script_call(

@@ -24,6 +24,7 @@ from groupqueue.admin.pages import (
     payload_search,
     periodic,
     queue_dashboard,
+    runs,
     scheduled,
     search,
     topic_detail,
@@ -53,6 +54,7 @@ OVERVIEW, DASHBOARD, SEARCH = "overview", "now", "find"
 PAGES: Mapping[str, Page] = {
     OVERVIEW: Page(_("All queues"), all_queues.get_blocks),
     DASHBOARD: Page(_("Dashboard"), queue_dashboard.get_blocks),
+    "runs": Page(_("Runs"), runs.get_blocks, refresh_seconds=0),
     "errors": Page(_("Errors"), error_summary.get_blocks),
     "groups": Page(_("Groups"), group_list.get_blocks),
     "dead": Page(_("Dead letters"), dead_letters.get_blocks, export=dead_letters.export),
@@ -60,7 +62,7 @@ PAGES: Mapping[str, Page] = {
     "periodic": Page(_("Periodic"), periodic.get_blocks),
     "outbox": Page(_("Outbox"), outbox.get_blocks),
     "workers": Page(_("Workers"), workers.get_blocks),
-    "jobs": Page(_("Jobs"), bulk_jobs.get_blocks, refresh_seconds=2),
+    "jobs": Page(_("Bulk actions"), bulk_jobs.get_blocks, refresh_seconds=2),
     "log": Page(_("Audit log"), audit_log.get_blocks),
     SEARCH: Page(_("Search for"), search.get_blocks, "text"),
     "payloads": Page(

@@ -1,4 +1,4 @@
-"""The jobs page, which shows the progress of bulk jobs."""
+"""The Bulk actions page, which shows the progress of bulk jobs."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ def get_blocks(context: PageContext) -> list[Block]:
     """Return a table of recent bulk jobs."""
     table = Table(
         id="jobs",
-        caption=_("Bulk jobs, newest first"),
+        caption=_("Bulk actions, newest first"),
         columns=(
-            Column(_("Job")),
+            Column(_("Bulk action")),
             Column(_("State")),
             numeric(_("Progress")),
             numeric(_("Handled")),
@@ -30,7 +30,7 @@ def get_blocks(context: PageContext) -> list[Block]:
         ),
         rows=[_row(job, context) for job in reversed(context.queue.jobs())],
         empty=_(
-            "No jobs. You can start one from the Errors or Dead letters page, or a topic's page."
+            "No bulk actions. Start one from the Errors or Dead letters page, or a topic's page."
         ),
     )
     return [table]

@@ -34,6 +34,7 @@ from groupqueue.admin.formatting import Cell
 from groupqueue.admin.pages import dead_letters, outbox, scheduled
 from groupqueue.admin.pages.related_messages import history_table
 from groupqueue.admin.request_state import PageContext
+from groupqueue.core.identifiers import new_id
 from groupqueue.core.json_output import json_or_repr
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument
@@ -201,3 +202,22 @@ def _buttons(details: MessageDetails, context: PageContext) -> Iterator[Button]:
         redrive, drop = dead_letters.job_buttons({"entry": details.dead_letter.entry}, 1)
         yield replace(redrive, label=_("Redrive"))
         yield replace(drop, label=_("Delete"))
+    if context.permissions.act_in_bulk:
+        yield _run_again_button(details)
+
+
+def _run_again_button(details: MessageDetails) -> Button:
+    confirmation = _(
+        "The task will be enqueued with the same arguments and a new id. Its effects, such as"
+        " sending an email or charging a card, will happen again."
+    )
+    if details.dead_letter:
+        confirmation += " " + _("Its dead letter is kept. To retry that instead, choose Redrive.")
+    return Button(
+        action="run-again",
+        label=_("Run again"),
+        description=_("Run %s again") % printable(details.name),
+        confirmation=confirmation,
+        fields=[group_tables.reason_field()],
+        hidden={"id": details.id, "request": new_id()},
+    )

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
+from groupqueue.actions.runs import find_runs
 from groupqueue.admin import payload_display
 from groupqueue.admin.components import Block, Column, Field, Filter, Notice, Row, Table
 from groupqueue.admin.formatting import Cell
+from groupqueue.admin.pages.related_messages import status_cell
+from groupqueue.admin.pages.runs import runs_table
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.display_names import TASK_TOPICS
+from groupqueue.core.inspection.history_scan import HistoryFilter
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.payloads.search import Match, get_source_labels, search_payloads
@@ -41,16 +46,25 @@ def get_blocks(context: PageContext) -> list[Block]:
     is_whole_search = not (cursor or result.cursor)
     table = Table(
         id="payloads",
-        caption=_("Matching messages"),
+        caption=_("Unfinished messages and dead letters"),
         columns=list(
             map(Column, (_("Message"), _("Status"), _("Topic"), _("Group"), _("Payload")))
         ),
         rows=[_row(match, context) for match in result.matches],
         note=result.summary,
         next_link=Cell(_("Continue searching"), link=url) if result.cursor else None,
-        empty=_("No matches.") if is_whole_search else _("No matches in this part of the search."),
+        empty=_("No matches among these messages.")
+        if is_whole_search
+        else _("No matches in this part of the search."),
     )
-    return [form, table]
+    has_searched_runs = bool(cursor) or context.params.get("runs") == "0"
+    if source or has_searched_runs:
+        return [form, table]
+    page = find_runs(context.queue, HistoryFilter(), text=text, limit=PAGE_SIZE)
+    runs = runs_table(page, context, partial(context.url, "runs", arguments=text))
+    if runs.rows and not table.rows:
+        return [form, runs, table]
+    return [form, table, runs]
 
 
 def search_links(text: str, context: PageContext) -> list[Cell]:
@@ -65,16 +79,10 @@ def search_links(text: str, context: PageContext) -> list[Cell]:
 
 
 def _row(match: Match, context: PageContext) -> Row:
-    statuses = {
-        "halted": _("halted"),
-        "dead": _("dead-lettered"),
-        "queued": _("queued"),
-        "scheduled": _("scheduled"),
-    }
     preview = payload_display.payload_preview(match.message, context)
     is_whole = match.message.topic in TASK_TOPICS and preview.text == preview.title
     cells = (
-        Cell(statuses[match.source]),
+        status_cell(match.status),
         context.topic_cell(match.message.name),
         context.group_cell(match.group, match.message.id),
         preview if is_whole else replace(preview, text=printable(match.excerpt)),

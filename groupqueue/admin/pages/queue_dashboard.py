@@ -10,13 +10,14 @@ from django.utils.translation import gettext_lazy, pgettext
 from groupqueue import conf
 from groupqueue.actions.problems import find_problems
 from groupqueue.admin import formatting
-from groupqueue.admin.backlog_tables import shards_table, tiers_table, topics_table
+from groupqueue.admin.backlog_tables import shards_table, tiers_table
 from groupqueue.admin.components import Block, Button, Columns, DefinitionList
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import trend_graph
 from groupqueue.admin.group_tables import reason_field
 from groupqueue.admin.problem_list import problem_list
 from groupqueue.admin.request_state import PageContext
+from groupqueue.admin.topics_table import topics_table
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.snapshot_merging import sum_tiers
 from groupqueue.core.inspection.totals import get_totals
@@ -24,7 +25,7 @@ from groupqueue.core.inspection.trends import Trend
 from groupqueue.core.text_formatting import printable
 from groupqueue.outbox.backlog import Backlog, get_backlog
 
-RECENT_MINUTES = 10
+RECENT_MINUTES = 2
 
 
 def get_blocks(context: PageContext) -> list[Block]:
@@ -33,7 +34,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     snapshot, recent = queue.snapshot(limit=1), queue.trend(minutes=RECENT_MINUTES)
     context.totals.append(get_totals(snapshot))
     outbox = get_backlog(queue.name)
-    activity: list[Block] = [topics_table(snapshot, recent, context), trend_graph(context, "now")]
+    activity: list[Block] = [topics_table(snapshot, context), trend_graph(context, "now")]
     problems = problem_list(
         [(context, find_problems(queue, snapshot, outbox))],
         buttons=list(_buttons(queue.name, snapshot)) if context.permissions.act_in_bulk else (),
@@ -66,8 +67,6 @@ def summary_rows(snapshot: Snapshot, trend: Trend, context: PageContext) -> list
     """Return the queue's key metrics as (label, cell) pairs."""
     totals = sum_tiers(snapshot.tiers)
     minute = trend.minutes[-2]  # The current minute is incomplete.
-    no_estimate = _("growing") if minute.published > minute.finished else _("not draining")
-    drain_seconds = trend.drained_in_seconds
     workers = formatting.count(snapshot.workers_alive, link=context.url("workers"))
     return [
         (pgettext("in a queue", "Messages"), formatting.count(totals["messages"])),
@@ -79,17 +78,25 @@ def summary_rows(snapshot: Snapshot, trend: Trend, context: PageContext) -> list
         (_("Longest wait"), formatting.optional_duration(totals["longest_wait_seconds"])),
         (_("Published/min"), formatting.count(minute.published)),
         (_("Handled/min"), formatting.count(minute.finished)),
-        (
-            _("Time to drain"),
-            Cell(no_estimate, style="number")
-            if drain_seconds is None
-            else formatting.optional_duration(drain_seconds),
-        ),
+        (_("Time to drain"), _drain_cell(snapshot, trend)),
         (
             _("Workers"),
             workers if snapshot.has_worker_registry else Cell(_("unknown"), style="quiet"),
         ),
     ]
+
+
+def _drain_cell(snapshot: Snapshot, trend: Trend) -> Cell:
+    if trend.drained_in_seconds is not None:
+        return formatting.optional_duration(trend.drained_in_seconds)
+    totals = sum_tiers(snapshot.tiers)
+    # A leased group isn't counted as due, although messages may wait behind its running call.
+    may_wait_behind_call = totals["leased"] > 0 and totals["messages"] > totals["groups"]
+    if not totals["due"] and not may_wait_behind_call:
+        return Cell(_("nothing due"), style="number quiet")
+    minute = trend.minutes[-2]  # The current minute is incomplete.
+    is_growing = minute.published > minute.finished
+    return Cell(_("growing") if is_growing else _("not draining"), style="number")
 
 
 def _detail_rows(

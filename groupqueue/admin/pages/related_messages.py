@@ -74,9 +74,9 @@ def history_table(history: History, context: PageContext) -> Table:
     if history.since:
         coverage_note = _("The history goes back to %s.") % formatting.timestamp(history.since).text
     missing = (
-        _("No record of finished messages.")
+        _("No record of finished messages with this group or id.")
         if history.is_complete
-        else _("No record of finished messages in the part of the history that was scanned.")
+        else _("No record of this group or id in the part of the history that was scanned.")
     )
     return Table(
         id="history",
@@ -93,24 +93,53 @@ def history_table(history: History, context: PageContext) -> Table:
     )
 
 
-def _history_row(entry: HistoryEntry, context: PageContext) -> Row:
-    outcomes = {
+def get_outcome_labels() -> dict[str, str]:
+    """Return the label of each outcome in the history."""
+    return {
         "handled": _("handled"),
-        "superseded": _("superseded"),
-        "expired": _("expired"),
-        "cancelled": _("cancelled"),
         "dead": _("dead-lettered"),
         "skipped": _("skipped"),
+        "cancelled": _("cancelled"),
+        "expired": _("expired"),
+        "superseded": _("superseded"),
     }
+
+
+def outcome_cell(entry: HistoryEntry) -> Cell:
+    """Return a cell for the outcome of a finished message. Failures are highlighted."""
+    badges = {"dead": "badge halted", "skipped": "badge warning", "expired": "badge warning"}
+    label = get_outcome_labels().get(entry.outcome, entry.outcome)
+    return Cell(label, badge=badges.get(entry.outcome, ""))
+
+
+def duration_cell(entry: HistoryEntry) -> Cell:
+    """Return a cell for the duration of a finished message's last call."""
+    if entry.duration_seconds is None:
+        return Cell(formatting.EMPTY_VALUE, style="number quiet")
+    return formatting.duration(entry.duration_seconds)
+
+
+def status_cell(status: str) -> Cell:
+    """Return a cell for the status of an unfinished message or a dead letter."""
+    labels = {
+        "queued": _("queued"),
+        "running": _("running"),
+        "retrying": _("retrying"),
+        "scheduled": _("scheduled"),
+        "halted": _("halted"),
+        "dead": _("dead-lettered"),
+    }
+    return Cell(labels[status])
+
+
+def _history_row(entry: HistoryEntry, context: PageContext) -> Row:
     cells = (
         context.message_cell(entry.id, entry.group),
         context.topic_cell(entry.name),
         context.group_cell(entry.group, entry.id),
-        formatting.plain(outcomes.get(entry.outcome, entry.outcome)),
+        outcome_cell(entry),
         formatting.count(entry.attempts),
-        Cell(formatting.EMPTY_VALUE, style="number quiet")
-        if entry.duration_seconds is None
-        else formatting.duration(entry.duration_seconds),
+        duration_cell(entry),
         formatting.plain(entry.worker),
     )
     return Row(formatting.timestamp(entry.finished_at), cells)

@@ -55,11 +55,13 @@ def get_blocks(context: PageContext) -> list[Block]:
             blocks.append(Notice(text=f"{name}: {printable(str(error))}", style="error"))
             continue
         is_complete = is_complete and result.is_complete and not related.incomplete
-        blocks += _name_tables(details, find_topics(name, text), queue_context)
+        topics = find_topics(name, text)
+        blocks += _name_tables(details, topics, queue_context)
         blocks += _tables(result, queue_context)
         blocks += (
             replace(table, id=f"{table.id}-{name}", caption=f"{table.caption} ({name})")
             for table in related_tables(related, queue_context)
+            if table.rows or not topics  # An empty history would suggest that they never ran.
         )
         if is_found or details:
             break  # Message ids are unique.
@@ -76,9 +78,11 @@ def get_blocks(context: PageContext) -> list[Block]:
                 "No matches were found, but the search was incomplete. To search a queue more"
                 " thoroughly, select it and search again."
             )
-        blocks.insert(0, Notice(text=notice))
+        hint = _("Payloads and task arguments weren't searched.")
+        blocks.insert(0, Notice(text=notice, details=[hint]))
+    runs = Cell(_("Search runs by name"), link=context.url("runs", name=text))
     topic = Cell(_("Open as a topic"), link=context.url("topic", topic=text))
-    return [Controls(buttons=(), links=[*search_links(text, context), topic]), *blocks]
+    return [Controls(buttons=(), links=[*search_links(text, context), runs, topic]), *blocks]
 
 
 def _name_tables(
@@ -102,11 +106,14 @@ def _name_tables(
         yield Table(
             id=f"topics-{context.queue_name}",
             caption=_("Tasks and topics in queue %(queue)s") % queue,
-            columns=[Column(_("Name"))],
-            rows=[
-                Row(replace(context.topic_cell(name), text=printable(name)), ()) for name in topics
-            ],
+            columns=[Column(_("Name")), Column(_("Runs"))],
+            rows=[_topic_row(name, context) for name in topics],
         )
+
+
+def _topic_row(name: str, context: PageContext) -> Row:
+    runs = Cell(_("Show runs"), link=context.url("runs", name=name))
+    return Row(replace(context.topic_cell(name), text=printable(name)), [runs])
 
 
 def _tables(result: SearchResult, context: PageContext) -> list[Block]:

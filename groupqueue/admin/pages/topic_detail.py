@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
-import math
 from collections.abc import Iterator
 from dataclasses import replace
-from datetime import datetime
 from urllib.parse import quote
 
 from django.utils.formats import number_format
-from django.utils.timezone import make_aware
 from django.utils.translation import gettext as _
 
-from groupqueue.actions.topic_details import PERIODS, TopicDetails, describe_topic, read_topic
+from groupqueue.actions.topic_details import (
+    PERIODS,
+    TopicDetails,
+    describe_topic,
+    describe_unfinished,
+    read_topic,
+)
 from groupqueue.actions.topics import describe_older_workers
 from groupqueue.admin import formatting
 from groupqueue.admin.components import (
@@ -22,8 +24,6 @@ from groupqueue.admin.components import (
     Column,
     Controls,
     DefinitionList,
-    Field,
-    Filter,
     Notice,
     Row,
     Table,
@@ -34,7 +34,8 @@ from groupqueue.admin.graphs import topic_graph
 from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.admin.pages.dead_letters import dead_letters_table
 from groupqueue.admin.pages.error_summary import errors_table, make_key
-from groupqueue.admin.pages.related_messages import history_table
+from groupqueue.admin.pages.related_messages import status_cell
+from groupqueue.admin.pages.runs import run_blocks
 from groupqueue.admin.pages.workers import call_blocks
 from groupqueue.admin.payload_display import payload_preview
 from groupqueue.admin.request_state import PageContext
@@ -48,18 +49,14 @@ MAX_RUNNING_CALLS = 20
 def get_blocks(context: PageContext) -> list[Block]:
     """Return a topic's state, actions, activity, errors, runs, messages and dead letters."""
     name, queue = context.params["topic"], context.queue
-    before, before_us = context.params.get("before", ""), math.inf
-    with contextlib.suppress(ValueError, OverflowError):
-        before_us = make_aware(datetime.fromisoformat(before)).timestamp() * 1e6
-    read = read_topic(queue, name, max_calls=MAX_CALLS, make_key=make_key, before_us=before_us)
-    details = queue.run(read)
+    details = queue.run(read_topic(queue, name, max_calls=MAX_CALLS, make_key=make_key))
     blocks: list[Block] = [Notice(text=text) for text in describe_topic(details)]
     blocks.append(
         DefinitionList(id="summary", caption=_("Summary"), rows=_summary(details, context))
     )
     if context.permissions.act_in_bulk and not queue.skipped:
-        blocks.append(Controls(buttons=[*_buttons(details), _cancel_button(details.name)]))
-    if details.minutes:
+        blocks.append(Controls(buttons=[*_buttons(details), _cancel_button(details)]))
+    if any(statistics.strip() for statistics in details.minutes.values()):
         blocks += (_periods_table(details), topic_graph(context, details))
     errors = errors_table(details.errors, HaltFilter(topic=name), context)
     if details.errors.total > len(errors.rows) or not details.errors.overview.is_complete:
@@ -68,19 +65,14 @@ def get_blocks(context: PageContext) -> list[Block]:
     blocks.append(errors)
     if details.reports:
         blocks += call_blocks(details.reports, details.snapshot, context, MAX_RUNNING_CALLS)
-    if details.history:
-        fields = (
-            Field(name="topic", label="", kind="hidden", value=name),
-            Field(name="before", label=_("Runs before"), kind="datetime-local", value=before),
-        )
-        clear_url = context.url("topic", topic=name)
-        blocks.append(Filter(fields=fields, label=_("Filter"), clear_url=clear_url))
-        blocks.append(replace(history_table(details.history, context), caption=_("Recent runs")))
-    else:
-        blocks.append(
-            Notice(text=_("Enable the HISTORY setting to list recent runs."), style="quiet")
-        )
-    return [*blocks, _waiting_table(details, context), _dead_letters_table(details, context)]
+    blocks += run_blocks(context, name)
+    blocks += (_waiting_table(details, context), _dead_letters_table(details, context))
+    return [block for block in blocks if not _is_empty_panel(block)]
+
+
+def _is_empty_panel(block: Block) -> bool:
+    # A note or a link says that the table may be incomplete, which is worth showing.
+    return isinstance(block, Table) and not (block.rows or block.note or block.next_link)
 
 
 def _summary(details: TopicDetails, context: PageContext) -> list[tuple[str, Cell]]:
@@ -92,8 +84,12 @@ def _summary(details: TopicDetails, context: PageContext) -> list[tuple[str, Cel
 
     is_exact = errors.overview.is_complete
     running = sum(len(report.calls) for _worker, report in details.reports)
+    delayed = formatting.count(details.unfinished.delayed)
+    if not details.unfinished.is_delayed_exact:
+        delayed = replace(delayed, text=f"{delayed.text}+")
     return [
-        (_("Backlog (estimate)"), formatting.count(details.backlog)),
+        (_("Backlog (estimate)"), formatting.count(details.unfinished.backlog.total())),
+        (_("Delayed"), delayed),
         (_("Running calls"), formatting.count(running, link="#calls")),
         (_("Retrying groups"), count(errors.retried, "errors", is_exact=is_exact)),
         (_("Halted groups"), count(errors.halted, "errors", is_exact=is_exact, warn=True)),
@@ -131,30 +127,31 @@ def _periods_table(details: TopicDetails) -> Table:
 
 
 def _waiting_table(details: TopicDetails, context: PageContext) -> Table:
-    statuses = {"halted": _("halted"), "scheduled": _("scheduled"), "queued": _("queued")}
     rows = [
         Row(
             context.message_cell(message.id, group),
             (
-                Cell(statuses[source]),
+                status_cell(status),
                 context.group_cell(group, message.id),
                 payload_preview(message, context),
                 formatting.timestamp(message.published_at),
             ),
         )
-        for source, group, message in details.waiting
+        for _source, group, message, status in details.unfinished.oldest
     ]
     labels = (_("Message"), _("Status"), _("Group"), _("Payload"), _("Published"))
     note = (
-        "" if details.has_all_waiting else _("There may be more: only part of the queue was read.")
+        ""
+        if details.unfinished.lists_all
+        else _("There may be more: only part of the queue was read.")
     )
     return Table(
         id="waiting",
         caption=_("Waiting and running messages"),
         columns=list(map(Column, labels)),
         rows=rows,
-        note=note if rows else "",
-        empty=f"{_('No messages were found.')} {note}".rstrip(),
+        note=note,
+        empty=_("No messages were found."),
     )
 
 
@@ -171,15 +168,17 @@ def _dead_letters_table(details: TopicDetails, context: PageContext) -> Table:
     return replace(table, next_link=link) if scan.letters or scan.cursor else table
 
 
-def _cancel_button(topic: str) -> Button:
+def _cancel_button(details: TopicDetails) -> Button:
+    topic = details.name
+    warning = _(
+        "A worker will permanently delete this topic's queued, delayed, retrying and halted"
+        " messages. Those that are running or still in the outbox are kept."
+    )
     return Button(
         action="cancel-topic",
         label=_("Cancel waiting messages"),
         description=_("Cancel all waiting messages of topic %s") % formatting.plain(topic).text,
-        confirmation=_(
-            "A worker will permanently delete this topic's queued, delayed, retrying and halted"
-            " messages. Those that are running or still in the outbox are kept."
-        ),
+        confirmation=f"{describe_unfinished(details.unfinished)} {warning}",
         fields=[rate_field(), reason_field()],
         hidden={"topic": quote(topic, safe=""), "back": "jobs"},
     )

@@ -1,15 +1,43 @@
-"""Script calls that record the outcomes of messages and move history between shards."""
+"""Script calls that record the outcomes of messages, and read and move the history."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from groupqueue.core.calls.common import (
+    MAX_LISTED_PER_CALL,
     ScriptCall,
     decode_count,
     decode_success,
     encode_message_pairs,
+    validate_batch_size,
 )
+
+
+class HistoryPages(NamedTuple):
+    """The reply of lua/history/read_history.lua."""
+
+    now_ms: int
+    oldest_us: int
+    next_score: int
+    pages: Sequence[tuple[int, bytes]]
+    """The score and the content of each page."""
+
+
+def read_history(
+    prefix: str, start: int, *, until_us: int, text: bytes, max_bytes: int
+) -> ScriptCall[HistoryPages]:
+    """Read pages of the history, from the page with the score `start` to older ones."""
+    arguments = (start, until_us, text, max_bytes)
+    return ScriptCall("read_history", prefix, arguments, HistoryPages._make, repeatable=True)
+
+
+def read_bodies(prefix: str, message_ids: Sequence[str]) -> ScriptCall[list[bytes]]:
+    """Read the message bodies of up to 500 finished tasks. The result may omit the last ones."""
+    validate_batch_size(message_ids, MAX_LISTED_PER_CALL, "tasks")
+    arguments = (len(message_ids), *message_ids)
+    return ScriptCall("read_bodies", prefix, arguments, list, repeatable=True)
 
 
 def open_receipts(prefix: str, messages: Sequence[tuple[str, str]]) -> ScriptCall[int]:

@@ -12,6 +12,8 @@ from groupqueue.core.inspection.inactive_message_search import read_outcomes
 from groupqueue.core.inspection.message_existence import find_stored
 from groupqueue.core.inspection.snapshot import decode_text
 from groupqueue.core.messages import split_element
+from groupqueue.core.shard_router import Shards
+from groupqueue.exceptions import ServerUnavailable
 
 PAGE_SIZE = 100
 MAX_DEAD_LETTERS_SCANNED = 500
@@ -108,6 +110,24 @@ def read_queued_statuses(
         rows = yield calls.inspection.message_status(prefix, batch)
         statuses += (parse_status(decode_text(state), decode_text(error)) for state, error in rows)
     return statuses
+
+
+def read_activity(shards: Shards, messages: Sequence[tuple[str, str]]) -> Flow[dict[str, str]]:
+    """Return "running" or "retrying", by id, for the (group, id) pairs that are in those states."""
+
+    def read(prefix: str, indexes: list[int]) -> Flow[Sequence[MessageStatus]]:
+        return read_queued_statuses(prefix, [messages[index] for index in indexes])
+
+    try:
+        statuses = yield from shards.run_for_groups([group for group, _ in messages], read)
+    except ServerUnavailable:  # The caller can still list the messages that it has read.
+        return {}
+    names = {"trying": "running", "retried": "retrying"}
+    return {
+        message_id: names[status.state]
+        for (_, message_id), status in zip(messages, statuses, strict=True)
+        if status.state in names
+    }
 
 
 def scan_dead_letters(

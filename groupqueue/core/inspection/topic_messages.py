@@ -1,24 +1,24 @@
-"""Find the finished and the waiting messages of one topic or task, with bounded scans."""
+"""Find the unfinished messages of one topic or task, with bounded scans."""
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import partial
 from typing import NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
-from groupqueue.core.calls.inspection import MAX_LOOKUP_BYTES, MessageSource, ScanPosition
+from groupqueue.core.calls.inspection import MessageSource, ScanPosition
 from groupqueue.core.codec import Codec
+from groupqueue.core.inspection.message_status import read_activity
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.stored_messages import StoredMessage, decode_message
-from groupqueue.core.message_history import History, HistoryEntry, HistoryLimits, split_pages
-from groupqueue.core.messages import from_epoch_ms, get_group_name
+from groupqueue.core.inspection.topic_backlog import estimate_backlog
+from groupqueue.core.messages import get_group_name
 from groupqueue.core.shard_router import Shards
 
 MAX_ROWS = 20
-FIRST_READ_BYTES = 64 * 1024
-"""Enough history for a frequent topic, all of whose pages the server would return."""
 
 
 class WaitingMessage(NamedTuple):
@@ -27,49 +27,29 @@ class WaitingMessage(NamedTuple):
     source: MessageSource
     group: str
     message: StoredMessage
+    status: str
+    """The source or, for a queued message, "running" or "retrying" if that applies."""
 
 
-def read_runs(
-    shards: Shards,
-    name: str,
-    limits: HistoryLimits,
-    max_calls: int,
-    skipped: SkippedShards,
-    *,
-    before_us: float,
-) -> Flow[History]:
-    """Return the newest history entries of a topic or task from before the given time."""
-    text = name.encode().lower()
+class Unfinished(NamedTuple):
+    """The unfinished messages of a topic or task, as far as the scans got."""
 
-    def scan(prefix: str) -> Flow[History]:
-        entries, cursor = list[HistoryEntry](), calls.inspection.FIRST_CURSORS["history"]
-        for number in range(max_calls):
-            size = MAX_LOOKUP_BYTES // shards.layout.in_use if number else FIRST_READ_BYTES
-            page = yield calls.inspection.lookup(
-                prefix, {"history": cursor}, group=text, text=text, limit=size, max_bytes=size
-            )
-            cursor, _, pages = page.sources["history"]
-            cutoff_ms = page.now_ms - limits.max_age_ms
-            for raw in split_pages((item for item in pages if len(entries) <= MAX_ROWS), text):
-                entry = raw.decode() if cutoff_ms * 1000 <= raw.time_us < before_us else None
-                if entry and name in (entry.topic, entry.name):
-                    entries.append(entry)
-            if not cursor or len(entries) > MAX_ROWS:
-                break
-        since = from_epoch_ms(max(page.oldest_ms, cutoff_ms)) if page.oldest_ms else None
-        return History(tuple(entries), since, not cursor)
+    oldest: list[WaitingMessage]
+    backlog: Counter[str]
+    """The number of messages in groups, by topic. An estimate unless `is_backlog_exact`."""
+    is_backlog_exact: bool
+    delayed: int
+    """The number of scheduled messages. A lower bound unless `is_delayed_exact`."""
+    is_delayed_exact: bool
 
-    scans = (yield from read_shards(shards, scan, skipped)).values()
-    unique = dict.fromkeys(entry for history in scans for entry in history.entries)
-    entries = sorted(unique, key=lambda entry: entry.finished_at, reverse=True)
-    return History(
-        tuple(entries[:MAX_ROWS]),
-        max((history.since for history in scans if history.since), default=None),
-        len(entries) <= MAX_ROWS and not skipped and all(item.is_complete for item in scans),
-    )
+    @property
+    def lists_all(self) -> bool:
+        """Whether `oldest` has every unfinished message."""
+        is_exact = self.is_backlog_exact and self.is_delayed_exact
+        return is_exact and len(self.oldest) == self.backlog.total() + self.delayed
 
 
-def read_waiting(
+def read_unfinished(
     shards: Shards,
     name: str,
     codec: Codec,
@@ -77,8 +57,8 @@ def read_waiting(
     skipped: SkippedShards,
     *,
     has_halted: bool,
-) -> Flow[tuple[list[WaitingMessage], bool]]:
-    """Return unfinished messages of a topic or task, oldest first, and whether that is all."""
+) -> Flow[Unfinished]:
+    """Count the unfinished messages of a topic or task, and list the oldest that are found."""
     found: dict[str, WaitingMessage] = {}  # Pages may overlap.
 
     def scan(prefix: str, source: MessageSource) -> Flow[bool]:
@@ -88,14 +68,37 @@ def read_waiting(
             for key, element, _entry in page.rows:
                 message = decode_message(element, codec)
                 if name in (message.topic, message.name):
-                    found[message.id] = WaitingMessage(source, get_group_name(key), message)
-            if not (position := page.position) or len(found) > MAX_ROWS:
-                break
-        return not position
+                    found[message.id] = WaitingMessage(source, get_group_name(key), message, source)
+            if not page.position:
+                return True
+            position = page.position
+        return False
 
-    is_complete = True
-    sources: list[MessageSource] = ["scheduled", "queued", "halted"]
-    for source in sources if has_halted else sources[:-1]:
+    def scan_shards(source: MessageSource) -> Flow[bool]:
         ends = yield from read_shards(shards, partial(scan, source=source), skipped)
-        is_complete &= all(ends.values())
-    return [found[message_id] for message_id in sorted(found)], is_complete and not skipped
+        return all(ends.values()) and not skipped
+
+    is_delayed_exact = yield from scan_shards("scheduled")
+    is_backlog_exact = yield from scan_shards("queued")
+    if has_halted:
+        is_backlog_exact &= yield from scan_shards("halted")
+    backlog = Counter(item.message.topic for item in found.values() if item.source != "scheduled")
+    delayed = len(found) - backlog.total()
+    if not is_backlog_exact:
+        # Keep the larger count, because a sample can miss messages that the scan has found.
+        backlog |= yield from _estimate_backlog(shards, name, codec, skipped)
+    oldest = [found[message_id] for message_id in sorted(found)[:MAX_ROWS]]
+    queued = [(item.group, item.message.id) for item in oldest if item.source == "queued"]
+    activity = yield from read_activity(shards, queued)
+    oldest = [item._replace(status=activity.get(item.message.id, item.source)) for item in oldest]
+    return Unfinished(oldest, backlog, is_backlog_exact, delayed, is_delayed_exact)
+
+
+def _estimate_backlog(
+    shards: Shards, name: str, codec: Codec, skipped: SkippedShards
+) -> Flow[Counter[str]]:
+    backlog = Counter[str]()
+    for estimate in (yield from estimate_backlog(shards, codec, skipped)):
+        if name in (estimate.topic, estimate.name):
+            backlog[estimate.topic] += estimate.messages
+    return backlog

@@ -13,9 +13,11 @@ from groupqueue.actions.message_details import (
     find_message,
     get_visible_result,
 )
+from groupqueue.actions.runs import describe_no_runs, find_runs
 from groupqueue.actions.topic_details import PERIODS, describe_topic, read_topic
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.core import json_output
+from groupqueue.core.inspection.history_scan import HistoryFilter
 from groupqueue.core.text_formatting import printable
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
@@ -28,6 +30,7 @@ from groupqueue.queues import Queue
 
 MAX_CALLS = 10
 MAX_DEAD_LETTERS = 10
+MAX_RUNS = 20
 
 
 @allow_partial
@@ -99,21 +102,27 @@ def topic(queue: Queue, options: Options) -> Output:
         for letter in dead.letters[:MAX_DEAD_LETTERS]
     ]
     waiting = [
-        {"id": item.message.id, "group": item.group, "state": item.source}
-        for item in details.waiting
+        {"id": item.message.id, "group": item.group, "state": item.source, "status": item.status}
+        for item in details.unfinished.oldest
     ]
-    unfinished = [message_cells(*item.values()) for item in waiting]
+    unfinished = [message_cells(item["id"], item["group"], item["status"]) for item in waiting]
+    backlog = details.unfinished.backlog.total()
+    delayed = details.unfinished.delayed
+    runs = find_runs(queue.partial(), HistoryFilter(topic=details.name), limit=MAX_RUNS)
+    history = runs.to_history() if runs.is_enabled else None
     parts = (
         *describe_topic(details),
-        f"backlog (estimate): {details.backlog:,}",
+        f"backlog (estimate): {backlog:,}",
+        f"delayed: {delayed:,}" + ("" if details.unfinished.is_delayed_exact else " or more"),
         output.table(
             ("last", "handled", "per minute", "failed", "failure rate", "median", "p95"), activity
         ),
         format_errors(details.errors),
         output.table(("group", "running for", "worker"), calls, empty="no running calls"),
         output.table(("unfinished", "group", "state"), unfinished),
-        "" if details.has_all_waiting else "there may be more unfinished messages",
-        format_history(details.history) if details.history else "",
+        "" if details.unfinished.lists_all else "there may be more unfinished messages",
+        format_history(history, empty=describe_no_runs(queue.name, runs)) if history else "",
+        "the runs subcommand lists older runs" if runs.cursor else "",
         output.table(("dead letter", "group", "error"), letters),
         f"dead letters: {len(dead.letters):,}"
         + (f" among the newest {dead.scanned:,} of {dead.total:,}" if dead.cursor else ""),
@@ -122,12 +131,13 @@ def topic(queue: Queue, options: Options) -> Output:
         document={
             "topic": details.name,
             "pauses": list(map(json_output.to_dict, details.pauses)),
-            "backlog": details.backlog,
+            "backlog": backlog,
+            "delayed": delayed,
             **{name: summary and json_output.to_dict(summary) for name, summary in periods.items()},
             "errors": list(map(json_output.to_dict, details.errors.overview.kinds)),
             "running": [json_output.to_dict(call) | {"worker": name} for name, call in running],
             "waiting": waiting,
-            "history": details.history and json_output.history_to_dict(details.history),
+            "history": history and json_output.history_to_dict(history),
             "dead_letters": list(
                 map(json_output.dead_letter_to_dict, dead.letters[:MAX_DEAD_LETTERS])
             ),

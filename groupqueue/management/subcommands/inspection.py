@@ -35,6 +35,7 @@ from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.management.subcommands.bulk_jobs import JOBS
 from groupqueue.management.subcommands.details import MESSAGE, TOPIC
 from groupqueue.management.subcommands.outbox import OUTBOX
+from groupqueue.management.subcommands.runs import RUNS
 from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, TOPICS, status_lines
 from groupqueue.management.subcommands.workers import WORKERS
@@ -280,6 +281,7 @@ READ_SUBCOMMANDS = (
     TOPICS,
     TOPIC,
     FIND,
+    RUNS,
     MESSAGE,
     Subcommand(
         name="history",

@@ -9,9 +9,12 @@ from dataclasses import replace
 
 from django.core.management.base import CommandParser
 
+from groupqueue import conf
 from groupqueue.actions import bulk, cancellation, groups, queues, scheduled_messages, topics
 from groupqueue.actions.base import ActionContext, ActionResult
+from groupqueue.actions.topic_details import describe_unfinished
 from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY
+from groupqueue.core.inspection.topic_messages import read_unfinished
 from groupqueue.core.operations.groups import count_purgeable
 from groupqueue.management import arguments
 from groupqueue.management.base import Options, Subcommand, action_handler
@@ -22,6 +25,8 @@ from groupqueue.management.subcommands.outbox import KEPT_ROWS, OUTBOX_DELETE, O
 from groupqueue.management.subcommands.periodic import SCHEDULE
 from groupqueue.management.subcommands.publish.command import PUBLISH
 from groupqueue.management.subcommands.reshard import RESHARD
+from groupqueue.management.subcommands.runs import RUN_AGAIN
+from groupqueue.management.tables import MAX_LOOKUP_CALLS
 from groupqueue.queues import Queue
 
 
@@ -192,8 +197,12 @@ def _cancel_prompt(_: Queue, options: Options) -> str:
     return f"Permanently cancel message {identifier(options['id'])}?"
 
 
-def _cancel_topic_prompt(_: Queue, options: Options) -> str:
-    return f"Permanently cancel all waiting messages of {identifier(options['topic'])}?"
+def _cancel_topic_prompt(queue: Queue, options: Options) -> str:
+    topic = options["topic"]
+    codec = conf.get_config(queue.name).codec
+    read = read_unfinished(queue.shards, topic, codec, MAX_LOOKUP_CALLS, {}, has_halted=True)
+    counts = describe_unfinished(queue.run(read))
+    return f"{counts} Permanently cancel all waiting messages of {identifier(topic)}?"
 
 
 def _drop_prompt(queue: Queue, options: Options) -> str:
@@ -429,6 +438,7 @@ WRITE_SUBCOMMANDS = (
         handle=_reschedule,
         add_arguments=_add_reschedule_arguments,
     ),
+    RUN_AGAIN,
     SCHEDULE,
     STOP_JOB,
     RESHARD,

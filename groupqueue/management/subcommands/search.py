@@ -37,6 +37,7 @@ from groupqueue.payloads.search import SOURCES, search_payloads
 from groupqueue.payloads.visibility import get_visible_data
 from groupqueue.queues import Queue
 
+_RUNS_HINT = "To search the arguments of finished tasks, use `group_queues runs TEXT`."
 _MESSAGE_COLUMNS = ("message", "group", "state", "position")
 _MATCH_COLUMNS = ("message", "group", "topic", "state", "entry", "payload")
 _ERROR_COLUMNS = ("topic", "error", "retrying", "halted", "first seen", "last seen", "example")
@@ -59,6 +60,7 @@ def find(queue: Queue, options: Options) -> Output:
     parts = [
         output.table(fields, [message_cells(*message.values())] if message else []),
         output.table(("task or topic",), [(printable(name),) for name in topics]),
+        "To list their runs, use `group_queues runs --name TEXT`." if topics else "",
         group_table(result.groups, datetime.datetime.now(datetime.UTC), empty=""),
         output.table(_MESSAGE_COLUMNS, list(map(_message_row, result.messages))),
         ""
@@ -130,14 +132,15 @@ def _find_in_payloads(queue: Queue, options: Options) -> Output:
     rows = [
         (
             *message_cells(match.message.id, match.group, match.message.name),
-            match.source,
+            match.status,
             match.entry or EMPTY_VALUE,
             printable(match.excerpt),
         )
         for match in result.matches
     ]
     hint = result.cursor and f"To continue, repeat the command with --cursor {result.cursor}"
-    error = "No matches found so far." if result.cursor else "No matches found."
+    error = "No matches found so far." if result.cursor else "No matches found in these messages."
+    lines = (output.table(_MATCH_COLUMNS, rows), result.summary, _RUNS_HINT, hint)
     return Output(
         document={
             "matches": [
@@ -153,7 +156,7 @@ def _find_in_payloads(queue: Queue, options: Options) -> Output:
             "cursor": result.cursor,
             "is_complete": not (result.cursor or view.skipped),
         },
-        text="\n".join(filter(None, (output.table(_MATCH_COLUMNS, rows), result.summary, hint))),
+        text="\n".join(filter(None, lines)),
         error="" if rows else error,
         exit_code=0 if rows else EXIT_NOT_DONE,
     )
@@ -195,7 +198,7 @@ def _add_find_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--payloads",
         action="store_true",
-        help="Search for TEXT in payloads and task arguments instead, ignoring case.",
+        help="Search for TEXT in the payloads of unfinished messages and dead letters instead.",
     )
     parser.add_argument("--source", choices=SOURCES, help="Only search these messages' payloads.")
     parser.add_argument("--cursor", help="Continue a payload search where it stopped.")

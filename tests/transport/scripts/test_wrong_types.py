@@ -364,6 +364,15 @@ async def _lookup(shard: Shard) -> Operation:
     )
 
 
+async def _read_history(shard: Shard) -> Operation:
+    call = calls.history.read_history(shard.prefix, 1, until_us=1, text=b"", max_bytes=1)
+    return lambda: shard.transport.perform(call)
+
+
+async def _read_bodies(shard: Shard) -> Operation:
+    return lambda: shard.transport.perform(calls.history.read_bodies(shard.prefix, ["0" * 32]))
+
+
 async def _scan_messages(shard: Shard) -> Operation:
     await _two_leases(shard)
     call = calls.inspection.scan_messages(
@@ -628,6 +637,8 @@ CASES = {
     "scan_ids": Case("scan_ids", _scan_ids),
     "lookup": Case("lookup", _lookup, ("history",)),
     "scan_messages": Case("scan_messages", _scan_messages),
+    "read_history": Case("read_history", _read_history, ("history",)),
+    "read_bodies": Case("read_bodies", _read_bodies),
     "late": Case("late", _late),
     "sample": Case("sample", _sample),
     "move_history": Case("move_history", _move_history, ("history",)),

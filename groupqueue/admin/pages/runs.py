@@ -1,0 +1,192 @@
+"""The list of finished tasks and messages, as a page and as a part of other pages."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from django.utils import timezone
+from django.utils.translation import gettext as _
+
+from groupqueue import conf
+from groupqueue.actions.runs import Run, RunPage, describe_coverage, describe_no_runs, find_runs
+from groupqueue.admin import formatting
+from groupqueue.admin.components import (
+    Block,
+    Column,
+    Controls,
+    Field,
+    Filter,
+    Notice,
+    Row,
+    Table,
+    numeric,
+)
+from groupqueue.admin.formatting import Cell
+from groupqueue.admin.pages.related_messages import duration_cell, get_outcome_labels, outcome_cell
+from groupqueue.admin.payload_display import payload_preview
+from groupqueue.admin.request_state import PageContext
+from groupqueue.core.inspection.history_scan import HistoryFilter
+from groupqueue.core.text_formatting import printable
+from groupqueue.exceptions import InvalidArgument
+
+PAGE_SIZE = 50
+TOPIC_PAGE_SIZE = 20
+
+_FILTER_PARAMS = ("name", "arguments", "outcome", "since", "before")
+
+
+def get_blocks(context: PageContext) -> list[Block]:
+    """Return the filter form and a page of the queue's runs."""
+    return run_blocks(context)
+
+
+def run_blocks(context: PageContext, topic: str = "") -> list[Block]:
+    """Return the filter form and the runs for the Runs page or, with `topic`, a topic's page."""
+    params = _get_filter_params(context)
+
+    def url(**query: str) -> str:
+        if topic:
+            return context.url("topic", topic=topic, **query) + "#runs-filter"
+        return context.url("runs", **query)
+
+    form = Filter(
+        id="runs-filter" if topic else "",
+        fields=list(_fields(context, topic)),
+        label=_("Search runs"),
+        clear_url=url(),
+    )
+    try:
+        page = _read_page(context, topic)
+    except InvalidArgument as error:
+        return [form, Notice(text=printable(str(error)), style="error")]
+    table = runs_table(page, context, lambda **query: url(**params, **query))
+    has_nothing_to_filter = not (page.runs or page.cursor or is_searching(context))
+    if has_nothing_to_filter or not page.is_enabled:
+        return [Notice(text=f"{table.empty} {table.note}".rstrip(), style="quiet")]
+    if "arguments" not in params:
+        return [form, table]
+    link = context.url("payloads", text=params["arguments"], runs="0")
+    others = Cell(_("Search unfinished messages and dead letters"), link=link)
+    return [form, table, Controls(buttons=(), links=[others])]
+
+
+def runs_table(page: RunPage, context: PageContext, url: Callable[..., str]) -> Table:
+    """Return a table of runs. `url(cursor=…)` returns the address of a later page."""
+    notes = list(describe_coverage(page))
+    if page.is_enabled:
+        notes.append(_("Waiting, running, retrying and halted messages aren't in this list."))
+    next_label = _("Older runs") if page.runs else _("Continue searching")
+    return Table(
+        id="runs",
+        caption=_("Finished runs, newest first"),
+        columns=(
+            Column(_("Call")),
+            Column(_("Outcome")),
+            Column(_("Group")),
+            Column(_("Finished")),
+            numeric(_("Duration")),
+            numeric(_("Attempts")),
+        ),
+        rows=[_row(run, context) for run in page.runs],
+        note=" ".join(notes),
+        empty=describe_no_runs(context.queue_name, page),
+        previous_link=Cell(_("Newest runs"), link=url()) if page.is_continued else None,
+        next_link=Cell(next_label, link=url(cursor=page.cursor)) if page.cursor else None,
+    )
+
+
+def is_searching(context: PageContext) -> bool:
+    """Return whether the request asks for anything other than the newest runs."""
+    return bool(_get_filter_params(context) or context.params.get("cursor"))
+
+
+def _get_filter_params(context: PageContext) -> dict[str, str]:
+    values = {name: context.params.get(name, "").strip() for name in _FILTER_PARAMS}
+    return {name: value for name, value in values.items() if value}
+
+
+def _can_see_arguments(context: PageContext) -> bool:
+    config = conf.get_config(context.queue_name)
+    return context.permissions.see_payloads and bool(config.show_payloads)
+
+
+def _read_page(context: PageContext, topic: str) -> RunPage:
+    params = _get_filter_params(context)
+    if "arguments" in params and not context.permissions.see_payloads:
+        raise InvalidArgument(_("You don't have permission to view payloads."))
+    selection = HistoryFilter(
+        topic=topic,
+        name=params.get("name", ""),
+        outcome=params.get("outcome", ""),
+        since=_parse_time(params.get("since", "")),
+        until=_parse_time(params.get("before", "")),
+    )
+    return find_runs(
+        context.queue,
+        selection,
+        limit=TOPIC_PAGE_SIZE if topic else PAGE_SIZE,
+        text=params.get("arguments", ""),
+        cursor=context.params.get("cursor", ""),
+        with_arguments=_can_see_arguments(context),
+    )
+
+
+def _parse_time(text: str) -> datetime.datetime | None:
+    if not text:
+        return None
+    try:
+        time = datetime.datetime.fromisoformat(text)
+    except ValueError:
+        message = _("The time must be in YYYY-MM-DD HH:MM format, got %r.")
+        raise InvalidArgument(message % text[:80]) from None
+    return time if time.tzinfo else timezone.make_aware(time)
+
+
+def _fields(context: PageContext, topic: str) -> Iterator[Field]:
+    def field(name: str, label: str, kind: str = "text") -> Field:
+        return Field(name=name, label=label, kind=kind, value=context.params.get(name, ""))
+
+    if _can_see_arguments(context):
+        yield field("arguments", _("Arguments contain"))
+    if topic:
+        yield field("topic", "", "hidden")
+    else:
+        yield field("name", _("Task or topic"))
+    outcomes = [("", _("any")), *get_outcome_labels().items()]
+    yield replace(field("outcome", _("Outcome")), choices=outcomes)
+    yield field("since", _("Finished since"), "datetime-local")
+    yield field("before", _("Finished before"), "datetime-local")
+
+
+def _row(run: Run, context: PageContext) -> Row:
+    entry = run.entry
+    link = context.message_cell(entry.id, entry.group).link
+    call = _call_cell(run, context)
+    remarks = []
+    if run.has_expired_arguments and _can_see_arguments(context):
+        remarks.append(Cell(_("The arguments have expired."), link=link))
+    if run.excerpt and call.text != call.title:  # The match may have been cut off.
+        remarks.append(Cell(printable(run.excerpt), link=link))
+    cells = (
+        outcome_cell(entry),
+        context.group_cell(entry.group, entry.id),
+        replace(formatting.timestamp(entry.finished_at), style="timestamp"),
+        duration_cell(entry),
+        formatting.count(entry.attempts),
+    )
+    return Row(replace(call, link=link), cells, samples=remarks)
+
+
+def _call_cell(run: Run, context: PageContext) -> Cell:
+    name = printable(run.message.name if run.message and run.message.name else run.entry.name)
+    if not run.is_task:
+        return Cell(name or _("unknown"), style="long-text preview")
+    function = name.rpartition(".")[2]
+    if run.message:
+        preview = payload_preview(run.message, context)
+        # A payload that is hidden, or redacted as a whole, doesn't name its task.
+        if preview.text.startswith(f"{function}("):
+            return preview
+    return Cell(f"{function}(…)", name, "long-text preview")

@@ -1,0 +1,131 @@
+"""The dashboard's sortable table of topics and tasks."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from functools import partial
+from operator import attrgetter
+from typing import NamedTuple
+
+from django.utils.translation import gettext as _
+
+from groupqueue.admin import formatting
+from groupqueue.admin.components import Column, Row, Table
+from groupqueue.admin.formatting import Cell
+from groupqueue.admin.graphs import get_hours
+from groupqueue.admin.request_state import PageContext
+from groupqueue.core.inspection.snapshot import RunningDelivery, Snapshot
+from groupqueue.core.inspection.topic_totals import read_topic_totals
+from groupqueue.core.inspection.worker_status import is_unresponsive
+from groupqueue.core.topic_statistics import TopicStats, percentile
+
+_BLANK = Cell(formatting.EMPTY_VALUE, style="number quiet")
+
+
+class _Topic(NamedTuple):
+    name: str
+    backlog: int
+    handled: int
+    failed: int
+    median_seconds: float
+    p95_seconds: float
+    running_seconds: float
+    longest_call: RunningDelivery | None
+
+
+def topics_table(snapshot: Snapshot, context: PageContext) -> Table:
+    """Return a table with a row per topic or task, for the selected period and order."""
+    headings = {
+        "name": _("Topic"),
+        "backlog": _("Backlog (estimate)"),
+        "handled": _("Handled"),
+        "failed": _("Failed"),
+        "median_seconds": _("Median"),
+        "p95_seconds": _("p95"),
+        "running_seconds": _("Longest running"),
+    }
+    sort = context.params.get("sort", "")
+    if sort not in headings:
+        sort = "backlog"
+    order = "ascending" if sort == "name" else "descending"
+    hours = get_hours(context)
+    topics = _read_topics(snapshot, hours, context)
+    topics.sort(key=attrgetter(sort, "running_seconds", "handled"), reverse=order == "descending")
+    columns = [
+        Column(
+            heading,
+            style="" if field == "name" else "number",
+            link=context.url("now", hours=str(hours), sort=field) + "#topics",
+            order=order if field == sort else "",
+        )
+        for field, heading in headings.items()
+    ]
+    return Table(
+        id="topics",
+        caption=_("Topics in the last hour") if hours == 1 else _("Topics in the last 24 hours"),
+        columns=columns,
+        rows=[_row(topic, context) for topic in topics],
+        note=_("The current backlog is estimated from a sample, which may miss rare topics."),
+        empty=_("No messages are waiting, and none were handled recently."),
+        is_compact=True,
+    )
+
+
+def _read_topics(snapshot: Snapshot, hours: int, context: PageContext) -> list[_Topic]:
+    queue = context.queue
+    totals: dict[str, TopicStats] = {}
+    if 0 not in queue.skipped:
+        totals = queue.run(queue.shards.at(0, partial(read_topic_totals, minutes=hours * 60)))
+    backlog = Counter[str]()
+    for estimate in queue.backlog_by_topic():
+        backlog[estimate.name] += estimate.messages
+    longest_calls = _find_longest_calls(snapshot)
+    topics = []
+    for name in sorted({*totals, *backlog, *longest_calls}):
+        stats = totals.get(name, TopicStats())
+        call = longest_calls.get(name)
+        topic = _Topic(
+            name=name,
+            backlog=backlog[name],
+            handled=stats["handled"],
+            failed=stats["failed"],
+            median_seconds=percentile(stats, 0.5),
+            p95_seconds=percentile(stats, 0.95),
+            running_seconds=(snapshot.taken_at - call.since).total_seconds() if call else 0,
+            longest_call=call,
+        )
+        topics.append(topic)
+    return topics
+
+
+def _find_longest_calls(snapshot: Snapshot) -> dict[str, RunningDelivery]:
+    longest: dict[str, RunningDelivery] = {}
+    for worker in snapshot.workers:
+        if is_unresponsive(worker):
+            continue
+        for call in worker.running:
+            if call.name not in longest or call.since < longest[call.name].since:
+                longest[call.name] = call
+    return longest
+
+
+def _row(topic: _Topic, context: PageContext) -> Row:
+    running = _BLANK
+    if topic.longest_call:
+        group = topic.longest_call.group
+        running = replace(
+            formatting.duration(topic.running_seconds),
+            title=formatting.identifier(group).title,
+            link=context.url("group", group=group),
+        )
+    has_statistics = topic.handled > 0 or topic.failed > 0
+    cells = (
+        formatting.count(topic.backlog) if topic.backlog else _BLANK,
+        formatting.count(topic.handled) if has_statistics else _BLANK,
+        formatting.count(topic.failed, warn=True) if has_statistics else _BLANK,
+        formatting.optional_duration(topic.median_seconds),
+        formatting.optional_duration(topic.p95_seconds),
+        running,
+    )
+    return Row(context.topic_cell(topic.name) if topic.name else Cell(_("others")), cells)

@@ -1,0 +1,24 @@
+-- read_bodies: read the message bodies of finished tasks from their results.
+-- FLAGS no-writes
+-- KEYS[1] prefix  routing key of the shard
+-- ARGV[1] count   integer  number of tasks, 1..500
+-- then per task: id
+-- Reply {body, or "" if the task has no result, …}
+--   The reply may be truncated; the caller requests the remaining tasks again.
+-- Invariants: read-only. A call stops after 4 MB.
+--@include init_shard
+--@include try_read
+local MAX_BYTES = 4194304
+local BODY_INDEX = "1" -- See read_task_record.
+
+local count = tonumber(ARGV[1])
+local shard = init_shard(KEYS[1])
+local bodies = {}
+local bytes = 0
+for number = 1, count do
+  local id = ARGV[1 + number]
+  bodies[number] = try_read("LINDEX", shard.prefix .. ":result:" .. id, BODY_INDEX) or ""
+  bytes = bytes + #bodies[number]
+  if bytes >= MAX_BYTES then break end
+end
+return bodies

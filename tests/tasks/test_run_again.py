@@ -1,0 +1,139 @@
+"""Tests for running a finished task again, from the admin and with `group_queues`."""
+
+from __future__ import annotations
+
+import datetime
+from typing import Any
+
+import pytest
+from django.db import connection
+from django.test import Client
+from django.utils import timezone
+
+from groupqueue import get_queue
+from groupqueue.tasks import cancel
+from groupqueue.tasks.compat import task_enqueued
+from groupqueue.testing import run_until_empty
+from tests.admin.conftest import admin_url, get_page
+from tests.admin.html_parser import Form
+from tests.management.conftest import run_cli
+from tests.tasks.conftest import Define
+from tests.tasks.test_finding_runs import configure
+from tests.tasks.test_run_list import sign_in
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("default_client")]
+
+
+class TenantMiddleware:
+    tenant = "customer"
+
+    def publishing(self, message: Any, queue: str) -> dict[str, str]:
+        return {"tenant": self.tenant}
+
+
+def get_forms(client: Client, message_id: str) -> list[Form]:
+    page = get_page(client, admin_url("message"), id=message_id)
+    return [form for form in page.forms if form.name() == "run-again"]
+
+
+def run_again(message_id: str) -> Any:
+    return run_cli("run-again", message_id, "--yes", "--json")
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+@pytest.mark.parametrize(
+    "declaration",
+    [
+        "@task(dedup_key='{to}')\ndef",
+        "@task(group='{to}', once=True)\ndef",
+        "@task(concurrency=2)\nasync def",
+    ],
+)
+def test_double_click_runs_the_task_once_more(
+    define: Define,
+    admin_client: Client,
+    settings: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    declaration: str,
+    is_durable: bool,
+) -> None:
+    configure(settings, OUTBOX=is_durable, DURABLE=is_durable, SHARDS=2)
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", is_durable)
+    jobs = define(f"sent = []\n{declaration} send(to): sent.append(to)")
+    original = jobs.send.enqueue("ada")
+    run_until_empty()
+    [form] = get_forms(admin_client, original.id)
+
+    response = admin_client.post(form.action, form.fields)
+    admin_client.post(form.action, form.fields | {"why": "Lost"})
+    run_until_empty()
+
+    assert jobs.sent == ["ada", "ada"]
+    assert original.id not in response.url
+    assert b"was handled" in admin_client.get(response.url).content
+    entry = get_queue().audit_log()[0]
+    assert (entry.action, entry.target, entry.reason) == ("run-again", original.id, "Lost")
+
+
+def test_new_call_keeps_its_context_but_not_its_delay(
+    define: Define, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    configure(settings, MIDDLEWARE=[f"{__name__}.TenantMiddleware"], SHOW_PAYLOADS=False)
+    send = define("@task(group='declared')\ndef send(to): ...").send
+    tomorrow = timezone.now() + datetime.timedelta(days=1)
+    original = send.using(group=lambda to: to, priority=90, run_after=tomorrow).enqueue("ada")
+    cancel(original)
+    monkeypatch.setattr(TenantMiddleware, "tenant", "operator")
+    enqueued = []
+
+    def record(task_result: Any, **_: object) -> None:
+        enqueued.append(task_result.id)
+
+    task_enqueued.connect(record)
+    message_id = run_again(original.id).document["id"]
+    task_enqueued.disconnect(record)
+
+    [message] = get_queue().peek("ada").messages
+    result = send.get_result(message_id)
+    assert enqueued == [message.id] == [message_id]
+    assert message.headers == {"tenant": "customer"}
+    assert (result.args, result.task.priority, result.task.run_after) == (["ada"], 90, None)
+
+
+def test_permission_is_required(define: Define) -> None:
+    jobs = define("@task(max_attempts=1, on_exhausted='dead_letter')\ndef send(to): 1 / 0")
+    original = jobs.send.enqueue("secret")
+    run_until_empty(raise_errors=False)
+    operator = sign_in("act_in_bulk")
+    [form] = get_forms(operator, original.id)
+
+    for client in (sign_in("view_groupqueue", "see_payloads"), sign_in("act_on_groups")):
+        assert get_forms(client, original.id) == []
+        assert client.post(form.action, form.fields).status_code == 403
+    assert get_queue().snapshot().counters["published"] == 1
+    assert b"secret" not in operator.post(form.action, form.fields, follow=True).content
+    assert get_queue().snapshot().counters["published"] == 2
+
+
+def test_refusals(define: Define, admin_client: Client, default_client: Any) -> None:
+    jobs = define("@task\ndef send(to): ...")
+    original = jobs.send.enqueue("secret")
+    assert get_forms(admin_client, original.id) == []
+    assert run_again(original.id).document["outcome"] == "not a finished task"
+    run_until_empty()
+
+    for source, cause in (
+        ("@task\ndef send(to, subject): ...", "subject"),
+        ("@task(group=lambda to: {}[to])\ndef send(to): ...", "KeyError"),
+        ("send = None", "not a task"),
+    ):
+        define(source)
+        [form] = get_forms(admin_client, original.id)
+        [message] = admin_client.post(form.action, form.fields, follow=True).context["messages"]
+        assert cause in str(message)
+        assert "secret" not in str(message)
+    default_client.delete(f"{get_queue().prefix}:result:{original.id}")
+    assert run_again(original.id).document["outcome"] == "not found"
+    assert get_queue().snapshot().counters["published"] == 1
+    assert not get_queue().audit_log()
