@@ -12,6 +12,11 @@ def deposit(account: int, number: int) -> None:
     deposits.deposit(account, number)
 
 
+@task
+def deposit_unordered(account: int, number: int) -> None:
+    deposits.deposit(account, number)
+
+
 @task(group="group-{group}", once=True)
 def write_once(group: int, number: int) -> None:  # noqa: ARG001
     Note.objects.create(number=number)

@@ -41,6 +41,7 @@ def count_task_costs(kind: str, server: Server, database: PostgreSQL) -> dict[st
     return {
         "round_trips_in_transaction": count_added("atomic"),
         "round_trips_in_autocommit": count_added("autocommit"),
+        "round_trips_ungrouped_in_autocommit": count_added("ungrouped"),
         "row_writes": result["atomic"]["row_writes"],
         "wal_bytes": round(result["atomic"]["wal_bytes"] - result["atomic_baseline"]["wal_bytes"]),
     }

@@ -50,6 +50,10 @@ class NewRow(NamedTuple):
     refused: str = ""
 
 
+_INSERT = f"INSERT INTO {_TABLE} ({', '.join(NewRow._fields)})"
+INSERT_ROW = f"{_INSERT} VALUES {sql.placeholders(NewRow._fields)}"
+
+
 class _Sized(Protocol):
     @property
     def size(self) -> int: ...
@@ -74,15 +78,20 @@ def write(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
     try:
         insert(using, build_rows(using, queue, envelopes))
     except Error as error:
-        if classify(error) is ErrorKind.MISSING_SCHEMA:
-            error.args = (
-                f"{error}\nDatabase {using!r} has no outbox yet. Run `manage.py migrate`. If a"
-                f" migration publishes or enqueues, add {LAST_MIGRATION} to its dependencies.",
-            )
-        if not discard_if_broken(using, error):
-            raise
-        # The first attempt may have been committed, but rows with the same id are stored once.
-        insert(using, build_rows(using, queue, envelopes))
+        retry_write(using, queue, envelopes, error)
+
+
+def retry_write(using: str, queue: str, envelopes: Sequence[Envelope], error: Error) -> None:
+    """Repeat a failed write if a new connection could help, or else raise its error."""
+    if classify(error) is ErrorKind.MISSING_SCHEMA:
+        error.args = (
+            f"{error}\nDatabase {using!r} has no outbox yet. Run `manage.py migrate`. If a"
+            f" migration publishes or enqueues, add {LAST_MIGRATION} to its dependencies.",
+        )
+    if not discard_if_broken(using, error):
+        raise error
+    # The first attempt may have been committed, but rows with the same id are stored once.
+    insert(using, build_rows(using, queue, envelopes))
 
 
 def build_rows(using: str, queue: str, envelopes: Sequence[Envelope]) -> list[NewRow]:
@@ -105,9 +114,7 @@ def insert(using: str, rows: Sequence[NewRow]) -> None:
     if not rows:
         return
     if len(rows) == 1:
-        columns = ", ".join(NewRow._fields)
-        statement = f"INSERT INTO {_TABLE} ({columns}) VALUES {sql.placeholders(NewRow._fields)}"
-        sql.insert(using, statement, list(rows[0]))
+        sql.insert(using, INSERT_ROW, list(rows[0]))
         return
     connection = connections[using]
     # Databases limit the size of a statement, for example to 16 MiB on MariaDB.

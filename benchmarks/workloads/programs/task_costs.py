@@ -12,7 +12,7 @@ from django.db import connection, transaction
 from benchmarks.metrics import drain
 from benchmarks.peers import base_program
 from benchmarks.workloads.models import Note
-from benchmarks.workloads.production_tasks import deposit
+from benchmarks.workloads.production_tasks import deposit, deposit_unordered
 from groupqueue.outbox.relay import TableRelay
 from groupqueue.transport.connections import get_transport
 
@@ -27,24 +27,26 @@ FROM pg_stat_user_tables WHERE relname LIKE 'groupqueue_outbox_%message'
 def measure() -> None:
     call_command("migrate", run_syncdb=True, verbosity=0)
     relay, results = TableRelay("default", "default", "benchmark"), {}
-    _run_requests(relay, is_atomic=True, enqueues=True)  # A warm-up.
-    for mode, is_atomic in (("atomic", True), ("autocommit", False)):
-        results[mode] = _run_requests(relay, is_atomic=is_atomic, enqueues=True)
-        results[f"{mode}_baseline"] = _run_requests(relay, is_atomic=is_atomic, enqueues=False)
+    _run_requests(relay, is_atomic=True, task=deposit)  # A warm-up.
+    tasks = {"atomic": deposit, "autocommit": deposit, "ungrouped": deposit_unordered}
+    for mode, task in tasks.items():
+        is_atomic = mode == "atomic"
+        results[mode] = _run_requests(relay, is_atomic=is_atomic, task=task)
+        results[f"{mode}_baseline"] = _run_requests(relay, is_atomic=is_atomic, task=None)
     base_program.send_result(**results)
 
 
-def _run_requests(relay: TableRelay, *, is_atomic: bool, enqueues: bool) -> dict[str, Any]:
+def _run_requests(relay: TableRelay, *, is_atomic: bool, task: Any) -> dict[str, Any]:
     """Run the requests, acknowledge their tasks, and let the relay delete the rows."""
     periods, before = [], _count_writes()
     for account in range(REQUESTS):
         started_at = time.monotonic()
         with transaction.atomic() if is_atomic else contextlib.nullcontext():
             Note.objects.create(number=account)
-            if enqueues:
-                deposit.enqueue(account, 1)
+            if task:
+                task.enqueue(account, 1)
         periods.append((started_at, time.monotonic()))
-    if enqueues:
+    if task:
         drain(get_transport("default"), REQUESTS)
         while relay.poll(leader_only=False):
             pass
