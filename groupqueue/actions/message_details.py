@@ -26,6 +26,7 @@ from groupqueue.core.inspection.inactive_message_search import Query, look_up
 from groupqueue.core.inspection.message_status import FINAL_OUTCOMES, read_queued_statuses
 from groupqueue.core.inspection.search import MessageLocation, find_in_group, find_in_queue
 from groupqueue.core.inspection.stored_messages import Scheduled, StoredMessage, decode_body
+from groupqueue.core.inspection.task_lookup import resolve_task
 from groupqueue.core.message_history import History
 from groupqueue.core.message_validation import validate_group
 from groupqueue.core.messages import SUBGROUP_SEPARATOR, from_epoch_ms
@@ -40,7 +41,7 @@ from groupqueue.queues import PartialQueue
 
 State = Literal[
     "waiting", "running", "retrying", "halted", "scheduled", "dead", "outbox", "rejected", "kept",
-    "handled", "superseded", "expired", "cancelled", "unknown",
+    "handled", "superseded", "expired", "cancelled", "duplicate", "unknown",
 ]  # fmt: skip
 
 MAX_HISTORY_ENTRIES = 20
@@ -92,6 +93,8 @@ class MessageDetails:
     """A task's return value, as the payload."""
     progress: Progress | None = None
     """A task's last report. It has no text if SHOW_PAYLOADS is restricted."""
+    replaced_by: str = ""
+    """For a duplicate or a superseded call, the id of the task that runs in its place."""
     is_complete: bool = True
     """False if a search stopped before it found the message."""
 
@@ -210,6 +213,8 @@ def get_visible_result(queue: str, details: MessageDetails) -> StoredMessage | N
 def _describe_departed(queue: str, details: MessageDetails) -> str:
     if details.dead_letter:
         return _("Reason: %s.") % details.dead_letter.reason
+    if details.replaced_by:
+        return _("Task %s takes its place.") % details.replaced_by
     if details.state == "kept":
         return _("Only its kept row was found. It has just finished, or is waiting to be restored.")
     if not details.is_complete:
@@ -286,6 +291,16 @@ class _Lookup:
                 yield from self._read_queued()  # It may have been redriven.
         if record:
             self._use_task_record(record)
+        elif details.state in ("unknown", "superseded"):
+            with suppress(ServerUnavailable):  # The searches above have reported the outage.
+                yield from self._read_link()
+
+    def _read_link(self) -> Flow[None]:
+        details = self._details
+        task = yield from resolve_task(self._shards, details.id)
+        if task.id != details.id:
+            details.replaced_by = task.id
+            details.state = "superseded" if task.is_superseded else "duplicate"
 
     def _find_group(self) -> Flow[TaskRecord | None]:
         details, skipped = self._details, self._queue.skipped

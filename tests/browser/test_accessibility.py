@@ -10,7 +10,18 @@ from tests.browser.conftest import SignIn
 
 pytestmark = pytest.mark.browser
 
-PAGES = ("overview", "now", "errors", "groups", "dead", "scheduled", "workers", "jobs", "log")
+PAGES = (
+    "overview",
+    "now",
+    "runs",
+    "errors",
+    "groups",
+    "dead",
+    "scheduled",
+    "workers",
+    "jobs",
+    "log",
+)
 # The themes differ only in their colours.
 COLOR_RULES = ["color-contrast", "link-in-text-block"]
 RUN_AXE = """async options => {

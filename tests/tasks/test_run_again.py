@@ -15,11 +15,11 @@ from groupqueue.tasks import cancel
 from groupqueue.tasks.compat import task_enqueued
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import admin_url, get_page
-from tests.admin.html_parser import Form
+from tests.admin.html_parser import Form, Page
 from tests.management.conftest import run_cli
 from tests.tasks.conftest import Define
 from tests.tasks.test_finding_runs import configure
-from tests.tasks.test_run_list import sign_in
+from tests.tasks.test_run_list import follow, sign_in
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("default_client")]
 
@@ -65,13 +65,16 @@ def test_double_click_runs_the_task_once_more(
     run_until_empty()
     [form] = get_forms(admin_client, original.id)
 
-    response = admin_client.post(form.action, form.fields)
-    admin_client.post(form.action, form.fields | {"why": "Lost"})
+    admin_client.post(form.action, form.fields)
+    response = admin_client.post(form.action, form.fields | {"why": "Lost"})
     run_until_empty()
 
     assert jobs.sent == ["ada", "ada"]
     assert original.id not in response.url
-    assert b"was handled" in admin_client.get(response.url).content
+    page = Page(admin_client.get(response.url))
+    if is_durable:  # In a transaction, the second click gets an id of its own.
+        page = follow(admin_client, page, "Show that task")
+    assert "was handled" in page.html
     entry = get_queue().audit_log()[0]
     assert (entry.action, entry.target, entry.reason) == ("run-again", original.id, "Lost")
 

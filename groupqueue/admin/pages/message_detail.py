@@ -104,6 +104,7 @@ def state_notice(details: MessageDetails, context: PageContext) -> Notice:
         "kept": (_("The message is kept in the database."), "warning"),
         "handled": (_("The message was handled."), "success"),
         "superseded": (_("The message was superseded by a newer one."), "quiet"),
+        "duplicate": (_("The message was dropped as a duplicate."), "quiet"),
         "expired": (_("The message expired."), "warning"),
         "cancelled": (_("The message was cancelled."), "quiet"),
         "unknown": (_("The message's state is unknown."), "warning"),
@@ -182,6 +183,8 @@ def _links(details: MessageDetails, context: PageContext) -> Iterator[Cell]:
     if "edit" in details.actions and context.permissions.edit_payloads:
         url = context.url("edit", group=details.group, message=details.id)
         yield Cell(_("Edit payload"), link=url)
+    if details.replaced_by:
+        yield Cell(_("Show that task"), link=context.url("message", id=details.replaced_by))
     if details.state == "unknown":
         yield Cell(_("Search all queues"), link=context.url("find", text=details.id))
 

@@ -164,6 +164,7 @@ def _serialize_message(details: MessageDetails) -> dict[str, Any]:
         "traceback": traceback,
         "attempts": list(map(json_output.to_dict, details.task_attempts)),
         "history": details.history and json_output.history_to_dict(details.history),
+        "replaced_by": details.replaced_by or None,
         "actions": details.actions,
         "is_complete": details.is_complete,
     }
