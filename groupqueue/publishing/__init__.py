@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Never
 
 from groupqueue.common.durations import Duration
@@ -13,7 +13,7 @@ from groupqueue.core.messages import DedupBy, Envelope, Outgoing
 from groupqueue.core.unknown_options import hide_unknown, reject_keywords
 from groupqueue.middleware import aprepare
 from groupqueue.publishing.encoding import prepare, prepare_all
-from groupqueue.publishing.transactions import adispatch, dispatch, dispatch_with_callback
+from groupqueue.publishing.transactions import adispatch, dispatch
 
 
 @hide_unknown
@@ -192,27 +192,6 @@ def publish_and_count_duplicates(messages: Iterable[Outgoing], *, queue: str) ->
 def validate_message(message: Outgoing, *, queue: str = "default") -> None:
     """Raise InvalidMessage if `publish_many` would reject the message. Nothing is sent."""
     prepare(get_config(queue), message)
-
-
-def publish_with_callback(
-    message: Outgoing,
-    callback: Callable[[str, str], object],
-    *,
-    queue: str,
-    on_commit: bool,
-    using: str | None,
-    get_result_ms: Callable[[Outgoing], int],
-) -> str:
-    """Like `publish`, but run a callback once the message is sent.
-
-    The callback receives two ids: the one generated for this message, and that of the stored
-    message. They only differ if this message was skipped as a duplicate. `get_result_ms` is
-    called once the message is known to be valid; see `Envelope.result_ms`.
-    """
-    envelope = prepare(get_config(queue), message)
-    if result_ms := get_result_ms(message):
-        envelope = envelope._replace(result_ms=result_ms)
-    return dispatch_with_callback(queue, envelope, callback, on_commit=on_commit, using=using)
 
 
 class TopicPublisher:

@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from groupqueue.tasks.backends import DummyBackend as DummyBackend
     from groupqueue.tasks.backends import GroupQueueBackend as GroupQueueBackend
     from groupqueue.tasks.backends import ImmediateBackend as ImmediateBackend
+    from groupqueue.tasks.bulk import aenqueue_many as aenqueue_many
+    from groupqueue.tasks.bulk import enqueue_many as enqueue_many
     from groupqueue.tasks.decorators import GroupTask as GroupTask
     from groupqueue.tasks.decorators import task as task
     from groupqueue.tasks.progress import araise_if_cancelled as araise_if_cancelled
@@ -30,6 +32,7 @@ export_lazily(
     globals(),
     {
         "backends": "DummyBackend GroupQueueBackend ImmediateBackend",
+        "bulk": "aenqueue_many enqueue_many",
         "decorators": "GroupTask task",
         "progress": "Progress araise_if_cancelled raise_if_cancelled report_progress",
         "redaction": "redact_arguments",

@@ -1,0 +1,122 @@
+"""Enqueue many calls of one task at once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any, ParamSpec, TypeVar
+
+from groupqueue import conf
+from groupqueue.common.sync_calls import call_sync
+from groupqueue.tasks import production_values
+from groupqueue.tasks.backends import DummyBackend, GroupQueueBackend, ImmediateBackend
+from groupqueue.tasks.compat import Task, TaskResult
+from groupqueue.tasks.serialization import normalize_arguments
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+
+def enqueue_many(
+    task: Task[P, R], arguments: Iterable[tuple[Any, ...] | Mapping[str, Any]]
+) -> list[TaskResult[P, R]]:
+    """Enqueue a task once for each set of arguments. This is faster than a loop over `enqueue()`.
+
+    Every item is validated first. If one is invalid, nothing is enqueued, and the error that
+    `enqueue()` would have raised names the item's position, starting at 0.
+
+    Example::
+
+        enqueue_many(send_mail, ({"user_id": user.pk} for user in users))
+        enqueue_many(send_mail.using(priority=-10), User.objects.values_list("pk"))
+
+    Args:
+        task: The task to enqueue. It can have any backend.
+        arguments: For each call, a tuple of positional arguments or a dict of keyword arguments.
+
+    Returns:
+        The results, in the same order as `arguments`.
+
+    Raises:
+        TypeError: If an item is neither a tuple nor a dict, or an argument is not JSON.
+        PartlyPublished: Without the outbox, if sending fails after some tasks were stored.
+        GroupQueueError: Any other error that `enqueue()` raises.
+    """
+    if not hasattr(task, "get_backend"):  # Django and the backport have different Task classes.
+        raise TypeError(f"task must be a function decorated with @task, got {type(task).__name__}")
+    backend = task.get_backend()
+    if isinstance(backend, GroupQueueBackend) and not _has_custom_enqueue(task, backend):
+        calls = _prepare_each(arguments, backend._get_preparer(task))
+        if calls:
+            backend._publish(calls)
+        return [call.result for call in calls]
+    validated = _prepare_each(arguments, partial(_validate, task))
+    return [task.enqueue(*args, **kwargs) for args, kwargs in validated]
+
+
+async def aenqueue_many(
+    task: Task[P, R], arguments: Iterable[tuple[Any, ...] | Mapping[str, Any]]
+) -> list[TaskResult[P, R]]:
+    """Async version of `enqueue_many`. It iterates in a thread, so a queryset is allowed."""
+    return await call_sync(partial(enqueue_many, task, arguments))
+
+
+def _has_custom_enqueue(task: Task[..., Any], backend: GroupQueueBackend) -> bool:
+    """Return whether a subclass expects to see each call."""
+    return (
+        type(task).enqueue is not Task.enqueue
+        or type(backend).enqueue is not GroupQueueBackend.enqueue
+    )
+
+
+def _validate(
+    task: Task[..., Any], args: list[Any], kwargs: dict[str, Any]
+) -> tuple[list[Any], dict[str, Any]]:
+    """Check a call as far as its backend allows, and return a copy of its arguments."""
+    backend = task.get_backend()
+    if isinstance(backend, GroupQueueBackend | ImmediateBackend | DummyBackend):
+        resolved = backend._resolve(task, args, kwargs)
+        if isinstance(backend, ImmediateBackend) and conf.task_options(task.backend).strict:
+            production_values.check_arguments(resolved, args, kwargs)
+    return normalize_arguments(task, args, kwargs)
+
+
+def _prepare_each(
+    items: Iterable[object], prepare: Callable[[list[Any], dict[str, Any]], T]
+) -> list[T]:
+    """Prepare each item before taking the next, because a generator may reuse its objects."""
+    prepared = []
+    for position, item in enumerate(items):
+        try:
+            args, kwargs = _unpack(item)
+            prepared.append(prepare(args, kwargs))
+        except Exception as error:  # The task's own functions, such as `group`, can raise anything.
+            _add_position(error, position)
+            raise
+    return prepared
+
+
+def _unpack(item: object) -> tuple[list[Any], dict[str, Any]]:
+    if isinstance(item, tuple):
+        return list(item), {}
+    if not isinstance(item, Mapping):  # A list could mean either one argument or several.
+        raise TypeError(
+            "expected a tuple of positional arguments or a dict of keyword arguments, got"
+            f" {type(item).__name__}. To pass a single argument, write (value,)"
+        )
+    for name in item:
+        if not isinstance(name, str):
+            raise TypeError(
+                f"the names of keyword arguments must be strings, got {name!r}. To pass a dict as"
+                " a single argument, write (value,)"
+            )
+    return [], dict(item)
+
+
+def _add_position(error: Exception, position: int) -> None:
+    place = f"item {position} of enqueue_many"
+    if error.args == (str(error),):
+        error.args = (f"{place}: {error}",)
+    else:  # Its arguments aren't a message, as with KeyError.
+        error.add_note(f"Raised for {place}.")
