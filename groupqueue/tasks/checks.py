@@ -1,4 +1,4 @@
-"""System checks for task options."""
+"""System checks for tasks and their options."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from django.core import checks
 
-from groupqueue import conf
+from groupqueue import conf, handlers
 from groupqueue.checks import TAG, get_retry_warnings
 from groupqueue.core.validators import reject_unknown_keys
 from groupqueue.exceptions import ConfigurationError, HandlerError, UnknownTask
@@ -26,6 +26,7 @@ from groupqueue.tasks.options import (
     parse_handler_options,
     validate_options,
 )
+from groupqueue.tasks.schedules import find_schedules
 
 
 @checks.register(TAG)
@@ -70,6 +71,21 @@ def check_task_retry_limits(**_kwargs: Any) -> list[checks.CheckMessage]:
                 if task.backend == alias:
                     merged = get_options(task, alias)
                     messages += _check_limits(task.module_path, task.queue_name, merged)
+    return messages
+
+
+@checks.register(TAG)
+def check_scheduled_tasks(**_kwargs: Any) -> list[checks.CheckMessage]:
+    """Check for scheduled tasks that workers can't load (W016). `enqueue()` checks the others."""
+    messages: list[checks.CheckMessage] = []
+    if not may_import():
+        return messages
+    handlers.discover()
+    for schedule in find_schedules():
+        try:
+            load_task(schedule.topic)
+        except UnknownTask as error:
+            messages.append(checks.Warning(f"A schedule cannot run: {error}", id=f"{TAG}.W016"))
     return messages
 
 

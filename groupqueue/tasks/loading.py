@@ -16,15 +16,21 @@ from groupqueue.exceptions import UnknownTask
 from groupqueue.handlers.registry import import_or_unregister
 from groupqueue.tasks.compat import InvalidTask, Task
 from groupqueue.tasks.options import get_options, select_handler_options
+from groupqueue.worker import known_tasks
 
 log = logging.getLogger("groupqueue")
+
+_DECLARATION_HINT = (
+    "@task must be the outermost decorator of a module-level function in an installed app, and the"
+    " task must not be assigned to a different name"
+)
 
 
 def load_task(path: str) -> Task[..., Any]:
     """Import a task from an untrusted dotted path, or raise UnknownTask."""
     module = path.rpartition(".")[0]
     if module not in sys.modules and not _is_in_project(module):
-        raise _absent(path, f"{path!r} is not in an installed app or in the settings package")
+        raise _not_found(path, f"{path!r} is not in an installed app or in the settings package")
     try:
         if module not in sys.modules:
             import_or_unregister(module)
@@ -34,37 +40,36 @@ def load_task(path: str) -> Task[..., Any]:
         is_absent = module in sys.modules or (
             isinstance(error, ModuleNotFoundError) and path.startswith(f"{error.name}.")
         )
-        raise (_absent(path, text) if is_absent else UnknownTask(text)) from error
+        raise (_not_found(path, text) if is_absent else UnknownTask(text)) from error
     if not isinstance(task, Task):
-        raise _absent(path, f"{path!r} is not a task; its type is {type(task).__name__}")
+        raise _not_found(path, f"{path!r} is not a task; its type is {type(task).__name__}")
     return task
 
 
 def validate_importable(task: Task[..., Any]) -> None:
     """Raise InvalidTask if a worker could not import this task by its dotted path."""
     path, module = task.module_path, task.func.__module__
-    hint = (
-        "apply @task to a module-level function in an installed app, and don't assign the task to"
-        " a different name"
-    )
     if module in ("__main__", "__mp_main__"):
         raise InvalidTask(
-            f"workers cannot import {path!r} because it is defined in a script: {hint}"
+            f"workers cannot import {path!r} because it is defined in a script: {_DECLARATION_HINT}"
         )
     try:
         found = load_task(path)
     except UnknownTask as error:
-        raise InvalidTask(f"{error}: {hint}") from error
+        raise InvalidTask(str(error)) from error
     if found is not task and _get_definition(found) != _get_definition(task):
         raise InvalidTask(
             f"{path!r} refers to a different task, which workers would run instead of this one:"
-            f" {hint}"
+            f" {_DECLARATION_HINT}"
         )
     if apps.apps_ready:
         _warn_if_outside_project(module)
 
 
-def _absent(path: str, text: str) -> UnknownTask:
+def _not_found(path: str, text: str) -> UnknownTask:
+    """Return the error for a path without a task, and mark it if the task may have been deleted."""
+    if known_tasks.is_declared(path):
+        return UnknownTask(f"{text}: {_DECLARATION_HINT}")
     error = UnknownTask(text)
     error._absent_path = path
     return error

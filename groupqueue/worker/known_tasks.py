@@ -37,6 +37,11 @@ def record(path: str, function: Callable[..., Any], queue: str) -> None:
     _own[path] = function.__module__, _digest(path) + _digest(parameters), queue
 
 
+def is_declared(path: str) -> bool:
+    """Return whether this process has declared a task, even if its path doesn't lead to it."""
+    return path in _own
+
+
 def get_paths(queue: str) -> list[str]:
     """Return the paths of this process's tasks that use a queue by default."""
     tasks = list(_own.items())

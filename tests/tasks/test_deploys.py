@@ -8,14 +8,24 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from django.db import transaction
 
 from groupqueue import get_queue
+from groupqueue.management.subcommands import doctor
 from groupqueue.tasks import schedules
+from groupqueue.tasks.checks import check_scheduled_tasks
 from groupqueue.testing import run_until_empty
 from groupqueue.worker import known_tasks
 from tests.management.conftest import run_cli
 from tests.tasks.conftest import Define
 from tests.tasks.test_schedules import EVERY, tick
+
+SCHEDULED = "@task(every=EVERY, group='g')\ndef job(): ..."
+NEW_SOURCES = {
+    "undecorated": "def job(): ...",
+    "wrapped": f"from django.db import transaction\n@transaction.atomic\n{SCHEDULED}",
+    "renamed": f"{SCHEDULED}\nother = job\ndel job",
+}
 
 
 @pytest.fixture(autouse=True)
@@ -34,7 +44,7 @@ def share() -> None:
 def switch_release(define: Define, source: str) -> Any:
     known_tasks._own.clear()
     schedules._declared.clear()
-    return define(source)
+    return define(source, EVERY=EVERY)
 
 
 @pytest.mark.parametrize("old", ["", "@task\ndef job(): ..."], ids=["task", "argument"])
@@ -89,7 +99,18 @@ def test_transient_errors_count_towards_the_attempts_of_a_missing_task(define: D
 
 @pytest.mark.parametrize(
     "case",
-    ["deleted", "declared", "broken", "broken elsewhere", "enqueued", "new", "outage"],
+    [
+        "deleted",
+        "undecorated",
+        "wrapped",
+        "renamed",
+        "declared",
+        "broken",
+        "broken elsewhere",
+        "enqueued",
+        "new",
+        "outage",
+    ],
 )
 def test_tick_is_dropped_only_if_its_task_is_deleted(
     *,
@@ -109,7 +130,7 @@ def test_tick_is_dropped_only_if_its_task_is_deleted(
         default_client.lset(key, 0, element[:32] + b"1" + b"0" * 12 + element[45:])
     if case == "declared":
         share()
-    switch_release(define, "")
+    switch_release(define, NEW_SOURCES.get(case, ""))
     if case == "broken":
         (tmp_path / "jobs.py").write_text("import missing_package")
         monkeypatch.setattr("tests.__path__", [str(tmp_path), *sys.modules["tests"].__path__])
@@ -126,8 +147,41 @@ def test_tick_is_dropped_only_if_its_task_is_deleted(
 
     actions = [vars(entry).get("action") for entry in caplog.records]
     assert (queue.explain("g").group.depth, "tick_dropped" in actions) == (
-        (0, True) if case == "deleted" else (1, False)
+        (0, True) if case in ("deleted", "undecorated") else (1, False)
     )
+
+
+@pytest.mark.parametrize("case", ["wrapped", "renamed"])
+def test_scheduled_task_that_cannot_be_loaded_is_reported_with_the_fix(
+    define: Define, settings: Any, case: str
+) -> None:
+    fix = "@task must be the outermost decorator"
+    switch_release(define, NEW_SOURCES[case])
+    tick()
+
+    run_until_empty(raise_errors=False, advance_parked=False)
+
+    assert fix in get_queue().explain("g").group.last_error
+    [warning] = check_scheduled_tasks()
+    assert warning.id == "groupqueue.W016"
+    assert fix in warning.msg
+    [problem] = find_import_problems()
+    assert problem.level == "warning"
+    assert fix in problem.hint
+    settings.SILENCED_SYSTEM_CHECKS = [warning.id]
+    assert not find_import_problems()
+
+
+def test_scheduled_task_with_an_inner_decorator_is_not_reported(define: Define) -> None:
+    define("@task(every=EVERY)\n@atomic\ndef job(): ...", EVERY=EVERY, atomic=transaction.atomic)
+
+    assert not check_scheduled_tasks()
+    assert not find_import_problems()
+
+
+def find_import_problems() -> list[Any]:
+    findings = doctor.check(get_queue()).findings
+    return [finding for finding in findings if finding.id == "import-failed"]
 
 
 @pytest.mark.parametrize("group", [None, "reports"])

@@ -10,15 +10,31 @@ from groupqueue.actions.problems.base import Problem, warn_if
 from groupqueue.actions.problems.evidence import Evidence
 from groupqueue.actions.problems.lateness import is_schedule_behind
 from groupqueue.actions.problems.wording import format_count, format_name, format_seconds
-from groupqueue.core.periodic_schedules import ScheduleStatus
+from groupqueue.conf import is_silenced
+from groupqueue.core.periodic_schedules import Schedule, ScheduleStatus
+from groupqueue.core.text_formatting import printable
+from groupqueue.handlers import registered
 from groupqueue.periodic import HALTED_HINT
 
 
 def check_schedules(evidence: Evidence) -> Iterator[Problem]:
     """Report schedules that don't run, can't keep up or have failed."""
+    for schedule in evidence.schedules.values():
+        yield from _check_task(schedule)
     for status in evidence.schedule_statuses:
         yield from _check_ticks(evidence, status)
         yield from _check_last_run(evidence, status)
+
+
+def _check_task(schedule: Schedule) -> Iterator[Problem]:
+    message = schedule.message
+    if message is None or is_silenced("W016"):
+        return
+    check_arguments = registered()[message.topic].check_arguments
+    error = check_arguments(message.payload) if check_arguments else ""
+    if error:
+        text = _("the task of schedule '%s' can't be loaded") % format_name(schedule.topic)
+        yield Problem("import-failed", "warning", text, printable(error), "periodic")
 
 
 def _check_ticks(evidence: Evidence, status: ScheduleStatus) -> Iterator[Problem]:
