@@ -21,6 +21,7 @@ KILL_TIMEOUT_SECONDS = 2.0
 POLL_SECONDS = 0.005
 # Positions in /proc/<pid>/stat, counted from the field after the program's name.
 _STATE, _SESSION, _RSS_LIMIT = 0, 3, 22
+_SIGKILL_MASK = 1 << 8  # The lowest bit is signal 1.
 
 
 def tag_process() -> Sequence[int]:
@@ -65,6 +66,34 @@ def reap_orphans(children: Collection[int]) -> None:
             os.waitpid(exited.si_pid, 0)
 
 
+def is_killed(pid: int) -> bool:
+    """Return whether a process is known to have received SIGKILL, or to be gone.
+
+    `wait()` only reports a killed process once all of its memory has been freed.
+    """
+    if not _has_own_proc():
+        return False
+    try:
+        with open(f"/proc/{pid}/status", "rb") as file:
+            for line in file:
+                if line.startswith(b"ShdPnd:"):
+                    pending_signals = int(line.removeprefix(b"ShdPnd:"), 16)
+                    return bool(pending_signals & _SIGKILL_MASK)
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+    except OSError:  # For example, no file descriptor is free.
+        return False
+    return False
+
+
+def _has_own_proc() -> bool:
+    """Return whether /proc was mounted for this PID namespace, so that its numbers apply."""
+    try:
+        return int(os.readlink("/proc/self")) == os.getpid()
+    except OSError:
+        return False
+
+
 def _is_resource_tracker(pid: int) -> bool:
     with contextlib.suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as file:
         return b".resource_tracker import main" in file.read()
@@ -72,11 +101,10 @@ def _is_resource_tracker(pid: int) -> bool:
 
 
 def _find(session: int, limit: int) -> list[int]:
+    if not _has_own_proc():
+        return []
     pids = []
     with contextlib.suppress(OSError):
-        # The numbers in /proc only apply if it was mounted for this PID namespace.
-        if int(os.readlink("/proc/self")) != os.getpid():
-            return []
         for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
             with contextlib.suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
                 fields = file.read().rpartition(b")")[2].split()

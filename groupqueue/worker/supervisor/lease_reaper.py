@@ -118,7 +118,7 @@ class _DeadProcess:
         self._has_work_ended = threading.Event()
         self._entries = child.board.read_all() if child.board else []
         self._is_forced = "exit" in child.status
-        self._is_proof = child.options.is_isolated and not child.is_suspended
+        self._is_proof = child.options.is_isolated
         self._exit: ForcedExit | None = None
         """None if the process had no board, in which case all of its leases count as crashes."""
         if self._is_forced:

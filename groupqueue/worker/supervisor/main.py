@@ -130,7 +130,9 @@ class Supervisor:
                     self._wait()
                     self._process_signals()
                     for child in self._children:
-                        if self._commands_sent:  # On every pass, as a call may just have started.
+                        # On every pass, as a call may just have started. A process that died
+                        # before the request to stop has crashed.
+                        if self._commands_sent and _is_alive(child):
                             self._reaper.record_ending(child, blame.STOPPING)
                         _kill_after_deadline(child)
                         hang_detection.kill_if_hung(child)
@@ -485,6 +487,12 @@ def _start_child(
         threading.Thread(target=wait, daemon=True).start()
         cleanup.pop_all()
     return process, read_fd, write_fd, board
+
+
+def _is_alive(child: ChildProcess) -> bool:
+    if child.process is None or subprocesses.is_killed(child.process.pid):
+        return False
+    return child.process.poll() is None
 
 
 def _kill_after_deadline(child: ChildProcess) -> None:

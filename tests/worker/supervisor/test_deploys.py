@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 
 import pytest
@@ -12,7 +13,6 @@ from tests.worker.lifecycle.scenario import Scenario
 from tests.worker.test_charging import ALWAYS, lose_host
 from tests.worker.traces import wait_until
 
-ISOLATION = "groupqueue.worker.supervisor.isolation"
 RESERVATION = "groupqueue.worker.blame.BASE_RESERVATION_SECONDS"
 
 
@@ -52,6 +52,23 @@ def test_kill_after_a_stop_request_is_an_interruption(scenario: Scenario) -> Non
     view = harness.group("export")
     assert (view.state, view.deliveries, view.interruptions) == ("due", 0, 2)
     assert scenario.counts("export") == [(1, 0)] * 2
+
+
+def test_kill_just_before_a_stop_request_is_a_crash(scenario: Scenario) -> None:
+    """By default, systemd stops a service as soon as one of its processes runs out of memory."""
+    # Freeing this memory delays the supervisor's notice of the death.
+    scenario.harness.add_app("large", "memory = b'x' * 50_000_000")
+    scenario.publish("steps", "upload", "hang", times=ALWAYS)
+
+    for run in (1, 2):  # The second run is in the isolation process.
+        worker = scenario.start_worker()
+        pid = scenario.wait_for_hang("upload", run).pid
+        os.kill(pid, signal.SIGKILL)
+        worker.stop()
+        assert scenario.counts("upload")[-1] == (1, run - 1)
+    scenario.start_worker()
+
+    assert scenario.wait_until_halted("upload").held_reason == "poison"
 
 
 def test_suspect_is_not_halted_when_its_worker_dies_beside_other_calls(scenario: Scenario) -> None:
@@ -151,28 +168,6 @@ def test_stop_request_is_recorded_after_an_error(scenario: Scenario) -> None:
     harness.client.delete(errors)
 
     wait_for_ending(scenario, "export", "stopping")
-
-
-def test_long_suspect_does_not_block_the_others(scenario: Scenario) -> None:
-    harness = scenario.harness
-    harness.config.constants |= {f"{ISOLATION}.BUSY_SECONDS": 0.05, f"{ISOLATION}.MAX_PROCESSES": 2}
-    harness.config.constants["groupqueue.worker.dispatch.crash_isolation.PARKED_SECONDS"] = 3600
-    queue = get_queue(harness.queue)
-    for group in "abc":
-        queue.pause(group)
-        scenario.publish("steps", group, "hang")
-        harness.client.hset(harness.keys.named("attempts"), group, "1")
-    scenario.start_worker()
-
-    for group in "ab":
-        queue.resume(group)
-        scenario.wait_for_hang(group)
-    queue.resume("c")
-    wait_until(lambda: harness.group("c").is_quarantined, "the third suspect to wait")
-
-    assert "quarantined" in queue.explain("c").reason
-    harness.open_gate("b")
-    assert scenario.wait_for_hang("c").pid == scenario.wait_for_hang("b").pid
 
 
 def test_retrying_an_import_does_not_interrupt_calls(scenario: Scenario) -> None:

@@ -13,7 +13,6 @@ from tests.worker.test_charging import ALWAYS, lose_host
 from tests.worker.traces import wait_until
 
 PARKED = "groupqueue.worker.dispatch.crash_isolation.PARKED_SECONDS"
-BUSY = "groupqueue.worker.supervisor.isolation.BUSY_SECONDS"
 UNRESPONSIVE = "groupqueue.worker.watchdog.UNRESPONSIVE_SECONDS"
 
 pytestmark = pytest.mark.long
@@ -29,7 +28,6 @@ def scenario(harness: WorkerHarness) -> Scenario:
 
 def test_suspects_run_oldest_first_in_one_extra_process(scenario: Scenario) -> None:
     harness = scenario.harness
-    harness.config.constants[BUSY] = 3600
     scenario.publish("steps", "busy", "hang")
     worker = scenario.start_worker("--concurrency", 2)
     busy = scenario.wait_for_hang("busy")
@@ -50,6 +48,7 @@ def test_suspects_run_oldest_first_in_one_extra_process(scenario: Scenario) -> N
         )
     scenario.wait_for_round_trip("other")  # The ordinary process keeps claiming.
     assert len(scenario.traces.all("hanging")) == 2
+    assert "quarantined" in queue.explain("c").reason
     for group in "abc":
         harness.open_gate(group)
     for group in "abc":

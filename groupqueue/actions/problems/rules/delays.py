@@ -78,7 +78,7 @@ def _check_interrupted(evidence: Evidence) -> Iterator[Problem]:
     ]
     hint = _(
         "Run `group_queues explain` to see why. Let its call finish before the next deploy or"
-        " split it up. If it is quarantined, check for slow calls in the isolation processes."
+        " split it up. If it is quarantined, check for slow calls in the isolation process."
     )
     yield from _report_groups("interrupted", groups, _("is interrupted or quarantined"), hint)
 
