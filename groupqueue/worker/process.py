@@ -41,6 +41,7 @@ from groupqueue.worker.execution.database_connections import (
     check_pooled_connections,
     watch_connections,
 )
+from groupqueue.worker.execution.shared_thread import watch_shared_thread
 from groupqueue.worker.exit_codes import (
     EXIT_CONFIGURATION,
     RECYCLING,
@@ -226,6 +227,7 @@ class WorkerProcess:
         self._report({"started": True})
         # Do this after worker_started, so that every message sees what its receivers set up.
         watch_connections(self._table.board)
+        watch_shared_thread()
         check_pooled_connections()
         record_migration_files()
         if self._options.conn_max_age != 0:  # Otherwise reconnecting is intended.

@@ -15,6 +15,7 @@ from tests.worker.supervisor.test_probes import HttpWorker
 from tests.worker.traces import wait_until
 
 APP = "tests.worker.bystanders"
+STALL = "groupqueue.worker.execution.connection_limits.STALL_SECONDS"
 
 BLOCKED_SCHEDULER = """
 from groupqueue import handler
@@ -109,7 +110,14 @@ def test_forked_child_that_exits_leaves_the_transaction_alone(
 
 @requires_postgresql
 @pytest.mark.parametrize(
-    ("topic", "event"), [("validator", "validator"), ("thread", "thread"), ("halt", "receiver")]
+    ("topic", "event"),
+    [
+        ("validator", "validator"),
+        ("thread", "thread"),
+        ("halt", "receiver"),
+        ("own_loop", "own_loop"),
+        ("own_loop.thread", "own_loop.thread"),
+    ],
 )
 def test_broken_connection_is_discarded_before_project_code_runs(
     shared: WorkerHarness, database: PostgreSQL, group: str, topic: str, event: str
@@ -120,7 +128,23 @@ def test_broken_connection_is_discarded_before_project_code_runs(
         database.terminate_session(trace.session)
 
     probe = shared.wait_for_probe(group)
-    assert not shared.traces.before(probe, "message_failed", topic="thread")
+    if topic != "halt":
+        assert not shared.traces.before(probe, "message_failed", topic=topic)
+
+
+@requires_postgresql
+def test_connection_limit_does_not_deadlock_threads_that_wait_for_each_other(
+    harness: WorkerHarness, database: PostgreSQL
+) -> None:
+    harness.config.databases["default"] = database.settings(CONN_MAX_AGE=None)
+    harness.config.apps += [APP]
+    harness.config.constants[STALL] = 0.01
+    harness.publish("lock.connections")
+
+    harness.start_worker()
+
+    [ended] = harness.wait_for_ended()
+    assert len(harness.traces.before(ended, "locked")) == THREADS_PER_CALL
 
 
 @requires_postgresql
@@ -129,6 +153,7 @@ def test_threads_have_few_connections_and_a_neighbour_gets_its_own(
 ) -> None:
     harness.config.databases["default"] = database.settings(CONN_MAX_AGE=None)
     harness.config.apps += [APP]
+    harness.config.constants[STALL] = 3600
     harness.publish("fill.connections", "neighbour")
     harness.start_worker("--concurrency", 2)
     harness.traces.wait_for("connected", 2 + CONNECTIONS_PER_CALL)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -13,8 +14,40 @@ from groupqueue.database.connection_patches import Connect, get_connect_wrappers
 from groupqueue.transport import deadlines
 
 CONNECTIONS_PER_CALL = 2
+STALL_SECONDS = 2.0
 
 T = TypeVar("T")
+
+
+class CallPermits:
+    """A semaphore that gains a permit if all have been in use for `STALL_SECONDS`.
+
+    The threads that have the permits may be waiting for one that has none, for example for the lock
+    of a log handler that writes to the database. With a fixed number, that would be a deadlock.
+    """
+
+    def __init__(self) -> None:
+        self._available = CONNECTIONS_PER_CALL
+        self._acquired_at = 0.0
+        self._released = threading.Condition()
+
+    def acquire(self) -> None:
+        """Wait for a permit."""
+        with self._released:
+            while not self._available:
+                remaining_seconds = self._acquired_at + STALL_SECONDS - time.monotonic()
+                if remaining_seconds > 0:
+                    self._released.wait(remaining_seconds)
+                else:
+                    self._available += 1
+            self._available -= 1
+            self._acquired_at = time.monotonic()
+
+    def release(self) -> None:
+        """Return a permit."""
+        with self._released:
+            self._available += 1
+            self._released.notify()
 
 
 class ConnectionLimit(threading.local):
@@ -28,10 +61,10 @@ class ConnectionLimit(threading.local):
     def __init__(self, persistent_permits: threading.Semaphore) -> None:
         self._persistent_permits = persistent_permits
         self._has_persistent_permit = False
-        self._call_permits: threading.Semaphore | None = None
+        self._call_permits: CallPermits | None = None
         self._has_call_permit = False
 
-    def run(self, call_permits: threading.Semaphore, function: Callable[[], T]) -> T:
+    def run(self, call_permits: CallPermits, function: Callable[[], T]) -> T:
         """Call a function with the permits of the call that submitted it."""
         self._patch_connections()
         self._call_permits = call_permits
@@ -61,7 +94,7 @@ class ConnectionLimit(threading.local):
                 self._has_call_permit = True
         return connect(params)
 
-    def _disconnect(self, call_permits: threading.Semaphore) -> None:
+    def _disconnect(self, call_permits: CallPermits) -> None:
         try:
             connections.close_all()
         finally:

@@ -112,6 +112,14 @@ def clean_used_connections() -> None:
         clean_connections()
 
 
+def install_health_check(connection: BaseDatabaseWrapper) -> None:
+    """Replace a connection's `is_usable` with a check that has a timeout."""
+    if connection.vendor == "postgresql" and not isinstance(connection.is_usable, _FastHealthCheck):
+        connection.is_usable = _FastHealthCheck(connection)  # type: ignore[method-assign]
+    elif connection.vendor == "mysql":
+        vars(connection)["is_usable"] = partial(query_timeouts.is_usable, connection)
+
+
 def check_transactions() -> None:
     """Raise TransactionManagementError when the handler left a transaction open.
 
@@ -255,10 +263,7 @@ def _clean(connection: BaseDatabaseWrapper, *, should_reconnect: bool) -> None:
             return
     # A worker can be idle for hours, so check a persistent connection before its next use
     # regardless of CONN_HEALTH_CHECKS.
-    if connection.vendor == "postgresql" and not isinstance(connection.is_usable, _FastHealthCheck):
-        connection.is_usable = _FastHealthCheck(connection)  # type: ignore[method-assign]
-    elif connection.vendor == "mysql":
-        vars(connection)["is_usable"] = partial(query_timeouts.is_usable, connection)
+    install_health_check(connection)
     connection.health_check_enabled = True
     connection.close_if_unusable_or_obsolete()
 

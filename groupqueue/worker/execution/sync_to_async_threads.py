@@ -17,7 +17,7 @@ from typing import Any, TypeVar, cast
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
 from groupqueue.common.thread_state import ThreadState
-from groupqueue.worker.execution.connection_limits import CONNECTIONS_PER_CALL, ConnectionLimit
+from groupqueue.worker.execution.connection_limits import CallPermits, ConnectionLimit
 from groupqueue.worker.execution.database_connections import acheck_transactions, clean_connections
 from groupqueue.worker.execution.forks import exit_fork
 from groupqueue.worker.timeouts import get_thread_stack
@@ -131,7 +131,7 @@ class _Share:
 
     def __init__(self) -> None:
         self.threads = 0
-        self.connections = threading.Semaphore(CONNECTIONS_PER_CALL)
+        self.connections = CallPermits()
         self.waiting: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
 
 

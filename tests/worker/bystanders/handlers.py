@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import sys
+import threading
 from dataclasses import dataclass
 
 from asgiref.sync import sync_to_async
@@ -97,6 +98,17 @@ async def query_in_thread(delivery: Delivery) -> None:
     await asyncio.to_thread(record_session, "thread")
 
 
+@handler("own_loop")
+def query_in_own_loop(delivery: Delivery) -> None:
+    asyncio.run(sync_to_async(record_session)("own_loop"))
+
+
+@handler("own_loop.thread")
+async def query_in_a_threads_loop(delivery: Delivery) -> None:
+    query = sync_to_async(record_session)("own_loop.thread")
+    await asyncio.get_running_loop().run_in_executor(None, asyncio.run, query)
+
+
 # The event loop ---------------------------------------------------------------------------
 
 
@@ -117,6 +129,21 @@ async def fill_connections(delivery: Delivery) -> None:
         await asyncio.gather(insensitive(), asyncio.to_thread(query))
 
     await asyncio.gather(*(query_in_threads() for _ in range(10)))
+    traces.record("ended", delivery)
+
+
+@handler("lock.connections")
+async def query_under_a_lock(delivery: Delivery) -> None:
+    """Each function keeps its connection until all of the others have had the lock."""
+    lock = threading.Lock()
+    barrier = threading.Barrier(THREADS_PER_CALL)
+
+    def query() -> None:
+        with lock:
+            record_session("locked")
+        barrier.wait()
+
+    await asyncio.gather(*(asyncio.to_thread(query) for _ in range(THREADS_PER_CALL)))
     traces.record("ended", delivery)
 
 
