@@ -38,6 +38,8 @@ class CancelStatus(StrEnum):
     """A worker has claimed the task, which was asked to stop."""
     LEASED = "leased"
     """A worker has claimed the message. It isn't a task, so it can't be asked to stop."""
+    MERGED = "merged"
+    """The task may have superseded other calls, which depend on its run."""
     GONE = "gone"
 
     @property
@@ -79,7 +81,7 @@ def cancel_message(
     """Cancel a message wherever it waits.
 
     `group` is needed for a message that has neither a row nor a task record. With `is_task`, other
-    messages are ignored.
+    messages are ignored, and so is a task that has superseded other calls.
     """
     if not (message_id.isascii() and message_id.isalnum()):
         return CancelStatus.GONE
@@ -98,6 +100,9 @@ def cancel_message(
     # An operator may still remove such a task, for example if it has halted its group.
     if is_task and _has_committed(queue.name, message_id):
         return CancelStatus.GONE
+    # No worker has seen a call of the caller's own transaction.
+    may_be_merged = request.may_be_merged and not unsent
+    request = request._replace(keeps_merged=is_task, may_be_merged=may_be_merged)
 
     flow = partial(cancellation.cancel, request=request)
     reply, _cursor = queue.run(queue.shards.run_for_group(request.group, flow))
@@ -172,6 +177,7 @@ def _build_envelope_request(
         source=source,
         database=database,
         body=envelope.body,
+        may_be_merged=_coalesces(queue, envelope.id, envelope.body),
     )
 
 
@@ -187,7 +193,13 @@ def _build_stored_request(
         retention_ms = _get_retention_ms(queue.name, message_id, record.body)
     elif is_task:  # A task that stores no result has no record.
         retention_ms = 0
-    return Cancellation(group, message_id, retention_ms, may_stop=True)
+    coalesces = record is not None and _coalesces(queue.name, message_id, record.body)
+    return Cancellation(group, message_id, retention_ms, may_stop=True, may_be_merged=coalesces)
+
+
+def _coalesces(queue: str, message_id: str, body: bytes) -> bool:
+    payload = decode_body(message_id, 0, body, conf.get_config(queue).codec).payload
+    return isinstance(payload, dict) and "coalesce" in payload
 
 
 def _get_retention_ms(queue: str, message_id: str, body: bytes) -> int | None:

@@ -13,6 +13,7 @@ from groupqueue.checks import TAG, get_retry_warnings
 from groupqueue.core.validators import reject_unknown_keys
 from groupqueue.exceptions import ConfigurationError, HandlerError, UnknownTask
 from groupqueue.handlers.discovery import may_import
+from groupqueue.tasks.coalescing import validate_coalescing
 from groupqueue.tasks.compat import InvalidTask
 from groupqueue.tasks.concurrency import validate_concurrency
 from groupqueue.tasks.loading import load_task
@@ -111,6 +112,7 @@ def _validate_entry(where: str, alias: str, pattern: str, options: Mapping[str, 
     reject_unknown_keys(where, options, OPTIONS)
     validate_options(where, options if may_import() else {**options, "on_error": None})
     validate_rules(options)
+    validate_coalescing(where, options, is_merged=False)
     validate_concurrency(where, options, is_merged=False)
     if may_import() and set("*?[").isdisjoint(pattern):
         try:
@@ -120,4 +122,5 @@ def _validate_entry(where: str, alias: str, pattern: str, options: Mapping[str, 
                 raise error.__cause__ from None
             raise
         validate_rules(options, task)
+        validate_coalescing(where, get_options(task, alias), is_merged=True)
         validate_concurrency(where, get_options(task, alias), is_merged=True)

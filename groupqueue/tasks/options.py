@@ -17,6 +17,7 @@ from groupqueue.core.message_options import build_envelope_options
 from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import ConfigurationError, HandlerError, InvalidMessage
 from groupqueue.handlers import Handler, discover
+from groupqueue.tasks.coalescing import COALESCING_OPTIONS, get_overruled_by_coalescing
 from groupqueue.tasks.compat import InvalidTask, Task
 from groupqueue.tasks.concurrency import (
     CONCURRENCY_OPTIONS,
@@ -36,6 +37,7 @@ OPTIONS = (
     "expires_in",
     "result_retention",
     *CONCURRENCY_OPTIONS,
+    *COALESCING_OPTIONS,
     *HANDLER_OPTIONS,
 )
 INTERNAL_FIELDS = ("_chosen", "_derived_group", "_generated_group")
@@ -108,15 +110,22 @@ def apply_settings(
     """
     entries = conf.task_options(alias).task_options
     options: dict[str, Any] = {}
+    matching = []
     for pattern in sorted(entries, key=len):
         if pattern != path and fnmatchcase(path, pattern):
+            matching.append(entries[pattern])
             options = merge_options(options, entries[pattern])
     if declared.get("queue_name") == "default":  # Django's default, which patterns override.
         declared = {name: value for name, value in declared.items() if name != "queue_name"}
     exact = entries.get(path, {})
-    for name in get_overruled_defaults(options, {**declared, **exact, **changes}):
+    own = {**declared, **exact, **changes}
+    for name in get_overruled_by_coalescing(matching, own):
+        options.pop(name, None)
+    for name in get_overruled_defaults(options, own):
         options.pop(name, None)
     options = merge_options(options, declared)
+    if not exact.get("coalesce", True):  # Turning it off also removes the declared window.
+        options.pop("window", None)
     options = merge_options(options, exact)
     options.update(changes)
     return {name: value for name, value in options.items() if value is not None}

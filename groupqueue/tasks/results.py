@@ -58,7 +58,8 @@ def cancel(result: TaskResult[..., Any] | str) -> bool:
 
     Returns:
         True if the task was waiting and will never start, or an earlier call has returned True.
-        False if it is running, has ended or is unknown.
+        False if it is running, has ended or is unknown. Calls that `coalesce` has already merged
+        also return False, and their shared run continues.
 
     Raises:
         GroupQueueError: If Redis or the outbox's database is unavailable. Call it again.

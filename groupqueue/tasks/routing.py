@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, ParamSpec, TypeVar
 
 from groupqueue.core.generated_groups import reject_generated
+from groupqueue.tasks.coalescing import get_coalescing_group
 from groupqueue.tasks.compat import Task
 from groupqueue.tasks.concurrency import get_limited_group
 from groupqueue.tasks.copying import copy_task
@@ -32,6 +33,9 @@ def resolve_group(
         return copy_task(task, group=None, _generated_group=generated), generated
     rule = options.get("group")
     group = to_plain_string(apply_rule(rule, task, args, kwargs))
+    if group is None and options.get("coalesce"):
+        generated = get_coalescing_group(task, args, kwargs)
+        return copy_task(task, group=rule, _generated_group=generated), generated
     if group is None:
         return copy_task(task, group=rule), None
     reject_generated(group)

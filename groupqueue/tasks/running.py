@@ -33,6 +33,7 @@ from groupqueue.handlers import Handler, handler
 from groupqueue.tasks import checks, options  # noqa: F401 - registers a system check
 from groupqueue.tasks.attempt_status import Attempt, recover_result, store_result
 from groupqueue.tasks.backport_interop import has_custom_receivers
+from groupqueue.tasks.coalescing import get_window_ms
 from groupqueue.tasks.compat import (
     Task,
     task_backends,
@@ -50,7 +51,7 @@ ON_ERROR: Any = {UnknownTask: {"max_attempts": 20}}
 
 _LAZY_TYPES = (CoroutineType, GeneratorType, AsyncGeneratorType)
 
-_variants: dict[tuple[str, str, str], tuple[Task[..., Any], Handler[Any]]] = {}
+_variants: dict[tuple[str, str, str, bool], tuple[Task[..., Any], Handler[Any]]] = {}
 
 
 @handler(TOPIC, on_error=ON_ERROR)
@@ -75,12 +76,18 @@ def _resolve(base: Handler[Any], delivery: Delivery) -> Handler[Any]:
     payload = delivery.payload
     try:
         path, alias = payload["task"], payload["using"]["backend"]
-        task, key = load_task(path), (base.topic, path, alias)
+        task = load_task(path)
+        may_coalesce = "coalesce" in payload
+        key = base.topic, path, alias, may_coalesce
         cached = _variants.get(key)
         if cached is None or cached[0] is not task:
             function = partial(_arun if base.is_async else _run, task, _get_backend_class(alias))
             name, task_options = get_name(base.topic, payload), options.get_options(task, alias)
-            cached = task, options.build_variant(base, name, function, alias, task_options)
+            variant = options.build_variant(base, name, function, alias, task_options)
+            if may_coalesce and task_options.get("coalesce"):
+                variant.coalesce = True
+                variant.window_ms = get_window_ms(task_options)
+            cached = task, variant
             _variants[key] = cached
     except Exception as error:
         return _build_failing_variant(base, payload, error)

@@ -17,6 +17,7 @@ from groupqueue.core.task_results import TaskRecord
 from groupqueue.exceptions import ConfigurationError
 from groupqueue.handlers.discovery import is_startup_import
 from groupqueue.periodic import task_tick_published
+from groupqueue.tasks.coalescing import get_coalescing_group
 from groupqueue.tasks.compat import InvalidTask, Task, task_backends, task_enqueued
 from groupqueue.tasks.concurrency import get_limited_group
 from groupqueue.tasks.copying import copy_task
@@ -83,9 +84,11 @@ def _build_task_schedule(
         # Check the outermost signature, since a decorator may supply arguments.
         get_signature(task.func, follow_wrapped=False).bind(*context)
         group = apply_rule(options.get("group"), task, (), {})
-        limited_group = None
+        generated_group = None
         if "concurrency" in options:
-            limited_group = get_limited_group(task, (), {}, options)
+            generated_group = get_limited_group(task, (), {}, options)
+        elif group is None and options.get("coalesce"):
+            generated_group = get_coalescing_group(task, (), {})
     except (TypeError, LookupError) as error:
         raise InvalidTask(
             f"{path} is called without arguments on its schedule, so its parameters and those of"
@@ -102,8 +105,8 @@ def _build_task_schedule(
     except ConfigurationError as error:
         raise InvalidTask(str(error)) from None
     schedule = cast(Schedule, schedule)  # Without cron or every, the other options are errors.
-    if limited_group:
-        schedule = replace(schedule, group=limited_group)
+    if generated_group:
+        schedule = replace(schedule, group=generated_group)
     else:
         task = copy_task(task, group=to_plain_string(schedule.group))
     message = build_message(task, [], {}, schedule.group, options | {"dedup_key": None})

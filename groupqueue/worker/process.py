@@ -33,7 +33,6 @@ from groupqueue.transport.connections import new_transport, new_transports
 from groupqueue.worker import log_thread
 from groupqueue.worker.background_threads import PeriodicThread
 from groupqueue.worker.board import Board
-from groupqueue.worker.dispatch.batching_windows import WindowSweeper
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.shard_client import ShardClient
 from groupqueue.worker.execution import context_variables
@@ -239,7 +238,7 @@ class WorkerProcess:
             self._publish_periodic(wait=True)  # The process may end before the thread does this.
         self._scheduler.start()
         if not self._options.is_isolated:
-            WindowSweeper(self._options).start()
+            self._dispatcher.window_sweeper.start()
         dispatcher_thread = ServiceThread(
             "groupqueue-dispatcher", self._run_dispatcher, activity=self._dispatcher
         )

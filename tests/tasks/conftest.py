@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 import pytest
 from django.db import connection
 
+from groupqueue.worker.dispatch import batching_windows
 from tests import settings
 
 Define = Callable[..., Any]
@@ -54,6 +55,7 @@ def define(monkeypatch: pytest.MonkeyPatch) -> Define:
     monkeypatch.setattr(options, "_once_databases", set())
     monkeypatch.setattr(options, "_time_limited_tasks", {})
     monkeypatch.setattr(schedules, "_declared", {})
+    monkeypatch.setattr(batching_windows, "_task_windows", {})
 
     def define(source: str, name: str = "tests.jobs", **names: object) -> ModuleType:
         module = ModuleType(name)

@@ -273,6 +273,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [
             {"group": b"group-1", "token": 7001, "id": LEASES[1].id}
             | {"position": 2, "limit": 3, "window_ms": 4, "deliveries": 5}
+            | {"kind": "message", "any_order": 0}
         ],
     ),
     "open_windows": (
@@ -578,6 +579,8 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             "id": "an id",
             "retention_ms": 9,
             "may_stop": 1,
+            "keeps_merged": 0,
+            "may_be_merged": 0,
             "source": "outbox",
             "database": "db",
             "body": b"b",

@@ -42,6 +42,8 @@ class Cancellation(NamedTuple):
     source: str = ""
     database: str = ""
     body: bytes = b""
+    keeps_merged: bool = False
+    may_be_merged: bool = False
 
 
 def record_published(
@@ -115,16 +117,26 @@ def cancel_message(
     prefix: str, request: Cancellation, cursor: str = "", *, operation: str = ""
 ) -> ScriptCall[list[str]]:
     """Cancel a message. The result is a status code, and the cursor for the next call."""
-    group, message_id, retention_ms, may_stop = request[:4]
-    retention = "" if retention_ms is None else retention_ms
-    message = (encode_name(group), encode_name(message_id), retention, int(may_stop), *request[4:])
+    arguments = (
+        encode_name(request.group),
+        encode_name(request.id),
+        "" if request.retention_ms is None else request.retention_ms,
+        int(request.may_stop),
+        request.source,
+        request.database,
+        request.body,
+        cursor,
+        operation or new_id(),
+        int(request.keeps_merged),
+        int(request.may_be_merged),
+    )
     return ScriptCall(
         "cancel_message",
         prefix,
-        (*message, cursor, operation or new_id()),
+        arguments,
         lambda reply: [part.decode() for part in reply],
         repeatable=True,
-        action=OperatorAction(cancelled_id=message_id, is_immediate=True),
+        action=OperatorAction(cancelled_id=request.id, is_immediate=True),
     )
 
 

@@ -70,11 +70,16 @@ end
 --@include format_int
 --@include try_read
 --@include read_link_target
+--@include is_task_head
 
 -- Return whether the link must be checked again.
 local function check_link(shard, id)
   local key = shard.prefix .. ":task:" .. id
-  local link = try_read("HGET", key, "link")
+  local link, is_merged, group = unpack(try_read("HMGET", key, "link", "merged", "group") or {})
+  if is_merged then -- The mark of a survivor lasts as long as a link to it; see mark_merged.
+    if is_task_head(shard, group or id, id) then return true end -- It may have no record.
+    link = id
+  end
   if not link then return false end
   local target = read_link_target(shard, link)
   if target.id ~= link then -- Shorten the chain.

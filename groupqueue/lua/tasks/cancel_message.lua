@@ -11,7 +11,9 @@
 -- ARGV[7] body          bytes    the message's body if there is a `source`, or ""
 -- ARGV[8] cursor        string   from the last reply for this message or a later one of its group; "" at first
 -- ARGV[9] operation     string   unique id, used to detect retries
--- Reply {"ok" | "removed" (a task, by an earlier call) | "leased" | "gone" | "more", cursor}
+-- ARGV[10] keeps_merged 0 | 1    1 to leave a task that has superseded other calls
+-- ARGV[11] may_be_merged 0 | 1   1 for a task that coalesces, which is then also left if the shard can't tell
+-- Reply {"ok" | "removed" (a task, by an earlier call) | "leased" | "merged" | "gone" | "more", cursor}
 -- Invariants: see "Cancellation" in README.md. Retries are idempotent. The group is searched backwards, about 2,000
 -- messages or 4 MB per call, so that removing other messages skips nothing.
 --@include open_shard
@@ -39,10 +41,13 @@
 --@include create_task_record
 --@include mark_cancelled
 --@lazy mark_for_migration
+--@lazy may_have_lost_mark
 local CHUNK_SIZE = 16 -- Small, because messages can be large.
 
 local group, id, retention_ms, may_stop = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4] == "1"
 local source, database, body, cursor, operation = ARGV[5], ARGV[6], ARGV[7], ARGV[8], ARGV[9]
+local keeps_merged = ARGV[10] == "1"
+local may_be_merged = ARGV[11] == "1"
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "meta",
   "scheduled", "scheduled:data", "scheduled:dedup", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix, name = shard.prefix, get_lease_name(shard, group, id)
@@ -52,6 +57,11 @@ if read("HMGET", prefix .. ":task:" .. id, "cancel")[1] == "removed" then return
 if string.find(read("LINDEX", prefix .. ":result:" .. id, "-1") or "", "^%d+ SUCCESSFUL ") then return { "gone", "" } end
 local is_unsent = source ~= "" and not read("ZSCORE", relayed, id)
   and not read("HMGET", prefix .. ":kept:" .. database, id)[1]
+if keeps_merged then
+  local may_await_restore = is_unsent and source == "durable"
+  local is_uncertain = may_be_merged and (may_await_restore or may_have_lost_mark(shard, id))
+  if is_uncertain or redis.call("HEXISTS", prefix .. ":task:" .. id, "merged") == 1 then return { "merged", "" } end
+end
 -- A redrive shifts the messages, and a sender may append this one behind the cursor.
 local version, depth = (is_unsent and "unsent " or "") .. get_scan_version(shard), read("LLEN", list)
 local dedup_key = redis.call("HGET", prefix .. ":scheduled:dedup", id)

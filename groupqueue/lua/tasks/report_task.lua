@@ -17,11 +17,12 @@ local id, group, ttl_ms = ARGV[1], ARGV[2], ARGV[3]
 local token, number, progress = ARGV[4], ARGV[5], ARGV[6]
 local shard = init_shard(KEYS[1])
 local key = shard.prefix .. ":task:" .. id
-local stored = read("HMGET", key, "token", "number", "cancel")
+local stored = read("HMGET", key, "token", "number", "cancel", "merged")
+local is_merged = stored[4] -- If so, expire_links sets the expiry.
 local lead = tonumber(token) - (tonumber(stored[1]) or 0)
 if number ~= "0" and (lead > 0 or (lead == 0 and tonumber(number) > (tonumber(stored[2]) or 0))) then
   if shard.move then mark_for_migration(shard, group, "key task:" .. id) end
   redis.call("HSET", key, "group", group, "token", token, "number", number, "progress", progress)
-  redis.call("PEXPIRE", key, format_int(math.max(tonumber(ttl_ms), MIN_TASK_TTL_MS)))
+  if not is_merged then redis.call("PEXPIRE", key, format_int(math.max(tonumber(ttl_ms), MIN_TASK_TTL_MS))) end
 end
 return { stored[3] and 1 or 0 }

@@ -13,13 +13,15 @@
 --   limit       0..1000, how many candidates to read after the survivor
 --   window_ms   the handler's window, which the survivor must not restart, or 0
 --   deliveries  1 or more, the survivor's delivery count if it replaces the head; includes inherited crashes
+--   kind        "message", "task", or "result" for a task that keeps results, whose removed calls become links
+--   any_order   1 if the group's messages are interchangeable, so that an older one may replace a newer one, or 0
 -- Reply {{status, element, …}, …}, one per lease. The status is one of:
 --   "ok"     the survivor is the head, and no candidates follow the returned ones
 --   "more"   the survivor is the head, and more candidates may follow
 --   "moved"  the survivor has moved or expired, so nothing was removed
 --   "stale"  the lease has ended
 -- Invariants: requires the token. The lease keeps its token and deadline, and covers only the head afterwards. A
--- survivor starts with no failures. A call reads about 10,000 messages or 4 MB.
+-- survivor starts with no failures. A call reads about 10,000 messages, 1,000 tasks with results or 4 MB.
 --@include open_shard
 --@include try_read
 --@include format_int
@@ -37,35 +39,47 @@
 --@include take_snooze
 --@lazy refund_rates
 --@lazy save_gathering
+--@lazy link_tasks
+--@lazy mark_merged
+--@include is_kept
+local ARGUMENTS_PER_LEASE = 9
+local LINK_COST = 10 -- Linking a task takes this many times the work of removing a message.
+
 local queue_rate, group_rate, count = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused", "scheduled",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix, rows, superseded, released = shard.prefix, {}, 0, 0
 shard.lease_budget, shard.lease_budget_bytes = 10000, 4194304
 
--- A delayed or redriven message can be behind a newer one, which it must not replace.
-local function can_supersede(element, previous)
-  local published_ms, expires_ms = parse_timestamps(element)
-  local previous_published_ms, previous_expires_ms = parse_timestamps(previous)
-  if expires_ms < previous_expires_ms or published_ms < previous_published_ms then return false end
-  if published_ms > previous_published_ms then return true end
+local function is_older(id, published_ms, previous_id, previous_published_ms)
+  if published_ms ~= previous_published_ms then return published_ms < previous_published_ms end
   -- Order messages from the same millisecond by id, but only if both ids are UUIDv7. Other clients may use
   -- random ids.
-  local id, previous_id = string.sub(element, 1, ID_LENGTH), string.sub(previous, 1, ID_LENGTH)
-  if id < previous_id and string.sub(id, 13, 13) == "7" and string.sub(previous_id, 13, 13) == "7" then
-    return false
-  end
-  return redis.call("EXISTS", prefix .. ":redriven:" .. id) == 0
+  return id < previous_id and string.sub(id, 13, 13) == "7" and string.sub(previous_id, 13, 13) == "7"
 end
 
-local function read_candidates(group, head, limit)
+local function can_supersede(element, previous, any_order)
+  local id = string.sub(element, 1, ID_LENGTH)
+  local previous_id = string.sub(previous, 1, ID_LENGTH)
+  local published_ms, expires_ms = parse_timestamps(element)
+  local previous_published_ms, previous_expires_ms = parse_timestamps(previous)
+  -- The survivor must last as long as the message that it replaces. A tick, for example, isn't restored after a loss.
+  if expires_ms < previous_expires_ms then return false end
+  if not is_kept(shard, id) and is_kept(shard, previous_id) then return false end
+  -- A delayed or redriven message can be behind a newer one, which it must not replace.
+  if not any_order and is_older(id, published_ms, previous_id, previous_published_ms) then return false end
+  return published_ms > previous_published_ms or redis.call("EXISTS", prefix .. ":redriven:" .. id) == 0
+end
+
+local function read_candidates(request, head)
   local row, elements = { "ok" }, { head }
-  if limit == 0 or get_width(shard, group) then return row end
-  limit = math.min(limit, shard.lease_budget)
-  local added = append_batch(shard, elements, group, nil, 1, 1 + limit)
-  shard.lease_budget = shard.lease_budget - added
+  if request.limit == 0 or get_width(shard, request.group) then return row end
+  local cost = request.kind == "result" and LINK_COST or 1
+  local limit = math.min(request.limit, math.floor(shard.lease_budget / cost))
+  local added = append_batch(shard, elements, request.group, nil, 1, 1 + limit)
+  shard.lease_budget = shard.lease_budget - added * cost
   for index = 2, #elements do
-    if not can_supersede(elements[index], elements[index - 1]) then return row end
+    if not can_supersede(elements[index], elements[index - 1], request.any_order) then return row end
     row[index] = elements[index]
   end
   if added == limit or shard.lease_budget_bytes <= 0 then row[1] = "more" end
@@ -90,10 +104,22 @@ local function remove_superseded(group, position, survivor_id, deliveries)
   redis.call("HSET", prefix .. ":attempts", group, deliveries)
   increment(prefix .. ":backlog", get_tier(shard, group), format_int(-position))
   superseded = superseded + position
+  return removed
 end
 
-local function supersede(group, token, position, id, limit, window_ms, deliveries)
-  if try_read("GET", prefix .. ":lock:" .. group) ~= token then return { "stale" } end
+local function link_to_survivor(group, removed, survivor_id)
+  local links = {}
+  for index, element in ipairs(removed) do
+    links[index] = { id = string.sub(element, 1, ID_LENGTH), target = survivor_id, group = group, kind = "superseded" }
+  end
+  link_tasks(shard, links)
+end
+
+local function supersede(request)
+  local group = request.group
+  local position = request.position
+  local id = request.id
+  if try_read("GET", prefix .. ":lock:" .. group) ~= request.token then return { "stale" } end
   shrink_lease(group)
   -- A redrive to the front inserts messages after the leased head.
   local survivor = try_read("LINDEX", prefix .. ":q:" .. group, format_int(position))
@@ -103,15 +129,23 @@ local function supersede(group, token, position, id, limit, window_ms, deliverie
     -- A redrive and a cancellation together can leave the survivor in its place. Candidates were never redriven.
     local second = position > 1 and string.sub(redis.call("LINDEX", prefix .. ":q:" .. group, "1"), 1, ID_LENGTH)
     if second and redis.call("EXISTS", prefix .. ":redriven:" .. second) == 1 then return { "moved" } end
-    remove_superseded(group, position, id, deliveries)
-    if window_ms > 0 then save_gathering(shard, group, { id = id, due_ms = 0, checked = 0 }, window_ms) end
+    local removed = remove_superseded(group, position, id, request.deliveries)
+    if request.kind == "result" then link_to_survivor(group, removed, id) end
+    if request.kind ~= "message" then mark_merged(shard, group, id) end
+    if request.window_ms > 0 then
+      save_gathering(shard, group, { id = id, due_ms = 0, checked = 0 }, request.window_ms)
+    end
   end
-  return read_candidates(group, survivor, limit)
+  return read_candidates(request, survivor)
 end
 
 for number = 1, count do
-  local group, token, position, id, limit, window_ms, deliveries = unpack(ARGV, number * 7 - 3, number * 7 + 3)
-  rows[number] = supersede(group, token, tonumber(position), id, tonumber(limit), tonumber(window_ms), deliveries)
+  local first = 4 + (number - 1) * ARGUMENTS_PER_LEASE
+  local group, token, position, id, limit, window_ms, deliveries, kind, any_order =
+    unpack(ARGV, first, first + ARGUMENTS_PER_LEASE - 1)
+  rows[number] = supersede({ group = group, token = token, position = tonumber(position), id = id,
+    limit = tonumber(limit), window_ms = tonumber(window_ms), deliveries = deliveries, kind = kind,
+    any_order = any_order == "1" })
 end
 increment_stat(shard, "superseded", superseded)
 increment_stat(shard, "delivered", superseded)

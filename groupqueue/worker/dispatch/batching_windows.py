@@ -1,16 +1,18 @@
-"""Park groups in Redis while messages accumulate for a handler's batching window."""
+"""Park groups in Redis while messages accumulate for the window of a handler or task."""
 
 from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
+from groupqueue.core.calls.worker import Window
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import Handler, registered
 from groupqueue.transport.connections import new_transport
@@ -27,8 +29,20 @@ SWEEP_SECONDS = 0.25
 # Shared by all workers, so that the load on Redis doesn't grow with their number.
 MIN_SWEEP_INTERVAL_MS = 100
 
+WatchWindow = Callable[[str, Window], None]
+"""Receives the shard's prefix and the window when a task's group has been parked."""
 
-def open_windows(table: LeaseTable, leases: Sequence[OwnedLease]) -> Flow[None]:
+_task_windows: dict[str, Window] = {}
+
+
+def declare_task_window(label: str, duration_ms: int) -> None:
+    """Register the window of a task. Tasks share their topics, so its label takes that role."""
+    _task_windows[label] = Window(label, duration_ms)
+
+
+def open_windows(
+    table: LeaseTable, leases: Sequence[OwnedLease], watch: WatchWindow | None
+) -> Flow[None]:
     """Park the groups that must wait for their batching window, and remove their leases."""
     by_handler: dict[Handler[Any], list[OwnedLease]] = {}
     for owned in leases:
@@ -39,21 +53,23 @@ def open_windows(table: LeaseTable, leases: Sequence[OwnedLease]) -> Flow[None]:
             by_handler.setdefault(owned.handler, []).append(owned)
     for handler, waiting in by_handler.items():
         source = waiting[0].source
+        window = _get_window(handler, source.max_batch)
         are_parked = yield calls.worker.open_windows(
             source.prefix,
-            _get_window(handler, source.max_batch),
+            window,
             [owned.lease for owned in waiting],
             rates=source.queue.rates,
         )
         table.remove(list(itertools.compress(waiting, are_parked)))
+        is_task = handler.label != handler.topic
+        if watch and is_task and any(are_parked):
+            watch(source.prefix, window)
 
 
 def skip_windows(transport: RedisTransport, prefix: str) -> None:
     """Close the batching windows that other workers have opened in a shard."""
-    for handler in _get_handlers():
-        while transport.perform(
-            calls.worker.sweep_windows(prefix, calls.worker.Window(handler.topic, 0))
-        ):
+    for label in [*(handler.label for handler in _get_handlers()), *_task_windows]:
+        while transport.perform(calls.worker.sweep_windows(prefix, Window(label, 0))):
             continue
 
 
@@ -61,22 +77,41 @@ class WindowSweeper:
     """Closes batching windows early.
 
     A window is closed when its batch is full, or when a new message would expire before the window
-    ends.
+    ends. A project may have many tasks, so theirs are only checked at startup and while some are
+    open.
     """
 
     def __init__(self, options: WorkerOptions) -> None:
         self._options = options
-        self._handlers = _get_handlers()
+        self._handlers: list[Handler[Any]] = []
         self._threads = ShardThreads("sweep")
         self._transports: dict[str, RedisTransport] = {}
+        self._watched: dict[str, set[Window]] = {}
+        """The windows of tasks that may be open, by the shard's prefix."""
+        self._lock = threading.Lock()
 
     def start(self) -> None:
-        """Start checking batching windows in the background, if any handler uses them.
+        """Start checking batching windows in the background, if any handler or task uses them.
 
         In burst mode, all windows are closed instead.
         """
-        if not self._handlers:
-            return
+        self._handlers = _get_handlers()
+        if self._handlers or _task_windows:
+            self._start_sweeping()
+
+    def watch(self, prefix: str, window: Window) -> None:
+        """Check a task's windows in a shard until none is left."""
+        with self._lock:
+            self._get_watched(prefix).add(window)
+            if not self._transports:  # The task was imported on first use.
+                self._start_sweeping()
+
+    def _get_watched(self, prefix: str) -> set[Window]:
+        if prefix not in self._watched:
+            self._watched[prefix] = set(_task_windows.values())
+        return self._watched[prefix]
+
+    def _start_sweeping(self) -> None:
         for queue in self._options.queues:
             self._transports[queue] = new_transport(queue, fail_fast=True)
         if self._options.burst:
@@ -100,19 +135,34 @@ class WindowSweeper:
                 window = _get_window(handler, self._options.batch)
                 call = calls.worker.sweep_windows(prefix, window, interval_ms=MIN_SWEEP_INTERVAL_MS)
                 transport.perform(call)
+            self._sweep_tasks(transport, prefix)
         except GroupQueueError as error:
             # Fetches report the outage, and the windows still end at their deadlines.
             log.debug(
                 "Could not check open batching windows: %s", error, extra={"action": "sweep_failed"}
             )
 
+    def _sweep_tasks(self, transport: RedisTransport, prefix: str) -> None:
+        # Take the set, so that a window that is opened during the sweep stays watched.
+        with self._lock:
+            windows = self._get_watched(prefix)
+            self._watched[prefix] = set()
+        try:
+            for window in list(windows):
+                call = calls.worker.sweep_windows(prefix, window, interval_ms=MIN_SWEEP_INTERVAL_MS)
+                if transport.perform(call) == 0:
+                    windows.remove(window)
+        finally:
+            with self._lock:
+                self._watched[prefix] |= windows
+
 
 def _get_handlers() -> list[Handler[Any]]:
     return [handler for handler in registered().values() if handler.window_ms]
 
 
-def _get_window(handler: Handler[Any], max_batch: int | None) -> calls.worker.Window:
+def _get_window(handler: Handler[Any], max_batch: int | None) -> Window:
     size = handler.batch or 0
     if max_batch and not handler.across_groups:
         size = min(size, max_batch)
-    return calls.worker.Window(handler.topic, handler.window_ms, size, handler.across_groups)
+    return Window(handler.label, handler.window_ms, size, handler.across_groups)

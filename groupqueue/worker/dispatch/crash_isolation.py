@@ -87,6 +87,7 @@ class Quarantine:
         if verdict is Verdict.POISON and stored.stage == LOAD:
             self._exhaust(owned, handler)
         elif (yield from self._enter(owned, verdict, LOAD)) and load(self._table, owned, handler):
+            handler = owned.handler or handler  # Loading a task selects its own options.
             if verdict in (Verdict.POISON, Verdict.TIMED_OUT):
                 self._convict(owned, stored)
             elif self._ready is not None and (

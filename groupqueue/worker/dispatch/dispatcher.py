@@ -15,6 +15,7 @@ from groupqueue.common.thread_state import activate_startup_state
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import exhausts_on_first_crash
+from groupqueue.worker.dispatch.batching_windows import WindowSweeper
 from groupqueue.worker.dispatch.crash_isolation import Reserve
 from groupqueue.worker.dispatch.handler_pool import HandlerPool
 from groupqueue.worker.dispatch.planner import Planner
@@ -89,11 +90,13 @@ class Dispatcher:
             on_finished=self._on_finished,
             on_loop_ended=on_loop_ended,
         )
+        self.window_sweeper = WindowSweeper(options)
         self._planner = Planner(
             table,
             use_windows=not options.burst,
             runs_suspects=not self._on_quarantined,
             reserve=reserve,
+            watch_window=self.window_sweeper.watch,
         )
         self._fetcher = Fetcher(list(self.rotations.values()), self._events.put)
         self._fetch_lock = threading.Lock()

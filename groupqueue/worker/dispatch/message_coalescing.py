@@ -1,4 +1,4 @@
-"""Skip to the newest of several consecutive messages for handlers that use `coalesce`.
+"""Skip to the newest of several consecutive messages for handlers and tasks that use `coalesce`.
 
 The older messages are removed before the handler is called, so a crash cannot bring them back.
 """
@@ -8,11 +8,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.worker import Candidates, Survivor
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.messages import Leased
+from groupqueue.core.generated_groups import is_generated
+from groupqueue.core.messages import Lease, Leased
 from groupqueue.core.settlements import Settlement
 from groupqueue.handlers import Handler
 from groupqueue.middleware import partition_key
@@ -33,7 +35,7 @@ def coalesce(table: LeaseTable, leases: Sequence[OwnedLease]) -> Flow[None]:
     the heads of the groups are unknown, and the caller must release the leases.
     """
     pending = {
-        owned: Survivor(owned.lease._replace(rest=()), 0, FIRST_READ_SIZE, owned.handler.window_ms)
+        owned: _build_first_request(owned, owned.handler)
         for owned in leases
         if owned.handler
         and owned.handler.coalesce
@@ -55,6 +57,18 @@ def coalesce(table: LeaseTable, leases: Sequence[OwnedLease]) -> Flow[None]:
         }
     for owned in pending:
         table.resolve(owned, Settlement.release(owned.lease))
+
+
+def _build_first_request(owned: OwnedLease, handler: Handler[Any]) -> Survivor:
+    request = Survivor(owned.lease._replace(rest=()), 0, FIRST_READ_SIZE, handler.window_ms)
+    head = owned.deliveries[0]
+    retention_ms = conf.get_result_ms(head.topic, head.payload)
+    if retention_ms is None:  # Not a task.
+        return request
+    # The calls in a generated group are equal. But an older one may have been restored after it
+    # ran, and `once` would then skip it.
+    any_order = is_generated(head.group) and not handler.once
+    return request._replace(kind="result" if retention_ms else "task", any_order=any_order)
 
 
 def _apply_reply(
@@ -87,13 +101,15 @@ def _apply_reply(
     has_more = reply.status == "more" and count == len(reply.messages)
     if not count:
         return survivor._replace(position=0) if has_more else None
+    newest = lease.of(reply.messages[count - 1])
+    is_once_task = owned.handler.once and survivor.kind != "message"
+    if is_once_task and config.outbox and _may_have_committed(config, owned.handler.once, newest):
+        return None
     # The newer message probably crashes for the same reason, but it always gets one delivery.
     crashes = max(0, min(lease.crashes, owned.handler.policy_for(config.policy).max_crashes - 1))
-    if (
-        config.durable and owned.handler.once
-    ):  # A failover could bring them back after the survivor.
+    # A failover could bring them back after the survivor, which only matters if they differ.
+    if config.durable and owned.handler.once and not is_generated(lease.group):
         replaced[owned] = (lease.id, *(message.id for message in reply.messages[: count - 1]))
-    newest = lease.of(reply.messages[count - 1])
     return survivor._replace(
         lease=newest._replace(deliveries=1 + crashes, is_alone=lease.is_alone),
         position=count,
@@ -103,13 +119,28 @@ def _apply_reply(
     )
 
 
+def _may_have_committed(config: conf.QueueConfig, using: str, lease: Lease) -> bool:
+    """Return whether `once` may skip a call, which then must not replace others.
+
+    After a loss, the outbox can resend a call that has run behind one that was committed later.
+    """
+    from groupqueue.worker.execution import inbox  # noqa: PLC0415 - needs the outbox app
+
+    delivery = Delivery(lease, config.codec.decode(lease.payload), config.name)
+    try:
+        return inbox.is_committed(using, delivery) is not False
+    except Exception:  # The head's own call reports that the database is unavailable.
+        return True
+
+
 def _count_matching(owned: OwnedLease, handler: Handler[Any], messages: Sequence[Leased]) -> int:
     """Count how many messages at the start of `messages` can be coalesced with the head.
 
-    Each must be valid, and must have the same topic and `partition_headers` values as the head.
+    Each must be valid, and have the same topic, task and `partition_headers` values as the head.
     """
     config, head = owned.source.queue, owned.deliveries[0]
     partition = partition_key(config.middleware, head.headers)
+    resolve = handler.signal_sender.resolve
     for count, message in enumerate(messages):
         try:
             content = config.codec.decode(message.payload)
@@ -119,6 +150,10 @@ def _count_matching(owned: OwnedLease, handler: Handler[Any], messages: Sequence
             return count
         if partition and partition_key(config.middleware, content.headers) != partition:
             return count
-        if validate_payload(handler, Delivery(owned.lease, content, config.name)):
+        delivery = Delivery(owned.lease, content, config.name)
+        # Compare the names first, because resolving another task would import it.
+        if resolve and (delivery.name != head.name or resolve(delivery) is not handler):
+            return count
+        if validate_payload(handler, delivery):
             return count
     return len(messages)

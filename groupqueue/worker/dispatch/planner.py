@@ -14,7 +14,7 @@ from groupqueue.core.settlements import Settlement
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
-from groupqueue.worker.dispatch.batching_windows import open_windows
+from groupqueue.worker.dispatch.batching_windows import WatchWindow, open_windows
 from groupqueue.worker.dispatch.crash_isolation import Quarantine, Reserve
 from groupqueue.worker.dispatch.cross_group_batching import CrossGroupBatcher, is_mixable
 from groupqueue.worker.dispatch.message_coalescing import coalesce
@@ -37,9 +37,11 @@ class Planner:
         use_windows: bool,
         runs_suspects: bool = False,
         reserve: Reserve | None = None,
+        watch_window: WatchWindow | None = None,
     ) -> None:
         self._table = table
         self._use_windows = use_windows
+        self._watch_window = watch_window
         self._ready: list[HandlerCall] = []
         self.batcher = CrossGroupBatcher()
         self.quarantine = Quarantine(table, self._ready if runs_suspects else None, reserve)
@@ -133,7 +135,7 @@ class Planner:
             if owned.handler.coalesce or owned.handler.window_ms
         ]
         if self._use_windows:
-            yield from self._guard(open_windows(self._table, leases), leases)
+            yield from self._guard(open_windows(self._table, leases, self._watch_window), leases)
         yield from self._guard(coalesce(self._table, leases), leases)
 
     def _extend(self, extender: LeaseExtender, batches: list[OwnedLease]) -> Flow[None]:

@@ -154,13 +154,14 @@ def _prepare_following(call: HandlerCall, owned: OwnedLease) -> HandlerCall | No
         or handler is None
         or (owned.source.paused_topics and _get_paused_topic(owned, delivery))
         or handler.is_async != call.handler.is_async
-        or handler.coalesce
         or (handler.window_ms and is_within_window(handler, delivery.lease))
         or (handler.read_payload and validate_payload(handler, delivery))
     ):
         return None
     if handler.resolve:
         handler = handler.resolve(delivery)
+    if handler.coalesce:
+        return None
     batch = _decode_batch(owned, handler, delivery, index) if handler.batch else ()
     return HandlerCall(handler, call.leases, [delivery, *batch])
 

@@ -28,6 +28,10 @@ class Survivor(NamedTuple):
     read_limit: int
     """The number of following messages to read."""
     window_ms: int = 0
+    kind: Literal["message", "task", "result"] = "message"
+    """For a task, "result" if the removed calls must report the survivor's result."""
+    any_order: bool = False
+    """Whether the messages are interchangeable, so that an older one may replace a newer one."""
 
 
 class Candidates(NamedTuple):
@@ -64,9 +68,9 @@ def supersede(
         ]
 
     arguments = [*encode_rates(rates), len(survivors)]
-    for lease, position, limit, window_ms in survivors:
+    for lease, position, limit, window_ms, kind, any_order in survivors:
         arguments += (lease.key, lease.token, position, encode_name(lease.id), limit, window_ms)
-        arguments.append(max(1, lease.deliveries))
+        arguments += (max(1, lease.deliveries), kind, int(any_order))
     return ScriptCall("supersede", prefix, arguments, decode, repeatable=False)
 
 

@@ -1,0 +1,34 @@
+-- Remember which tasks have superseded other calls, so that cancelling one doesn't discard their work.
+
+--@define mark_merged
+-- Set the `merged` field of a survivor's `task:<id>`. Like a link, it is kept until the task has finished.
+-- Invariants: a key of the wrong type raises no error, because the caller has already written.
+--@include format_int
+--@include try_read
+--@include load_move
+--@include expire_links
+--@lazy mark_for_migration
+local function mark_merged(shard, group, id)
+  local prefix = shard.prefix
+  expire_links(shard, 2) -- More than it adds, so that `links` shrinks.
+  redis.pcall("HSET", prefix .. ":task:" .. id, "group", group, "merged", "1")
+  redis.call("PEXPIRE", prefix .. ":task:" .. id, format_int(PENDING_TASK_TTL_MS))
+  redis.pcall("RPUSH", prefix .. ":links", id)
+  redis.call("PEXPIRE", prefix .. ":links", format_int(PENDING_TASK_TTL_MS))
+  -- A worker's call has no routing key, so the layout has not been read.
+  local routing = { prefix = prefix }
+  load_move(routing, try_read("GET", prefix .. ":layout"))
+  if routing.move then mark_for_migration(routing, group, "key task:" .. id) end
+end
+
+--@define may_have_lost_mark
+-- Return whether a task's `merged` field may have expired while it was a dead letter, or been lost with Redis's data.
+local function may_have_lost_mark(shard, id)
+  if redis.call("EXISTS", shard.prefix .. ":redriven:" .. id) == 1 then return true end
+  local enqueued_ms = tonumber(string.sub(id, 1, 12), 16) or 0
+  for _, event in ipairs(redis.call("HMGET", shard.prefix .. ":meta", "loss", "replayed")) do
+    local at_ms = string.match(event or "", " (%d+)$")
+    if at_ms and enqueued_ms <= tonumber(at_ms) then return true end
+  end
+  return false
+end

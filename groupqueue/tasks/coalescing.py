@@ -1,0 +1,133 @@
+"""The `coalesce` and `window` options. Without a `group`, equal calls share a generated one."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping, Sequence
+from inspect import Parameter, iscoroutinefunction
+from typing import Any
+
+from groupqueue.common.durations import to_seconds
+from groupqueue.common.signatures import get_cached_signature
+from groupqueue.core import validators
+from groupqueue.core.display_names import TASK_TOPICS, get_name, to_label
+from groupqueue.core.generated_groups import COALESCE_PREFIX, generate_group
+from groupqueue.exceptions import ConfigurationError
+from groupqueue.tasks.compat import InvalidTask, Task, normalize_json
+from groupqueue.tasks.concurrency import CONCURRENCY_OPTIONS
+from groupqueue.worker.dispatch.batching_windows import declare_task_window
+
+COALESCING_OPTIONS = ("coalesce", "window")
+
+
+def get_coalescing_group(
+    task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> str:
+    """Return the group that a task's equal calls share. Every release must give the same name."""
+    # A digest, because group names are logged and arguments may be confidential.
+    text = _to_canonical_json(_name_arguments(task, args, kwargs))
+    digest = hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
+    return generate_group(COALESCE_PREFIX, f"{task.module_path}:{digest}")
+
+
+def get_window_ms(options: Mapping[str, Any]) -> int:
+    """Return the length of a task's window, or 0."""
+    return round(float(to_seconds(options.get("window", 0))) * 1000)
+
+
+def declare_window(task: Task[..., Any], options: Mapping[str, Any]) -> None:
+    """Let this process find the windows that other workers have opened for a task."""
+    if "window" in options:
+        sync_topic, async_topic = TASK_TOPICS
+        topic = async_topic if iscoroutinefunction(task.func) else sync_topic
+        name = get_name(topic, {"task": task.module_path})
+        declare_task_window(to_label(topic, name), get_window_ms(options))
+
+
+def get_overruled_by_coalescing(
+    entries: Sequence[Mapping[str, Any]], own: Mapping[str, Any]
+) -> Sequence[str]:
+    """Return which options of the matching TASK_OPTIONS patterns don't apply to a task.
+
+    With a group, coalescing discards calls that have other arguments. A pattern only causes that if
+    its entry sets both options.
+    """
+    if own.get("coalesce"):
+        return ("group", *CONCURRENCY_OPTIONS)
+    is_requested = False
+    has_unrelated_group = False
+    for entry in entries:
+        is_requested = entry.get("coalesce", is_requested)
+        if "group" in entry:
+            has_unrelated_group = entry["group"] is not None and not entry.get("coalesce")
+    if not is_requested or "coalesce" in own:
+        return COALESCING_OPTIONS
+    has_own_group = any(own.get(name) is not None for name in ("group", *CONCURRENCY_OPTIONS))
+    if has_own_group or has_unrelated_group:
+        return COALESCING_OPTIONS
+    return CONCURRENCY_OPTIONS
+
+
+def validate_coalescing(where: str, options: Mapping[str, Any], *, is_merged: bool) -> None:
+    """Raise InvalidTask if `coalesce` or `window` is invalid, or doesn't fit the other options.
+
+    Until the options are merged with TASK_OPTIONS, `window` may lack `coalesce`.
+    """
+    coalesce = options.get("coalesce")
+    window = options.get("window")
+    try:
+        if coalesce is not None:
+            validators.boolean("coalesce", coalesce)
+        if window is not None:
+            validators.seconds("window", window)
+    except ConfigurationError as error:
+        raise InvalidTask(f"{where}: {error}") from None
+    if is_merged and window is not None and not coalesce:
+        raise InvalidTask(
+            f"{where}: window={window!r} requires coalesce=True. To delay each call instead, use"
+            " run_after"
+        )
+    if coalesce and any(options.get(name) is not None for name in CONCURRENCY_OPTIONS):
+        raise InvalidTask(
+            f"{where}: coalesce cannot be combined with concurrency or concurrency_key. Equal calls"
+            " already run one at a time. To limit all calls of the task, give it its own queue"
+        )
+
+
+def _name_arguments(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> object:
+    """Return the arguments by name. Defaults are left out, so a new parameter changes no group."""
+    signature = get_cached_signature(task.func)
+    context = [None] if task.takes_context else []
+    try:
+        bound = signature.bind_partial(*context, *args, **kwargs)
+    except TypeError:  # A decorator may take other arguments than the function that it wraps.
+        return [args, kwargs]
+    return {
+        name: value
+        for name, value in bound.arguments.items()
+        if not _is_default(value, signature.parameters[name])
+    }
+
+
+def _is_default(value: Any, parameter: Parameter) -> bool:
+    if parameter.default is Parameter.empty:
+        return False
+    try:
+        return _to_canonical_json(value) == _to_canonical_json(parameter.default)
+    except (TypeError, ValueError):  # The default isn't JSON, so no argument equals it.
+        return False
+
+
+def _to_canonical_json(value: Any) -> str:
+    return json.dumps(_canonicalize(normalize_json(value)), sort_keys=True)
+
+
+def _canonicalize(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {str(key): _canonicalize(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_canonicalize(item) for item in value]
+    if isinstance(value, float) and value.is_integer():
+        return int(value)
+    return value
