@@ -40,6 +40,7 @@ PARTS = {
         "Procrastinate",
     ),
     "flat_out": ("workloads.end_to_end", "--flat-out"),
+    "bulk": ("workloads.bulk",),
     "postgresql": ("workloads.comparison",),
     "peers": ("peers", "--payloads=flights"),
     "capacity": ("capacity",),

@@ -68,6 +68,20 @@ END_TO_END = (
     PROCRASTINATE,
 )
 FLAT_OUT = tuple(peer for peer in END_TO_END if peer.name not in (NO_MESSAGE, OUTBOX, DURABLE))
+BULK = (
+    _CELERY._replace(name="Celery, loop", options=(*_CELERY.options, ("tasks", 20_000))),
+    _contender("`enqueue()`, loop", "groupqueue", production=True, tasks=2000),
+    _contender("`enqueue_many()`", "groupqueue", production=True, many=True, tasks=20_000),
+    _contender("`enqueue_many()`, larger", "groupqueue", production=True, many=True, tasks=200_000),
+    _contender(
+        "`enqueue_many()`, a group each",
+        "groupqueue",
+        production=True,
+        many=True,
+        grouped=True,
+        tasks=20_000,
+    ),
+)
 
 
 def configure(project: Project, contender: Peer) -> Project:

@@ -7,6 +7,7 @@ import json
 import os
 import random
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -32,7 +33,7 @@ class Job(NamedTuple):
     depth: int
     """Messages per account. The busy accounts share as many messages again."""
     options: tuple[tuple[str, int], ...] = ()
-    role: Literal["publish", "request", "work"] = "publish"
+    role: Literal["enqueue", "publish", "request", "work"] = "publish"
     process: int = 0
     """The index of this worker process."""
     is_flat_out: bool = False
@@ -62,7 +63,11 @@ def job() -> Job:
 
 
 def run(
-    *, publish: Callable[[], object], work: Callable[[], object], send: Send | None = None
+    *,
+    publish: Callable[[], object],
+    work: Callable[[], object],
+    send: Send | None = None,
+    enqueue: Callable[[int], object] | None = None,
 ) -> None:
     """Run this process's job. A publisher creates the tables first."""
     threading.Thread(target=exit_when_stdin_closes, daemon=True).start()
@@ -70,6 +75,12 @@ def run(
         work()
         return
     call_command("migrate", run_syncdb=True, verbosity=0)
+    if enqueue and job().role == "enqueue":
+        enqueue(2)  # A warm-up.
+        started_at = time.process_time()
+        enqueue(job().accounts)
+        send_result(cpu_seconds=time.process_time() - started_at)
+        return
     model = apps.get_model("workloads.Account")
     model.objects.bulk_create(model(pk=number) for number in range(job().accounts))
     if job().role == "publish":

@@ -224,3 +224,16 @@ def test_capacity_benchmark_runs_without_valgrind(
     assert all(min(case["microseconds"]) > 0 for case in report["figures"])
     assert "Instructions" not in report["tables"]["capacity"]
     assert_page_has_markers(report, tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not find_program("initdb"), reason="needs initdb")
+@pytest.mark.extended
+def test_bulk_benchmark_measures_the_publisher(tmp_path: Path) -> None:
+    options = ("--only=*a group each", "--scale=0.01", "--rounds=1")
+    report = run_benchmark("workloads.bulk", tmp_path / "report.json", *options)
+
+    [[figures]] = report["rounds"].values()
+    assert figures["tasks"] == 200
+    assert figures["cpu_us"] > 0
+    assert_page_has_markers(report, tmp_path)

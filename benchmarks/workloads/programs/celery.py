@@ -36,10 +36,15 @@ def send(account: int, number: int) -> None:
     transaction.on_commit(lambda: deposit.delay(account, number))
 
 
+def enqueue(count: int) -> None:
+    for account in range(count):
+        deposit.delay(account, 1)
+
+
 def work() -> None:
     quiet = ("--loglevel=ERROR", "--without-gossip", "--without-mingle", "--without-heartbeat")
     app.worker_main(["worker", "--pool=threads", f"--concurrency={THREADS}", *quiet])
 
 
 if __name__ == "__main__":
-    run(publish=publish, work=work, send=send)
+    run(publish=publish, work=work, send=send, enqueue=enqueue)
