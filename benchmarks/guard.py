@@ -18,7 +18,7 @@ from benchmarks.metrics import BODY, VISIBILITY_SECONDS, drain
 from benchmarks.server import Meter, Server, running_server
 from benchmarks.workloads.costs import COUNTED_WORKLOADS, count_costs
 from benchmarks.workloads.servers import running_database
-from benchmarks.workloads.task_costs import COUNTED_TASKS, count_task_costs
+from benchmarks.workloads.task_costs import COUNTED_TASKS, count_task_costs, measure_task_memory
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.transport.redis import RedisTransport
 from support.databases import find_program
@@ -28,6 +28,9 @@ BASELINE = Path(__file__).parent / "guard.json"
 TOLERANCE = 0.01
 # WAL bytes also depend on PostgreSQL's version, and on when it prunes pages.
 WAL_TOLERANCE = 0.15
+# Memory also depends on the server's version, and on the paths in a traceback.
+MEMORY_TOLERANCE = 0.1
+TASK_MEMORY = "task_memory"
 GROUPS = 200
 MESSAGES = 1600
 # The scripts run a few extra commands once per minute.
@@ -79,7 +82,7 @@ def compare(baseline: Mapping[str, Any], current: Mapping[str, Any]) -> tuple[li
         for name in before:
             line = f"{operation}: {name} {before[name]:g} before, {now[name]:g} now"
             slack = BYTES_SLACK if name.startswith("bytes") else SLACK
-            allowed = before[name] * (WAL_TOLERANCE if name == "wal_bytes" else TOLERANCE) + slack
+            allowed = before[name] * _get_tolerance(name) + slack
             if now[name] > before[name] + allowed:
                 regressions.append(line)
             elif now[name] < before[name] - allowed:
@@ -90,7 +93,7 @@ def compare(baseline: Mapping[str, Any], current: Mapping[str, Any]) -> tuple[li
 def needs_database(name: str) -> bool:
     if name in COUNTED_WORKLOADS:
         return COUNTED_WORKLOADS[name].workload.uses_database
-    return name in COUNTED_TASKS
+    return name == TASK_MEMORY or name in COUNTED_TASKS
 
 
 def can_count(name: str) -> bool:
@@ -110,11 +113,19 @@ def count(names: Sequence[str]) -> Costs:
         for name in names:
             if name in OPERATIONS:
                 costs[name] = _count(server, *OPERATIONS[name])
+            elif database and name == TASK_MEMORY:
+                costs[name] = measure_task_memory(server, database)
             elif database and name in COUNTED_TASKS:
                 costs[name] = count_task_costs(COUNTED_TASKS[name], server, database)
             else:
                 costs[name] = count_costs(COUNTED_WORKLOADS[name], server, database)
         return costs
+
+
+def _get_tolerance(name: str) -> float:
+    if name.startswith("memory_"):
+        return MEMORY_TOLERANCE
+    return WAL_TOLERANCE if name == "wal_bytes" else TOLERANCE
 
 
 def _count(server: Server, setup: Work, work: Work) -> dict[str, float]:
@@ -213,7 +224,7 @@ OPERATIONS: dict[str, tuple[Work, Work]] = {
     "claim_then_ack": (_filled, _claims_and_acks),
     "claim_then_nack": (_filled, _claims_and_nacks),
 }
-NAMES = (*OPERATIONS, *COUNTED_WORKLOADS, *COUNTED_TASKS)
+NAMES = (*OPERATIONS, *COUNTED_WORKLOADS, *COUNTED_TASKS, TASK_MEMORY)
 
 
 if __name__ == "__main__":

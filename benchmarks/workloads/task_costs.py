@@ -1,4 +1,4 @@
-"""Count what a task with the production settings adds to a request and to the database."""
+"""Count what a task with the production settings adds to a request, the database and Redis."""
 
 from __future__ import annotations
 
@@ -45,3 +45,14 @@ def count_task_costs(kind: str, server: Server, database: PostgreSQL) -> dict[st
         "row_writes": result["atomic"]["row_writes"],
         "wal_bytes": round(result["atomic"]["wal_bytes"] - result["atomic_baseline"]["wal_bytes"]),
     }
+
+
+def measure_task_memory(server: Server, database: PostgreSQL) -> dict[str, float]:
+    """Return the bytes that a task takes in Redis, by its state."""
+    queues = (("default", "production"),)
+    project = Project(server.url(), database.settings(), "notes", queues=queues)
+    reset(project)
+    command = (PROGRAM.command[0], "-m", "benchmarks.workloads.programs.task_memory")
+    environment = project.apply_to(Environment(command, PROGRAM.variables, {}))
+    result = run_program(environment, Job("publish", "", "", 0, 0, 0, 0))
+    return {name: value for name, value in result.items() if name.startswith("memory_")}
