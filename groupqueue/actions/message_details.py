@@ -34,7 +34,7 @@ from groupqueue.core.operations.dead_letter_reader import read_newest
 from groupqueue.core.task_errors import StoredError, read_errors
 from groupqueue.core.task_results import Progress, TaskRecord
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, ServerUnavailable
-from groupqueue.outbox.backlog import find_unfinished
+from groupqueue.outbox.backlog import find_row, find_unfinished
 from groupqueue.outbox.listing import OutboxRow, OutboxUnavailable, list_rows
 from groupqueue.outbox.row_details import explain_rows, read_contents
 from groupqueue.queues import PartialQueue
@@ -315,6 +315,10 @@ class _Lookup:
             details.group = location.group
             if location.entry:
                 yield from self._read_dead_letter(location.entry)
+        if not found.messages and not found.is_complete:
+            with suppress(DatabaseError):  # A large task that waits has only its row.
+                row = find_row(self._queue.name, details.id)
+                details.group = row.envelope.group if row else ""
         return None
 
     def _read_queued(self) -> Flow[None]:

@@ -8,7 +8,7 @@ from tests.docs.project import Project
 from tests.markdown import DOCS, PAGES, Block, blocks
 
 # These recipes need other packages or a view, so they have tests of their own.
-TESTED_ELSEWHERE = {"export-page", "tenants", "wagtail"}
+TESTED_ELSEWHERE = {"export-page", "task-table", "tenants", "wagtail"}
 RECIPES = sorted(page for page in DOCS.glob("recipes/*.md") if page.stem not in TESTED_ELSEWHERE)
 GUIDES = [
     page
@@ -96,3 +96,15 @@ def test_export_page_works_with_the_production_settings(project: Project):
     template.write_text(blocks(text, "html+django")[0].text)
 
     assert project.run_tests() == text.count("def test_")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_task_table_is_right_in_any_order(project: Project):
+    examples = blocks((DOCS / "recipes/task-table.md").read_text(), "python")
+    settings = "# mysite/settings.py, at the end\nINSTALLED_APPS += ['runs']"
+    project.create_from_manual()
+    project.write(*examples, Block("python", settings))
+    (project.directory / "runs/__init__.py").touch()
+
+    assert project.run_tests() == 1

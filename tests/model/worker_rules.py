@@ -387,11 +387,12 @@ class WorkerRules(BaseRules):
         worker_count = self.model.heartbeat(worker, fields, version)
         heartbeat = self._perform(call, lose_reply=lose_reply)
         assert (heartbeat.schema, heartbeat.workers) == (self.model.version, worker_count)
-        record = calls.tasks.record_published(
-            self.prefix, new_id(), worker, b"", retention_ms=DAY_MS
-        )
-        self.transport.perform(record)
         ended = Lease(worker, 1, new_id(), b"", 0, 1, 0, 0, 0)
+        record = calls.tasks.record_task(self.prefix, ended, "FAILED", b"!", retention_ms=DAY_MS)
+        stored = self.transport.perform(record)
+        assert stored
+        replacement = calls.tasks.replace_errors(self.prefix, ended.id, stored.entries)
+        assert self._perform(replacement, lose_reply=lose_reply) == 1
         progress = calls.tasks.progress(self.prefix, ended, [TaskSuccess(ended, b"", DAY_MS)])
         assert not self.transport.perform(progress)
         report = calls.tasks.report_task(self.prefix, ended, 1, b"half", retention_ms=DAY_MS)

@@ -74,7 +74,8 @@ async def create_durable_keys(shard: Shard) -> None:
     await shard.transport.perform(calls.operations.resume(shard.prefix, "other"))
 
 
-async def create_link(shard: Shard) -> None:
+async def create_deep_group_and_link(shard: Shard) -> None:
+    await shard.publish_many([("many", b"1", 0)] * 200)
     options = EnvelopeOptions(dedup_key="key", dedup_ms=60_000)
     twice = [Envelope(new_id(), "linked", 0, b"1", options, needs_link=True) for _ in range(2)]
     await shard.transport.publish_envelopes(twice)
@@ -100,8 +101,7 @@ async def test_key_types_match_server(sync_shard: Shard):
         record_key_types()
         await operation(shard)
         record_key_types()
-    await shard.publish_many([("many", b"1", 0)] * 200)
-    await create_link(shard)
+    await create_deep_group_and_link(shard)
     record_key_types()
     shard.redis.flushdb()
     await shard.publish("group")

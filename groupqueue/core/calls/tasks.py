@@ -46,21 +46,6 @@ class Cancellation(NamedTuple):
     may_be_merged: bool = False
 
 
-def record_published(
-    prefix: str, message_id: str, group: str, body: bytes, *, retention_ms: int
-) -> ScriptCall[TaskRecord]:
-    """Create the record of a task in the outbox, without waiting for a failover."""
-    arguments = (message_id, group, body, retention_ms, 0, "", "", "", 1)
-    return ScriptCall(
-        "record_task",
-        prefix,
-        arguments,
-        lambda reply: decode_record(reply[1:]),
-        repeatable=True,
-        fail_fast=True,
-    )
-
-
 def record_task(
     prefix: str,
     lease: Lease,

@@ -5,8 +5,8 @@
 -- ARGV[2] group   string
 -- ARGV[3] body    bytes    the published message body
 -- ARGV[4] ttl_ms  integer  result retention, measured from now
--- ARGV[5] token   integer  fencing token; 0 when publishing
--- ARGV[6] status  string   "RUNNING", "READY", "FAILED" or "SUCCESSFUL"; "" when publishing
+-- ARGV[5] token   integer  fencing token
+-- ARGV[6] status  string   "RUNNING", "READY", "FAILED" or "SUCCESSFUL"
 -- ARGV[7] detail  bytes    encoded error or return value; "" stores the worker id
 -- ARGV[8] missing string   an attempt to add first if it has no entry: "start" for this lease's, "crash" for a
 --                          first attempt that crashed, or ""
@@ -29,7 +29,7 @@ local should_read = ARGV[9] == "1"
 local shard = open_shard(KEYS[1], { "paused", "holders" })
 local record = read_task_record(shard, change.id)
 if shard.move then mark_for_migration(shard, change.group, "key result:" .. change.id) end
-if change.status ~= "" and (change.missing == "start" or change.detail == "") then
+if change.missing == "start" or change.detail == "" then
   change.holder = redis.call("HGET", shard.prefix .. ":holders", get_lease_name(shard, change.group, change.id))
 end
 local is_lost = false

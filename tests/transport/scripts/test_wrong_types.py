@@ -13,6 +13,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.inspection.snapshot import decode_held_groups, snapshot_decoder
+from groupqueue.core.messages import Lease
 from groupqueue.core.settlements import TaskSuccess
 from groupqueue.core.task_results import TaskEvent
 from groupqueue.core.topic_statistics import TopicStats
@@ -456,9 +457,8 @@ async def _cancel_message(shard: Shard) -> Operation:
 
 
 async def _record(shard: Shard) -> Operation:
-    call = calls.tasks.record_published(
-        shard.prefix, "0" * 32, "second", b"body", retention_ms=9000
-    )
+    ended = Lease("second", 1, "0" * 32, b"body", 0, 1, 0, 0, 0)
+    call = calls.tasks.record_task(shard.prefix, ended, "FAILED", b"error", retention_ms=9000)
     return lambda: shard.transport.perform(call)
 
 
