@@ -94,6 +94,15 @@ class Evidence:
             for fault in self._find_disruptions(call)
         )
 
+    def get_calls(self, message_id: str) -> list[Call]:
+        """Return the calls that included a message."""
+        return self._by_message[message_id]
+
+    def may_be_released(self, call: Call) -> bool:
+        """Return whether an operator or a shutdown may have ended a call's lease while it ran."""
+        effects = {fault.effect for fault in self._find_disruptions(call)}
+        return not effects.isdisjoint(("release", "stop", "orphan"))
+
     def get_claim_times(self, message_id: str) -> list[float]:
         """Return when each lease began under which a handler was called with the message."""
         return [call.token / 1_000_000 for call in self._by_message[message_id]]

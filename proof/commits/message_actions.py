@@ -17,7 +17,8 @@ from groupqueue import get_queue, tasks
 from groupqueue.actions import edit_payload
 from groupqueue.actions.base import ActionContext
 from groupqueue.exceptions import GroupQueueError
-from proof.commits.message_kinds import ACTION_KINDS, AFTER_ACTION, BEFORE_ACTION
+from proof.commits import limited_tasks
+from proof.commits.message_kinds import ACTION_KINDS, AFTER_ACTION, BEFORE_ACTION, CONCURRENCY
 from proof.commits.oracle import EDITED, WITHDRAWN
 from proof.commits.state import PUBLISHING_PAUSED, record, record_crash
 
@@ -68,6 +69,13 @@ class MessageOperator(threading.Thread):
                 message_id = ACTION_KINDS[action].publish(group, defect=WITHDRAWN)
                 AFTER_ACTION.publish(group)
             self._withdraw(action, group, message_id)
+        elif action == "cancel_limited_task":
+            key = min(limited_tasks.LIMITS)  # It has one slot, so the second call has to wait.
+            with transaction.atomic():
+                CONCURRENCY.publish(key)
+                message_id = ACTION_KINDS[action].publish(key, defect=WITHDRAWN)
+                CONCURRENCY.publish(key)
+            self._withdraw(action, key, message_id)
         elif action.startswith("postpone"):
             self._reschedule(action, publish(delay=DELAY_SECONDS))
         else:

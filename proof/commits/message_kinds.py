@@ -18,11 +18,12 @@ from django.db import connection
 from django.utils.module_loading import import_string
 
 from groupqueue import apublish, publish
+from proof.commits import limited_tasks
 from proof.commits.models import Publication
 from proof.commits.oracle import DISTANT_SECONDS, EDITED, WITHDRAWN, Defect, Order
 
 WIDTH = 3
-GROUP_COUNTS = {"limited": 16}
+GROUP_COUNTS = {"limited": 16, limited_tasks.FAMILY: len(limited_tasks.LIMITS)}
 """The number of groups of each family that doesn't use the default."""
 
 Payload = dict[str, Any]
@@ -54,7 +55,11 @@ def _publish_ungrouped(topic: str, payload: Payload, _row: Publication) -> str:
 
 def enqueue(name: str, payload: Payload, row: Publication) -> str:
     """Enqueue the task with the given name."""
-    task = import_string(f"proof.commits.handlers.{name}").using(group=row.group)
+    task = import_string(f"proof.commits.handlers.{name}")
+    if row.group in limited_tasks.LIMITS:
+        task = task.using(concurrency=limited_tasks.LIMITS[row.group], concurrency_key=row.group)
+    else:
+        task = task.using(group=row.group)
     if row.delay:
         task = task.using(run_after=datetime.datetime.fromtimestamp(row.due_at, datetime.UTC))
     return task.enqueue(payload).id
@@ -110,7 +115,9 @@ class Kind:
 
 _DELAYS = (0.05, 0.5, 2.0)
 _publish_concurrent = partial(_publish, width=WIDTH)
+_concurrency_kind = partial(Kind, family=limited_tasks.FAMILY, send=enqueue, order="none")
 
+CONCURRENCY = _concurrency_kind("concurrency_once", topic="once_task")
 LIMITED = Kind("limited", "limited", "once")
 KINDS = (
     Kind("once", "strict", "once"),
@@ -156,6 +163,9 @@ KINDS = (
     Kind("wide_delay", "wide", "batch", _publish_concurrent, order="none", delays=_DELAYS),
     # A group's width is reset when it drains, so these groups are only sometimes concurrent.
     Kind("widened", "wide", "once", order="none"),
+    CONCURRENCY,
+    _concurrency_kind("concurrency_async_once", topic="async_once_task"),
+    _concurrency_kind("concurrency_delayed", topic="sync_task", once=False, delays=_DELAYS),
     Kind("ungrouped_mixed", "ungrouped", "mixed", _publish_ungrouped, order="none"),
     Kind("ungrouped", "ungrouped", "once", _publish_ungrouped, order="none"),
 )
@@ -172,6 +182,7 @@ ACTION_KINDS = {
     "cancel_queued_task": Kind(
         "cancelled_queued_task", WITHDRAWN, "once_task", enqueue, order="none"
     ),
+    "cancel_limited_task": _concurrency_kind("cancelled_limited_task", topic="once_task"),
     "postpone": Kind("postponed", "rescheduled", "once", order="none"),
     "postpone_held": Kind("postponed_held", "rescheduled", "once", _publish_held),
     "advance": Kind("advanced", "rescheduled", "once", _publish_distant, order="none"),

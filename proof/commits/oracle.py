@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
+from proof.commits import limited_tasks
 from proof.commits.evidence import Evidence
 
 # Redis and the outbox both round to milliseconds.
@@ -294,7 +295,10 @@ def _find_revived(history: History) -> Iterator[str]:
         if _may_be_rolled_back(history, started, ended):
             continue
         message = history.by_id[message_id]
-        if any(effect.token / 1_000_000 > ended for effect in history.handled.get(message, ())):
+        claim_times = [effect.token / 1_000_000 for effect in history.handled.get(message, ())]
+        if 0 in claim_times:  # A task's effect has no token.
+            claim_times = history.evidence.get_claim_times(message_id)
+        if any(at > ended for at in claim_times):
             yield f"{message} was claimed after it had been withdrawn"
 
 
@@ -569,6 +573,7 @@ CHECKS = {
     "overdue": _find_overdue,
     "misreported": _find_misreported,
     "unthrottled": _find_unthrottled,
+    "unlimited": limited_tasks.find_excess_calls,
     "unpaused": partial(_find_unheld, "pause"),
     "unstopped": partial(_find_unheld, "stop"),
     "uncancelled": _find_uncancelled,

@@ -67,6 +67,16 @@ def limited(*claimed_at, **options):
     return History(messages, rows, **options)
 
 
+def two_limited_calls(second_at, *disruptions, first_end=51, **options):
+    """Return the history of two calls with `concurrency=1`. The first is claimed at 50."""
+    calls = [
+        Call(("id-1",), 1, 50, first_end, token=50_000_000),
+        Call(("id-2",), 2, second_at, 60, token=round(second_at * 1_000_000)),
+    ]
+    messages = [message(number, group="concurrency-0", order="none") for number in (1, 2)]
+    return History(messages, effects(1, 2), evidence=Evidence(calls, disruptions), **options)
+
+
 def overrun(defect, *disruptions):
     return History(
         [message(1, defect=defect)],
@@ -135,6 +145,8 @@ DELAY = {"order": "delay", "delay": 5, "due_at": 6, "transaction": 1}
 
 VIOLATIONS = {
     "lost": History(TWO, effects(2)),
+    "revived task": two_limited_calls(52, withdrawals=[Withdrawal("id-2", 40, 41)]),
+    "unlimited": two_limited_calls(50.5),
     "starved": History(ONE, [Effect(1, 122)]),
     "starved while other groups progress": History(
         [message(1), message(2, group="other")], [Effect(2, 100), Effect(1, 200)]
@@ -245,6 +257,11 @@ VIOLATIONS = {
 }
 VALID = {
     "in order": History(reversed(TWO), effects(1, 2)),
+    "slot reused": two_limited_calls(51.1),
+    "slot of a killed call": two_limited_calls(50.5, first_end=None),
+    "slot of an expired lease": two_limited_calls(53, first_end=55),
+    "slot released": two_limited_calls(50.5, Disruption("release", 50.2, 50.2, token=50_000_000)),
+    "slot lost with the data": two_limited_calls(50.5, losses=[(50.2, 50.3)]),
     "waiting behind its group": History(TWO, [Effect(1, 100), Effect(2, 200)]),
     "waiting behind a dead letter": History(
         [message(1, defect="reject"), message(2)], [Effect(2, 170)], verdicts=[dead("defective")]
