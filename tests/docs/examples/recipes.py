@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 from albums.tasks import create_album
-from articles.handlers import index
 from articles.models import Article
+from articles.tasks import index
 from billing.models import Subscription
 from billing.views import webhook
 from catalog.tasks import import_products, sync
