@@ -248,6 +248,7 @@ def _build_status(
         backlog=group.depth + group.started,
         due_at=due_at,
         oldest_at=group.head_published_at,
+        last_id=tick.message_id,
     )
 
 

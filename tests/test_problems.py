@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import hashlib
 import re
+import shlex
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from inspect import getsource
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -29,6 +31,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.inspection.worker_status import TIMED_FIELD
 from groupqueue.core.messages import Lease
+from groupqueue.core.text_formatting import format_error
 from groupqueue.core.topic_statistics import TopicStats, bin_durations
 from groupqueue.outbox import backlog
 from groupqueue.outbox.models import OutgoingMessage
@@ -36,11 +39,12 @@ from groupqueue.periodic import run_now, upcoming
 from groupqueue.transport.diagnostics import preflight
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.transport.scripts import Script
+from groupqueue.worker import timeouts
 from groupqueue.worker.services.periodic_scheduler import Scheduler
 from support.servers import free_port
 from tests.admin.conftest import admin_url, get_page
 from tests.management.conftest import QueueHelper, run_cli
-from tests.markdown import DOCS, coded, rows
+from tests.markdown import DOCS, section
 
 MINUTE, HOUR = 60, 3600
 Steps = Iterator[None] | None
@@ -113,6 +117,14 @@ class Site(QueueHelper):
             self.client.hset(self.key(f"stats:{minute}"), mapping=counters)
             self.client.expire(self.key(f"stats:{minute}"), HOUR)
 
+    def succeed(self, *, age: float) -> None:
+        """Record a success in the statistics of an earlier minute."""
+        before = set(self.client.keys())
+        self.report(handled=1)
+        minute = str(int(self.now // 60))
+        for key in set(self.client.keys(f"*:{minute}")) - before:
+            self.client.rename(key, key.decode().replace(minute, str(self.ms_ago(age) // 60_000)))
+
     def fail(self, group: str, count: int = 1, *, age: float) -> None:
         self.fill(group, count, age=age, until=0 if count > 1 else None)
         retry = Settlement.retry(self.claim(), HOUR, "ConnectionError: refused")
@@ -132,6 +144,23 @@ class Site(QueueHelper):
 
     def tick(self) -> None:
         Scheduler("default", self.transport, send_signal=lambda *_, **__: None).publish_due()
+
+
+def get_hint(problem_id: str) -> str:
+    reports = run_cli("doctor", "--json").document["queues"]
+    found = [item for report in reports for item in report["server"] + report["notices"]]
+    return next(item["hint"] for item in found if item["id"] == problem_id)
+
+
+def run_advice(problem_id: str) -> None:
+    """Run the commands in a problem's hint exactly as they are printed."""
+    commands = re.findall(r"`group_queues (.+?)`", get_hint(problem_id))
+    assert commands
+    for command in commands:
+        result = run_cli(*shlex.split(command))
+        if "--yes" in result.error:  # There is no terminal to confirm on.
+            result = run_cli(*shlex.split(command), "--yes")
+        assert result.code == 0, (command, result)
 
 
 STATES: dict[str, tuple[Callable[[Site], Steps], str, str]] = {}
@@ -251,6 +280,7 @@ def delayed_head(site: Site) -> None:
 
 @state()
 def one_webhook_within_retry_for(site: Site) -> None:
+    handler("note", retry_for="3d")(lambda delivery: None)
     site.fail("customer", 250, age=24 * HOUR)
     site.report(failed=30)
 
@@ -260,6 +290,53 @@ def some_webhooks_fail_and_others_succeed(site: Site) -> None:
     for number in range(6):
         site.fail(f"customer-{number}", age=HOUR)
     site.report(failed=30, handled=1)
+
+
+@state()
+def two_webhooks_on_a_quiet_night(site: Site) -> None:
+    handler("note", on_error={OSError: {"retry_for": "3d"}})(lambda delivery: None)
+    site.fail("customer-1", 9, age=24 * HOUR)
+    site.fail("customer-2", 9, age=9 * HOUR)
+    site.succeed(age=3 * HOUR)
+
+
+@state()
+def long_retry_after_one_failure(site: Site) -> None:
+    site.fail("export", 9, age=HOUR)
+    site.client.hset(site.key("details"), "export", f"{site.ms_ago(HOUR)} note\n")
+    site.client.zadd(site.key("ready:2"), {"export": 1})
+    site.claim()
+
+
+@state()
+def snoozing_after_a_failure(site: Site) -> None:
+    site.fail("shop", 9, age=HOUR)
+    site.client.zadd(site.key("ready:2"), {"shop": 1})
+    site.transport.settle(Settlement.snooze(site.claim(), 10 * MINUTE))
+
+
+@state()
+def failing_group_that_was_just_paused(site: Site) -> None:
+    site.fail("ledger", 9, age=HOUR)
+    site.queue.pause("ledger")
+
+
+@state()
+def deploy_that_adds_a_schedule(site: Site) -> None:
+    site.schedule(is_loaded=False)
+    assert "notice: no worker has loaded" in run_cli("doctor").stdout
+
+
+@state()
+def durable_queue_that_has_been_restored(site: Site) -> None:
+    site.configure(OUTBOX=True, DURABLE=True)
+    publish("note", 1, group="order")
+    run_cli("relay")
+    site.client.flushdb()
+    site.queue.perform(calls.worker.unregister(site.queue.prefix, "w", evidence="5 0 99 5"))
+    assert "error: Redis lost data" in run_cli("doctor").stdout
+    run_advice("restore-pending")
+    assert "notice: Redis lost data" in run_cli("doctor").stdout
 
 
 @state()
@@ -337,7 +414,7 @@ def large_group_that_keeps_growing(site: Site) -> Steps:
     site.fill("ledger", 830, age=20 * MINUTE, until=0)
     site.claim()
     yield
-    site.backdate("ledger", MINUTE, 0)
+    run_advice("group-behind")
 
 
 @state("group-behind", r"'ledger' .* 30 \(oldest: 20 min")
@@ -399,6 +476,18 @@ def timeout_whose_error_the_admin_hides(site: Site) -> Steps:
     site.queue.purge("sync")
 
 
+@state("timed-out", "'sync'")
+def timeout_that_is_then_raised(site: Site) -> Steps:
+    handler("note")(lambda delivery: None)
+    site.fill("sync", 2, age=11 * MINUTE)
+    call = SimpleNamespace(label="note", key=b"sync", started_at=1.1, deadline=601.1)
+    error = format_error(timeouts.describe([call], []))
+    site.transport.settle(Settlement.crash(site.claim(), 0, error))
+    site.claim()
+    yield
+    site.configure(HANDLER_TIMEOUT="1h")
+
+
 def interrupt(site: Site, times: int) -> Lease:
     """Kill a worker that has been asked to stop, and claim its message again."""
     site.fill("export", age=HOUR)
@@ -442,7 +531,7 @@ def call_without_a_timeout(site: Site) -> Steps:
     site.beat()
 
 
-@state("topic-failing", r"'note' .*groups waiting: 213 \(for up to 6 min")
+@state("topic-failing", r"'note' .*retrying: 213 \(for up to 6 min")
 def every_call_of_a_topic_fails(site: Site) -> Steps:
     for number in range(213):
         site.fail(f"customer-{number}", age=6 * MINUTE)
@@ -451,12 +540,47 @@ def every_call_of_a_topic_fails(site: Site) -> Steps:
     site.report(handled=1)
 
 
-@state("topic-failing", r"'note' .*groups waiting: 1 \(for up to 6 min")
+@state("topic-failing", r"'note' .*retrying: 1 \(for up to 6 min")
 def schedule_that_skips_ticks_while_it_fails(site: Site) -> Steps:
-    handler("note", every="365d", overlap="skip")(lambda delivery: None)
+    handler("note", every="365d", overlap="skip", retry_for="1d")(lambda delivery: None)
     site.tick()
     site.fail("note", age=6 * MINUTE)
     site.report(failed=9)
+    yield
+    site.report(handled=1)
+
+
+@state("group-blocked", r"'ledger' .* 22 min.*behind it: 440")
+def head_that_is_refused_while_others_succeed(site: Site) -> Steps:
+    site.fail("ledger", 441, age=22 * MINUTE)
+    site.report(failed=2, handled=50)
+    yield
+    handler("note", retry_for="1h")(lambda delivery: None)
+
+
+@state("topic-failing", r"22 min.*behind them: 440")
+def head_that_is_refused_beyond_its_retry_for(site: Site) -> Steps:
+    site.configure(RETRY_FOR="10m")
+    site.fail("ledger", 441, age=22 * MINUTE)
+    yield
+    site.configure(RETRY_FOR="1h")
+
+
+@state("topic-failing", "retrying: 4 ")
+def all_four_charges_of_a_small_site_fail(site: Site) -> Steps:
+    handler("note", retry_for="1d")(lambda delivery: None)
+    site.succeed(age=HOUR)
+    for number in range(4):
+        site.fail(f"order-{number}", age=6 * MINUTE)
+    site.report(failed=12)
+    yield
+    site.report(handled=1)
+
+
+@state("topic-failing", "retrying: 30 ")
+def backoff_longer_than_the_statistics(site: Site) -> Steps:
+    for number in range(30):
+        site.fail(f"order-{number}", age=40 * MINUTE)
     yield
     site.report(handled=1)
 
@@ -473,8 +597,11 @@ def schedule_that_no_worker_runs(site: Site) -> Steps:
 
 
 @state("schedule-overdue", "no worker has loaded schedule 'report'")
-def schedule_that_no_worker_has_loaded(site: Site) -> Steps:
+def unloaded_schedule_that_missed_a_tick(site: Site) -> Steps:
     site.schedule(is_loaded=False)
+    run_cli("doctor")
+    [key] = site.client.keys(site.key("schedule:*"))
+    site.client.hset(key, "unloaded", site.ms_ago(366 * 24 * HOUR))
     yield
     site.tick()
 
@@ -513,7 +640,8 @@ def last_run_of_a_schedule_failed(site: Site) -> Steps:
     run_now(site.queue, "report")
     site.transport.settle(Settlement.dead(site.claim(), "max_attempts", "boom"))
     yield
-    site.client.hset(site.key("schedule:report"), "tick", site.ms_ago(-1))
+    run_now(site.queue, "report")
+    site.transport.ack(site.claim())
 
 
 @state("dead-letters", "'order'")
@@ -589,7 +717,7 @@ def no_worker(site: Site) -> Steps:
 def halted_group(site: Site) -> Steps:
     site.halt("order")
     yield
-    site.queue.resume("order")
+    run_advice("halted")
 
 
 @state("group-paused", "'order'")
@@ -598,7 +726,7 @@ def forgotten_pause(site: Site) -> Steps:
     site.queue.pause("order")
     site.client.hset(site.key("paused"), "order", f"paused {site.ms_ago(HOUR)} ")
     yield
-    site.queue.resume("order")
+    run_advice("group-paused")
 
 
 @state("stopped")
@@ -606,7 +734,7 @@ def stopped_queue(site: Site) -> Steps:
     site.fill("order", age=HOUR)
     site.queue.stop()
     yield
-    site.queue.start()
+    run_advice("stopped")
     site.claim()
 
 
@@ -627,7 +755,7 @@ def unsent_outbox_row(site: Site) -> Steps:
     OutgoingMessage.objects.update(published_ms=site.ms_ago(HOUR))
     yield
     site.transport.ack(site.claim())
-    run_cli("relay")
+    run_advice("outbox-waits")
 
 
 @state("unavailable")
@@ -843,6 +971,72 @@ def test_one_busy_shard_has_only_its_part_of_the_rate_limit(
     assert (problem.id, problem.level) == ("long-wait", level)
 
 
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    "name",
+    [
+        "backoff_longer_than_the_statistics",
+        "call_that_timed_out",
+        "head_that_is_refused_while_others_succeed",
+        "last_run_of_a_schedule_failed",
+        "long_wait_in_quarantine",
+        "recent_dead_letter",
+        "too_few_workers",
+        "topic_without_a_handler",
+    ],
+)
+def test_advised_commands_work_as_printed(site: Site, name: str) -> None:
+    set_up, warning, _ = STATES[name]
+    site.stop_clock()
+    next(set_up(site))
+
+    run_advice(warning)
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("topic", ["-x", "it's 100% $HOME; ok", "long" * 30])
+def test_advised_commands_name_the_queue_and_quote_names(site: Site, topic: str) -> None:
+    site.settings.GROUPQUEUE = dict.fromkeys(
+        ("default", "mail"), site.settings.GROUPQUEUE["default"]
+    )
+    queue = groupqueue.get_queue("mail")
+    queue.pause_topic(topic)
+
+    run_advice("topic-paused")
+
+    assert not queue.snapshot().paused_topics
+
+
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [
+        ("too_few_workers", "set concurrency"),
+        ("more_is_published_than_the_rate_limit_allows", "Raise the limit"),
+        ("import_that_no_worker_accepts", "--min-priority"),
+    ],
+)
+def test_advice_on_a_long_wait_fits_its_cause(site: Site, name: str, remedy: str) -> None:
+    set_up, warning, _ = STATES[name]
+    site.stop_clock()
+    next(set_up(site))
+
+    assert remedy in get_hint(warning)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_outbox_only_asks_for_a_worker_if_one_would_help(site: Site) -> None:
+    set_up, warning, _ = STATES["unsent_outbox_row"]
+    site.stop_clock()
+    next(set_up(site))
+    assert "Start a worker" not in get_hint(warning)
+
+    site.client.delete(site.key("workers"))
+    assert "Start a worker" in get_hint(warning)
+
+    site.configure(CONNECTION=f"redis://127.0.0.1:{free_port()}/0")
+    assert "once Redis is available" in get_hint(warning)
+
+
 def test_doctor_honours_both_ways_to_silence_a_server_check(site: Site) -> None:
     def get_ids() -> list[str]:
         return re.findall(r"\[(\S+)\]$", run_cli("doctor").stdout, re.MULTILINE)
@@ -862,9 +1056,9 @@ def test_doctor_honours_both_ways_to_silence_a_server_check(site: Site) -> None:
 def test_every_problem_is_documented() -> None:
     package = Path(groupqueue.__file__).parent
     source = "".join(path.read_text() for path in package.rglob("*.py"))
-    ids = set(re.findall(r'\b(?:Problem|Finding|_report_groups)\(\s*"([a-z-]+)"', source))
-    table = rows(DOCS / "operations/doctor.md", "Problems")
+    ids = set(re.findall(r'\b(?:Problem|Finding|_report_group)\(\s*"([a-z-]+)"', source))
+    tables = section(DOCS / "operations/doctor.md", "Problems")
 
     ids.add("unchecked")
     assert ids > set(preflight.CHECK_IDS)
-    assert sorted(name for row in table for name in coded(row[0])) == sorted(ids)
+    assert sorted(re.findall(r"^\| `([a-z-]+)` \|", tables, re.MULTILINE)) == sorted(ids)

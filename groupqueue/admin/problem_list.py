@@ -60,9 +60,12 @@ def _get_hints() -> dict[str, str]:
             "Choose “Start queue” on the dashboard to resume delivery. Running handlers can finish,"
             " and publishing still works."
         ),
-        "outbox-waits": _(
-            "Start a worker, or choose “Retry” on the Outbox page. If a group is full, its messages"
-            " stay in the outbox until the group has room for them."
+        "group-blocked": _(
+            "The group's page shows why, and lets you retry or skip the message. If such a wait is"
+            " normal, set retry_for on the task or handler."
         ),
+        "group-paused": _("Choose “Resume” on the group's page to deliver its messages."),
+        "timed-out": _("The group's page shows where it hung. Fix that, or raise its timeout."),
+        "schedule-failed": _("Fix the cause, then choose “Redrive” or “Delete” in Dead letters."),
         "outbox-refused": _("Choose “Retry” or “Delete” on the Outbox page."),
     }

@@ -157,6 +157,7 @@ class ScheduleStatus:
         due_at: Time of the first tick that workers haven't processed, or None if none of them has
             loaded this version of the schedule.
         oldest_at: When the group's first message was published, if it has one.
+        last_id: Id of the last message that a tick or an operator published, if any.
     """
 
     topic: str
@@ -171,6 +172,7 @@ class ScheduleStatus:
     backlog: int | None = field(default=None, compare=False)
     due_at: datetime.datetime | None = field(default=None, compare=False)
     oldest_at: datetime.datetime | None = field(default=None, compare=False)
+    last_id: str = field(default="", compare=False)
 
 
 def build_schedule(

@@ -99,6 +99,8 @@ class Handler(TopicPublisher, Generic[R_co]):
         """For tasks, lists the databases of the variants that use `once`."""
         self.find_schedules: Callable[[], list[Schedule]] = list
         """For tasks, lists the schedules of the variants."""
+        self.find_variant: Callable[[str], Handler[Any] | None] = lambda _name: None
+        """For tasks, returns the variant for a dotted path, or None if it can't be loaded."""
         self.defers_once = False
         """Whether the function applies `once` itself. See `variant`."""
         self.options = HandlerOptions(policy_changes, error_policies, timeout_seconds, once)

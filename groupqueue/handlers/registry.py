@@ -83,6 +83,18 @@ def get_handler(topic: str) -> Handler[Any] | None:
     return _handlers.get(topic)
 
 
+def find_by_name(name: str) -> Handler[Any] | None:
+    """Return the handler for a topic or a task's dotted path, or None. This may import the task."""
+    handlers = registered()
+    if name in handlers:
+        return handlers[name]
+    for instance in list(handlers.values()):
+        variant = instance.find_variant(name)
+        if variant is not None:
+            return variant
+    return None
+
+
 def registered() -> Mapping[str, Handler[Any]]:
     """Return a live, read-only view of all handlers, keyed by topic."""
     discover()

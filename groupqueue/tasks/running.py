@@ -94,6 +94,16 @@ def _resolve(base: Handler[Any], delivery: Delivery) -> Handler[Any]:
     return cached[1]
 
 
+def _find_variant(path: str) -> Handler[Any] | None:
+    """Return a handler with the options that a task has on its own backend."""
+    try:
+        task = load_task(path)
+        task_options = options.get_options(task, task.backend)
+        return options.build_variant(run, path, task.func, task.backend, task_options)
+    except Exception:  # Workers report this as the message's error.
+        return None
+
+
 def _get_backend_class(alias: str) -> type:
     if alias not in task_backends:
         raise UnknownTask(
@@ -313,4 +323,5 @@ run.check_arguments = arun.check_arguments = _check_arguments
 run.enqueue_again = arun.enqueue_again = enqueue_again
 run.get_result = arun.get_result = recover_result
 # These include the async tasks.
+run.find_variant = _find_variant
 run.find_once_databases, run.find_schedules = options.find_once_databases, find_schedules

@@ -70,7 +70,8 @@ def test_restored_messages_are_reported(viewer: Client, default_client: redis.Re
         calls.worker.unregister(get_queue().shards.prefix(0), "worker", evidence="5 0 99 5")
     )
 
-    [finding] = run_cli("doctor", "default", "--json").document["queues"][0]["server"]
+    [finding] = run_cli("doctor", "default", "--json").document["queues"][0]["notices"][:1]
+    assert run_cli("doctor").code == 0
     assert finding["id"] == "data-lost"
     assert text in finding["text"]
     assert "missing" not in finding["hint"]

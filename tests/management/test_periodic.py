@@ -310,3 +310,26 @@ def test_admin_shows_no_last_tick_for_a_new_schedule(
     [row] = get_page(admin_client, admin_url("periodic")).tables["periodic"]
 
     assert (row["Last outcome"].text, row["Last tick"].text) == ("not run yet", "—")
+
+
+def test_last_outcome_follows_the_last_run(helper: QueueHelper, admin_client: Client) -> None:
+    def get_outcome() -> str:
+        [row] = get_page(admin_client, admin_url("periodic")).tables["periodic"]
+        [listed] = run_cli("schedule", "--json").document["schedules"]
+        assert row["Last outcome"].text == listed["last_run"]
+        return listed["last_run"]
+
+    declare(JUST_NOW)
+    make_tick_due(helper)
+    make_scheduler(helper).publish_due()
+    assert get_outcome() == "waiting"
+    lease = helper.claim()
+    assert get_outcome() == "running"
+    helper.transport.nack(lease, 0, error="RuntimeError: boom")
+    assert get_outcome() == "retrying"
+    helper.transport.settle(Settlement.dead(helper.claim(), "max_attempts", "RuntimeError: boom"))
+    assert get_outcome() == "failed"
+
+    run_cli("schedule", "--run", TOPIC)
+    helper.transport.ack(helper.claim())
+    assert get_outcome() == "ended"

@@ -270,6 +270,7 @@ OPERATIONS: dict[str, Prepare] = {
     "tick": _script_call(
         lambda prefix: calls.scheduling.tick(prefix, "every 1s", PERIODIC_MESSAGE, tick_ms=1)
     ),
+    "note_unloaded": _script_call(lambda prefix: calls.scheduling.note_unloaded(prefix, ["a"])),
     "ticks": _script_call(lambda prefix: calls.scheduling.ticks(prefix, ["reports"])),
     "pause": _script_call(lambda prefix: calls.operations.pause(prefix, "group", "why")),
     "resume": _script_call(lambda prefix: calls.operations.resume(prefix, "group")),

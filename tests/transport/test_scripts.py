@@ -120,6 +120,11 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         },
         [],
     ),
+    "note_unloaded": (
+        calls.scheduling.note_unloaded("prefix", ["reports every 1d"]),
+        {"count": 1},
+        [{"version": "reports every 1d"}],
+    ),
     "ticks": (
         calls.scheduling.ticks("prefix", ["reports", "mails"]),
         {"count": 2},

@@ -14,7 +14,12 @@ from groupqueue.actions.problems.reading import read_evidence, read_missing_coun
 from groupqueue.actions.problems.rules.controls import check_controls
 from groupqueue.actions.problems.rules.delays import check_delays
 from groupqueue.actions.problems.rules.failures import check_failures, check_undeliverable
-from groupqueue.actions.problems.rules.outbox import check_missing, check_outbox
+from groupqueue.actions.problems.rules.outbox import (
+    advise_on_sending,
+    check_missing,
+    check_outbox,
+    is_restored,
+)
 from groupqueue.actions.problems.rules.schedules import check_schedules
 from groupqueue.actions.problems.rules.server import check_resharding, check_server
 from groupqueue.actions.problems.rules.workers import check_imports, check_workers
@@ -41,19 +46,20 @@ def find_problems(
     view = queue.partial()
     config = get_config(queue.name)
     problems = [*check_resharding(view.shards), *check_imports()]
+    missing_counts = read_missing_counts(view, outbox) if outbox and snapshot else {}
     if snapshot:
         evidence = read_evidence(view, snapshot)
-        problems += check_server(evidence)
+        problems += check_server(evidence, is_restored=is_restored(outbox, missing_counts))
         problems += check_undeliverable(evidence)
-        problems += check_controls(snapshot)
+        problems += check_controls(queue.name, snapshot)
         problems += check_failures(evidence)
         problems += check_schedules(evidence)
         problems += check_delays(evidence)
         problems += check_workers(evidence)
     if outbox:
-        problems += check_outbox(config, outbox, snapshot)
-    if outbox and snapshot:
-        problems += check_missing(outbox, read_missing_counts(view, outbox))
+        hint = advise_on_sending(queue.name, None if view.skipped else snapshot)
+        problems += check_outbox(config, outbox, snapshot, hint)
+        problems += check_missing(outbox, missing_counts, hint)
     if view.skipped and not error:
         error = describe_skipped(view.skipped)
     if error:

@@ -9,11 +9,10 @@ from typing import NamedTuple
 
 from groupqueue.conf import QueueConfig
 from groupqueue.core.inspection.dead_letters import DeadLetter
-from groupqueue.core.inspection.lateness import LateGroup
+from groupqueue.core.inspection.lateness import FailingMessage, LateGroup
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.core.inspection.trends import Minute, TopicSummary
 from groupqueue.core.inspection.worker_status import is_unresponsive
-from groupqueue.core.operations.error_summary import ErrorKind
 from groupqueue.core.periodic_schedules import Schedule, ScheduleStatus
 from groupqueue.handlers.base import Handler
 
@@ -34,8 +33,11 @@ class Evidence:
     config: QueueConfig
     snapshot: Snapshot
     handlers: Mapping[str, Handler]
+    """The handlers of `groups` and `failing` that this process knows, by topic or task."""
     schedules: Mapping[str, Schedule]
     schedule_statuses: Sequence[ScheduleStatus]
+    unloaded_since: Mapping[str, datetime.datetime]
+    """When each schedule that no worker has loaded was first seen."""
     groups: Sequence[LateGroup]
     """The groups that are most likely to be late, oldest first."""
     overdue: Sequence[Wait]
@@ -44,7 +46,10 @@ class Evidence:
     """The queue's recent throughput. The last minute is still in progress."""
     topics: Mapping[str, TopicSummary]
     """The recent statistics, by topic or task."""
-    errors: Sequence[ErrorKind]
+    failing: Sequence[FailingMessage]
+    """The messages that are being retried, longest first."""
+    last_successes: Mapping[str, datetime.datetime | None]
+    """For failing topics without a recent success, the minute of the last one, if one was found."""
     dead_letters: Sequence[DeadLetter]
     """The newest dead letters, newest first, except for those that an operator skipped."""
 

@@ -7,14 +7,17 @@ functions of the evidence. docs/operations/doctor.md has the resulting rules.
 
 from __future__ import annotations
 
+import math
+from dataclasses import replace
 from typing import NamedTuple
 
 from groupqueue.actions.problems.evidence import Evidence
 from groupqueue.core.generated_groups import CONCURRENCY_PREFIX
-from groupqueue.core.inspection.lateness import LateGroup
+from groupqueue.core.inspection.lateness import FailingMessage, LateGroup
 from groupqueue.core.inspection.worker_status import has_own_timeout
 from groupqueue.core.periodic_schedules import ScheduleStatus
 from groupqueue.core.rate_limits import Rate, parse_rate
+from groupqueue.core.retries import UNLIMITED_ATTEMPTS
 from groupqueue.exceptions import InvalidArgument
 
 MIN_RATE_SHARE = 0.7
@@ -97,6 +100,78 @@ def is_schedule_behind(evidence: Evidence, status: ScheduleStatus) -> bool:
     return evidence.seconds_since(second_tick_at) > evidence.config.max_lateness
 
 
+def is_topic_failing(evidence: Evidence, name: str) -> bool:
+    """Return whether every call of a topic or task has failed for longer than MAX_LATENESS."""
+    if name not in evidence.last_successes:
+        return False
+    messages = [message for message in evidence.failing if message.name == name]
+    last_success = evidence.last_successes[name]
+    if last_success:
+        # A message that failed while others succeeded has a fault of its own.
+        messages = [message for message in messages if message.first_failed_at >= last_success]
+    if not any(message.seconds > evidence.config.max_lateness for message in messages):
+        return False
+    # A single message may be one customer's webhook, but it is all that a schedule has.
+    if len(messages) == 1 and name not in evidence.schedules:
+        return not _is_within_retry_for(evidence, messages[0])
+    return True
+
+
+def is_blocking(evidence: Evidence, message: FailingMessage) -> bool:
+    """Return whether a failing message has kept its group waiting for too long."""
+    if not message.blocked_messages or message.seconds <= evidence.config.max_lateness:
+        return False
+    return not _is_within_retry_for(evidence, message)
+
+
+def is_timeout_raised(evidence: Evidence, late: LateGroup) -> bool:
+    """Return whether a message now has more time than it had when it timed out."""
+    handler = evidence.handlers.get(late.name)
+    if handler is None or late.exceeded_timeout_seconds is None:
+        return False
+    seconds = handler.timeout_for(evidence.config) or math.inf
+    return seconds > late.exceeded_timeout_seconds * 1.01  # The recorded value is rounded.
+
+
+def is_at_rate_limit(evidence: Evidence) -> bool:
+    """Return whether the queue delivers about as much as its rate limit allows."""
+    snapshot = evidence.snapshot
+    if snapshot.is_rate_limited:
+        return True
+    # A fast limit is often open for a moment, so compare it with the throughput too.
+    rate = _get_rate(snapshot.rate, evidence.config.rates.queue)
+    shards = snapshot.shards or [snapshot]
+    busy_shards = [shard for shard in shards if any(tier.due for tier in shard.tiers)]
+    if not rate or not busy_shards or not evidence.minutes:
+        return False
+    share = len(busy_shards) / len(shards)  # Each shard has an equal part of the limit.
+    allowed_per_minute = share * 60_000_000 / rate.interval_us
+    # The current minute is incomplete, so the previous minute counts too.
+    recent_per_minute = max(minute.finished + minute.failed for minute in evidence.minutes[-2:])
+    return recent_per_minute >= MIN_RATE_SHARE * allowed_per_minute
+
+
+def is_tier_accepted(evidence: Evidence, tier: int) -> bool:
+    """Return whether any worker's --min-priority allows it to claim groups of a tier."""
+    # Tiers have one digit, so they compare as text.
+    lowest_tiers = [worker.fields.get("min_priority", "0") for worker in evidence.live_workers]
+    return str(tier) >= min(lowest_tiers, default="0")
+
+
+def _is_within_retry_for(evidence: Evidence, message: FailingMessage) -> bool:
+    policies = [evidence.config.policy]
+    handler = evidence.handlers.get(message.name)
+    if handler:
+        general = handler.policy_for(evidence.config.policy)
+        # Only the name of the error's class is stored, so any entry of `on_error` may apply.
+        entries = handler.options.error_policies.values()
+        policies = [general, *(replace(general, **changes) for changes in entries)]
+    return any(
+        policy.max_attempts == UNLIMITED_ATTEMPTS and policy.block_left_seconds(message.seconds) > 0
+        for policy in policies
+    )
+
+
 def _has_low_priority(evidence: Evidence, late: LateGroup) -> bool:
     return late.view.tier < evidence.config.default_priority
 
@@ -108,11 +183,8 @@ def _is_tier_served(evidence: Evidence, tier: int) -> bool:
     has_strict_priorities = evidence.config.priority_share >= 1
     if has_strict_priorities and any(other.due for other in tiers if other.tier > tier):
         return False
-    # Tiers have one digit, so they compare as text.
-    lowest_tiers = [worker.fields.get("min_priority", "0") for worker in evidence.live_workers]
-    is_accepted = str(tier) >= min(lowest_tiers, default="0")
     has_recent_calls = any(minute.finished or minute.failed for minute in evidence.minutes)
-    return is_accepted and has_recent_calls
+    return is_tier_accepted(evidence, tier) and has_recent_calls
 
 
 def _is_limited(group: str) -> bool:
@@ -131,29 +203,12 @@ def _is_draining_at_concurrency_limit(evidence: Evidence, late: LateGroup) -> bo
 
 
 def _is_draining_at_rate_limit(evidence: Evidence) -> bool:
-    return not _is_queue_growing(evidence) and _is_at_rate_limit(evidence)
+    return not _is_queue_growing(evidence) and is_at_rate_limit(evidence)
 
 
 def _is_queue_growing(evidence: Evidence) -> bool:
     complete_minutes = evidence.minutes[:-1]
     return all(minute.published > minute.finished for minute in complete_minutes)
-
-
-def _is_at_rate_limit(evidence: Evidence) -> bool:
-    snapshot = evidence.snapshot
-    if snapshot.is_rate_limited:
-        return True
-    # A fast limit is often open for a moment, so compare it with the throughput too.
-    rate = _get_rate(snapshot.rate, evidence.config.rates.queue)
-    shards = snapshot.shards or [snapshot]
-    busy_shards = [shard for shard in shards if any(tier.due for tier in shard.tiers)]
-    if not rate or not busy_shards:
-        return False
-    share = len(busy_shards) / len(shards)  # Each shard has an equal part of the limit.
-    allowed_per_minute = share * 60_000_000 / rate.interval_us
-    # The current minute is incomplete, so the previous minute counts too.
-    recent_per_minute = max(minute.finished + minute.failed for minute in evidence.minutes[-2:])
-    return recent_per_minute >= MIN_RATE_SHARE * allowed_per_minute
 
 
 def _is_paced_by_rate_limit(evidence: Evidence, late: LateGroup) -> bool:

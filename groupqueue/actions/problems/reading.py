@@ -2,37 +2,49 @@
 
 from __future__ import annotations
 
+import datetime
 import math
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any
 
+from groupqueue.actions.problems.base import MAX_LISTED
 from groupqueue.actions.problems.evidence import Evidence, Wait
 from groupqueue.conf import get_config
+from groupqueue.core import calls
 from groupqueue.core.inspection.dead_letters import DeadLetter
-from groupqueue.core.inspection.lateness import LateGroup, read_late_groups
+from groupqueue.core.inspection.lateness import FailingMessage, LateWork, read_late_work
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.trends import (
     Minute,
     TopicSummary,
     read_counts,
+    read_topic_minutes,
     read_topic_summaries,
 )
-from groupqueue.core.operations.error_summary import ErrorKind, read_errors
+from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.periodic_schedules import ScheduleStatus
-from groupqueue.exceptions import ServerUnavailable
-from groupqueue.handlers.registry import registered
+from groupqueue.core.topic_statistics import decode_stats
+from groupqueue.exceptions import GroupQueueError, ServerUnavailable
+from groupqueue.handlers.base import Handler
+from groupqueue.handlers.registry import find_by_name
 from groupqueue.outbox.backlog import Backlog
 from groupqueue.periodic import get_schedules, upcoming
 from groupqueue.queues import PartialQueue, Queue
 
 RECENT_MINUTES = 5
-"""The most minutes of statistics that are read."""
+"""How many minutes of statistics count as recent."""
+SUCCESS_MINUTES = 24 * 60
+"""How far back to look for the last success of a failing topic."""
 DEAD_LETTERS_READ = 50
 
 
 def read_evidence(queue: PartialQueue, snapshot: Snapshot) -> Evidence:
     """Read what the rules need besides the snapshot."""
     config = get_config(queue.name)
-    groups = _read_groups(queue, snapshot)
+    groups, failing = _read_late_work(queue, snapshot)
+    statuses = read_schedule_statuses(queue)
     overdue = _read_overdue(queue, snapshot)
     is_late = any(late.head_age_seconds > config.max_lateness for late in groups)
     may_be_retrying = any(tier.parked or tier.leased for tier in snapshot.tiers)
@@ -41,23 +53,26 @@ def read_evidence(queue: PartialQueue, snapshot: Snapshot) -> Evidence:
     if is_late or overdue:
         minutes = queue.run(read_counts(queue.shards, RECENT_MINUTES, 1, queue.skipped))
     topics = {}
-    if is_late or may_be_retrying:
-        topics = _read_topics(queue, snapshot)
-    errors: Sequence[ErrorKind] = ()
-    if any(summary.failed and not summary.handled for summary in topics.values()):
-        errors = queue.run(read_errors(queue.shards, queue.skipped, max_calls=1)).overview.kinds
+    last_successes = {}
+    has_statistics = snapshot.has_worker_registry and 0 not in queue.skipped  # Both are in shard 0.
+    if has_statistics and (is_late or failing or may_be_retrying):
+        topics = _read_topics(queue)
+        last_successes = _read_last_successes(queue, failing, topics)
+    names = {late.name for late in groups} | {message.name for message in failing}
 
     return Evidence(
         config=config,
         snapshot=snapshot,
-        handlers=registered(),
+        handlers=_find_handlers(names),
         schedules=get_schedules(queue.name),
-        schedule_statuses=read_schedule_statuses(queue),
+        schedule_statuses=statuses,
+        unloaded_since=_note_unloaded(queue, statuses),
         groups=groups,
         overdue=overdue,
         minutes=minutes,
         topics=topics,
-        errors=errors,
+        failing=failing,
+        last_successes=last_successes,
         dead_letters=_read_dead_letters(queue, snapshot),
     )
 
@@ -83,12 +98,38 @@ def read_missing_counts(queue: PartialQueue, outbox: Backlog) -> dict[str, int]:
     return counts
 
 
-def _read_groups(queue: PartialQueue, snapshot: Snapshot) -> list[LateGroup]:
+def _find_handlers(names: Iterable[str]) -> dict[str, Handler[Any]]:
+    found = {name: find_by_name(name) for name in names}
+    return {name: handler for name, handler in found.items() if handler}
+
+
+def _note_unloaded(
+    queue: PartialQueue, statuses: Sequence[ScheduleStatus]
+) -> dict[str, datetime.datetime]:
+    """Return when each unloaded schedule was first seen, and record that if it is now.
+
+    This is the checks' only write. Nothing else shows whether a past tick predates the schedule.
+    """
+    unloaded = [status for status in statuses if status.state == "active" and not status.due_at]
+    since = {}
+    for chunk in calls.common.chunked(unloaded, calls.inspection.MAX_GROUPS_LISTED_PER_CALL):
+        versions = [f"{status.topic} {status.times}" for status in chunk]
+        note = partial(calls.scheduling.note_unloaded, versions=versions)
+        try:
+            times = queue.run(queue.shards.at(0, note))
+        except GroupQueueError:  # A server that rejects writes can still be checked.
+            break
+        for status, since_ms in zip(chunk, times, strict=True):
+            since[status.topic] = from_epoch_ms(since_ms)
+    return since
+
+
+def _read_late_work(queue: PartialQueue, snapshot: Snapshot) -> LateWork:
     if not any(tier.groups for tier in snapshot.tiers):
-        return []
+        return LateWork(groups=[], failing=[])
     config = get_config(queue.name)
     return queue.run(
-        read_late_groups(queue.shards, config.codec, config.grace_seconds, queue.skipped)
+        read_late_work(queue.shards, config.codec, config.grace_seconds, queue.skipped)
     )
 
 
@@ -106,13 +147,34 @@ def _read_overdue(queue: PartialQueue, snapshot: Snapshot) -> list[Wait]:
     ]
 
 
-def _read_topics(queue: PartialQueue, snapshot: Snapshot) -> dict[str, TopicSummary]:
-    if not snapshot.has_worker_registry or 0 in queue.skipped:  # Shard 0 has the statistics.
-        return {}
+def _read_topics(queue: PartialQueue) -> dict[str, TopicSummary]:
     # One more, because the current minute is incomplete.
     minutes = math.ceil(get_config(queue.name).max_lateness / 60) + 1
     summaries = queue.run(read_topic_summaries(queue.shards, min(minutes, RECENT_MINUTES)))
     return {summary.name: summary for summary in summaries}
+
+
+def _read_last_successes(
+    queue: PartialQueue, failing: Sequence[FailingMessage], topics: Mapping[str, TopicSummary]
+) -> dict[str, datetime.datetime | None]:
+    limit = get_config(queue.name).max_lateness
+    succeeding = {name for name, summary in topics.items() if summary.handled}
+    counts = Counter(
+        message.name
+        for message in failing
+        if message.seconds > limit
+        if message.name and message.name not in succeeding
+    )
+    return {name: _read_last_success(queue, name) for name, _ in counts.most_common(MAX_LISTED)}
+
+
+def _read_last_success(queue: PartialQueue, name: str) -> datetime.datetime | None:
+    read = partial(read_topic_minutes, name=name, minutes=SUCCESS_MINUTES)
+    by_minute: dict[int, str] = queue.run(queue.shards.at(0, read))
+    for minute, encoded in reversed(by_minute.items()):
+        if encoded and decode_stats(encoded)["handled"]:
+            return from_epoch_ms(minute * 60_000)
+    return None
 
 
 def _read_dead_letters(queue: PartialQueue, snapshot: Snapshot) -> list[DeadLetter]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+
 from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 
@@ -84,6 +86,28 @@ def describe_clock_rollback(snapshot: Snapshot) -> str:
     return _("the server's clock moved backwards by %s") % format_seconds(
         snapshot.clock_back_seconds
     )
+
+
+def format_command(queue: str, subcommand: str, name: str = "", *arguments: str) -> str:
+    """Format a `group_queues` command that can be pasted into a shell.
+
+    Args:
+        queue: Name of the queue.
+        subcommand: The subcommand and its options, which aren't quoted.
+        name: The group or topic that it applies to, if any.
+        *arguments: Further positional arguments.
+    """
+    words = ["group_queues", subcommand]
+    if queue != "default":
+        words.append(f"--queue={shlex.quote(queue)}")
+    if name.startswith("-"):
+        words.append("--")
+    if name:
+        # An escaped name would be a different name, and a backtick would seem to end the command.
+        can_be_pasted = printable(name) == name and "`" not in name
+        words.append(shlex.quote(name) if can_be_pasted else "NAME")
+    words += arguments
+    return f"`{' '.join(words)}`"
 
 
 def format_group(group: str, name: str = "", message_id: str = "") -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from django.utils.translation import gettext as _
 
+from groupqueue.actions.last_runs import RunState, read_last_runs
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Button, Column, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
@@ -15,6 +16,7 @@ from groupqueue.periodic import upcoming
 def get_blocks(context: PageContext) -> list[Block]:
     """Return a table of the project's schedules, ordered by next run."""
     statuses = upcoming(context.queue)
+    last_runs = read_last_runs(context.queue, statuses)
     table = Table(
         id="periodic",
         caption=_("Periodic messages, next run first"),
@@ -28,7 +30,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             Column(_("State")),
             numeric(_("Backlog")),
         ),
-        rows=[_row(status, context) for status in statuses],
+        rows=[_row(status, last_runs.get(status.topic), context) for status in statuses],
         empty=_("No handlers have a schedule."),
     )
     return [*(_halted_notice(status) for status in statuses if status.state == "halted"), table]
@@ -44,15 +46,35 @@ def _halted_notice(status: ScheduleStatus) -> Notice:
     return Notice(text=text, details=[hint], style="error")
 
 
-def _row(status: ScheduleStatus, context: PageContext) -> Row:
-    outcomes = {
-        "published": _("published"),
-        "new": _("not run yet"),
+def _outcome_cell(status: ScheduleStatus, last_run: RunState | None) -> Cell:
+    """Describe the last run, and the last tick if it didn't start a run."""
+    runs = {
+        "waiting": _("waiting"),
+        "running": _("running"),
+        "retrying": _("retrying"),
+        "failed": _("failed"),
+        "succeeded": _("succeeded"),
+        "ended": _("ended"),
+        "unknown": _("unknown"),
+    }
+    skipped_ticks = {
         "late": _("missed"),
         "running": _("skipped: previous run not finished"),
         "full": _("skipped: group full"),
         "paused": _("skipped: topic paused"),
     }
+    skipped = skipped_ticks.get(status.became, "")
+    if last_run is None:
+        return formatting.plain(_("not run yet") if status.became == "new" else skipped)
+    if skipped:
+        text = _("%(run)s; last tick %(skipped)s") % {"run": runs[last_run], "skipped": skipped}
+        return formatting.plain(text)
+    if last_run == "failed":
+        return Cell(runs[last_run], badge="badge halted")
+    return formatting.plain(runs[last_run])
+
+
+def _row(status: ScheduleStatus, last_run: RunState | None, context: PageContext) -> Row:
     states = {
         "active": Cell(_("active")),
         "overdue": Cell(_("overdue"), badge="badge warning"),
@@ -76,7 +98,7 @@ def _row(status: ScheduleStatus, context: PageContext) -> Row:
         context.group_cell(status.group),
         # A new schedule records the last tick before its creation, although that tick never ran.
         formatting.optional_timestamp(None if status.became == "new" else status.last_at),
-        formatting.plain(outcomes.get(status.became, status.became)),
+        _outcome_cell(status, last_run),
         states[status.state],
         formatting.plain("") if status.backlog is None else formatting.count(status.backlog),
     )

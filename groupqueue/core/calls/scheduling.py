@@ -39,6 +39,8 @@ class LastTick(NamedTuple):
     tick_ms: int
     became: str
     is_paused: bool = False
+    message_id: str = ""
+    """The last message that was published, by a tick or by an operator."""
 
 
 class LastTicks(NamedTuple):
@@ -109,12 +111,20 @@ def ticks(prefix: str, topics: Sequence[str]) -> ScriptCall[LastTicks]:
                 int(tick) if tick.isdigit() and len(tick) <= MAX_DIGITS else 0,
                 outcome.decode(errors="replace"),
                 bool(is_paused),
+                message_id.decode(errors="replace"),
             )
-            for times, tick, outcome, is_paused in reply[1:]
+            for times, tick, outcome, is_paused, message_id in reply[1:]
         ]
         return LastTicks(reply[0], tuple(last_ticks))
 
     return ScriptCall("ticks", prefix, (len(topics), *topics), decode, repeatable=True)
+
+
+def note_unloaded(prefix: str, versions: Sequence[str]) -> ScriptCall[list[int]]:
+    """Record that no worker has loaded these schedules. Return since when, in milliseconds."""
+    validate_batch_size(versions, MAX_LISTED_PER_CALL, "schedules")
+    arguments = (len(versions), *versions)
+    return ScriptCall("note_unloaded", prefix, arguments, list, repeatable=True, fail_fast=True)
 
 
 def list_scheduled(

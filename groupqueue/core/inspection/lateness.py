@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import datetime
+import re
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
+from groupqueue.core.display_names import split_label
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
-from groupqueue.core.inspection.snapshot import GroupView, decode_group
+from groupqueue.core.inspection.snapshot import GroupView, decode_group, decode_text
 from groupqueue.core.inspection.stored_messages import decode_message
-from groupqueue.core.messages import split_element
+from groupqueue.core.messages import from_epoch_ms, split_element
 from groupqueue.core.shard_router import Shards
+
+# The error of a call that timed out, as worker/timeouts.py words it.
+_CALL_TIMEOUT = re.compile(r"HandlerTimeout: '.* timed out after (\d+(?:\.\d+)?) s")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,6 +32,8 @@ class LateGroup:
     tail_age_seconds: float
     is_timed_out: bool
     """Read here, because the admin may redact the error's text."""
+    exceeded_timeout_seconds: float | None
+    """The timeout that the last call exceeded, if known."""
     recorded_depth: int
     """The depth when publishing last took it past a multiple of 200, or 0."""
 
@@ -43,15 +51,54 @@ class LateGroup:
         return self.head_age_seconds
 
 
-def read_late_groups(
+class FailingMessage(NamedTuple):
+    """A message that is being retried. Its group isn't halted, paused or snoozing."""
+
+    group: str
+    topic: str
+    name: str
+    """A task's dotted path, otherwise the topic."""
+    blocked_messages: int
+    """How many messages wait behind it."""
+    first_failed_at: datetime.datetime
+    seconds: float
+    """How long it has been failing, not counting a retry that is due or running."""
+
+
+class LateWork(NamedTuple):
+    """The work that may be late, oldest first."""
+
+    groups: list[LateGroup]
+    failing: list[FailingMessage]
+
+
+def read_late_work(
     shards: Shards, codec: Codec, age_seconds: float, skipped: SkippedShards
-) -> Flow[list[LateGroup]]:
-    """Read the groups of lua/inspection/late.lua with one call per shard, oldest first."""
+) -> Flow[LateWork]:
+    """Read the groups of lua/inspection/late.lua with one call per shard."""
     replies = yield from read_shards(
         shards, lambda prefix: calls.inspection.late(prefix, round(age_seconds * 1000)), skipped
     )
-    groups = [_decode_row(row, now_ms, codec) for now_ms, rows in replies.values() for row in rows]
-    return sorted(groups, key=lambda group: -group.head_age_seconds)
+    work = LateWork(groups=[], failing=[])
+    for now_ms, groups, failing in replies.values():
+        work.groups.extend(_decode_row(row, now_ms, codec) for row in groups)
+        work.failing.extend(map(_decode_failing, failing))
+    work.groups.sort(key=lambda group: -group.head_age_seconds)
+    work.failing.sort(key=lambda message: -message.seconds)
+    return work
+
+
+def _decode_failing(row: list[Any]) -> FailingMessage:
+    group, label, depth, first_failed_ms, failing_ms = row
+    topic, name = split_label(decode_text(label))
+    return FailingMessage(
+        group=decode_text(group),
+        topic=topic,
+        name=name,
+        blocked_messages=max(0, depth - 1),
+        first_failed_at=from_epoch_ms(first_failed_ms),
+        seconds=failing_ms / 1000,
+    )
 
 
 def _decode_row(row: list[Any], now_ms: int, codec: Codec) -> LateGroup:
@@ -61,11 +108,13 @@ def _decode_row(row: list[Any], now_ms: int, codec: Codec) -> LateGroup:
     if view.head_published_at:
         head_age_seconds = now_ms / 1000 - view.head_published_at.timestamp()
     tail_published_ms = split_element(tail)[1]
+    timeout = _CALL_TIMEOUT.match(view.last_error)
     return LateGroup(
         view=view,
         name=view.name or decode_message(head, codec).name,
         head_age_seconds=head_age_seconds,
         tail_age_seconds=(now_ms - tail_published_ms) / 1000,
         is_timed_out=view.last_error.startswith("HandlerTimeout: "),
+        exceeded_timeout_seconds=float(timeout[1]) if timeout else None,
         recorded_depth=recorded_depth,
     )

@@ -3,7 +3,8 @@
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] count   integer  number of schedules, 0..500
 -- then per schedule: topic
--- Reply {now_ms, {schedule expression, tick in ms, status, 1 if the topic is paused}, …}; unknown values are ""
+-- Reply {now_ms, {schedule expression, tick in ms, status, 1 if the topic is paused, last message's id}, …}
+--   Unknown values are "".
 -- Invariants: read-only.
 --@include open_shard
 --@include find_topic_pause
@@ -11,7 +12,10 @@
 local shard = open_shard(KEYS[1], { "paused" })
 local reply = { shard.now_ms }
 for offset = 2, #ARGV do
-  local row = read("HMGET", shard.prefix .. ":schedule:" .. ARGV[offset], "times", "tick", "became")
-  reply[#reply + 1] = { row[1] or "", row[2] or "", row[3] or "", find_topic_pause(shard, ARGV[offset]) and 1 or 0 }
+  local topic = ARGV[offset]
+  local key = shard.prefix .. ":schedule:" .. topic
+  local times, tick_ms, status, id = unpack(read("HMGET", key, "times", "tick", "became", "id"))
+  local is_paused = find_topic_pause(shard, topic) and 1 or 0
+  reply[#reply + 1] = { times or "", tick_ms or "", status or "", is_paused, id or "" }
 end
 return reply

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from typing import get_args
 
@@ -13,6 +14,7 @@ from groupqueue.actions.inactive_messages import find_related
 from groupqueue.actions.statistics import get_effective_rates
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.core import json_output
+from groupqueue.core.display_names import abbreviate_ungrouped
 from groupqueue.core.inspection.dead_letters import DeadLetter
 from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.group_ranking import Order
@@ -83,6 +85,7 @@ def groups(queue: Queue, options: Options) -> Output:
 def explain(queue: Queue, options: Options) -> Output:
     """Explain a group's current state."""
     queue = queue.partial()  # Only the group's own shard has to be available.
+    options = {**options, "group": _expand_short_id(queue, options["group"])}
     related = find_related(queue, Query(options["group"], MAX_RELATED, max_calls=MAX_LOOKUP_CALLS))
     explanation = _add_topic(queue.explain(options["group"]), queue, options["group"])
     result = Output(
@@ -115,6 +118,17 @@ def peek(queue: Queue, options: Options) -> Output:
         + f"\n{len(rows):,} of {page.depth:,} messages",
     )
     return result if page.depth else _group_not_found(queue, options, result)
+
+
+def _expand_short_id(queue: Queue, name: str) -> str:
+    """Return the group that other subcommands print as "…1234abcd", or else the name itself."""
+    match = re.fullmatch(r"…?([0-9a-f]{8})", name)
+    if not match or queue.explain(name).state != "empty":  # A group may really have this name.
+        return name
+    ending = match[1]
+    found = {view.group for view in queue.find(ending).groups}
+    groups = [group for group in found if abbreviate_ungrouped(group).endswith(ending)]
+    return groups[0] if len(groups) == 1 else name
 
 
 def _group_not_found(queue: Queue, options: Options, result: Output) -> Output:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from django.core.management.base import CommandParser
 
 from groupqueue.actions import scheduled_messages
+from groupqueue.actions.last_runs import read_last_runs
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
 from groupqueue.core.periodic_schedules import ScheduleStatus
@@ -21,7 +22,7 @@ from groupqueue.management.output import EMPTY_VALUE, identifier
 from groupqueue.periodic import HALTED_HINT, upcoming
 from groupqueue.queues import Queue
 
-_COLUMNS = ("topic", "group", "schedule", "next", "last", "outcome", "state", "backlog")
+_COLUMNS = ("topic", "group", "schedule", "next", "last", "outcome", "state", "backlog", "last run")
 
 
 def schedule(queue: Queue, options: Options) -> Output:
@@ -35,13 +36,17 @@ def schedule(queue: Queue, options: Options) -> Output:
 @allow_partial
 def _list_schedules(queue: Queue, _: Options) -> Output:
     statuses = upcoming(queue)
-    text = output.table(
-        _COLUMNS, [_row(status) for status in statuses], empty="no periodic messages"
-    )
+    last_runs = read_last_runs(queue, statuses)
+    rows = [(*_row(status), last_runs.get(status.topic, EMPTY_VALUE)) for status in statuses]
+    documents = [
+        json_output.to_dict(status) | {"last_run": last_runs.get(status.topic)}
+        for status in statuses
+    ]
+    text = output.table(_COLUMNS, rows, empty="no periodic messages")
     if halted := [identifier(status.topic) for status in statuses if status.state == "halted"]:
         text += f"\n\nHalted: {', '.join(halted)}. {HALTED_HINT}"
     return Output(
-        document={"schedules": [json_output.to_dict(status) for status in statuses]},
+        document={"schedules": documents},
         text=text,
     )
 

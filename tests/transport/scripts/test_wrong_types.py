@@ -73,6 +73,11 @@ async def _layout(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(calls.sharding.layout(shard.prefix, "1 1"))
 
 
+async def _note_unloaded(shard: Shard) -> Operation:
+    call = calls.scheduling.note_unloaded(shard.prefix, ["mails", "reports"])
+    return lambda: shard.transport.perform(call)
+
+
 async def _ticks(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(calls.scheduling.ticks(shard.prefix, ["reports"]))
 
@@ -595,6 +600,7 @@ CASES = {
     "reschedule": Case("reschedule", _reschedule, ("q:second",)),
     "list_scheduled": Case("list_scheduled", _agenda),
     "tick": Case("tick", _tick, ("schedule:reports",)),
+    "note_unloaded": Case("note_unloaded", _note_unloaded, ("schedule:reports",)),
     "ticks": Case("ticks", _ticks, ("schedule:reports",)),
     "claim": Case("claim", _claim),
     "fetch with claims": Case("fetch", _fetch_with_claims),

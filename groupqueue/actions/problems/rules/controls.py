@@ -7,21 +7,26 @@ from collections.abc import Iterator
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.problems.base import Problem
-from groupqueue.actions.problems.wording import describe_paused, describe_stopped, format_name
+from groupqueue.actions.problems.wording import (
+    describe_paused,
+    describe_stopped,
+    format_command,
+    format_name,
+)
 from groupqueue.actions.topics import describe_older_workers
 from groupqueue.core.inspection.snapshot import Snapshot
 
 
-def check_controls(snapshot: Snapshot) -> Iterator[Problem]:
+def check_controls(queue: str, snapshot: Snapshot) -> Iterator[Problem]:
     """Report a stopped queue, paused topics and overridden rate limits."""
     if snapshot.stopped_since:
         hint = _(
-            "Run `group_queues start` to resume delivery. Running handlers can finish, and"
-            " publishing still works."
-        )
+            "Run %s to resume delivery. Running handlers can finish, and publishing still works."
+        ) % format_command(queue, "start")
         yield Problem("stopped", "warning", describe_stopped(snapshot), hint)
     for pause in snapshot.paused_topics:
-        hint = _("Run `group_queues resume-topic` to deliver its messages again.")
+        hint = _("Run %s to deliver its messages again.")
+        hint %= format_command(queue, "resume-topic", pause.topic)
         text = describe_paused(pause)
         yield Problem("topic-paused", "warning", text, hint, "topic", {"topic": pause.topic})
     older_workers = describe_older_workers(snapshot)
@@ -30,9 +35,10 @@ def check_controls(snapshot: Snapshot) -> Iterator[Problem]:
         yield Problem("pause-ignored", "warning", text, older_workers, "workers")
     if len({shard.rate for shard in snapshot.shards}) > 1:
         text = _("the queue's rate limit is not the same in all of its shards")
-        hint = _("Set the rate limit again with `group_queues rate`.")
+        hint = _("Set the rate limit again, or run %s to restore the configured limit.")
+        hint %= format_command(queue, "rate default")
         yield Problem("rates-differ", "warning", text, hint)
     elif snapshot.rate:
         text = _("an operator has set the queue's rate limit to %s") % format_name(snapshot.rate)
-        hint = _("Run `group_queues rate default` to restore the configured limit.")
+        hint = _("Run %s to restore the configured limit.") % format_command(queue, "rate default")
         yield Problem("rate-override", "notice", text, hint)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from django.utils.translation import gettext as _
 
@@ -11,6 +11,7 @@ from groupqueue.actions.problems.base import MAX_LISTED, Problem, warn_if
 from groupqueue.actions.problems.evidence import Evidence, Wait
 from groupqueue.actions.problems.wording import (
     describe_snoozed,
+    format_command,
     format_count,
     format_group,
     format_seconds,
@@ -53,8 +54,10 @@ def _check_paused(evidence: Evidence) -> Iterator[Problem]:
         if late.head_age_seconds > limit
         if evidence.seconds_since(late.view.held_since) > limit
     ]
-    hint = _("Run `group_queues resume` to deliver its messages.")
-    yield from _report_groups("group-paused", groups, _("is paused"), hint)
+    for late in groups[:MAX_LISTED]:
+        hint = _("Run %s to deliver its messages.")
+        hint %= format_command(evidence.config.name, "resume", late.view.group)
+        yield _report_group("group-paused", late, _("is paused"), hint)
 
 
 def _check_timed_out(evidence: Evidence) -> Iterator[Problem]:
@@ -63,9 +66,12 @@ def _check_timed_out(evidence: Evidence) -> Iterator[Problem]:
         for late in evidence.groups
         if late.is_timed_out and not late.is_held
         if late.head_age_seconds > evidence.config.grace_seconds
+        if not lateness.is_timeout_raised(evidence, late)
     ]
-    hint = _("Run `group_queues explain` to see where it hung. Fix that, or raise its timeout.")
-    yield from _report_groups("timed-out", groups, _("waits for a call that timed out"), hint)
+    for late in groups[:MAX_LISTED]:
+        hint = _("Run %s to see where it hung. Fix that, or raise its timeout.")
+        hint %= format_command(evidence.config.name, "explain", late.view.group)
+        yield _report_group("timed-out", late, _("waits for a call that timed out"), hint)
 
 
 def _check_interrupted(evidence: Evidence) -> Iterator[Problem]:
@@ -76,11 +82,12 @@ def _check_interrupted(evidence: Evidence) -> Iterator[Problem]:
         if not late.is_held
         if late.head_age_seconds > evidence.config.max_lateness
     ]
-    hint = _(
-        "Run `group_queues explain` to see why. Let its call finish before the next deploy or"
-        " split it up. If it is quarantined, check for slow calls in the isolation process."
-    )
-    yield from _report_groups("interrupted", groups, _("is interrupted or quarantined"), hint)
+    for late in groups[:MAX_LISTED]:
+        hint = _(
+            "Run %s to see why. Let its call finish before the next deploy, or split it up. If it"
+            " is quarantined, check whether another quarantined call is slow."
+        ) % format_command(evidence.config.name, "explain", late.view.group)
+        yield _report_group("interrupted", late, _("is interrupted or quarantined"), hint)
 
 
 def _check_no_worker(evidence: Evidence) -> Iterator[Problem]:
@@ -110,8 +117,22 @@ def _check_long_waits(evidence: Evidence) -> Iterator[Problem]:
     waits = unexpected or expected
     if waits:
         text = _("%(group)s has been waiting %(time)s for a worker") % _format_wait(max(waits))
-        hint = _("Check for slow handlers and rate limits, or add workers.")
+        hint = _advise_on_wait(evidence, is_expected=not unexpected)
         yield Problem("long-wait", warn_if(unexpected), text, hint, "groups")
+
+
+def _advise_on_wait(evidence: Evidence, *, is_expected: bool) -> str:
+    if is_expected:
+        return _("This is expected of work that has a low priority or a rate limit.")
+    if lateness.is_at_rate_limit(evidence):
+        return _("The queue is at its rate limit, so more workers won't help. Raise the limit.")
+    due_tiers = [tier.tier for tier in evidence.snapshot.tiers if tier.due]
+    if not all(lateness.is_tier_accepted(evidence, tier) for tier in due_tiers):
+        return _("Start a worker without --min-priority, because none accepts every priority.")
+    return _(
+        "If this is a batch that can wait, set concurrency on its task or give it a priority below"
+        " DEFAULT_PRIORITY. Otherwise, run %s to look for slow calls, or add workers."
+    ) % format_command(evidence.config.name, "workers")
 
 
 def _check_backlogs(evidence: Evidence) -> Iterator[Problem]:
@@ -128,13 +149,25 @@ def _check_backlogs(evidence: Evidence) -> Iterator[Problem]:
         if lateness.is_falling_behind(evidence, late)
         if not lateness.is_backlog_expected(evidence, late)
     ]
+    for late in groups[:MAX_LISTED]:
+        hint = _advise_on_backlog(evidence, late)
+        yield _report_group("group-behind", late, _("is falling behind"), hint)
+
+
+def _advise_on_backlog(evidence: Evidence, late: LateGroup) -> str:
+    if lateness.is_waiting_for_slot(late):
+        return _("It is at its concurrency limit. Raise the limit, or make its calls faster.")
     hint = _(
         "Make its handler faster, spread its messages over more groups, or add workers if all are"
-        " busy. If the messages can wait, publish them below the default priority."
+        " busy."
     )
-    if groups and all(map(lateness.is_waiting_for_slot, groups)):
-        hint = _("It is at its concurrency limit. Raise the limit, or make its calls faster.")
-    yield from _report_groups("group-behind", groups, _("is falling behind"), hint)
+    lower_tier = evidence.config.default_priority - 1
+    if lower_tier < 0:
+        return hint + " " + _("If the messages can wait, raise MAX_LATENESS.")
+    # A group keeps its priority until it is empty, whatever its new messages ask for.
+    command = format_command(evidence.config.name, "set-tier", late.view.group, str(lower_tier))
+    alternative = _("If the messages can wait, run %s and give new ones a lower priority too.")
+    return hint + " " + alternative % command
 
 
 def _check_stalled(evidence: Evidence) -> Iterator[Problem]:
@@ -143,20 +176,18 @@ def _check_stalled(evidence: Evidence) -> Iterator[Problem]:
         "Long calls are using all of its concurrency. If they are stuck, restart their workers."
         " If they need the time, give the task its own timeout."
     )
-    yield from _report_groups("group-stalled", groups, _("makes no progress"), hint)
-
-
-def _report_groups(
-    problem_id: str, groups: Sequence[LateGroup], state: str, hint: str
-) -> Iterator[Problem]:
     for late in groups[:MAX_LISTED]:
-        text = _("%(group)s %(state)s; messages: %(count)s (oldest: %(time)s)") % {
-            "group": format_group(late.view.group, late.name, late.view.head_id),
-            "state": state,
-            "count": format_count(late.view.depth),
-            "time": format_seconds(late.head_age_seconds),
-        }
-        yield Problem(problem_id, "warning", text, hint, "group", {"group": late.view.group})
+        yield _report_group("group-stalled", late, _("makes no progress"), hint)
+
+
+def _report_group(problem_id: str, late: LateGroup, state: str, hint: str) -> Problem:
+    text = _("%(group)s %(state)s; messages: %(count)s (oldest: %(time)s)") % {
+        "group": format_group(late.view.group, late.name, late.view.head_id),
+        "state": state,
+        "count": format_count(late.view.depth),
+        "time": format_seconds(late.head_age_seconds),
+    }
+    return Problem(problem_id, "warning", text, hint, "group", {"group": late.view.group})
 
 
 def _get_wait(late: LateGroup) -> Wait:

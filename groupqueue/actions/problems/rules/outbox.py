@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.problems.base import Problem, warn_if
-from groupqueue.actions.problems.wording import format_count, format_name, format_seconds
+from groupqueue.actions.problems.wording import (
+    format_command,
+    format_count,
+    format_name,
+    format_seconds,
+)
 from groupqueue.conf import QueueConfig
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.outbox.backlog import Backlog
@@ -18,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def check_outbox(
-    config: QueueConfig, outbox: Backlog, snapshot: Snapshot | None
+    config: QueueConfig, outbox: Backlog, snapshot: Snapshot | None, sending_hint: str
 ) -> Iterator[Problem]:
     """Report rows that can't be read, sent or maintained."""
     if outbox.trouble:
@@ -34,24 +40,23 @@ def check_outbox(
             "count": format_count(outbox.waiting),
             "time": format_seconds(outbox.longest_wait_seconds),
         }
-        hint = _(
-            "Start a worker or run `group_queues relay`. If a group is full, its messages stay in"
-            " the outbox until the group has room for them."
-        )
-        yield Problem("outbox-waits", "warning", text, hint, "outbox")
+        yield Problem("outbox-waits", "warning", text, sending_hint, "outbox")
     for status in outbox.statuses:
-        yield from _check_kept_rows(status, snapshot)
+        yield from _check_kept_rows(config.name, status, snapshot)
     if outbox.refused:
         text = _("outbox messages rejected because of dedup key conflicts: %s")
-        hint = _(
-            "Retry them with `relay --rejected retry` or delete them with `relay --rejected drop`."
-        )
+        hint = _("Retry them with %(retry)s or delete them with %(drop)s.") % {
+            "retry": format_command(config.name, "relay --rejected retry"),
+            "drop": format_command(config.name, "relay --rejected drop"),
+        }
         yield Problem(
             "outbox-refused", "warning", text % format_count(outbox.refused), hint, "outbox"
         )
 
 
-def check_missing(outbox: Backlog, missing_counts: Mapping[str, int]) -> Iterator[Problem]:
+def check_missing(
+    outbox: Backlog, missing_counts: Mapping[str, int], sending_hint: str
+) -> Iterator[Problem]:
     """Report lost messages that haven't been restored yet."""
     for status in outbox.statuses:
         count = missing_counts.get(status.using)
@@ -59,22 +64,52 @@ def check_missing(outbox: Backlog, missing_counts: Mapping[str, int]) -> Iterato
             text = _("lost messages waiting to be restored from database '%(database)s': %(count)s")
             number = format_count(count, is_exact=count == status.rows)
             text %= {"database": format_name(status.using), "count": number}
-            hint = _("Start a worker or run `group_queues relay`. Don't publish them again.")
+            hint = _("Don't publish them again.") + " " + sending_hint
             yield Problem("restore-pending", "warning", text, hint, "workers")
 
 
-def _check_kept_rows(status: KeptStatus, snapshot: Snapshot | None) -> Iterator[Problem]:
+def is_restored(outbox: Backlog | None, missing_counts: Mapping[str, int]) -> bool:
+    """Return whether the kept rows could be read, and Redis lacks none of their messages."""
+    if outbox is None or outbox.trouble:
+        return False
+    if any(status.is_inherited for status in outbox.statuses):  # These wait for an operator.
+        return False
+    return not any(missing_counts.values())
+
+
+def advise_on_sending(queue: str, snapshot: Snapshot | None) -> str:
+    """Say how to get rows into Redis. There is no snapshot if any shard is unavailable."""
+    if snapshot is None:
+        return _("They are safe in the database. Workers send them once Redis is available again.")
+    relay = format_command(queue, "relay")
+    if not snapshot.workers_alive:
+        return _("Start a worker or run %s.") % relay
+    return (
+        _(
+            "If this lasts, check the workers' logs or run %s. The messages of a full group wait"
+            " until it has room."
+        )
+        % relay
+    )
+
+
+def _check_kept_rows(
+    queue: str, status: KeptStatus, snapshot: Snapshot | None
+) -> Iterator[Problem]:
     fields = {"database": format_name(status.using), "count": format_count(status.rows)}
+    database = f"--database={shlex.quote(status.using)}"
+    commands = {
+        "adopt": format_command(queue, f"kept-rows adopt {database}"),
+        "discard": format_command(queue, f"kept-rows discard {database}"),
+        "relay": format_command(queue, "relay"),
+    }
     if status.is_inherited:
         text = _(
             "database '%(database)s' has messages that were published with another database and"
             " another Redis, so their groups are waiting"
         )
-        hint = _(
-            "If it is a copy, run `group_queues kept-rows discard`. If it replaces the original,"
-            " run `group_queues kept-rows adopt`."
-        )
-        yield Problem("rows-inherited", "error", text % fields, hint)
+        hint = _("If it is a copy, run %(discard)s. If it replaces the original, run %(adopt)s.")
+        yield Problem("rows-inherited", "error", text % fields, hint % commands)
     if status.has_conflict:
         text = _("workers on two Redis servers are relaying from database '%(database)s'")
         hint = _("Messages are handled on both. Stop the workers of one of the servers.")
@@ -83,18 +118,18 @@ def _check_kept_rows(status: KeptStatus, snapshot: Snapshot | None) -> Iterator[
         text = _("DURABLE is off, but database '%(database)s' has kept rows: %(count)s")
         hint = _(
             "They are still restored after a loss, but newer messages can overtake them. Turn the"
-            " setting on, wait for them to finish, or run `group_queues kept-rows discard`."
+            " setting on, wait for them to finish, or run %(discard)s."
         )
-        yield Problem("durable-off", "warning", text % fields, hint)
+        yield Problem("durable-off", "warning", text % fields, hint % commands)
     if status.rows and not status.has_relay:
         text = _("no relay is maintaining the kept rows in database '%(database)s': %(count)s")
         hint = _(
             "Without one, finished rows pile up and lost messages aren't restored. Start a worker"
-            " in this project, or run `group_queues relay` every minute."
+            " in this project, or run %(relay)s every minute."
         )
         # With workers scaled to zero, the rows of unfinished messages need no maintenance.
         is_idle = snapshot and not snapshot.workers_alive and status.rows <= _count_stored(snapshot)
-        yield Problem("no-relay", warn_if(not is_idle), text % fields, hint)
+        yield Problem("no-relay", warn_if(not is_idle), text % fields, hint % commands)
 
 
 def _count_stored(snapshot: Snapshot) -> int:

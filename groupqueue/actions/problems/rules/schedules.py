@@ -9,7 +9,12 @@ from django.utils.translation import gettext as _
 from groupqueue.actions.problems.base import Problem, warn_if
 from groupqueue.actions.problems.evidence import Evidence
 from groupqueue.actions.problems.lateness import is_schedule_behind
-from groupqueue.actions.problems.wording import format_count, format_name, format_seconds
+from groupqueue.actions.problems.wording import (
+    format_command,
+    format_count,
+    format_name,
+    format_seconds,
+)
 from groupqueue.conf import is_silenced
 from groupqueue.core.periodic_schedules import Schedule, ScheduleStatus
 from groupqueue.core.text_formatting import printable
@@ -40,19 +45,19 @@ def _check_task(schedule: Schedule) -> Iterator[Problem]:
 def _check_ticks(evidence: Evidence, status: ScheduleStatus) -> Iterator[Problem]:
     fields = {"topic": format_name(status.topic), "count": format_count(status.backlog or 0)}
     params = {"group": status.group}
-    hint = _("Start a worker, or check that the workers can import the schedule's module.")
     if status.state == "halted":
         text = _("schedule '%(topic)s' is halted; messages waiting: %(count)s") % fields
         yield Problem("schedule-halted", "warning", text, HALTED_HINT, "group", params)
     elif status.state == "overdue":
         fields["time"] = format_seconds(evidence.seconds_since(status.due_at))
         text = _("schedule '%(topic)s' is overdue by %(time)s") % fields
+        hint = _("Start a worker, or check that the workers can import the schedule's module.")
         yield Problem("schedule-overdue", "warning", text, hint, "periodic")
     elif status.state == "active" and not status.due_at:
         text = _("no worker has loaded schedule '%(topic)s'") % fields
-        # After a loss of data, workers only register a schedule again at its next tick.
-        is_expected = evidence.snapshot.data_lost_at and evidence.snapshot.workers_alive
-        yield Problem("schedule-overdue", warn_if(not is_expected), text, hint, "periodic")
+        level = warn_if(_may_have_missed_tick(evidence, status))
+        hint = _("Start or restart the workers with the code that declares this schedule.")
+        yield Problem("schedule-overdue", level, text, hint, "periodic")
     elif is_schedule_behind(evidence, status):
         fields["time"] = format_seconds(evidence.seconds_since(status.oldest_at))
         text = _("schedule '%(topic)s' is %(time)s behind; messages waiting: %(count)s") % fields
@@ -60,16 +65,22 @@ def _check_ticks(evidence: Evidence, status: ScheduleStatus) -> Iterator[Problem
         yield Problem("schedule-behind", "warning", text, hint, "group", params)
 
 
+def _may_have_missed_tick(evidence: Evidence, status: ScheduleStatus) -> bool:
+    since = evidence.unloaded_since.get(status.topic)
+    if since is None:  # It couldn't be recorded.
+        return True
+    first_tick_at = evidence.schedules[status.topic].times.following(since)
+    return evidence.seconds_since(first_tick_at) > evidence.config.grace_seconds
+
+
 def _check_last_run(evidence: Evidence, status: ScheduleStatus) -> Iterator[Problem]:
-    if not status.last_at:
-        return
     for letter in evidence.dead_letters:
-        is_own = letter.message.name == status.topic and letter.group == status.group
-        if is_own and letter.died_at >= status.last_at:
+        if status.last_id and letter.message.id == status.last_id:
             text = _("the last run of schedule '%(topic)s' failed %(time)s ago") % {
                 "topic": format_name(status.topic),
                 "time": format_seconds(evidence.seconds_since(letter.died_at)),
             }
-            hint = _("Fix the cause, then redrive or delete its dead letter.")
+            hint = _("Fix the cause, then run %s, or delete that dead letter.")
+            hint %= format_command(evidence.config.name, "redrive", letter.entry)
             yield Problem("schedule-failed", "warning", text, hint, "dead")
             return

@@ -29,27 +29,31 @@ def check_resharding(shards: Shards) -> Iterator[Problem]:
         yield Problem("resharded", "warning", text % layout._asdict(), hint % command)
 
 
-def check_server(evidence: Evidence) -> Iterator[Problem]:
+def check_server(evidence: Evidence, *, is_restored: bool) -> Iterator[Problem]:
     """Report lost data, and a clock that has moved backwards."""
     snapshot = evidence.snapshot
     if snapshot.data_lost_at:
-        if evidence.config.durable:
-            hint = _(
-                "Workers restore the messages that were published through the outbox, so don't"
-                " publish them again. Handlers without once=True may repeat messages. This error is"
-                " reported for a day."
-            )
-        else:
-            hint = _(
-                "Messages may be missing, repeated or out of order. Check whether the server was"
-                " flushed, restarted, restored or failed over, and publish the missing messages"
-                " again. This error is reported for a day."
-            )
-        text = describe_data_loss(snapshot, is_durable=evidence.config.durable)
-        yield Problem("data-lost", "error", text, hint)
+        yield _report_data_loss(evidence, is_restored=is_restored)
     if snapshot.clock_back_seconds:
         hint = _(
             "Messages that were already due will still be delivered. Scheduled messages will become"
             " due according to the server's new time."
         )
         yield Problem("clock-back", "warning", describe_clock_rollback(snapshot), hint)
+
+
+def _report_data_loss(evidence: Evidence, *, is_restored: bool) -> Problem:
+    is_durable = evidence.config.durable
+    text = describe_data_loss(evidence.snapshot, is_durable=is_durable)
+    if not is_durable:
+        hint = _(
+            "Messages may be missing, repeated or out of order. Check whether the server was"
+            " flushed, restarted, restored or failed over, and publish the missing messages"
+            " again. This error is reported for a day."
+        )
+        return Problem("data-lost", "error", text, hint)
+    hint = _(
+        "Workers restore the messages that were published through the outbox, so don't publish"
+        " them again. Handlers without once=True may repeat messages."
+    )
+    return Problem("data-lost", "notice" if is_restored else "error", text, hint)

@@ -30,7 +30,9 @@ def check_imports() -> Iterator[Problem]:
         return
     for module in get_unimported_modules():
         text = _("module %s can't be imported, so its tasks and schedules don't run") % module
-        yield Problem("import-failed", "warning", text, _("Run `check` to see the error."))
+        yield Problem(
+            "import-failed", "warning", text, _("Run `manage.py check` to see the error.")
+        )
 
 
 def check_workers(evidence: Evidence) -> Iterator[Problem]:

@@ -1,0 +1,60 @@
+"""Find out what became of each schedule's last run."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Literal
+
+from groupqueue.core import calls
+from groupqueue.core.calls import Flow
+from groupqueue.core.inspection.message_status import (
+    MAX_DEAD_LETTERS_SCANNED,
+    read_queued_statuses,
+    scan_dead_letters,
+)
+from groupqueue.core.periodic_schedules import ScheduleStatus
+from groupqueue.queues import Queue
+
+RunState = Literal["waiting", "running", "retrying", "failed", "succeeded", "ended", "unknown"]
+"""A run has "ended" if it has left its group without a record of its success or failure."""
+
+_BY_MESSAGE_STATE: dict[str, RunState] = {
+    "waiting": "waiting",
+    "trying": "running",
+    "retried": "retrying",
+    "halted": "failed",
+    "dead": "failed",
+    "handled": "succeeded",
+    "unknown": "unknown",
+}
+_BY_TASK_STATE: dict[str, RunState] = {"SUCCESSFUL": "succeeded", "FAILED": "failed"}
+
+
+def read_last_runs(queue: Queue, statuses: Sequence[ScheduleStatus]) -> dict[str, RunState]:
+    """Return the state of the last run by topic, for the schedules that have had a run."""
+    published = [status for status in statuses if status.last_id]
+    if not published:
+        return {}
+    groups = [status.group for status in published]
+    states = queue.run(queue.shards.run_for_groups(groups, partial(_read_shard, published)))
+    return {status.topic: state for status, state in zip(published, states, strict=True)}
+
+
+def _read_shard(
+    statuses: Sequence[ScheduleStatus], prefix: str, indexes: list[int]
+) -> Flow[list[RunState]]:
+    messages = [(statuses[index].group, statuses[index].last_id) for index in indexes]
+    queued = yield from read_queued_statuses(prefix, messages)
+    states: dict[str, RunState] = {}
+    for (_group, message_id), status in zip(messages, queued, strict=True):
+        if status.state in _BY_MESSAGE_STATE:
+            states[message_id] = _BY_MESSAGE_STATE[status.state]
+        else:
+            record = yield calls.tasks.result(prefix, message_id)
+            states[message_id] = _BY_TASK_STATE.get(record.state, "ended") if record else "ended"
+    ended = {message_id for message_id, state in states.items() if state == "ended"}
+    dead, _newest = yield from scan_dead_letters(prefix, ended, limit=MAX_DEAD_LETTERS_SCANNED)
+    for message_id in dead:
+        states[message_id] = "failed"
+    return [states[message_id] for _group, message_id in messages]
