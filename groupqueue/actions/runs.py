@@ -95,6 +95,7 @@ def find_runs(
     text: str = "",
     cursor: str = "",
     with_arguments: bool = False,
+    max_calls: int | None = None,
 ) -> RunPage:
     """Read runs until `limit` of them match or the limits of one request are reached.
 
@@ -105,6 +106,7 @@ def find_runs(
         text: Only return tasks whose visible arguments contain this text.
         cursor: The cursor of the previous page.
         with_arguments: Whether to read the tasks' messages even without a `text`.
+        max_calls: Replaces MAX_CALLS.
 
     Raises:
         InvalidArgument: If the text or the cursor is invalid, or payloads can't be searched.
@@ -114,7 +116,12 @@ def find_runs(
         return RunPage(is_enabled=False)
     matcher = PayloadMatcher(queue.name, text) if text else None
     scan = HistoryScan(
-        queue.shards, limits, selection, queue.skipped, cursor=cursor, max_calls=MAX_CALLS
+        queue.shards,
+        limits,
+        selection,
+        queue.skipped,
+        cursor=cursor,
+        max_calls=max_calls or MAX_CALLS,
     )
     search = _Search(queue, matcher, limit, with_arguments=with_arguments or bool(text))
     queue.run(search.run(scan))

@@ -46,6 +46,7 @@ def run_again(message_id: str) -> Any:
     [
         "@task(dedup_key='{to}')\ndef",
         "@task(group='{to}', once=True)\ndef",
+        "@task(coalesce=True)\ndef",
         "@task(concurrency=2)\nasync def",
     ],
 )

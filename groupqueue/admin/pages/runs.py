@@ -33,6 +33,8 @@ from groupqueue.exceptions import InvalidArgument
 
 PAGE_SIZE = 50
 TOPIC_PAGE_SIZE = 20
+MAX_CALLS_PER_REFRESH = 5
+"""A topic's page refreshes itself, so it reads less of the history than a search does."""
 
 _FILTER_PARAMS = ("name", "arguments", "outcome", "since", "before")
 
@@ -130,6 +132,7 @@ def _read_page(context: PageContext, topic: str) -> RunPage:
         text=params.get("arguments", ""),
         cursor=context.params.get("cursor", ""),
         with_arguments=_can_see_arguments(context),
+        max_calls=None if is_searching(context) else MAX_CALLS_PER_REFRESH,
     )
 
 
