@@ -20,7 +20,7 @@ RUN := $(VENV)/bin/python
 PIP_INSTALL := $(RUN) -m pip install --quiet --disable-pip-version-check
 NOX := $(VENV).nox
 # One stamp file for each set of extras.
-SMALL := $(VENV)/.with-django-redis+embedded+speed
+SMALL := $(VENV)/.with-django-redis+django-tasks+embedded+speed
 TEST := $(VENV)/.with-dev-test
 LINT := $(VENV)/.with-dev-lint
 BROWSER := $(VENV)/.with-dev-browser

@@ -82,5 +82,6 @@ GROUPQUEUE: dict[str, dict[str, Any]] = {"default": {"CONNECTION": _CONNECTION}}
 # The admin demo enables more features, so that every page has something to show.
 if not IS_REPLAY:
     INSTALLED_APPS += ["groupqueue.outbox", "demo.airport"]
-    GROUPQUEUE["default"] |= {"HISTORY": {"count": 100_000}, "MAX_GROUP_DEPTH": 20, "OUTBOX": True}
+    GROUPQUEUE["default"] |= {"HISTORY": {"count": 100_000}, "MAX_GROUP_DEPTH": 500, "OUTBOX": True}
     GROUPQUEUE["mail"] = {"CONNECTION": _CONNECTION, "RATE": "2/s"}
+    TASKS = {"default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend", "QUEUES": []}}

@@ -1,1 +1,1 @@
-"""Extra handlers and sample data that fill the pages of the admin demo."""
+"""Tasks, handlers and sample data that fill the pages of the admin demo."""

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import datetime
+import logging
 import math
 import random
 import time
 from collections import Counter
 
+from django.conf import settings
+
+from demo.airport import tasks
 from demo.flights.dataset import read_rows
 from groupqueue import Outgoing, get_queue, publish, publish_many
 from groupqueue.actions import bulk, groups
@@ -30,6 +34,7 @@ def populate(user: str) -> None:
     _pause(PAUSED_BOOKING, user, "waiting for the tour operator")
     _publish_bookings()
     _fill_outbox()
+    tasks.announce_delay.enqueue()
     _simulate_past_traffic("default", messages_per_flight=48)
     _simulate_past_traffic("mail", messages_per_flight=1)
     _redrive_one_bag(user)
@@ -69,12 +74,17 @@ def _fill_outbox() -> None:
     Some rows have to wait because their group is paused and has reached its size limit. One row is
     rejected because it reuses a dedup key with a different payload.
     """
-    publish_many(
-        Outgoing("seats.assigned", {"seat": f"{row}A"}, group=PAUSED_BOOKING)
-        for row in range(1, 25)
-    )
-    for seat in ("1A", "2A"):
-        publish("seats.assigned", {"seat": seat}, group="booking-901", dedup_key="seat-901")
+    count = settings.GROUPQUEUE["default"]["MAX_GROUP_DEPTH"] + 4
+    logging.disable(logging.ERROR)  # These failures are deliberate, so keep them off the console.
+    try:
+        publish_many(
+            Outgoing("seats.assigned", {"seat": f"{row}A"}, group=PAUSED_BOOKING)
+            for row in range(1, count + 1)
+        )
+        for seat in ("1A", "2A"):
+            publish("seats.assigned", {"seat": seat}, group="booking-901", dedup_key="seat-901")
+    finally:
+        logging.disable(logging.NOTSET)
 
 
 def _redrive_one_bag(user: str) -> None:

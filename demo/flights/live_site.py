@@ -38,6 +38,7 @@ def run(port: int, seconds: float | None) -> None:
         page = reverse("admin:groupqueue_groupqueue_changelist")
         print(f"Queue admin: http://{HOST}:{site.server_port}{page}")
         print("The graphs are prefilled with a simulated day of traffic.")
+        print("Under Runs, search for ada@example.com. Under Workers, watch an export progress.")
         print(f"Log in as {USERNAME} with password {USERNAME}. Quit with Ctrl-C.", flush=True)
         flights = _repeat_flights()
         deadline = time.monotonic() + (seconds or float("inf"))

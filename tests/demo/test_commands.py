@@ -58,7 +58,8 @@ TABLES = {
     "errors/": ["errors"], "groups/?order=held": ["held"], "dead/": ["dead"],
     "scheduled/": ["scheduled"], "periodic/": ["periodic"], "outbox/": ["rejected", "waiting"],
     "workers/": ["workers"], "jobs/": ["jobs"], "log/": ["log"], "now/": ["topics"],
-    "group/?group=booking-1": ["history"],
+    "group/?group=booking-1": ["history"], "runs/?arguments=ada@&outcome=dead": ["runs"],
+    "runs/?name=refresh_board&outcome=superseded": ["runs"],
 }
 with fresh_workers():
     client = Client(headers={"host": "localhost"})
@@ -88,6 +89,7 @@ def test_admin_demo_has_data_on_every_page(tmp_path: Path) -> None:
     )
 
     assert process.returncode == 0, process.stderr
+    assert "rejected" not in process.stderr
 
 
 @pytest.mark.long
