@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -36,21 +37,23 @@ def enqueue_again(queue: str, original: StoredMessage, dedup_key: str) -> str:
     task = copy_task(task, run_after=None, queue_name=queue)
     backend_class = type(task.get_backend())
     message = _build_message(task, original, dedup_key)
+    envelope = _prepare(config, message)
+    message_id = envelope.id
 
-    def send_signal(own_id: str, stored_id: str) -> None:
-        if own_id == stored_id:
-            record = TaskRecord("READY", "", b"", ())
-            result = build_result(task, message.payload, own_id, record, config.codec)
-            signals.send(task_enqueued, backend_class, task_result=result)
+    def on_sent(stored_ids: Mapping[int, str]) -> None:
+        nonlocal message_id
+        for message_id in stored_ids.values():
+            is_duplicate = message_id != envelope.id
+            if not is_duplicate:
+                record = TaskRecord("READY", "", b"", ())
+                result = build_result(task, message.payload, message_id, record, config.codec)
+                signals.send(task_enqueued, backend_class, task_result=result)
 
     settings = conf.task_options(task.backend)
-    return dispatch_with_callback(
-        queue,
-        _prepare(config, message),
-        send_signal,
-        on_commit=settings.on_commit,
-        using=settings.database,
+    dispatch_with_callback(
+        queue, [envelope], on_sent, on_commit=settings.on_commit, using=settings.database
     )
+    return message_id
 
 
 def _build_message(task: Task[..., Any], original: StoredMessage, dedup_key: str) -> Outgoing:
