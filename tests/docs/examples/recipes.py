@@ -10,7 +10,7 @@ from articles.models import Article
 from articles.tasks import index
 from billing.models import Subscription
 from billing.views import webhook
-from catalog.tasks import import_products, sync
+from catalog.tasks import import_products
 from django.db import transaction
 from hooks.models import Endpoint
 from hooks.tasks import send
@@ -68,12 +68,13 @@ def test_newest_signed_event_wins(db, groupqueue_server, rf, settings):
     assert Subscription.objects.get().status == "cancelled"
 
 
-def test_edit_overtakes_an_import(db, groupqueue_server, capsys):
-    import_products("large", [f"sku-{number}" for number in range(10)])
-    sync.enqueue("small", "sku-1")
+def test_small_import_does_not_wait_for_a_large_one(db, groupqueue_server, capsys):
+    import_products("large", range(20))
+    import_products("small", range(2))
 
-    assert run_until_empty().processed == 11
-    assert "small:sku-1" in capsys.readouterr().out.split()[:2]
+    run_until_empty()
+
+    assert "small:1" in capsys.readouterr().out.split()[:4]
 
 
 def test_first_event_is_retried_for_three_days(db, groupqueue_server):
