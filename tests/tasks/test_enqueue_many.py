@@ -73,6 +73,8 @@ def enqueue_each(task: Any, arguments: list[tuple[Any, ...]]) -> list[Any]:
         {"group": "{key}", "once": True, "priority": 10},
         {"dedup_key": "{key}:{value}", "expires_in": "1h"},
         {"concurrency": 2, "concurrency_key": "{key}"},
+        {"coalesce": True},
+        {"coalesce": True, "group": "{key}"},
     ],
     ids=str,
 )
