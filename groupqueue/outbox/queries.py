@@ -121,9 +121,7 @@ def insert(using: str, rows: Sequence[NewRow]) -> None:
     max_rows = MAX_BATCH_BYTES // max(row.size for row in rows)
     with query_timeout(connection), transaction.atomic(using=using, savepoint=False):
         for chunk in chunked(rows, max(1, min(max_rows, MAX_BATCH_ROWS))):
-            objects = [OutgoingMessage(**row._asdict()) for row in chunk]
-            with query_timeout(connection):
-                OutgoingMessage.objects.using(using).bulk_create(objects)
+            _insert_chunk(using, chunk)
 
 
 class RowInfo(NamedTuple):
@@ -374,6 +372,31 @@ def select_keys(
         f"SELECT {columns} FROM {table} WHERE {condition}{f' AND {_IS_WAITING}' * is_pending}",
         values,
     )
+
+
+def _insert_chunk(using: str, rows: Sequence[NewRow]) -> None:
+    connection = connections[using]
+    if connection.vendor != "postgresql":
+        objects = [OutgoingMessage(**row._asdict()) for row in rows]
+        with query_timeout(connection):
+            OutgoingMessage.objects.using(using).bulk_create(objects)
+        return
+    # With a parameter for each value, Django and the driver take longer than all other work.
+    arrays = [
+        sql.to_array(row.message_id for row in rows),
+        sql.to_array(row.queue for row in rows),
+        sql.to_array(row.group_key for row in rows),
+        sql.to_array(row.size for row in rows),
+        sql.to_array(f"\\x{row.envelope.hex()}" for row in rows),
+        sql.to_array(row.published_ms for row in rows),
+        sql.to_array(row.refused for row in rows),
+    ]
+    # unnest() returns the elements in order, so the primary keys follow the order of the rows.
+    statement = (
+        f"{_INSERT} SELECT * FROM unnest(%s::text[], %s::text[], %s::text[], %s::integer[],"
+        " %s::bytea[], %s::bigint[], %s::text[])"
+    )
+    sql.insert(using, statement, arrays)
 
 
 def _select(

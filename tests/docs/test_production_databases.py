@@ -34,6 +34,7 @@ import json
 from django.core.management import call_command
 from django.db import transaction
 from groupqueue import get_queue
+from groupqueue.tasks import enqueue_many
 from shop.tasks import note
 
 call_command("migrate", verbosity=0)
@@ -44,8 +45,8 @@ with transaction.atomic():
     with transaction.atomic():
         grouped.enqueue(-1)
         transaction.set_rollback(True)
-    results.append(grouped.enqueue(2))
-assert get_queue().peek("order").depth == 3
+    results += enqueue_many(grouped, [(2,), (3,)])
+assert get_queue().peek("order").depth == 4
 assert get_queue().peek(results[1].id).depth == 1
 print(json.dumps([result.id for result in results]))
 """
@@ -89,7 +90,7 @@ def test_committed_tasks_survive_a_flush_and_run_in_order(
     default_client.flushdb()
     output = project.run("django-admin run_group_workers --burst --processes 1 --concurrency 1")
 
-    expected = [f"ran {number} with {driver}" for number in range(3)]
+    expected = [f"ran {number} with {driver}" for number in range(4)]
     assert [line for line in output.splitlines() if line in expected] == expected
-    assert json.loads(project.shell(READ_RESULTS.format(ids=ids))) == [0, 10, 1, 11, 2]
-    assert database.count_notes() == 5
+    assert json.loads(project.shell(READ_RESULTS.format(ids=ids))) == [0, 10, 1, 11, 2, 3]
+    assert database.count_notes() == 6
