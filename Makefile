@@ -32,7 +32,7 @@ TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-admin test test-all test-long test-browser model mutants fuzz soak commits deploys cluster matrix matrix-corners prereleases lint format reference docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
+.PHONY: help install demo demo-admin test test-all test-long test-browser model mutants fuzz soak commits deploys full-redis cluster matrix matrix-corners prereleases lint format reference docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
 .NOTPARALLEL:
 
 help: ## List the available targets
@@ -91,6 +91,9 @@ commits: $(TEST) ## Test all features end to end under faults (SECONDS=600 SEED=
 
 deploys: $(TEST) ## Run a site through deploys, pauses and kills (SEED=7 DEPLOYS=10)
 	DEPLOYS_SEED=$(SEED) DEPLOYS_COUNT=$(DEPLOYS) $(RUN) -m pytest -m long tests/worker/test_ordinary_day.py
+
+full-redis: $(TEST) ## Run ten times the tasks that fill a 25 MB server, and a bad release
+	GROUPQUEUE_TEST_SERVERS=$(SERVER) $(RUN) -m pytest -m long tests/worker/test_full_redis.py
 
 cluster: $(TEST) ## Test slot migration and failover (requires redis-server)
 	@$(RUN) -m proof.cluster --seed $(SEED) $(if $(KEEP),--keep)

@@ -104,6 +104,7 @@ class QueueConfig:
     embedded_requires_debug: bool = False
     max_lateness: float = 300
     silenced_problems: frozenset[str] = frozenset()
+    evict_results: bool = False
 
     @property
     def grace_seconds(self) -> float:

@@ -353,6 +353,11 @@ KEYS: Mapping[str, Key] = {
         "retention limits for the history of finished messages, such as {'count': 100000,"
         " 'age': 86400}; payloads aren't stored, and None disables the history",
     ),
+    "EVICT_RESULTS": Key(
+        False,
+        validators.boolean,
+        "whether workers delete the oldest results of finished tasks when Redis is nearly full",
+    ),
     "ARRIVAL": Key(
         "fair",
         validators.one_of(("fair", "front")),

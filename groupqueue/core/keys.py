@@ -18,3 +18,8 @@ def shard_prefix(queue: str, shard: int = 0, *, prefix: str = DEFAULT_PREFIX) ->
     if not NAME_PATTERN.fullmatch(queue):
         raise ConfigurationError(f"queue name must consist of {NAME_RULE}, got {queue!r}")
     return f"{prefix}:{{{queue}:{shard}}}"
+
+
+def get_queue_name(prefix: str) -> str:
+    """Return the name of the queue that a shard's prefix belongs to."""
+    return prefix.partition("{")[2].partition(":")[0]

@@ -22,7 +22,7 @@ SECTIONS = {
         "schedule",
     ),
     "Manage the outbox": ("outbox", "outbox-retry", "outbox-delete", "relay", "kept-rows"),
-    "Control and maintain a queue": ("stop", "start", "rate", "reshard", "doctor"),
+    "Control and maintain a queue": ("stop", "start", "rate", "reshard", "drop-results", "doctor"),
 }
 
 EXAMPLES = {
@@ -60,6 +60,7 @@ EXAMPLES = {
     "relay": ("--rejected retry",),
     "kept-rows": ("discard --yes", "adopt"),
     "reshard": ("--to 4 --allow-previous",),
+    "drop-results": ("--older-than 1h", "--older-than 0 --yes"),
     "doctor": ("--repair", "--fail-level warning"),
 }
 """Example arguments for each subcommand."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import re
 import threading
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -42,6 +43,7 @@ from groupqueue.transport.redaction import redact_error
 from groupqueue.transport.redis import RedisTransport
 
 _EMBEDDED_SCHEME = "embedded://"
+_DATABASE_NUMBER = re.compile(r"(/|\?db=)\d+(?= |$)")
 
 _lock = threading.Lock()
 _transports: dict[str, RedisTransport] = {}
@@ -166,6 +168,12 @@ def get_identity(queue: str) -> str:
             *sorted(map(_format_location, pool.sentinel_manager.sentinels)),
         ]
     return " ".join(parts)
+
+
+def get_server_name(queue: str) -> str:
+    """Return a name that queues on one server or cluster share, even in different databases."""
+    _prefix, _, server = get_identity(queue).partition(" ")
+    return _DATABASE_NUMBER.sub("", server)
 
 
 def shares_cache_database(queue: str, alias: str) -> bool:

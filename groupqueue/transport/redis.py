@@ -19,7 +19,7 @@ from groupqueue.core.calls.worker import Preference
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rate_limits import NO_RATES, Rates
 from groupqueue.core.settlements import Settlement
-from groupqueue.exceptions import GroupQueueError, ServerUnavailable
+from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable
 from groupqueue.transport.base import Transport, call_step, eval_arguments, raw_envelope
 from groupqueue.transport.deadlines import is_past_deadline
 from groupqueue.transport.driver.client_cloning import SOCKET_TIMEOUT_SECONDS, clone_client
@@ -356,6 +356,14 @@ class RedisTransport(Transport[Node]):
         """
         return self._default_node.direct is not None
 
+    @property
+    def full_nodes(self) -> set[Address | None]:
+        """The nodes that have rejected a call of this process for lack of memory.
+
+        :meta private:
+        """
+        return self._health.full_nodes
+
     def perform(self, call: ScriptCall[T]) -> T:
         """Run a script call. Wait for any failover to finish, and retry the call if that is safe.
 
@@ -443,7 +451,10 @@ class RedisTransport(Transport[Node]):
             raise
         except DRIVER_ERRORS as error:
             self._record_error(None, call.prefix, error, started_at)
-            raise translate_error(error) from error
+            translated = translate_error(error)
+            if isinstance(translated, ServerOutOfMemory):
+                self.full_nodes.add(self.node_of(call.prefix))
+            raise translated from error
         if self._health.outages:
             self._health.record_success(None)
         return result

@@ -53,6 +53,7 @@ from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import get_stop_signals, install_signal_handler
 from groupqueue.worker.process_limits import RecyclingLimits
 from groupqueue.worker.services.bulk_jobs import BulkJobService
+from groupqueue.worker.services.evictor import Evictor
 from groupqueue.worker.services.health_reporter import LivenessReporter
 from groupqueue.worker.services.heartbeats import HeartbeatSender
 from groupqueue.worker.services.maintenance import Maintenance
@@ -147,6 +148,7 @@ class WorkerProcess:
             for name, transport in self._transports.items()
             if not options.is_isolated
         }
+        self._evictor = Evictor(self.worker_id, self._transports)
         self._heartbeats = HeartbeatSender(
             self.worker_id,
             self._transports,
@@ -155,7 +157,7 @@ class WorkerProcess:
             describe=self._describe,
             on_unknown_schema=self._on_unknown_schema,
             on_wrong_shards=self._on_wrong_shards,
-            maintenance=Maintenance(self._transports, start_job),
+            maintenance=Maintenance(self._transports, start_job, self._evictor),
             send_signal=self._signal_thread.send_signal,
             report=self._report,
             schedules=self._options.schedules,
@@ -235,6 +237,7 @@ class WorkerProcess:
         if self._options.max_messages_per_child or self._options.max_memory_per_child:
             self._recycling = RecyclingLimits(self._options, self._table, self._report)
         if self._options.burst or self._recycling:
+            self._evictor.wait_for_room()
             self._publish_periodic(wait=True)  # The process may end before the thread does this.
         self._scheduler.start()
         if not self._options.is_isolated:
@@ -252,6 +255,7 @@ class WorkerProcess:
         if self._dispatcher.stop_reason == RECYCLING:
             self._hand_over_background_work()
         self._bulk_jobs.stop()
+        self._evictor.stop()
         self._stop_periodic_threads()
         for thread in (self._maintenance, self._scheduler):  # They may be about to queue a signal.
             thread.join(LAST_STEP_SECONDS)

@@ -23,6 +23,7 @@ from tests.model.base_rules import CONCURRENT_GROUPS, DAY_SECONDS, GROUPS, NO_TI
 from tests.model.lossy_transport import LIMIT_PATCHES, MAX_PROMOTED, LossyTransport, lower_limits
 from tests.model.state import FUTURE
 from tests.model.state_machine import FEATURES, QueueMachine
+from tests.transport.lua_files import eviction_script_names
 
 REQUESTED_EXAMPLES = os.environ.get("MODEL_EXAMPLES")
 QUICK_EXAMPLES, FULL_EXAMPLES = 14, 200
@@ -164,6 +165,7 @@ def test_model_steps_call_every_script_of_a_plain_queue(
     machine.teardown()
 
     missing = set(scripts.names()) - set(machine.transport.call_counts) - SHARDING_SCRIPTS
+    missing -= eviction_script_names()
     missing -= DURABLE_SCRIPTS | RUN_SCRIPTS | TOPIC_SCRIPTS
     assert not missing, f"add steps that call these scripts: {sorted(missing)}"
 

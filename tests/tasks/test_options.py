@@ -551,7 +551,8 @@ def test_doctor_reports_high_memory_use_by_task_results(monkeypatch: pytest.Monk
 
     [finding] = [finding for finding in doctor.check_queue("default") if finding.id == "memory"]
 
-    assert "0.5 MB" in finding.text
+    assert "0.5 MB" in finding.text or "0.6 MB" in finding.text  # By allocator.
+    assert "drop-results --older-than 1h --queue default" in finding.hint
     assert "RESULT_RETENTION" in finding.hint
 
 

@@ -152,3 +152,9 @@ def keys_in_code() -> set[str]:
     names |= set(re.findall(r'":(\w+(?::state|:logged|:lost)?)"', text)) - {"calls"}  # A suffix.
     names |= {f"{name}:" for name in re.findall(r'"(?::)?(\w+):"', text)}
     return {re.sub(r"^ready:\d?$", "ready:", name) for name in names}
+
+
+def eviction_script_names() -> set[str]:
+    """Return the names of the scripts that tests/tasks/test_eviction.py covers."""
+    files = (resources.files("groupqueue") / "lua/eviction").iterdir()
+    return {file.name.removesuffix(".lua") for file in files} & set(scripts.names())

@@ -560,6 +560,25 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"id": "an id", "count": 1},
         [{"entry": b"7 READY 9 short"}],
     ),
+    "scan_results": (
+        calls.eviction.scan_results("prefix", "7", 9),
+        {"cursor": "7", "cutoff_ms": 9},
+        [],
+    ),
+    "drop_results": (
+        calls.eviction.drop_results("prefix", ["a", "b"], 9, is_eviction=True),
+        {"ids": "a b", "cutoff_ms": 9, "is_eviction": 1},
+        [],
+    ),
+    "measure_results": (calls.eviction.measure_results("prefix", ["a", "b"]), {"names": "a b"}, []),
+    "elect_evictor": (
+        calls.eviction.elect_evictor("prefix", "w", 9),
+        {"worker": "w", "ttl_ms": 9},
+        [],
+    ),
+    "probe_memory": (calls.eviction.probe_memory("prefix"), {}, []),
+    "shrink_history": (calls.eviction.shrink_history("prefix", 9), {"max_bytes": 9}, []),
+    "drop_metrics": (calls.eviction.drop_metrics("prefix"), {}, []),
     "report_task": (
         calls.tasks.report_task("prefix", LEASES[1], 3, b"half", retention_ms=10**9),
         {
@@ -828,7 +847,7 @@ def test_scripts_use_only_declared_keys_and_arguments():
 
 def test_only_scripts_that_add_messages_are_rejected_when_redis_is_out_of_memory():
     flags = {name: lua_files.header(name).flags for name in SCRIPTS}
-    denied = {"publish", "publish_with", "redrive", "restore", "tick", "unpack"}
+    denied = {"probe_memory", "publish", "publish_with", "redrive", "restore", "tick", "unpack"}
     read_only = {
         *(
             "audit_log",
@@ -853,6 +872,8 @@ def test_only_scripts_that_add_messages_are_rejected_when_redis_is_out_of_memory
             "scan_messages",
             "move_status",
             "scan_ids",
+            "scan_results",
+            "measure_results",
             "peek",
             "rank",
             "read_bodies",
@@ -894,6 +915,7 @@ def test_scripts_use_only_commands_with_bounded_cost():
     assert not senders.keys() & {"KEYS", "SSCAN", "SMEMBERS", "HKEYS", "HVALS"}
     assert senders["SCAN"] | senders["ZSCAN"] <= {
         "clear_retired",
+        "scan_results",
         "mark_migrating",
         "locate",
         "survey",
@@ -902,6 +924,7 @@ def test_scripts_use_only_commands_with_bounded_cost():
     }
     # LRANGE always has an explicit end index.
     ranges = {
+        "measure_results",
         "purge_to_cutoff",
         "cancel",
         "cancel_message",
@@ -929,6 +952,7 @@ def test_scripts_use_only_commands_with_bounded_cost():
     }
     # read_hash is only used for the small counter hashes.
     assert senders["HGETALL"] <= {
+        "measure_results",
         *("report_metrics", "inspect", "explain", "trend", "@read_hash", "@get_counter_total"),
     }
 
@@ -983,7 +1007,6 @@ def test_lua_scripts_include_exactly_the_sections_they_call():
             words |= set(re.findall(r"pcall\((\w+),", code))
             with row(part):
                 assert words & others == included
-    all_included |= {"is_link_finished"}  # No script deletes links yet.
     assert all_included == set(SECTIONS) - {"validate_publish"}  # Only used by exported().
 
 

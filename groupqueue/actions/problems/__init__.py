@@ -13,6 +13,7 @@ from groupqueue.actions.problems.base import SEVERITIES, Problem, Severity
 from groupqueue.actions.problems.reading import read_evidence, read_missing_counts
 from groupqueue.actions.problems.rules.controls import check_controls
 from groupqueue.actions.problems.rules.delays import check_delays
+from groupqueue.actions.problems.rules.eviction import check_eviction
 from groupqueue.actions.problems.rules.failures import check_failures, check_undeliverable
 from groupqueue.actions.problems.rules.outbox import (
     advise_on_sending,
@@ -50,6 +51,7 @@ def find_problems(
     if snapshot:
         evidence = read_evidence(view, snapshot)
         problems += check_server(evidence, is_restored=is_restored(outbox, missing_counts))
+        problems += check_eviction(evidence)
         problems += check_undeliverable(evidence)
         problems += check_controls(queue.name, snapshot)
         problems += check_failures(evidence)

@@ -8,6 +8,7 @@ from groupqueue.core.calls import (  # noqa: F401 - makes them attributes
     common,
     dead_letters,
     durable,
+    eviction,
     history,
     inspection,
     integrity,

@@ -217,6 +217,9 @@ class Snapshot:
         paused_topics: The topics that are paused in any shard, oldest pause first.
         scheduled: Number of scheduled messages.
         overdue: Number of those that are due, but that no worker has seen yet.
+        results_evicted_at: When workers last deleted task results to free memory, or None if that
+            hasn't happened in the last day.
+        evicted_age_seconds: The age from which results were deleted then.
         runnable: Number of calls that could start now: one for each due group, or as many as a
             concurrent group's limit allows.
     """
@@ -250,6 +253,8 @@ class Snapshot:
     paused_topics: tuple[PausedTopic, ...] = ()
     scheduled: int = 0
     overdue: int = 0
+    results_evicted_at: datetime.datetime | None = None
+    evicted_age_seconds: float = 0.0
     runnable: int = 0
 
     @property
@@ -313,6 +318,7 @@ def snapshot_decoder(limit: int) -> Any:
         def groups(name: str) -> list[GroupView]:
             return [decode_group(row, now_ms) for row in fields[name]]
 
+        evicted_ms, evicted_age_ms = fields.get("eviction", (0, 0))
         return Snapshot(
             taken_at=from_epoch_ms(now_ms),
             tiers=tuple(_decode_tier(row) for row in fields["tiers"]),
@@ -347,6 +353,8 @@ def snapshot_decoder(limit: int) -> Any:
             scheduled=fields.get("scheduled", 0),
             runnable=fields.get("runnable", 0),
             overdue=fields.get("overdue", 0),
+            results_evicted_at=from_epoch_ms(evicted_ms) if evicted_ms else None,
+            evicted_age_seconds=evicted_age_ms / 1000,
             paused_topics=decode_pauses(
                 fields.get("topic_pauses", b""), pairs_to_dict(fields.get("pause_counts", ()))
             ),

@@ -63,6 +63,7 @@ def merge_snapshots(
     for snapshot in snapshots:
         counters.update(snapshot.counters)
     by_tier = zip(*(snapshot.tiers for snapshot in snapshots), strict=True)
+    last_evicted = max(snapshots, key=_get_eviction_timestamp)
     return Snapshot(
         taken_at=snapshots[0].taken_at,
         tiers=tuple(TierView(tier=tiers[0].tier, **sum_tiers(tiers)) for tiers in by_tier),
@@ -92,6 +93,8 @@ def merge_snapshots(
         replayed=sum(snapshot.replayed for snapshot in snapshots),
         scheduled=sum(snapshot.scheduled for snapshot in snapshots),
         runnable=sum(snapshot.runnable for snapshot in snapshots),
+        results_evicted_at=last_evicted.results_evicted_at,
+        evicted_age_seconds=last_evicted.evicted_age_seconds,
         overdue=sum(snapshot.overdue for snapshot in snapshots),
         paused_topics=merge_pauses(pause for shard in snapshots for pause in shard.paused_topics),
         shards=tuple(snapshots),
@@ -130,3 +133,7 @@ def _merge_unhandled(snapshots: Sequence[Snapshot]) -> tuple[UnhandledTopic, ...
             topic, groups=previous.groups + topic.groups, since=min(previous.since, topic.since)
         )
     return tuple(sorted(merged.values(), key=lambda topic: -topic.groups)[:MAX_UNHANDLED_TOPICS])
+
+
+def _get_eviction_timestamp(snapshot: Snapshot) -> float:
+    return snapshot.results_evicted_at.timestamp() if snapshot.results_evicted_at else 0.0

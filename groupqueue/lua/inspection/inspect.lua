@@ -30,6 +30,7 @@
 --   last_token       the last fencing token, or ""
 --   data_lost_ms     when a loss of data was last detected, if within a day, or 0
 --   replayed         see count_replayed in durable/_kept.lua
+--   eviction         see read_eviction in eviction/_memory.lua
 -- Invariants: read-only. To bound the cost, a call scans at most 2,000 leases, 2,000 paused or halted groups,
 -- 10,000 groups without a handler, and 100 groups per tier published with arrival "front".
 --@include open_shard
@@ -43,6 +44,7 @@
 --@include summarize_snoozes
 --@include read_data_loss
 --@include count_replayed
+--@include read_eviction
 --@include count_runnable
 --@include read_topic_pauses
 --@lazy get_unhandled_topics
@@ -168,6 +170,7 @@ local _, data_lost_ms = read_data_loss(shard)
 return flatten({
   lost_workers = lost_workers, data_lost_ms = data_lost_ms, replayed = count_replayed(shard),
   scheduled = shard.size.scheduled, topic_pauses = read_topic_pauses(shard), pause_counts = pause_counts,
+  eviction = read_eviction(shard),
   overdue = redis.call("ZCOUNT", prefix .. ":scheduled", "-inf", now),
   runnable = count_runnable(shard, total_due),
   now_ms = shard.now_ms, tiers = tiers, waiting = waiting, leased = leased_rows, parked = parked, held = held,

@@ -9,8 +9,9 @@
 -- ARGV[6] report    string   the list of those calls, or "" to leave it unchanged
 -- ARGV[7] fields    integer  number of pairs
 -- then per field: name, value
+-- With EVICT_RESULTS, the word "memory" follows.
 -- Reply {"ok", stored schema version, live workers, groups without a handler, clock jump, {unclaimed job, …},
---   next evidence, time of a newly detected loss or 0}; see worker/_data_loss.lua for the last two.
+--   next evidence, time of a newly detected loss or 0, memory}; see worker/_data_loss.lua and read_memory.
 --   The clock jump is in ms, or 0; see correct_clock_jump in worker/_eligibility.lua.
 --   With a `peer` field, two more values follow: peers, {shard, …}; see sample_peers in worker/_registry.lua.
 --   After those comes a summary of snoozing groups if it is time to log one; see review_snoozes.
@@ -30,6 +31,7 @@
 --@lazy sample_peers
 --@lazy review_snoozes
 --@lazy may_adopt
+--@lazy read_memory
 --@lazy expire_links
 local LINKS_PER_HEARTBEAT = 100
 local MAX_CLOCK_JUMP_MS = 3660 * 86400000 -- Anything further ahead is a manual edit.
@@ -39,6 +41,7 @@ local ALL_FETCHES = "9007199254740992" -- Stored by `recover` when a worker has 
 local worker, ttl_ms = ARGV[1], ARGV[2]
 local schema, evidence = ARGV[3], ARGV[4]
 local call_count, report, field_count = ARGV[5], ARGV[6], tonumber(ARGV[7])
+local wants_memory = ARGV[8 + field_count * 2] == "memory"
 local shard = open_shard(KEYS[1], { "workers", "meta", "fence" })
 local prefix, worker_key = shard.prefix, shard.prefix .. ":worker:" .. worker
 read("HLEN", worker_key)
@@ -78,6 +81,7 @@ local snoozes = (try_read("ZCARD", prefix .. ":snoozed") or 0) > 0 and review_sn
 if snoozes then peers, behind = peers or 1, behind or {} end
 local unhandled = try_read("HLEN", prefix .. ":unhandled") or 0
 if unhandled > 0 and not may_adopt(shard) then unhandled = 0 end
+local memory = wants_memory and read_memory() or {}
 return { "ok", redis.call("HGET", prefix .. ":meta", "schema"), redis.call("ZCARD", prefix .. ":workers"),
   unhandled, tonumber(jump_ms or "0"), get_unclaimed_jobs(shard),
-  next_evidence, lost_ms, peers, behind, snoozes }
+  next_evidence, lost_ms, memory, peers, behind, snoozes }

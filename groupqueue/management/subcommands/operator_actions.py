@@ -25,6 +25,7 @@ from groupqueue.management.subcommands.outbox import KEPT_ROWS, OUTBOX_DELETE, O
 from groupqueue.management.subcommands.periodic import SCHEDULE
 from groupqueue.management.subcommands.publish.command import PUBLISH
 from groupqueue.management.subcommands.reshard import RESHARD
+from groupqueue.management.subcommands.results import DROP_RESULTS
 from groupqueue.management.subcommands.runs import RUN_AGAIN
 from groupqueue.management.tables import MAX_LOOKUP_CALLS
 from groupqueue.queues import Queue
@@ -446,4 +447,5 @@ WRITE_SUBCOMMANDS = (
     OUTBOX_RETRY,
     OUTBOX_DELETE,
     KEPT_ROWS,
+    DROP_RESULTS,
 )

@@ -10,8 +10,10 @@ from typing import Any
 import redis
 
 from groupqueue.core.calls.worker import SCHEMA_VERSION
+from groupqueue.core.keys import get_queue_name
 from groupqueue.transport.diagnostics import preflight
 from groupqueue.transport.diagnostics.preflight import Finding
+from groupqueue.transport.diagnostics.result_sizes import estimate_results
 from groupqueue.transport.driver.client_cloning import has_sentinels
 from groupqueue.transport.redis import RedisTransport
 
@@ -20,7 +22,6 @@ Clock = Callable[[], float]
 MAX_CLOCK_SKEW_SECONDS = 5.0
 MAX_MEMORY_RATIO = 0.8
 MIN_RESULTS_RATIO = 0.1
-MAX_RESULT_SCANS, MAX_RESULT_SAMPLES = 200, 50
 
 
 def check_queue(queue: str) -> list[Finding]:
@@ -60,7 +61,7 @@ def _check_server(
 
     extra = (
         _check_clock_skew(client, clock),
-        _check_memory(client, prefixes),
+        _check_memory(transport, prefixes),
         _check_split_protection(client, is_durable=is_durable),
         _check_schema(client, prefixes, show_shard=show_shard),
     )
@@ -86,8 +87,8 @@ def _check_clock_skew(client: redis.Redis, clock: Clock) -> Finding | None:
     )
 
 
-def _check_memory(client: redis.Redis, prefixes: Sequence[str]) -> Finding | None:
-    info: Any = preflight.read_info(client, "memory")[0]
+def _check_memory(transport: RedisTransport, prefixes: Sequence[str]) -> Finding | None:
+    info: Any = preflight.read_info(transport.client_of(prefixes[0]), "memory")[0]
     used, limit = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
     if not limit or used <= limit * MAX_MEMORY_RATIO:
         return None
@@ -96,33 +97,20 @@ def _check_memory(client: redis.Redis, prefixes: Sequence[str]) -> Finding | Non
         "Increase maxmemory, or check which groups, dead letters or other keys are using the"
         " memory."
     )
-    count, size_bytes, is_complete = _measure_results(client, prefixes)
-    # If the scan is incomplete, there may be many more task results.
-    if count and (size_bytes >= used * MIN_RESULTS_RATIO or not is_complete):
-        bound = "" if is_complete else "at least "
-        text += f"; {bound}{count:,} task results use about {size_bytes / 1e6:,.1f} MB"
+    sizes = estimate_results(transport, prefixes)
+    if sizes.results and (sizes.size_bytes >= used * MIN_RESULTS_RATIO or sizes.is_lower_bound):
+        bound = "at least " if sizes.is_lower_bound else ""
+        text += (
+            f"; {bound}{sizes.results:,} task results use about {sizes.size_bytes / 1e6:,.1f} MB"
+        )
+        queue = get_queue_name(prefixes[0])
         hint += (
-            " Each task result includes the task's arguments. Pass smaller arguments, or lower the"
-            " task backend's RESULT_RETENTION (set it to 0 to store no results)."
+            " To delete the results of finished tasks now, run `manage.py group_queues drop-results"
+            f" --older-than 1h --queue {queue}`, with a lower age if necessary. With the queue's"
+            " EVICT_RESULTS setting, workers do so whenever Redis is nearly full. Smaller arguments"
+            " and a lower RESULT_RETENTION only affect new results."
         )
     return Finding("memory", "warning", text, hint)
-
-
-def _measure_results(client: Any, prefixes: Sequence[str]) -> tuple[int, float, bool]:
-    """Return the number of task results, their estimated size and whether the scan finished.
-
-    The size is in bytes.
-    """
-    starts = tuple(f"{prefix}:result:".encode() for prefix in prefixes)
-    keys: set[bytes] = set()
-    cursor = 0
-    for _ in range(MAX_RESULT_SCANS):
-        cursor, page = client.scan(cursor, match="*:result:*", count=1000, _type="list")
-        keys.update(key for key in page if key.startswith(starts))
-        if not cursor:
-            break
-    sizes = [sum(map(len, client.lrange(key, 0, -1))) for key in list(keys)[:MAX_RESULT_SAMPLES]]
-    return len(keys), sum(sizes) / max(len(sizes), 1) * len(keys), not cursor
 
 
 def _check_split_protection(client: redis.Redis, *, is_durable: bool) -> Finding | None:

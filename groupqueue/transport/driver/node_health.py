@@ -47,6 +47,8 @@ class Health:
 
     def __init__(self) -> None:
         self.outages: dict[Address | None, Outage] = {}
+        self.full_nodes: set[Address | None] = set()
+        """The nodes that have rejected a call for lack of memory. An eviction removes its node."""
 
     def outage(self, address: Address | None) -> Outage | None:
         """Return the node's current outage, if any."""

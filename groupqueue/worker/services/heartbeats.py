@@ -129,6 +129,7 @@ class HeartbeatSender:
             report=calls.worker.NO_REPORT if shard else build_report(self._table, loop, name),
             retention_ms=REGISTRY_TTL_MS,
             evidence=self._data_loss.get_evidence(name, shard),
+            with_memory=self._dispatcher.rotations[name].config.evict_results,
         )
         try:
             reply = perform_flow(shards.at(shard, heartbeat), transport.perform)

@@ -16,6 +16,7 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import registered
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.logs import describe_shard
+from groupqueue.worker.services.evictor import Evictor
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -27,18 +28,25 @@ class Maintenance:
     """Acts on what a heartbeat's reply says about its shard."""
 
     def __init__(
-        self, transports: Mapping[str, RedisTransport], start_job: Callable[[str, str], None]
+        self,
+        transports: Mapping[str, RedisTransport],
+        start_job: Callable[[str, str], None],
+        evictor: Evictor,
     ) -> None:
         self._transports = transports
         self._start_job = start_job
+        self._evictor = evictor
         self._clock_rollbacks_ms: dict[tuple[str, int], int] = {}
 
     def run(self, reply: calls.worker.Heartbeat, name: str, shard: int) -> None:
-        """Start unclaimed bulk jobs, and apply DEAD_RETENTION."""
+        """Start unclaimed bulk jobs, and apply DEAD_RETENTION and EVICT_RESULTS."""
+        config = conf.get_config(name)
         for job_id in () if shard else reply.jobs:
             self._start_job(name, job_id)
-        if conf.get_config(name).dead_retention != Retention():
+        if config.dead_retention != Retention():
             self._trim(name, shard)
+        if config.evict_results:
+            self._evictor.check(name, config.shards.prefix(shard), reply.memory)
 
     def log_warnings(self, reply: calls.worker.Heartbeat, name: str, shard: int) -> None:
         """Log a clock that has moved backwards, and groups that keep snoozing."""

@@ -20,7 +20,7 @@ from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.exceptions import WrongKeyType
 from groupqueue.transport import scripts
 from tests.transport.envelopes import concurrent, held, keyed, scheduled, send
-from tests.transport.lua_files import own_keys
+from tests.transport.lua_files import eviction_script_names, own_keys
 from tests.transport.shards import Shard, envelope
 from tests.transport.table_cases import collect_failures
 
@@ -728,7 +728,8 @@ def test_all_scripts_are_covered():
     durable = {"changes", "forget_lost", "mark", "read_controls", "restore", "write_controls"}
     durable |= {"check_kept", "drop_kept", "finish_kept", "scan_kept", "scan_stored"}
     durable |= {"discard_pending", "keep_sent"}
-    assert {case.script for case in CASES.values()} | resharding | durable == set(scripts.names())
+    elsewhere = resharding | durable | eviction_script_names()
+    assert {case.script for case in CASES.values()} | elsewhere == set(scripts.names())
 
 
 @pytest.mark.long

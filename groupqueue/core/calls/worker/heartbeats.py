@@ -13,6 +13,7 @@ from groupqueue.core.calls.common import (
     validate_batch_size,
 )
 from groupqueue.core.rate_limits import MAX_DIGITS
+from groupqueue.core.server_memory import Memory, decode_memory
 from groupqueue.core.topic_statistics import TopicStats, encode_stats
 
 SCHEMA_VERSION = 2
@@ -48,6 +49,8 @@ class Heartbeat(NamedTuple):
     """A record of what the shard has confirmed, to send with the next heartbeat."""
     data_lost_ms: int = 0
     """When the shard was found to have lost data, if that was since the previous evidence."""
+    memory: Memory | None = None
+    """The server's memory use, if it was requested and the server reports it."""
 
 
 def heartbeat(
@@ -58,6 +61,7 @@ def heartbeat(
     retention_ms: int,
     evidence: str = "",
     report: tuple[int, str] = NO_REPORT,
+    with_memory: bool = False,
 ) -> ScriptCall[Heartbeat]:
     """Register a worker or refresh its registration.
 
@@ -68,10 +72,12 @@ def heartbeat(
     arguments += (*report, len(fields))
     for name, value in fields.items():
         arguments += (name, value)
+    if with_memory:
+        arguments.append("memory")
 
     def decode(reply: Reply) -> Heartbeat:
         _, stored_schema, workers, unhandled, clock_rollback_ms, job_ids, *rest = reply
-        next_evidence, lost_ms, *optional_fields = rest
+        next_evidence, lost_ms, memory, *optional_fields = rest
         is_number = stored_schema.isdigit() and len(stored_schema) <= MAX_DIGITS
         schema = int(stored_schema) if is_number else stored_schema.decode(errors="replace")
         return Heartbeat(
@@ -82,6 +88,7 @@ def heartbeat(
             jobs=[job_id.decode(errors="replace") for job_id in job_ids],
             evidence=next_evidence.decode(),
             data_lost_ms=lost_ms,
+            memory=decode_memory(memory),
             **dict(zip(("peers", "behind", "snoozes"), optional_fields, strict=False)),
         )
 

@@ -1,0 +1,43 @@
+"""A server's memory use, and the levels at which EVICT_RESULTS acts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+# Below the 80% at which `doctor` warns, so that a server whose eviction keeps up passes that check.
+NEARLY_FULL_RATIO = 0.75
+TARGET_RATIO = 0.65
+CRITICAL_RATIO = 0.9
+# A request counts towards maxmemory while it is read, and a batch of messages has up to 4 MB.
+MIN_FREE_BYTES = 5 * 2**20
+
+
+class Memory(NamedTuple):
+    """How much memory a server uses."""
+
+    used_bytes: int
+    limit_bytes: int
+    """The server's maxmemory, or 0 for no limit."""
+
+    @property
+    def ratio(self) -> float:
+        """The share of the limit that is used."""
+        return self.used_bytes / self.limit_bytes if self.limit_bytes else 0.0
+
+    @property
+    def is_nearly_full(self) -> bool:
+        """Whether results should be evicted."""
+        return self.ratio > NEARLY_FULL_RATIO
+
+    @property
+    def is_critical(self) -> bool:
+        """Whether the server may soon reject messages."""
+        if not self.is_nearly_full:
+            return False
+        return self.ratio > CRITICAL_RATIO or self.limit_bytes - self.used_bytes < MIN_FREE_BYTES
+
+
+def decode_memory(reply: Sequence[int]) -> Memory | None:
+    """Decode the value of `read_memory`. Return None if the server doesn't report its memory."""
+    return Memory(*reply) if reply else None

@@ -1,0 +1,195 @@
+"""Free a server's memory by deleting what finished work has left there, oldest first.
+
+Results have no index. Each round therefore samples their ages, chooses a cutoff, and scans for the
+results that are older. All queues and shards on the server get the same cutoff.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from groupqueue.core.calls import ScriptCall, eviction
+from groupqueue.core.server_memory import TARGET_RATIO, Memory
+from groupqueue.exceptions import ServerOutOfMemory
+from groupqueue.queues.finished_results import FinishedResults
+from groupqueue.transport.redis import RedisTransport
+
+T = TypeVar("T")
+
+ROLE_TTL_SECONDS = 10.0
+ROLE_RENEWAL_SECONDS = 2.0
+SAMPLE_SIZE = 300
+# How far above its target a server may stay, as a share of maxmemory. Each round costs a scan.
+TOLERANCE = 0.05
+# A page may be polling for a newer result, so it is only deleted if memory is critical.
+MIN_RESULT_AGE_MS = 60_000
+# The shares of maxmemory that the histories keep: at first, and once no results are left.
+HISTORY_RATIO = 0.2
+MIN_HISTORY_RATIO = 0.02
+# The share of results and history to delete from a full server that doesn't report its memory.
+UNMEASURED_SHARE = 1 - TARGET_RATIO
+
+
+class EvictionInterrupted(Exception):
+    """The worker is stopping, or another worker has the role of evicting."""
+
+
+class Shard(NamedTuple):
+    """A shard of a queue that has EVICT_RESULTS."""
+
+    queue: str
+    prefix: str
+    transport: RedisTransport
+
+
+@dataclass
+class Deleted:
+    """What was deleted from one queue."""
+
+    results: int = 0
+    retention_seconds: float = 0.0
+    history_entries: int = 0
+    metric_minutes: int = 0
+
+
+class ServerEviction:
+    """Evicts from the given shards, which share a server. The first one stores the role."""
+
+    def __init__(self, shards: Sequence[Shard], worker_id: str, stopped: threading.Event) -> None:
+        self.deleted: defaultdict[str, Deleted] = defaultdict(Deleted)
+        """What has been deleted, by queue. The caller may remove entries."""
+        self._first = shards[0]
+        self._shards = [
+            FinishedResults(shard.queue, shard.prefix, partial(self._perform, shard.transport))
+            for shard in shards
+        ]
+        self._worker_id = worker_id
+        self._stopped = stopped
+        self._renew_at = 0.0
+
+    def make_room(self) -> bool:
+        """Evict if the server is nearly full, and return whether it has room now."""
+        election = self.hold_role()
+        if election.memory is None:
+            return self._make_room_unmeasured(election.now_ms)
+        if not election.memory.is_nearly_full:
+            return True
+        self._limit_history(election.memory.limit_bytes * HISTORY_RATIO)
+        self._evict_results(is_critical=election.memory.is_critical)
+        # Unless memory was critical from the start, recent results are left to evict first.
+        if election.memory.is_critical and self._read_memory().is_critical:
+            self._drop_metrics()
+            if self._read_memory().is_critical:
+                self._limit_history(election.memory.limit_bytes * MIN_HISTORY_RATIO)
+        return not self._read_memory().is_nearly_full
+
+    def hold_role(self, seconds: float = ROLE_TTL_SECONDS) -> eviction.Election:
+        """Keep other workers from evicting for a time, or raise EvictionInterrupted."""
+        ttl_ms = max(1, round(seconds * 1000))
+        call = eviction.elect_evictor(self._first.prefix, self._worker_id, ttl_ms)
+        election = self._first.transport.perform(call)
+        if not election.is_elected:
+            raise EvictionInterrupted
+        self._renew_at = time.monotonic() + ROLE_RENEWAL_SECONDS
+        return election
+
+    def _make_room_unmeasured(self, now_ms: int) -> bool:
+        if not has_rejected_calls(self._first):
+            return True
+        if not self._drop_oldest(UNMEASURED_SHARE, now_ms, min_age_ms=0):
+            self._drop_metrics()
+        self._limit_history(sum(self._measure_history()) * (1 - UNMEASURED_SHARE))
+        self._first.transport.full_nodes.discard(self._first.transport.node_of(self._first.prefix))
+        return not has_rejected_calls(self._first)
+
+    def _evict_results(self, *, is_critical: bool) -> None:
+        min_age_ms = 0 if is_critical else MIN_RESULT_AGE_MS
+        # The first round assumes that results use all of the memory, the second half, and so on.
+        for round_number in itertools.count():
+            election = self.hold_role()
+            if election.memory is None or election.memory.ratio <= TARGET_RATIO + TOLERANCE:
+                return
+            excess_share = 1 - TARGET_RATIO / election.memory.ratio
+            share = min(1.0, excess_share * 2**round_number)
+            has_found_any = self._drop_oldest(share, election.now_ms, min_age_ms=min_age_ms)
+            if share == 1 or not has_found_any:
+                return
+
+    def _drop_oldest(self, share: float, now_ms: int, *, min_age_ms: int) -> bool:
+        """Delete a share of the results that are old enough. Return whether there were any."""
+        cutoff_ms = now_ms - min_age_ms
+        times_ms = self._sample_times(cutoff_ms)
+        if not times_ms:
+            return False
+        if share < 1:
+            cutoff_ms = times_ms[math.floor(len(times_ms) * share)]
+        for shard in self._shards:
+            for count in shard.drop(cutoff_ms, is_eviction=True):
+                self.deleted[shard.queue].results += count
+                self.deleted[shard.queue].retention_seconds = (now_ms - cutoff_ms) / 1000
+        return True
+
+    def _sample_times(self, cutoff_ms: int) -> list[int]:
+        """Return the sorted times of some results. A scan returns keys in random order."""
+        times_ms: list[int] = []
+        scans = [shard.scan(cutoff_ms) for shard in self._shards]
+        for pages in itertools.zip_longest(*scans, fillvalue=()):
+            times_ms += [task.changed_ms for page in pages for task in page]
+            if len(times_ms) >= SAMPLE_SIZE:
+                break
+        return sorted(times_ms)
+
+    def _measure_history(self) -> list[int]:
+        return [
+            shard.perform(eviction.shrink_history(shard.prefix, None)).size_bytes
+            for shard in self._shards
+        ]
+
+    def _limit_history(self, max_bytes: float) -> None:
+        """Shrink all histories by the same factor, until together they fit in `max_bytes`."""
+        sizes = self._measure_history()
+        total_bytes = sum(sizes)
+        if total_bytes <= max_bytes:
+            return
+        for shard, size_bytes in zip(self._shards, sizes, strict=True):
+            call = eviction.shrink_history(shard.prefix, int(size_bytes * max_bytes / total_bytes))
+            while True:
+                entries = shard.perform(call).deleted_entries
+                if not entries:
+                    break
+                self.deleted[shard.queue].history_entries += entries
+
+    def _drop_metrics(self) -> None:
+        for shard in self._shards:
+            minutes = shard.perform(eviction.drop_metrics(shard.prefix))
+            if minutes:
+                self.deleted[shard.queue].metric_minutes += minutes
+
+    def _read_memory(self) -> Memory:
+        return self.hold_role().memory or Memory(used_bytes=0, limit_bytes=0)
+
+    def _perform(self, transport: RedisTransport, call: ScriptCall[T]) -> T:
+        if self._stopped.is_set():
+            raise EvictionInterrupted
+        if time.monotonic() >= self._renew_at:
+            self.hold_role()
+        return transport.perform(call)
+
+
+def has_rejected_calls(shard: Shard) -> bool:
+    """Return whether a server is full, or had no room for a call since the last eviction.
+
+    A probe alone isn't enough: a server may have room for it, but not for the relay's batch.
+    """
+    with contextlib.suppress(ServerOutOfMemory):  # The transport records the error.
+        shard.transport.perform(eviction.probe_memory(shard.prefix))
+    return shard.transport.node_of(shard.prefix) in shard.transport.full_nodes

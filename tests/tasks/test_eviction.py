@@ -1,0 +1,328 @@
+"""Tests for EVICT_RESULTS, the `drop-results` subcommand and `doctor`'s estimate of results."""
+
+from __future__ import annotations
+
+import datetime
+import io
+import json
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+from django.core.management import call_command
+from django.db import transaction
+
+from groupqueue import get_queue
+from groupqueue.actions.problems import find_problems
+from groupqueue.core import calls
+from groupqueue.core.identifiers import derive_id, new_id
+from groupqueue.core.server_memory import Memory
+from groupqueue.exceptions import ServerOutOfMemory
+from groupqueue.outbox.backlog import get_backlog
+from groupqueue.tasks import cancel, get_progress, report_progress
+from groupqueue.tasks.compat import TaskResultDoesNotExist
+from groupqueue.testing import run_until_empty
+from groupqueue.transport.base import raw_envelope
+from groupqueue.transport.connections import get_transport
+from groupqueue.transport.diagnostics import result_sizes
+from groupqueue.worker.services.eviction import EvictionInterrupted, ServerEviction, Shard
+from groupqueue.worker.services.evictor import Evictor
+from support.servers import Server, start_server, wait_until
+from tests.tasks.conftest import Define
+
+MB = 2**20
+DAY = datetime.timedelta(days=1)
+HOUR_MS = 3_600_000
+JOBS = """
+@task
+def succeed(): report_progress(1)
+
+@task(max_attempts=1, on_exhausted="dead_letter")
+def die(): raise ValueError
+
+@task(max_attempts=1, on_exhausted="halt")
+def halt(): raise ValueError
+
+@task(result_retention=0)
+def forget(): report_progress(1)
+"""
+
+
+@pytest.fixture
+def jobs(define: Define, default_client: redis.Redis) -> Any:
+    return define(JOBS, report_progress=report_progress)
+
+
+@pytest.fixture
+def client(default_server: Server, tmp_path: Path, settings: Any) -> Iterator[redis.Redis]:
+    """A client for the default queue's private server."""
+    server = start_server(default_server.kind, tmp_path / "server")
+    settings.GROUPQUEUE = {"default": {"CONNECTION": server.url, "EVICT_RESULTS": True}}
+    with redis.Redis.from_url(server.url) as client:
+        yield client
+    server.kill()
+
+
+def drop_results(age: str = "0") -> int:
+    output = io.StringIO()
+    arguments = ("drop-results", "--older-than", age, "--yes", "--json")
+    call_command("group_queues", *arguments, stdout=output)
+    return int(json.loads(output.getvalue())["deleted"])
+
+
+def store_results(
+    client: Any, count: int, *, size: int = 10_000, age_ms: int = HOUR_MS, prefix: str = ""
+) -> list[str]:
+    """Store results as every release has, and return their keys, oldest first."""
+    prefix = prefix or get_queue().prefix
+    first_ms = int(time.time() * 1000) - age_ms - count
+    keys = []
+    for start in range(0, count, 100):
+        pipeline = client.pipeline(transaction=False)
+        for at_ms in range(first_ms + start, first_ms + min(count, start + 100)):
+            task_id = derive_id(at_ms, str(size))
+            keys.append(f"{prefix}:result:{task_id}")
+            entries = (f"1 RUNNING {at_ms} worker", f"1 SUCCESSFUL {at_ms} null")
+            pipeline.rpush(keys[-1], task_id, "x" * size, *entries).pexpire(keys[-1], HOUR_MS)
+        pipeline.execute()
+    return keys
+
+
+def fill_to(client: Any, ratio: float) -> None:
+    client.config_set("maxmemory", int(client.info("memory")["used_memory"] / ratio))
+
+
+def new_eviction(worker_id: str = "worker") -> ServerEviction:
+    shard = Shard("default", get_queue().prefix, get_transport())
+    return ServerEviction([shard], worker_id, threading.Event())
+
+
+def test_dropped_result_behaves_like_an_expired_one(jobs: Any, default_client: Any) -> None:
+    result = jobs.succeed.using(dedup_key="key").enqueue()
+    jobs.forget.enqueue()
+    run_until_empty()
+
+    assert drop_results("1h") == 0
+    assert drop_results() > 0
+
+    with pytest.raises(TaskResultDoesNotExist):
+        result.refresh()
+    assert get_progress(result) is None
+    assert not cancel(result)
+    assert not default_client.keys("*:task:*")
+    assert jobs.succeed.using(dedup_key="key").enqueue().id == result.id
+    assert get_queue().snapshot().results_evicted_at is None
+
+
+def test_only_results_of_finished_tasks_are_dropped(jobs: Any, default_client: Any) -> None:
+    queue = get_queue()
+    jobs.die.using(group="redriven").enqueue()
+    run_until_empty(raise_errors=False)
+    queue.pause("redriven")
+    jobs.succeed.using(group="redriven").enqueue()
+    call_command("group_queues", "redrive", "--all", "--to-tail", stdout=io.StringIO())
+    finished = [jobs.die.using(group="halted").enqueue()]
+    jobs.halt.using(group="halted").enqueue()
+    jobs.succeed.using(group="halted").enqueue()
+    run_until_empty(raise_errors=False)
+    jobs.succeed.using(group="delayed", run_after=queue.snapshot().taken_at + DAY).enqueue()
+    finished.append(jobs.succeed.using(group="purged").enqueue())
+    queue.purge("purged")
+    cancelled = jobs.succeed.using(group="halted").enqueue()
+    cancel(cancelled)
+    before = set(default_client.keys())
+
+    drop_results()
+
+    expected = {f"{queue.prefix}:result:{task.id}".encode() for task in [*finished, cancelled]}
+    assert before - set(default_client.keys()) == expected
+    assert cancel(cancelled)
+
+
+def test_long_group_keeps_only_the_redriven_result(jobs: Any, default_client: Any) -> None:
+    queue = get_queue()
+    redriven = jobs.die.using(group="long").enqueue()
+    dead = jobs.die.using(group="long").enqueue()
+    run_until_empty(raise_errors=False)
+    for _ in range(2):
+        get_transport().publish_envelopes([raw_envelope("long", b"", 0) for _ in range(501)])
+    page = queue.perform(calls.eviction.scan_results(queue.prefix, "0", 10**14))
+    assert len(page.tasks) == 2
+    oldest = queue.dead_letters().letters[-1]
+    arguments = ("redrive", oldest.entry, "--to-tail")
+    call_command("group_queues", *arguments, stdout=io.StringIO())
+
+    ids = [redriven.id, dead.id]
+    queue.perform(calls.eviction.drop_results(queue.prefix, ids, 10**14, is_eviction=False))
+
+    assert default_client.keys("*:result:*") == [f"{queue.prefix}:result:{redriven.id}".encode()]
+
+
+def test_success_is_kept_until_it_is_settled(jobs: Any) -> None:
+    queue = get_queue()
+    for _ in range(2):
+        jobs.succeed.using(group="batch").enqueue()
+    [lease] = get_transport().fetch("worker", [], 1, visibility=600, batch=2).leases
+    for task in (lease, lease._replace(id=lease.rest[0].id)):
+        queue.perform(calls.tasks.record_task(queue.prefix, task, "SUCCESSFUL", retention_ms=10**6))
+
+    assert drop_results() == 0
+
+
+def test_link_is_dropped_with_its_target(jobs: Any, default_client: Any) -> None:
+    for group in ("group", None):
+        target = jobs.succeed.using(group=group).enqueue()
+        link = {"group": group or target.id, "link": target.id, "kind": "duplicate"}
+        default_client.hset(f"{get_queue().prefix}:task:{new_id()}", mapping=link)
+    assert drop_results() == 0
+
+    run_until_empty()
+
+    assert drop_results() == 4
+    assert not default_client.keys("*:task:*")
+
+
+@pytest.mark.django_db(transaction=True, databases="__all__")
+def test_result_of_a_task_in_the_outbox_is_kept(jobs: Any, settings: Any) -> None:
+    options = {"OUTBOX": True, "MAX_GROUP_DEPTH": 1}
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
+    queue = get_queue()
+    get_transport().publish("full", b"")
+    with transaction.atomic():
+        unsent = jobs.succeed.using(group="full").enqueue()
+    get_transport().ack(get_transport().claim("worker", 600))
+    # Earlier releases create this record while the task waits.
+    get_transport().client.rpush(f"{queue.prefix}:result:{unsent.id}", "full", "body")
+    page = queue.perform(calls.eviction.scan_results(queue.prefix, "0", 10**14))
+    assert [task.id for task in page.tasks] == [unsent.id]
+
+    assert drop_results() == 0
+
+
+@pytest.mark.parametrize("denied", [["-config"], ["-config", "-info"]])
+def test_full_server_loses_its_oldest_results(client: Any, denied: list[str]) -> None:
+    keys = store_results(client, 1500)
+    fill_to(client, 1.05)
+    client.execute_command("ACL", "SETUSER", "default", *denied)
+    with pytest.raises(ServerOutOfMemory):
+        get_transport().publish("group", b"")
+
+    assert new_eviction().make_room()
+
+    get_transport().publish("group", b"")
+    left = client.exists(*keys)
+    assert left > 300
+    assert new_eviction().make_room()
+    assert client.exists(*keys[-left:]) == left
+    queue = get_queue()
+    problems = find_problems(queue, queue.snapshot(), get_backlog("default"))
+    [problem] = [problem for problem in problems if problem.id == "results-evicted"]
+    assert problem.level == "notice"
+    assert "about 1 h" in problem.text
+    assert not queue.check_integrity().faults
+
+
+def test_recent_results_are_evicted_only_if_memory_is_critical(client: Any) -> None:
+    client.setrange("live", 40 * MB, "x")
+    old = store_results(client, 10)
+    recent = store_results(client, 10, age_ms=0)
+
+    for ratio, expected in ((0.7, [10, 10]), (0.8, [0, 10]), (0.95, [0, 0])):
+        fill_to(client, ratio)
+        assert new_eviction().make_room() == (ratio == 0.7)
+        assert [client.exists(*old), client.exists(*recent)] == expected
+
+    queue = get_queue()
+    problems = find_problems(queue, queue.snapshot(), get_backlog("default"))
+    assert ("results-evicted", "warning") in [(problem.id, problem.level) for problem in problems]
+
+
+def test_history_and_metrics_give_way_to_live_work(client: Any) -> None:
+    prefix = get_queue().prefix
+    for start in range(0, 2000, 50):
+        numbers = range(start, start + 50)
+        client.zadd(f"{prefix}:history", {b"64\xfd%8000d" % number: number for number in numbers})
+    client.set(f"{prefix}:history:state", "128000 0 0 0 0 0 200000 1000000 1", ex=600)
+    metrics = [f"{prefix}:work:{int(time.time() // 60) - age}" for age in (60, 600)]
+    for key in metrics:
+        client.hset(key, "topic", "handled=1")
+    results = store_results(client, 100)
+    fill_to(client, 1.05)
+
+    assert new_eviction().make_room()
+
+    pages = client.zcard(f"{prefix}:history")
+    assert 400 < pages < 600
+    assert client.zcount(f"{prefix}:history", 2000 - pages, 2000) == pages
+    assert int(client.get(f"{prefix}:history:state").split()[0]) == pages * 64
+    assert client.exists(*results, *metrics) == 102
+
+    client.setrange("live", 16 * MB, "x")
+    assert not new_eviction().make_room()
+
+    assert 0 < client.zcard(f"{prefix}:history") < 60
+    assert client.keys("*:work:*") == [metrics[0].encode()]
+
+
+def test_one_worker_evicts_at_a_time(default_client: Any) -> None:
+    new_eviction("first").hold_role(600)
+
+    with pytest.raises(EvictionInterrupted):
+        new_eviction("second").make_room()
+
+
+def test_queues_and_shards_on_a_server_share_the_cutoff(
+    client: Any, settings: Any, caplog: Any
+) -> None:
+    default = settings.GROUPQUEUE["default"]
+    other_url = default["CONNECTION"].removesuffix("/0") + "/1"
+    settings.GROUPQUEUE = {
+        "default": default,
+        "unserved": default | {"SHARDS": 2, "CONNECTION": other_url},
+        "off": default | {"EVICT_RESULTS": False},
+    }
+    kept = store_results(client, 100)
+    kept += store_results(client, 100, age_ms=9 * HOUR_MS, prefix=get_queue("off").prefix)
+    with redis.Redis.from_url(other_url) as other:
+        for prefix in get_queue("unserved").shards.prefixes:
+            store_results(other, 1000, age_ms=2 * HOUR_MS, prefix=prefix)
+    fill_to(client, 0.8)
+    evictor = Evictor("worker", {"default": get_transport()})
+
+    evictor.check("default", get_queue().prefix, Memory(8, 10))
+    try:
+        wait_until(lambda: "from queue 'unserved'" in caplog.text, "the eviction")
+    finally:
+        evictor.stop()
+
+    assert client.exists(*kept) == len(kept)
+    assert get_queue("unserved").snapshot().evicted_age_seconds >= 7200
+
+
+@pytest.mark.parametrize(
+    ("counts_by_size", "max_scans"),
+    [({200: 4000}, 100), ({200: 4000}, 1), ({10_300: 500}, 100), ({200: 1000, 200_000: 20}, 100)],
+)
+def test_estimate_is_right_within_a_fifth(
+    client: Any, monkeypatch: pytest.MonkeyPatch, counts_by_size: dict[int, int], max_scans: int
+) -> None:
+    monkeypatch.setattr(result_sizes, "MAX_SCANS", max_scans)
+    for size, count in counts_by_size.items():
+        store_results(client, count, size=size)
+
+    sizes = result_sizes.estimate_results(get_transport(), [get_queue().prefix])
+
+    before, _, after = (
+        client.pipeline()
+        .info("memory")
+        .execute_command("FLUSHALL", "SYNC")
+        .info("memory")
+        .execute()
+    )
+    freed = before["used_memory"] - after["used_memory"]
+    assert sizes.size_bytes == pytest.approx(freed, rel=0.2)
+    assert sizes.results == sum(counts_by_size.values())
