@@ -24,6 +24,7 @@ from proof.commits.state import PUBLISHING_PAUSED, record, record_crash
 
 ROUND_SECONDS = 0.2
 DELAY_SECONDS = 3.0
+MERGE_SECONDS = 0.5
 EDITED_SECONDS = 10.0
 
 
@@ -76,6 +77,9 @@ class MessageOperator(threading.Thread):
                 message_id = ACTION_KINDS[action].publish(key, defect=WITHDRAWN)
                 CONCURRENCY.publish(key)
             self._withdraw(action, key, message_id)
+        elif action == "cancel_equal_task":
+            self._cancel_equal(action, group)
+            return  # The calls are in a generated group, which no other message can join.
         elif action.startswith("postpone"):
             self._reschedule(action, publish(delay=DELAY_SECONDS))
         else:
@@ -83,6 +87,17 @@ class MessageOperator(threading.Thread):
         # A later message makes senders verify the group, and must not be withdrawn with it.
         with transaction.atomic():
             AFTER_ACTION.publish(group)
+
+    def _cancel_equal(self, action: str, key: str) -> None:
+        """Cancel the later two of three equal calls. The first one must still have an effect."""
+        publish = partial(ACTION_KINDS[action].publish, key)
+        with transaction.atomic():
+            publish()
+            survivor_id = publish(defect=WITHDRAWN)
+            delayed_id = publish(defect=WITHDRAWN, delay=MERGE_SECONDS)
+        self._withdraw(action, key, delayed_id)
+        self._stopping.wait(MERGE_SECONDS)
+        self._withdraw(action, key, survivor_id)
 
     def _withdraw(self, action: str, group: str, message_id: str) -> None:
         with self._acting() as started:

@@ -19,11 +19,14 @@ from django.utils.module_loading import import_string
 
 from groupqueue import apublish, publish
 from proof.commits import limited_tasks
+from proof.commits.limited_tasks import EQUAL
 from proof.commits.models import Publication
 from proof.commits.oracle import DISTANT_SECONDS, EDITED, WITHDRAWN, Defect, Order
 
 WIDTH = 3
-GROUP_COUNTS = {"limited": 16, limited_tasks.FAMILY: len(limited_tasks.LIMITS)}
+EQUAL_KEY_SECONDS = 2
+"""Equal calls change their key this often, or a later run would hide a missed change."""
+GROUP_COUNTS = {"limited": 16, limited_tasks.FAMILY: len(limited_tasks.LIMITS), EQUAL: 2}
 """The number of groups of each family that doesn't use the default."""
 
 Payload = dict[str, Any]
@@ -63,6 +66,20 @@ def enqueue(name: str, payload: Payload, row: Publication) -> str:
     if row.delay:
         task = task.using(run_after=datetime.datetime.fromtimestamp(row.due_at, datetime.UTC))
     return task.enqueue(payload).id
+
+
+def _enqueue_newest(name: str, payload: Payload, row: Publication) -> str:
+    task = import_string(f"proof.commits.coalesced_tasks.{name}")
+    return task.using(group=row.group).enqueue(payload).id
+
+
+def _enqueue_equal(name: str, _payload: Payload, row: Publication) -> str:
+    task = import_string(f"proof.commits.coalesced_tasks.{name}")
+    row.group = f"{row.group}-{name}-{row.due_at // EQUAL_KEY_SECONDS:.0f}"
+    if row.delay:
+        task = task.using(run_after=datetime.datetime.fromtimestamp(row.due_at, datetime.UTC))
+    # The middleware and the operator read the number and the defect of every payload.
+    return task.enqueue({"key": row.group, "number": -1, "defect": ""}).id
 
 
 @dataclass(frozen=True)
@@ -116,6 +133,8 @@ class Kind:
 _DELAYS = (0.05, 0.5, 2.0)
 _publish_concurrent = partial(_publish, width=WIDTH)
 _concurrency_kind = partial(Kind, family=limited_tasks.FAMILY, send=enqueue, order="none")
+# A run writes other calls' effects too, so even `once` can't rule out a repeated one.
+_equal_kind = partial(Kind, family=EQUAL, send=_enqueue_equal, once=False, order="none")
 
 CONCURRENCY = _concurrency_kind("concurrency_once", topic="once_task")
 LIMITED = Kind("limited", "limited", "once")
@@ -157,7 +176,11 @@ KINDS = (
     Kind("coalesce", "edits", "coalesce", coalesces=True),
     Kind("coalesce_window", "edits", "coalesce_window", coalesces=True),
     Kind("plain_coalesce", "edits", "plain_coalesce", once=False, coalesces=True),
+    Kind("coalesce_once_task", "edits", "newest_once", _enqueue_newest, coalesces=True),
+    Kind("coalesce_task", "edits", "newest_async", _enqueue_newest, once=False, coalesces=True),
     Kind("between_edits", "edits", "once"),
+    _equal_kind("equal", topic="equal", delays=(0.0, 0.0, 0.5)),
+    _equal_kind("equal_async_once", topic="equal_async_once", delays=(0.0, 0.0, 0.5)),
     Kind("wide", "wide", "async", _publish_concurrent, order="none"),
     Kind("wide_mixed", "wide", "async_mixed", _publish_concurrent, order="none"),
     Kind("wide_delay", "wide", "batch", _publish_concurrent, order="none", delays=_DELAYS),
@@ -183,6 +206,7 @@ ACTION_KINDS = {
         "cancelled_queued_task", WITHDRAWN, "once_task", enqueue, order="none"
     ),
     "cancel_limited_task": _concurrency_kind("cancelled_limited_task", topic="once_task"),
+    "cancel_equal_task": _equal_kind("cancelled_equal_task", topic="equal_retried"),
     "postpone": Kind("postponed", "rescheduled", "once", order="none"),
     "postpone_held": Kind("postponed_held", "rescheduled", "once", _publish_held),
     "advance": Kind("advanced", "rescheduled", "once", _publish_distant, order="none"),

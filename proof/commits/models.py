@@ -13,7 +13,7 @@ class Publication(models.Model):
 
     number = models.BigAutoField(primary_key=True)
     kind = models.TextField()
-    group = models.TextField()
+    group = models.TextField(db_index=True)
     message_id = models.TextField()
     transaction = models.BigIntegerField()
     once = models.BooleanField()

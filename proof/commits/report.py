@@ -40,6 +40,7 @@ from proof.commits import oracle
 from proof.commits.cancels import MODES as CANCEL_MODES
 from proof.commits.evidence import Call, Disruption, Evidence
 from proof.commits.handler_faults import HANDLER_FAULTS
+from proof.commits.limited_tasks import EQUAL
 from proof.commits.message_kinds import ACTION_KINDS, FORWARDED, KINDS
 from proof.commits.models import Effect, Publication
 from proof.commits.operator import ACTIONS
@@ -56,6 +57,7 @@ def count_exercised(faults: Iterable[str], *, is_quick: bool) -> dict[str, int]:
     for kind, count in Publication.objects.values_list("kind").annotate(Count("pk")):
         counts[f"messages.{kind}"] = count
     counts["coalescing.superseded"] = _count_superseded()
+    counts["coalescing.equal_calls"] = _count_merged_calls(records)
     counts["rates.over_burst"] = _count_over_burst()
     required = {
         "messages": [kind.name for kind in (*KINDS, FORWARDED)],
@@ -73,7 +75,7 @@ def count_exercised(faults: Iterable[str], *, is_quick: bool) -> dict[str, int]:
         "middleware": ["fail_before_write", "fail_after_handler"],
         "tasks": ["successful"],
         "rates": ["over_burst"],
-        "coalescing": ["superseded"],
+        "coalescing": ["superseded", "equal_calls"],
         "operator": ACTIONS,
         "faults": faults,
         "reshards": ["grow", "shrink"],
@@ -197,6 +199,14 @@ def _count_reasons(history: oracle.History) -> dict[str, int]:
 def _count_superseded() -> int:
     effects = Effect.objects.filter(number=OuterRef("number"))
     return Publication.objects.filter(~Exists(effects), coalesces=True).count()
+
+
+def _count_merged_calls(records: Iterable[LogEvent]) -> int:
+    """Count the equal calls that had an effect without running."""
+    effects = Effect.objects.filter(number=OuterRef("number"))
+    applied = Publication.objects.filter(Exists(effects), group__startswith=EQUAL)
+    started = {message_id for call in _read_calls(records) for message_id in call.message_ids}
+    return len(set(applied.values_list("message_id", flat=True)) - started)
 
 
 def _count_over_burst() -> int:

@@ -67,13 +67,13 @@ def limited(*claimed_at, **options):
     return History(messages, rows, **options)
 
 
-def two_limited_calls(second_at, *disruptions, first_end=51, **options):
+def two_limited_calls(second_at, *disruptions, first_end=51, key="concurrency-0", **options):
     """Return the history of two calls with `concurrency=1`. The first is claimed at 50."""
     calls = [
         Call(("id-1",), 1, 50, first_end, token=50_000_000),
         Call(("id-2",), 2, second_at, 60, token=round(second_at * 1_000_000)),
     ]
-    messages = [message(number, group="concurrency-0", order="none") for number in (1, 2)]
+    messages = [message(number, group=key, order="none") for number in (1, 2)]
     return History(messages, effects(1, 2), evidence=Evidence(calls, disruptions), **options)
 
 
@@ -146,6 +146,7 @@ DELAY = {"order": "delay", "delay": 5, "due_at": 6, "transaction": 1}
 VIOLATIONS = {
     "lost": History(TWO, effects(2)),
     "revived task": two_limited_calls(52, withdrawals=[Withdrawal("id-2", 40, 41)]),
+    "unlimited, equal calls": two_limited_calls(50.5, key="equal-0"),
     "unlimited": two_limited_calls(50.5),
     "starved": History(ONE, [Effect(1, 122)]),
     "starved while other groups progress": History(
