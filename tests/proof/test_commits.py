@@ -146,7 +146,7 @@ DELAY = {"order": "delay", "delay": 5, "due_at": 6, "transaction": 1}
 VIOLATIONS = {
     "lost": History(TWO, effects(2)),
     "revived task": two_limited_calls(52, withdrawals=[Withdrawal("id-2", 40, 41)]),
-    "unlimited, equal calls": two_limited_calls(50.5, key="equal-0"),
+    "unlimited equal calls": two_limited_calls(50.5, key="equal-0"),
     "unlimited": two_limited_calls(50.5),
     "starved": History(ONE, [Effect(1, 122)]),
     "starved while other groups progress": History(
