@@ -15,7 +15,7 @@ from groupqueue.conf import get_config
 from groupqueue.core.generated_groups import COALESCE_PREFIX, CONCURRENCY_PREFIX
 from groupqueue.core.settlements import Settlement
 from groupqueue.outbox.models import OutgoingMessage
-from groupqueue.tasks import cancel, get_progress, raise_if_cancelled, report_progress
+from groupqueue.tasks import cancel, enqueue_many, get_progress, raise_if_cancelled, report_progress
 from groupqueue.tasks.checks import check_task_options
 from groupqueue.tasks.compat import InvalidTask
 from groupqueue.tasks.routing import get_message_group
@@ -98,7 +98,7 @@ def test_equal_calls_run_once_and_share_the_result(
 @pytest.mark.long
 def test_backlogs_beyond_one_script_call_run_once(define: Define) -> None:
     jobs = define_jobs(define)
-    results = [jobs.job.enqueue(n) for n in [1, 2] * 1200]
+    results = enqueue_many(jobs.job, [(1,), {"n": 2}] * 1200)
 
     assert {call.deliveries[0].id for call in plan()} == {result.id for result in results[-2:]}
     assert get_status(results[0]) == "RUNNING"
