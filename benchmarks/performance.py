@@ -41,6 +41,7 @@ PARTS = {
     ),
     "flat_out": ("workloads.end_to_end", "--flat-out"),
     "bulk": ("workloads.bulk",),
+    "coalescing": ("workloads.coalescing",),
     "postgresql": ("workloads.comparison",),
     "peers": ("peers", "--payloads=flights"),
     "capacity": ("capacity",),

@@ -237,3 +237,14 @@ def test_bulk_benchmark_measures_the_publisher(tmp_path: Path) -> None:
     assert figures["tasks"] == 200
     assert figures["cpu_us"] > 0
     assert_page_has_markers(report, tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.extended
+@pytest.mark.skipif(not find_program("initdb"), reason="requires PostgreSQL")
+def test_coalescing_benchmark_counts_one_run(tmp_path: Path) -> None:
+    output = tmp_path / "report.json"
+    report = run_benchmark("workloads.coalescing", output, "--rounds=1", "--scale=0.1")
+
+    assert report["runs"] == [1]
+    assert_page_has_markers(report, tmp_path)
