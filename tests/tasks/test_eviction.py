@@ -29,6 +29,7 @@ from groupqueue.testing import run_until_empty
 from groupqueue.transport.base import raw_envelope
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.diagnostics import result_sizes
+from groupqueue.worker.services import eviction
 from groupqueue.worker.services.eviction import EvictionInterrupted, ServerEviction, Shard
 from groupqueue.worker.services.evictor import Evictor
 from support.servers import Server, start_server, wait_until
@@ -173,6 +174,39 @@ def test_success_is_kept_until_it_is_settled(jobs: Any) -> None:
     assert drop_results() == 0
 
 
+def test_success_is_kept_until_its_durable_row_is_deleted(default_client: Any) -> None:
+    prefix = get_queue().prefix
+    with_row, _ = store_results(default_client, 2)
+    default_client.set(f"{prefix}:durable", "0 db")
+    default_client.hset(f"{prefix}:kept:db", with_row.rpartition(":")[2], "1 ")
+
+    assert drop_results() == 1
+    assert default_client.exists(with_row)
+
+
+def test_only_successes_are_finished_during_resharding(jobs: Any, default_client: Any) -> None:
+    queue = get_queue()
+    success = jobs.succeed.enqueue()
+    jobs.die.enqueue()
+    run_until_empty(raise_errors=False)
+    default_client.set(f"{queue.prefix}:layout", "2 2 1 listing")
+
+    page = queue.perform(calls.eviction.scan_results(queue.prefix, "0", 10**14))
+
+    assert [task.id for task in page.tasks] == [success.id]
+
+
+def test_halted_task_with_a_concurrency_limit_is_kept(define: Define, default_client: Any) -> None:
+    source = "@task(concurrency=2, max_attempts=1, on_exhausted='halt')\ndef job(n): 1 / n"
+    job = define(source).job
+    job.enqueue(1)
+    halted = job.enqueue(0)
+    run_until_empty(raise_errors=False)
+
+    assert drop_results() == 1
+    assert job.get_result(halted.id).errors
+
+
 def test_link_is_dropped_with_its_target(jobs: Any, default_client: Any) -> None:
     for group in ("group", None):
         target = jobs.succeed.using(group=group).enqueue()
@@ -241,7 +275,9 @@ def test_recent_results_are_evicted_only_if_memory_is_critical(client: Any) -> N
     assert ("results-evicted", "warning") in [(problem.id, problem.level) for problem in problems]
 
 
-def test_history_and_metrics_give_way_to_live_work(client: Any) -> None:
+def test_history_and_metrics_give_way_to_live_work(
+    client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     prefix = get_queue().prefix
     for start in range(0, 2000, 50):
         numbers = range(start, start + 50)
@@ -262,6 +298,11 @@ def test_history_and_metrics_give_way_to_live_work(client: Any) -> None:
     assert client.exists(*results, *metrics) == 102
 
     client.setrange("live", 16 * MB, "x")
+    monkeypatch.setattr(eviction, "LAST_RESORT_SECONDS", 3600)
+    assert not new_eviction().make_room()
+    assert client.zcard(f"{prefix}:history") == pages
+
+    monkeypatch.setattr(eviction, "LAST_RESORT_SECONDS", 0)
     assert not new_eviction().make_room()
 
     assert 0 < client.zcard(f"{prefix}:history") < 60

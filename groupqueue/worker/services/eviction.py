@@ -35,8 +35,11 @@ MIN_RESULT_AGE_MS = 60_000
 # The shares of maxmemory that the histories keep: at first, and once no results are left.
 HISTORY_RATIO = 0.2
 MIN_HISTORY_RATIO = 0.02
+# A brief burst shouldn't cost the history: its results can be evicted once their rows are deleted.
+LAST_RESORT_SECONDS = 3.0
 # The share of results and history to delete from a full server that doesn't report its memory.
 UNMEASURED_SHARE = 1 - TARGET_RATIO
+MIN_UNMEASURED_HISTORY_BYTES = 1_000_000
 
 
 class EvictionInterrupted(Exception):
@@ -67,6 +70,8 @@ class ServerEviction:
     def __init__(self, shards: Sequence[Shard], worker_id: str, stopped: threading.Event) -> None:
         self.deleted: defaultdict[str, Deleted] = defaultdict(Deleted)
         """What has been deleted, by queue. The caller may remove entries."""
+        self.last_evicted_at = -math.inf
+        """The monotonic time at which results were last deleted."""
         self._first = shards[0]
         self._shards = [
             FinishedResults(shard.queue, shard.prefix, partial(self._perform, shard.transport))
@@ -75,22 +80,27 @@ class ServerEviction:
         self._worker_id = worker_id
         self._stopped = stopped
         self._renew_at = 0.0
+        self._critical_since = math.inf
 
     def make_room(self) -> bool:
         """Evict if the server is nearly full, and return whether it has room now."""
         election = self.hold_role()
         if election.memory is None:
             return self._make_room_unmeasured(election.now_ms)
-        if not election.memory.is_nearly_full:
-            return True
-        self._limit_history(election.memory.limit_bytes * HISTORY_RATIO)
-        self._evict_results(is_critical=election.memory.is_critical)
-        # Unless memory was critical from the start, recent results are left to evict first.
-        if election.memory.is_critical and self._read_memory().is_critical:
+        memory = election.memory
+        if memory.is_nearly_full:
+            self._limit_history(memory.limit_bytes * HISTORY_RATIO)
+            self._evict_results(is_critical=memory.is_critical)
+            memory = self._read_memory()
+        if not memory.is_critical:
+            self._critical_since = math.inf
+            return not memory.is_nearly_full
+        self._critical_since = min(self._critical_since, time.monotonic())
+        if time.monotonic() - self._critical_since >= LAST_RESORT_SECONDS:
             self._drop_metrics()
             if self._read_memory().is_critical:
-                self._limit_history(election.memory.limit_bytes * MIN_HISTORY_RATIO)
-        return not self._read_memory().is_nearly_full
+                self._limit_history(memory.limit_bytes * MIN_HISTORY_RATIO)
+        return False
 
     def hold_role(self, seconds: float = ROLE_TTL_SECONDS) -> eviction.Election:
         """Keep other workers from evicting for a time, or raise EvictionInterrupted."""
@@ -107,7 +117,8 @@ class ServerEviction:
             return True
         if not self._drop_oldest(UNMEASURED_SHARE, now_ms, min_age_ms=0):
             self._drop_metrics()
-        self._limit_history(sum(self._measure_history()) * (1 - UNMEASURED_SHARE))
+        history_bytes = sum(self._measure_history()) * (1 - UNMEASURED_SHARE)
+        self._limit_history(max(history_bytes, MIN_UNMEASURED_HISTORY_BYTES))
         self._first.transport.full_nodes.discard(self._first.transport.node_of(self._first.prefix))
         return not has_rejected_calls(self._first)
 
@@ -135,6 +146,7 @@ class ServerEviction:
         for shard in self._shards:
             for count in shard.drop(cutoff_ms, is_eviction=True):
                 self.deleted[shard.queue].results += count
+                self.last_evicted_at = time.monotonic()
                 self.deleted[shard.queue].retention_seconds = (now_ms - cutoff_ms) / 1000
         return True
 

@@ -30,8 +30,9 @@ from groupqueue.worker.services.eviction import (
 log = logging.getLogger("groupqueue.worker")
 
 # A busy queue can fill a small server between two heartbeats, so keep watching it for a while.
-WATCH_SECONDS = 10.0
-CHECK_INTERVAL_SECONDS = 0.25
+WATCH_SECONDS = 30.0
+MIN_INTERVAL_SECONDS = 0.25
+MAX_INTERVAL_SECONDS = 5.0
 # If live work fills the server, scanning it again finds little. Pause for a multiple of that time.
 PAUSE_FACTOR = 5
 MAX_PAUSE_SECONDS = 30.0
@@ -79,36 +80,46 @@ class Evictor:
 
     def _run(self, shard: Shard, on_attempt: Callable[[], None]) -> None:
         try:
-            eviction = ServerEviction(self._find_shards(shard), self._worker_id, self._stopped)
             with contextlib.suppress(EvictionInterrupted):
-                self._watch(eviction, on_attempt)
+                self._watch(shard, on_attempt)
         except GroupQueueError as error:
             _log_failure(shard.queue, error)
         finally:
             on_attempt()
             connections.close_all()
 
-    def _watch(self, eviction: ServerEviction, on_attempt: Callable[[], None]) -> None:
-        """Keep making room until nothing has been deleted or logged for WATCH_SECONDS."""
+    def _watch(self, full_shard: Shard, on_attempt: Callable[[], None]) -> None:
+        """Keep making room until the server has needed none for WATCH_SECONDS."""
+        shards = self._find_shards(full_shard)
+        eviction = ServerEviction(shards, self._worker_id, self._stopped)
         eviction.hold_role()
         deadline = time.monotonic() + WATCH_SECONDS
+        interval_seconds = MIN_INTERVAL_SECONDS
         next_log_at = 0.0
         try:
-            while time.monotonic() < deadline and not self._stopped.is_set():
+            # After resharding or a slot migration, a later heartbeat starts again.
+            while self._find_shards(full_shard) == shards:
                 started_at = time.monotonic()
                 has_room = eviction.make_room()
+                has_evicted = eviction.last_evicted_at >= started_at
                 now = time.monotonic()
                 on_attempt()
-                if eviction.deleted:
+                if eviction.deleted and now >= next_log_at:
+                    _log_deleted(eviction.deleted)
+                    next_log_at = now + LOG_INTERVAL_SECONDS
+
+                if has_evicted or not has_room:
                     deadline = now + WATCH_SECONDS
-                    if now >= next_log_at:
-                        _log_deleted(eviction.deleted)
-                        next_log_at = now + LOG_INTERVAL_SECONDS
-                pause_seconds = CHECK_INTERVAL_SECONDS
+                if has_evicted or has_room:
+                    interval_seconds = MIN_INTERVAL_SECONDS
+                else:
+                    interval_seconds = min(2 * interval_seconds, MAX_INTERVAL_SECONDS)
+                pause_seconds = interval_seconds
                 if not has_room:
                     pause_seconds += min((now - started_at) * PAUSE_FACTOR, MAX_PAUSE_SECONDS)
                     eviction.hold_role(pause_seconds + ROLE_TTL_SECONDS)
-                self._stopped.wait(pause_seconds)
+                if now >= deadline or self._stopped.wait(pause_seconds):
+                    return
         finally:
             _log_deleted(eviction.deleted)
             eviction.hold_role(seconds=0)
