@@ -14,6 +14,7 @@ from groupqueue import Outgoing, get_queue, publish, publish_many
 from groupqueue.core.identifiers import new_id
 from groupqueue.outbox import backlog, queries, sql
 from groupqueue.outbox.durable import checkpoints
+from groupqueue.outbox.durable.idleness import IdleDetector
 from groupqueue.outbox.models import (
     HandledMessages,
     InboxRecord,
@@ -137,6 +138,8 @@ def test_cost_is_independent_of_the_backlog_and_the_statistics(rows_seen, snapsh
     publish_many(Outgoing("t", 0, group=f"idle-{n}", delay=3600) for n in range(ROWS // 2))
     fill_other_tables()
     relay(table)
+    detector = IdleDetector("default", "default")
+    detector.is_idle([b"unchanged"])
     reminders = [publish("t", 0, group="deep", delay=3600) for _ in range(3)]
 
     def relay_one_row() -> None:
@@ -162,6 +165,7 @@ def test_cost_is_independent_of_the_backlog_and_the_statistics(rows_seen, snapsh
         "publish several": lambda: publish_many(Outgoing("t", 0, group=g) for g in ("deep", "b")),
         "check new rows": table.poll,
         "idle poll": table.poll,
+        "detect idleness": lambda: detector.is_idle([b"unchanged"]),
         "relay": relay_one_row,
         "once": handle_twice,
         "cancel": lambda: queue.cancel(reminders[0]),

@@ -949,6 +949,7 @@ def test_scripts_use_only_commands_with_bounded_cost():
         *("adopt", "errors", "find", "held", "inspect", "jobs", "locate", "purge", "rank"),
         *("mark_migrating", "late", "lookup", "move_status", "recover", "survey", "trend"),
         *("@count_messages", "@get_unhandled_topics", "@may_adopt", "@prune_watermarks"),
+        "relay",
     }
     # read_hash is only used for the small counter hashes.
     assert senders["HGETALL"] <= {

@@ -209,6 +209,10 @@ class RelayElection(NamedTuple):
     """The ids of relayed messages. An id can be removed once its outbox row has been deleted."""
     is_durable: bool = False
     """Whether the shard has the ids of kept rows. Only the relay is told."""
+    role_ms: int = 0
+    """The time until another worker's role expires."""
+    fingerprint: bytes = b""
+    """Changes with a durable shard's tokens and controls. Empty if the relay may have work."""
 
 
 def relay(
@@ -227,8 +231,11 @@ def relay(
     """
 
     def decode(reply: Reply) -> RelayElection:
-        remembered = [message_id.decode() for message_id in reply[2]]
-        return RelayElection(reply[0], bool(reply[1]), remembered, len(reply) > 3)
+        now_ms, is_elected, ids, is_durable, role_ms, fingerprint = reply
+        remembered = [message_id.decode() for message_id in ids]
+        return RelayElection(
+            now_ms, bool(is_elected), remembered, bool(is_durable), role_ms, fingerprint
+        )
 
     arguments = (database, worker, " ".join(deleted), int(resign))
     return ScriptCall("relay", prefix, arguments, decode, repeatable=True, fail_fast=True)

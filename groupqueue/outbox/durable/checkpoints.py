@@ -49,10 +49,14 @@ class Checkpoint(NamedTuple):
 
 def read(rows: KeptRows) -> Checkpoint | None:
     """Return a queue's checkpoint, or None if no relay has run yet."""
-    query = f"SELECT number, tokens FROM {_TABLE} WHERE queue_key = %s"
-    for number, tokens in sql.select(rows.using, query, [rows.queue_key]):
+    for number, tokens in sql.select(rows.using, *select(rows, "number, tokens")):
         return Checkpoint(number, json.loads(tokens))
     return None
+
+
+def select(rows: KeptRows, columns: str) -> sql.Fragment:
+    """Return a query for a queue's checkpoint row."""
+    return f"SELECT {columns} FROM {_TABLE} WHERE queue_key = %s", [rows.queue_key]
 
 
 def create(rows: KeptRows) -> Checkpoint:
@@ -81,7 +85,7 @@ def restart(rows: KeptRows) -> None:
 
 def get_last_key(using: str, model: type[Model] = KeptMessage) -> int:
     """Return the highest primary key of any queue's rows, or 0."""
-    rows = sql.select(using, _select_last_key(using, model))
+    rows = sql.select(using, select_last_key(using, model))
     return rows[0][0] if rows else 0
 
 
@@ -93,7 +97,7 @@ def get_final_key(using: str) -> int:
     """
     if connections[using].vendor != "postgresql":
         return 0  # The other databases update a row's `checked` column far more cheaply.
-    query = f"SELECT ({_select_last_key(using, KeptMessage)}), {_ARE_KEYS_ORDERED}, {_WRITERS}"
+    query = f"SELECT ({select_last_key(using, KeptMessage)}), {_ARE_KEYS_ORDERED}, {_WRITERS}"
     [(key, is_ordered, writers)] = sql.select(using, query)
     for _ in range(MAX_WRITER_POLLS):
         if writers:
@@ -102,5 +106,6 @@ def get_final_key(using: str) -> int:
     return key if key and is_ordered and not writers else 0
 
 
-def _select_last_key(using: str, model: type[Model]) -> str:
+def select_last_key(using: str, model: type[Model]) -> str:
+    """Return a query for the highest primary key of any queue's rows."""
     return f"SELECT id FROM {sql.scan(using, model, sql.PRIMARY)} ORDER BY id DESC LIMIT 1"

@@ -240,14 +240,20 @@ class KeptRows:
         self, number: int, after: tuple[int, int], limit: int = MAX_BATCH_ROWS
     ) -> list[Unchecked]:
         """Return the next rows after `(checked, key)` whose last check was before `number`."""
-        rest = (
-            f"queue_key = %s AND {sql.is_after(self.using, 'checked', *after)}"
+        columns = "checked, id, message_id, group_name"
+        rows = sql.select(self.using, *self.select_unchecked(columns, number, after, limit))
+        return [Unchecked(checked, key, name, _decode(group)) for checked, key, name, group in rows]
+
+    def select_unchecked(
+        self, columns: str, number: int, after: tuple[int, int], limit: int
+    ) -> sql.Fragment:
+        """Return a query for the rows of `list_unchecked`."""
+        query = (
+            f"SELECT {columns} FROM {sql.scan(self.using, KeptMessage, 'gq_kept_checked')}"
+            f" WHERE queue_key = %s AND {sql.is_after(self.using, 'checked', *after)}"
             f" AND checked < {number:d} ORDER BY checked, id LIMIT {limit:d}"
         )
-        rows = self._select(
-            "checked, id, message_id, group_name", "gq_kept_checked", rest, [self.queue_key]
-        )
-        return [Unchecked(checked, key, name, _decode(group)) for checked, key, name, group in rows]
+        return query, [self.queue_key]
 
     def exist(self) -> bool:
         """Return whether the queue has any kept rows."""
