@@ -23,11 +23,23 @@ MAX_WAIT_SECONDS = 0.4
 class PeriodicThread(ServiceThread):
     """Calls a function at once and then at an interval, even if it raises an error."""
 
-    def __init__(self, name: str, step: Callable[[], float | None], seconds: float) -> None:
-        """Initialise the thread. `step` may return a shorter time to wait before its next call."""
+    def __init__(
+        self,
+        name: str,
+        step: Callable[[], float | None],
+        seconds: float,
+        *,
+        wait_if_idle: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """Initialise the thread.
+
+        `step` may return a shorter time to wait before its next call. If `wait_if_idle` returns
+        True, it has waited in place of the interval.
+        """
         super().__init__(f"groupqueue-{name}")
         self._step = step
         self._seconds = seconds
+        self._wait_if_idle = wait_if_idle
         self._stopped = threading.Event()
 
     def stop(self) -> None:
@@ -42,6 +54,8 @@ class PeriodicThread(ServiceThread):
             # `worker_started` may have loaded a tracing SDK since the last step.
             with _log_errors(self.name.removeprefix("groupqueue-")), suppress_tracing():
                 seconds = self._step()
+            if self._wait_if_idle():
+                continue
             self._stopped.wait(self._seconds if seconds is None else min(seconds, self._seconds))
 
 

@@ -45,7 +45,12 @@ class LeaseRenewer(PeriodicThread):
         defer: Callable[[Callable[[], None]], object],
     ) -> None:
         seconds = max(min(source.visibility_seconds for source in sources) / 6, MIN_TICK_SECONDS)
-        super().__init__("lease-renewer", self._renew_due, min(seconds, MAX_TICK_SECONDS))
+        super().__init__(
+            "lease-renewer",
+            self._renew_due,
+            min(seconds, MAX_TICK_SECONDS),
+            wait_if_idle=table.wait_if_idle,
+        )
         self._table = table
         queues = {source.queue.name for source in sources}
         self._transports = new_transports(queues, fail_fast=True)

@@ -40,6 +40,9 @@ from groupqueue.worker.leases import (
 # Looking up an enum member is too slow for the hot path.
 _UNSTARTED, _PREPARING, _RUNNING, _RUNNING_OTHERS, _RAN = map(int, Activity)
 
+IDLE_AFTER_SECONDS = 1.0
+MAX_IDLE_WAIT_SECONDS = 5.0
+
 
 class Claims(NamedTuple):
     """The leases in the reply to a fetch."""
@@ -86,6 +89,7 @@ class LeaseTable:
         self._max_messages = max_messages
         self._is_closed = False
         self._lock = threading.RLock()
+        self._is_active = threading.Event()
 
     # Counts ---------------------------------------------------------------------------------
 
@@ -128,6 +132,18 @@ class LeaseTable:
         groups, left = min(groups, self.board.capacity - len(self)), self.messages_left
         return max(0, groups if left is None else min(groups, left))
 
+    def wait_if_idle(self, seconds: float = MAX_IDLE_WAIT_SECONDS) -> bool:
+        """If the process is idle, wait up to `seconds` for a lease and return True. Thread-safe."""
+        # Under steady load, waking the waiting threads for each message would delay it.
+        if time.monotonic() - self.last_started_at < IDLE_AFTER_SECONDS:
+            return False
+        with self._lock:
+            if len(self):
+                return False
+            self._is_active.clear()
+        self._is_active.wait(seconds)
+        return True
+
     def get_running(self, source: Source | None = None) -> list[tuple[Delivery, float]]:
         """Return `(delivery, seconds)` for each running message, longest first."""
         now, messages = time.monotonic(), []
@@ -150,6 +166,9 @@ class LeaseTable:
             with self._lock:
                 self._undecoded.append(claims)
                 self.unplanned += len(claims.rows)
+            if not self._is_active.is_set():
+                self.board.pulse()  # A handler may take the GIL before the pulse thread resumes.
+                self._is_active.set()
             source = self.claimed_from = claims.source
             source.last_token = max(source.last_token, decode_token(claims.rows[-1]))
 

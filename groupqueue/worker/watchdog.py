@@ -26,6 +26,8 @@ if TYPE_CHECKING:  # The supervisor imports this module, and doesn't need these.
 log = logging.getLogger("groupqueue.worker")
 
 TICK_SECONDS, PULSE_SECONDS = 0.1, 0.25
+# Without leases, the only thing to check is whether a leftover task is blocking the event loop.
+IDLE_TICK_SECONDS = 1.0
 # How long an async handler has before it is cancelled, how long its threads then have to end, and
 # how long other handlers have to finish before a restart.
 GRACE_SECONDS = 10.0
@@ -55,7 +57,12 @@ class Watchdog(PeriodicThread):
         `restart` drains the process within a number of seconds. `expire_leases` must not block, and
         returns the monotonic time at which the next lease expires.
         """
-        super().__init__("watchdog", lambda: self.check(time.monotonic()), TICK_SECONDS)
+        super().__init__(
+            "watchdog",
+            lambda: self.check(time.monotonic()),
+            TICK_SECONDS,
+            wait_if_idle=partial(table.wait_if_idle, IDLE_TICK_SECONDS),
+        )
         self._table = table
         self._loop = loop
         self._restart = restart
@@ -67,7 +74,9 @@ class Watchdog(PeriodicThread):
     def start(self) -> None:
         """Check the running calls until the process exits."""
         # The pulse has its own thread, because reporting a timeout can be slow.
-        PeriodicThread("pulse", self._pulse, PULSE_SECONDS).start()
+        PeriodicThread(
+            "pulse", self._pulse, PULSE_SECONDS, wait_if_idle=self._table.wait_if_idle
+        ).start()
         super().start()
 
     def check(self, now: float) -> None:
@@ -109,8 +118,11 @@ class Watchdog(PeriodicThread):
 
     def _measure_stall(self) -> None:
         now = time.monotonic()
-        seconds, self._checked_at = now - self._checked_at - TICK_SECONDS, now
-        for call in list(self._table.running) if seconds > MIN_STALL_SECONDS else ():
+        seconds = now - self._checked_at - TICK_SECONDS
+        self._checked_at = now
+        if seconds <= MIN_STALL_SECONDS:
+            return
+        for call in list(self._table.running):
             if call.started_at:
                 call.stalled_seconds += min(seconds, now - call.started_at)
                 call.is_delayed |= call.stalled_seconds > GRACE_SECONDS

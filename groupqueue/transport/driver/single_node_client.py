@@ -42,6 +42,7 @@ _UNDOCUMENTED_METHODS = {
 }
 # How often a blocking wait checks whether it should stop.
 INTERRUPT_POLL_SECONDS = 0.1
+MAX_INTERRUPT_POLL_SECONDS = 0.5
 
 
 class Node:
@@ -216,11 +217,13 @@ class DirectConnections:
     ) -> Any:
         """Run a blocking command and return its reply, timing out after `seconds`.
 
-        Return None as soon as `should_continue`, which is polled ten times a second, returns False.
+        Return None once `should_continue`, which is polled at least twice a second, returns False.
         """
         connection, deadline = self._send(command), time.monotonic() + seconds
+        poll_seconds = INTERRUPT_POLL_SECONDS
         try:
-            while not connection.can_read(INTERRUPT_POLL_SECONDS):
+            while not connection.can_read(poll_seconds):
+                poll_seconds = min(2 * poll_seconds, MAX_INTERRUPT_POLL_SECONDS)
                 timed_out = time.monotonic() >= deadline
                 if timed_out or not should_continue():
                     connection.disconnect()  # Cancels the command on the server.

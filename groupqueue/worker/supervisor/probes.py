@@ -37,7 +37,13 @@ def serve(address: str, health: Health) -> None:
         "/metrics": lambda: _metrics_response(health),
     }
     server = _Server(_bind(address), routes)
-    threading.Thread(target=server.serve_forever, name="groupqueue-http", daemon=True).start()
+    # The server only polls for a call to shutdown(), which is never made.
+    threading.Thread(
+        target=server.serve_forever,
+        kwargs={"poll_interval": None},
+        name="groupqueue-http",
+        daemon=True,
+    ).start()
 
 
 def _bind(address: str) -> socket.socket:
