@@ -73,7 +73,7 @@ def record_task(
 
 def replace_errors(prefix: str, message_id: str, entries: Sequence[TaskEvent]) -> ScriptCall[int]:
     """Replace the details of a record's entries. The result is the number that were found."""
-    arguments = (message_id, len(entries), *map(encode_event, entries))
+    arguments: list[Argument] = [message_id, len(entries), *map(encode_event, entries)]
     return ScriptCall(
         "replace_errors", prefix, arguments, itemgetter(0), repeatable=True, fail_fast=True
     )
