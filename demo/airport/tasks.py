@@ -31,7 +31,7 @@ def announce_delay() -> dict[str, int]:
 @task(concurrency=2, max_attempts=1, on_exhausted="dead_letter")
 def send_email(flight: int, *, to: str) -> dict[str, str]:
     """Simulate sending an email. However many are waiting, they occupy only two threads."""
-    time.sleep(0.4)
+    time.sleep(0.2)
     if to == FULL_MAILBOX:
         raise ValueError(f"the mailbox of {to} is full")
     return {"subject": f"Flight {flight} is delayed"}

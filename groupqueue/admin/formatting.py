@@ -42,6 +42,11 @@ class Cell:
     """If set, a progress bar is shown before the text."""
 
     @property
+    def path_segments(self) -> list[str]:
+        """The parts of a dotted path. A row header with the style "path" wraps between them."""
+        return self.text.split(".")
+
+    @property
     def has_long_word(self) -> bool:
         """Whether the text has a word that may be too long to fit in a table cell."""
         return any(len(word) > MAX_UNBROKEN_LENGTH for word in self.text.split())

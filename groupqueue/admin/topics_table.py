@@ -128,4 +128,6 @@ def _row(topic: _Topic, context: PageContext) -> Row:
         formatting.optional_duration(topic.p95_seconds),
         running,
     )
-    return Row(context.topic_cell(topic.name) if topic.name else Cell(_("others")), cells)
+    if not topic.name:
+        return Row(Cell(_("others")), cells)
+    return Row(replace(context.topic_cell(topic.name), style="path"), cells)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from django.http import HttpResponse
 
 Attributes = dict[str, str | None]
-VOID_TAGS = ("input", "link", "meta", "br", "img", "path")
+VOID_TAGS = ("input", "link", "meta", "br", "wbr", "img", "path")
 
 
 class Cell(NamedTuple):

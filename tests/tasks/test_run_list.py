@@ -36,6 +36,7 @@ SEND = "tests.jobs.send"
 @pytest.fixture
 def jobs(define: Define, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(handlers.registry, "_handlers", dict(handlers.registered()))
+    monkeypatch.setattr(runs, "MAX_SECONDS", 3600)
     configure(settings, HISTORY={"count": 1000, "age": "7d"})
     return define("""
         @task(max_attempts=1, on_exhausted="dead_letter")

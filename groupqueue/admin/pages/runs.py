@@ -27,6 +27,7 @@ from groupqueue.admin.formatting import Cell
 from groupqueue.admin.pages.related_messages import duration_cell, get_outcome_labels, outcome_cell
 from groupqueue.admin.payload_display import payload_preview
 from groupqueue.admin.request_state import PageContext
+from groupqueue.core.generated_groups import COALESCE_PREFIX, CONCURRENCY_PREFIX
 from groupqueue.core.inspection.history_scan import HistoryFilter
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument
@@ -174,12 +175,23 @@ def _row(run: Run, context: PageContext) -> Row:
         remarks.append(Cell(printable(run.excerpt), link=link))
     cells = (
         outcome_cell(entry),
-        context.group_cell(entry.group, entry.id),
+        _group_cell(run, context),
         replace(formatting.timestamp(entry.finished_at), style="timestamp"),
         duration_cell(entry),
         formatting.count(entry.attempts),
     )
     return Row(replace(call, link=link), cells, samples=remarks)
+
+
+def _group_cell(run: Run, context: PageContext) -> Cell:
+    """Return the group, without a long generated name that only repeats the task's."""
+    entry = run.entry
+    cell = context.group_cell(entry.group, entry.id)
+    if entry.group == CONCURRENCY_PREFIX + entry.name:
+        return replace(cell, text=_("(concurrency)"), style="")
+    if entry.group.startswith(COALESCE_PREFIX):
+        return replace(cell, text=_("(coalesce)"), style="")
+    return cell
 
 
 def _call_cell(run: Run, context: PageContext) -> Cell:
