@@ -48,6 +48,7 @@ PARTS = {
     "latency": ("run", "--only", "idle_worker"),
     "durable": ("workloads.durable",),
     "requests": ("workloads.requests",),
+    "flood": ("workloads.flood",),
     "pages": ("pages",),
     "scale": ("scale", "--no-drain"),
 }

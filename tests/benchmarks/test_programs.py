@@ -248,3 +248,15 @@ def test_coalescing_benchmark_counts_one_run(tmp_path: Path) -> None:
 
     assert report["runs"] == [1]
     assert_page_has_markers(report, tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not find_program("initdb"), reason="needs initdb")
+@pytest.mark.extended
+def test_flood_benchmark_measures_a_limited_task(tmp_path: Path) -> None:
+    options = ("--scale=0.01", "--rounds=1")
+    report = run_benchmark("workloads.flood", tmp_path / "report.json", *options)
+
+    [figures] = report["rounds"]
+    assert figures["rate_ratio"] > 0
+    assert_page_has_markers(report, tmp_path)

@@ -15,11 +15,12 @@ from groupqueue.core.generated_groups import CONCURRENCY_PREFIX
 from groupqueue.core.messages import Lease
 from groupqueue.exceptions import GroupFull, InvalidMessage
 from groupqueue.periodic import run_now
-from groupqueue.tasks import cancel, get_progress, report_progress
+from groupqueue.tasks import cancel, enqueue_many, get_progress, report_progress
 from groupqueue.tasks.checks import check_task_options
 from groupqueue.tasks.compat import InvalidTask
 from groupqueue.testing import capture_published, run_until_empty
 from groupqueue.transport.connections import get_transport
+from tests.admin.conftest import admin_url, get_page
 from tests.table_rows import row
 from tests.tasks.conftest import Define
 from tests.tasks.test_options import configure, run_failures
@@ -143,6 +144,17 @@ def test_operator_controls_outlast_the_backlog(define: Define) -> None:
     assert run_until_empty().processed == 0
 
 
+@pytest.mark.django_db(transaction=True)
+def test_admin_shows_the_key_and_its_slots(define: Define, admin_client: Any) -> None:
+    define("@task(concurrency=3)\ndef job(): pass").job.enqueue()
+    claim_all()
+
+    html = get_page(admin_client, admin_url("group"), group=GROUP).html
+
+    assert GROUP in html
+    assert "1 / 3" in html
+
+
 def test_depth_limit_counts_only_calls_that_have_not_started(
     define: Define, settings: Settings
 ) -> None:
@@ -262,7 +274,7 @@ def test_pattern_leaves_ticks_in_order(define: Define, settings: Settings) -> No
 def test_statuses_and_cancelling_deep_in_a_backlog(define: Define) -> None:
     job = define("@task(concurrency=2)\ndef job(): pass").job
     delayed = job.using(run_after=timezone.now() + datetime.timedelta(hours=1)).enqueue()
-    results = [job.enqueue() for _ in range(1100)]  # More than one script reads.
+    results = enqueue_many(job, [()] * 1100)  # More than one script reads.
     get_queue().reschedule(delayed.id, delay=0)  # The oldest id is now last.
     claim_all()
 
