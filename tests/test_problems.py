@@ -1033,6 +1033,13 @@ def test_outbox_only_asks_for_a_worker_if_one_would_help(site: Site) -> None:
     site.client.delete(site.key("workers"))
     assert "Start a worker" in get_hint(warning)
 
+    site.client.config_set("maxmemory", 1)
+    try:
+        assert "Redis is full" in get_hint(warning)
+        run_advice(warning)
+    finally:
+        site.client.config_set("maxmemory", 0)
+
     site.configure(CONNECTION=f"redis://127.0.0.1:{free_port()}/0")
     assert "once Redis is available" in get_hint(warning)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.problems.base import SEVERITIES, Problem, Severity
-from groupqueue.actions.problems.reading import read_evidence, read_missing_counts
+from groupqueue.actions.problems.reading import is_out_of_memory, read_evidence, read_missing_counts
 from groupqueue.actions.problems.rules.controls import check_controls
 from groupqueue.actions.problems.rules.delays import check_delays
 from groupqueue.actions.problems.rules.eviction import check_eviction
@@ -59,7 +59,11 @@ def find_problems(
         problems += check_delays(evidence)
         problems += check_workers(evidence)
     if outbox:
-        hint = advise_on_sending(queue.name, None if view.skipped else snapshot)
+        is_full = False
+        is_waiting = outbox.longest_wait_seconds > config.grace_seconds
+        if snapshot and (is_waiting or any(missing_counts.values())):
+            is_full = is_out_of_memory(view)
+        hint = advise_on_sending(queue.name, None if view.skipped else snapshot, is_full=is_full)
         problems += check_outbox(config, outbox, snapshot, hint)
         problems += check_missing(outbox, missing_counts, hint)
     if view.skipped and not error:

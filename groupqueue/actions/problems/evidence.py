@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from groupqueue.conf import QueueConfig
 from groupqueue.core.inspection.dead_letters import DeadLetter
@@ -32,7 +32,7 @@ class Evidence:
 
     config: QueueConfig
     snapshot: Snapshot
-    handlers: Mapping[str, Handler]
+    handlers: Mapping[str, Handler[Any]]
     """The handlers of `groups` and `failing` that this process knows, by topic or task."""
     schedules: Mapping[str, Schedule]
     schedule_statuses: Sequence[ScheduleStatus]

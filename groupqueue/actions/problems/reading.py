@@ -13,8 +13,10 @@ from groupqueue.actions.problems.base import MAX_LISTED
 from groupqueue.actions.problems.evidence import Evidence, Wait
 from groupqueue.conf import get_config
 from groupqueue.core import calls
+from groupqueue.core.calls.eviction import probe_memory
 from groupqueue.core.inspection.dead_letters import DeadLetter
 from groupqueue.core.inspection.lateness import FailingMessage, LateWork, read_late_work
+from groupqueue.core.inspection.partial_reads import read_shards
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.trends import (
     Minute,
@@ -26,7 +28,11 @@ from groupqueue.core.inspection.trends import (
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.periodic_schedules import ScheduleStatus
 from groupqueue.core.topic_statistics import decode_stats
-from groupqueue.exceptions import GroupQueueError, ServerUnavailable
+from groupqueue.exceptions import (
+    GroupQueueError,
+    ServerOutOfMemory,
+    ServerUnavailable,
+)
 from groupqueue.handlers.base import Handler
 from groupqueue.handlers.registry import find_by_name
 from groupqueue.outbox.backlog import Backlog
@@ -96,6 +102,19 @@ def read_missing_counts(queue: PartialQueue, outbox: Backlog) -> dict[str, int]:
         if status.rows and not status.is_inherited:
             counts[status.using] = queue.run(count_missing(queue.name, status.using, queue.skipped))
     return counts
+
+
+def is_out_of_memory(queue: PartialQueue) -> bool:
+    """Return whether the server of any shard rejects messages because it has reached maxmemory."""
+
+    def probe(prefix: str) -> calls.Flow[bool]:
+        try:
+            yield probe_memory(prefix)
+        except GroupQueueError as error:  # A server that rejects writes can still be checked.
+            return isinstance(error, ServerOutOfMemory)
+        return False
+
+    return any(queue.run(read_shards(queue.shards, probe, queue.skipped)).values())
 
 
 def _find_handlers(names: Iterable[str]) -> dict[str, Handler[Any]]:

@@ -123,7 +123,7 @@ def ticks(prefix: str, topics: Sequence[str]) -> ScriptCall[LastTicks]:
 def note_unloaded(prefix: str, versions: Sequence[str]) -> ScriptCall[list[int]]:
     """Record that no worker has loaded these schedules. Return since when, in milliseconds."""
     validate_batch_size(versions, MAX_LISTED_PER_CALL, "schedules")
-    arguments = (len(versions), *versions)
+    arguments: list[int | str] = [len(versions), *versions]
     return ScriptCall("note_unloaded", prefix, arguments, list, repeatable=True, fail_fast=True)
 
 

@@ -77,10 +77,15 @@ def is_restored(outbox: Backlog | None, missing_counts: Mapping[str, int]) -> bo
     return not any(missing_counts.values())
 
 
-def advise_on_sending(queue: str, snapshot: Snapshot | None) -> str:
+def advise_on_sending(queue: str, snapshot: Snapshot | None, *, is_full: bool) -> str:
     """Say how to get rows into Redis. There is no snapshot if any shard is unavailable."""
     if snapshot is None:
         return _("They are safe in the database. Workers send them once Redis is available again.")
+    if is_full:
+        return _(
+            "Redis is full, so they wait in the database. Increase maxmemory, or delete old task"
+            " results with %s."
+        ) % format_command(queue, "drop-results --older-than 1h")
     relay = format_command(queue, "relay")
     if not snapshot.workers_alive:
         return _("Start a worker or run %s.") % relay
