@@ -59,7 +59,7 @@ async def aenqueue_many(
     task: Task[P, R], arguments: Iterable[tuple[Any, ...] | Mapping[str, Any]]
 ) -> list[TaskResult[P, R]]:
     """Async version of `enqueue_many`. It iterates in a thread, so a queryset is allowed."""
-    return await call_sync(partial(enqueue_many, task, arguments))
+    return await call_sync(lambda: enqueue_many(task, arguments))
 
 
 def _has_custom_enqueue(task: Task[..., Any], backend: GroupQueueBackend) -> bool:
