@@ -8,7 +8,7 @@
 --   head            the first element, or "" if it is large
 --   failing message {group, label, depth, first failure in ms, how long it has been failing in ms}
 -- Invariants: read-only. To bound the cost, a call scans about 20,000 errors and stops after 16 MB of messages. It
--- examines about 100 groups of each kind: timed out, quarantined, largest, leased, and paused, and about 2,000 that
+-- examines about 100 groups of each kind: timed out, quarantined, largest, leased, and paused, and about 1,000 that
 -- have failed.
 --@include open_shard
 --@include try_read
@@ -18,7 +18,7 @@
 --@include get_parent_group
 --@include get_snooze_member
 --@include get_tier
-local MAX_FAILED_GROUPS = 2000
+local MAX_FAILED_GROUPS = 1000
 --@include is_waiting_for_slot
 local MAX_GROUPS, MAX_ERROR_PAGES, MAX_HEAD_BYTES, MAX_READ_BYTES = 100, 20, 16384, 16777216
 

@@ -78,7 +78,7 @@ class Report:
 
 
 def check(queue: Queue) -> Report:
-    """Check the queue's server and data without changing anything."""
+    """Check the queue's server and data without repairing anything."""
     view = queue.partial()
     findings: list[Finding | Problem] = []
     audit, placement, outbox = None, None, get_backlog(queue.name)
