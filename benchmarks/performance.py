@@ -46,6 +46,7 @@ PARTS = {
     "peers": ("peers", "--payloads=flights"),
     "capacity": ("capacity",),
     "latency": ("run", "--only", "idle_worker"),
+    "idle": ("workloads.idle",),
     "durable": ("workloads.durable",),
     "requests": ("workloads.requests",),
     "flood": ("workloads.flood",),

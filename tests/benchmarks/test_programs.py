@@ -113,6 +113,19 @@ def test_library_comparison_benchmark_reports_groupqueue_throughput(tmp_path: Pa
 
 
 @pytest.mark.long
+@pytest.mark.extended
+@pytest.mark.skipif(
+    sys.platform != "linux" or not find_program("initdb"), reason="needs Linux and initdb"
+)
+def test_idle_benchmark_measures_a_worker(tmp_path: Path) -> None:
+    report = run_benchmark("workloads.idle", tmp_path / "idle.json", "--rounds=1", "--scale=0.1")
+
+    [figures] = report["rounds"]
+    assert figures.keys() == {"queries", "redis_calls", "wakeups", "cpu_seconds"}
+    assert_page_has_markers(report, tmp_path)
+
+
+@pytest.mark.long
 def test_fleet_benchmark_starts_without_django_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
 
