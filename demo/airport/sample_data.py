@@ -9,10 +9,9 @@ import random
 import time
 from collections import Counter
 
-from django.conf import settings
-
 from demo.airport import tasks
 from demo.flights.dataset import read_rows
+from demo.settings import GROUPQUEUE
 from groupqueue import Outgoing, get_queue, publish, publish_many
 from groupqueue.actions import bulk, groups
 from groupqueue.actions.base import ActionContext
@@ -74,7 +73,7 @@ def _fill_outbox() -> None:
     Some rows have to wait because their group is paused and has reached its size limit. One row is
     rejected because it reuses a dedup key with a different payload.
     """
-    count = settings.GROUPQUEUE["default"]["MAX_GROUP_DEPTH"] + 4
+    count = GROUPQUEUE["default"]["MAX_GROUP_DEPTH"] + 4
     logging.disable(logging.ERROR)  # These failures are deliberate, so keep them off the console.
     try:
         publish_many(

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from groupqueue.core.calls.common import (
     MAX_LISTED_PER_CALL,
+    Argument,
     ScriptCall,
     decode_count,
     decode_success,
@@ -36,7 +37,7 @@ def read_history(
 def read_bodies(prefix: str, message_ids: Sequence[str]) -> ScriptCall[list[bytes]]:
     """Read the message bodies of up to 500 finished tasks. The result may omit the last ones."""
     validate_batch_size(message_ids, MAX_LISTED_PER_CALL, "tasks")
-    arguments = (len(message_ids), *message_ids)
+    arguments: list[Argument] = [len(message_ids), *message_ids]
     return ScriptCall("read_bodies", prefix, arguments, list, repeatable=True)
 
 

@@ -122,7 +122,7 @@ class HistoryScan:
     @property
     def reached(self) -> datetime.datetime | None:
         """The time after which all entries have been taken, or None at the end of the scan."""
-        times_us = []
+        times_us: list[int] = []
         for reader in self._get_unfinished():
             times_us += (item.raw.time_us for item in reader.entries)
             if reader.unread:
