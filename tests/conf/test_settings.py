@@ -174,6 +174,7 @@ def test_all_options_are_parsed(settings: Settings, monkeypatch: pytest.MonkeyPa
 def test_option_list_is_complete() -> None:
     # When adding an option, also add it to test_all_options_are_parsed.
     assert set(conf.schema.KEYS) == {
+        "EVICT_RESULTS",
         "CONNECTION",
         "EMBEDDED_REQUIRES_DEBUG",
         "OVERLAP",

@@ -73,10 +73,11 @@ def send(numbers, size, groups):
 
 def run(batches, size, failures, groups):
     batch_size = 1_000_000 // size
+    bad_release = range(batches // 2, batches // 2 + 20)
     ticks = 0
     for batch in range(batches):
-        if batch == batches // 2:
-            for number in range(failures):
+        if batch in bad_release:
+            for number in range(bad_release.index(batch), failures, len(bad_release)):
                 tasks.broken.enqueue(number)
         total = (batch + 1) * batch_size
         send(range(total - batch_size, total), size, groups)
