@@ -22,10 +22,11 @@ class FinishedResults:
     prefix: str
     perform: Callable[[ScriptCall[Any]], Any]
     outbox_error: Error | None = None
-    """Set if the outbox couldn't be read. The results of unstarted tasks are then kept."""
+    """Set if the last scan couldn't read the outbox, and so skipped unstarted tasks."""
 
     def scan(self, cutoff_ms: int) -> Iterator[list[FinishedTask]]:
         """Yield pages of the tasks that had finished by `cutoff_ms`. A page may be empty."""
+        self.outbox_error = None
         cursor = FIRST_CURSOR
         while True:
             page = self.perform(eviction.scan_results(self.prefix, cursor, cutoff_ms))

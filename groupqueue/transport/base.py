@@ -85,6 +85,7 @@ class Transport(ABC, Generic[N]):
         self._source_client = client
         self.cluster = get_cluster(client)
         self._health = health or Health()
+        self.full_nodes = self._health.full_nodes
         self._nodes: dict[tuple[Address, bool], N] = {}
         self._default_node = self._new_node(
             self.cluster.client_at(self.cluster.seeds[0]) if self.cluster else client

@@ -356,14 +356,6 @@ class RedisTransport(Transport[Node]):
         """
         return self._default_node.direct is not None
 
-    @property
-    def full_nodes(self) -> set[Address | None]:
-        """The nodes that have rejected a call of this process for lack of memory.
-
-        :meta private:
-        """
-        return self._health.full_nodes
-
     def perform(self, call: ScriptCall[T]) -> T:
         """Run a script call. Wait for any failover to finish, and retry the call if that is safe.
 

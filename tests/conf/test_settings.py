@@ -127,6 +127,7 @@ def test_all_options_are_parsed(settings: Settings, monkeypatch: pytest.MonkeyPa
         INBOX_RETENTION=600,
         PIPELINE_COMMIT=True,
         OVERLAP="skip",
+        EVICT_RESULTS=True,
         EMBEDDED_REQUIRES_DEBUG=True,
         TEST={"PREFIX": "shop-tests"},
     )
@@ -155,6 +156,7 @@ def test_all_options_are_parsed(settings: Settings, monkeypatch: pytest.MonkeyPa
     assert config.outbox == ("default",)
     assert config.durable
     assert config.pipeline_commit
+    assert config.evict_results
     assert (config.overlap, config.embedded_requires_debug) == ("skip", True)
     assert len(config.shards.prefixes) == 16
     assert (config.failover_timeout, config.confirm) == (0, 2)
