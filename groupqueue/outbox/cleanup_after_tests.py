@@ -6,7 +6,7 @@ test database. The site ignores them, because they have the run's `QueueConfig.s
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from django.db import connections
 
@@ -25,7 +25,8 @@ def register(using: str, stored_name: str, queue_key: str) -> None:
         key_prefix_for_tests.row_cleanups.add(cleanup)
 
 
-class _Cleanup(NamedTuple):
+@dataclass(frozen=True)
+class _Cleanup:
     """Deletes the rows of one queue in one database."""
 
     stored_name: str

@@ -78,7 +78,7 @@ from shop.tasks import job
 
 
 class PlainTests(TestCase):
-    def test_first(self):
+    def test_job(self):
         job.using(group="g").enqueue("test")
         self.assertEqual(run_until_empty().processed, 1)
         job.using(group="g").enqueue("leftover")
@@ -87,7 +87,7 @@ class PlainTests(TestCase):
         if "KILLED" in os.environ:
             os._exit(0)
 
-    test_second = test_first
+    test_job_again = test_job
 """
 PRINT_ROWS = """
 from django.apps import apps
