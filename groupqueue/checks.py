@@ -152,7 +152,8 @@ def check_outbox_databases(**_kwargs: Any) -> Messages:
         checks.Error(
             f"database {alias!r} uses {db.connections[alias].display_name}, which the outbox and"
             " once handlers do not support",
-            hint="Use a PostgreSQL, MySQL, MariaDB or SQLite database in OUTBOX and once.",
+            hint="Use a PostgreSQL, MySQL, MariaDB or SQLite database in OUTBOX and once."
+            " PRESET 'production' turns OUTBOX on for the default database.",
             id=f"{TAG}.E010",
         )
         for alias in sorted(aliases)
@@ -210,21 +211,24 @@ def check_retry_limits(**_kwargs: Any) -> Messages:
     messages: Messages = []
     for config in _get_configs():
         if not config.has_explicit_max_attempts:
-            messages += get_retry_warnings(f"queue {config.name!r}", [config.policy])
+            messages += get_retry_warnings(f"queue {config.name!r}", [config.policy], config)
         for handler in handlers.registered().values():
             if handler.queue == config.name:
                 policies = handler.options.get_time_limited_policies(config.policy)
-                messages += get_retry_warnings(repr(handler), policies)
+                messages += get_retry_warnings(repr(handler), policies, config)
     return messages
 
 
-def get_retry_warnings(owner: str, policies: list[RetryPolicy]) -> Messages:
+def get_retry_warnings(
+    owner: str, policies: list[RetryPolicy], config: conf.QueueConfig
+) -> Messages:
     """Return W013 for each policy whose attempts run out before its time limit."""
+    origin = config.preset.describe_origin("MAX_ATTEMPTS")
     return [
         checks.Warning(
-            f"{owner} gives up after {policy.max_attempts} attempts, before its max_block of"
-            f" {format_duration(policy.max_block_seconds or 0)} is reached. Only transient errors"
-            " are retried for longer",
+            f"{owner} gives up after {policy.max_attempts} attempts{origin}, before its max_block"
+            f" of {format_duration(policy.max_block_seconds or 0)} is reached. Only transient"
+            " errors are retried for longer",
             hint="To retry until the time limit, use retry_for instead of max_block. To limit both"
             " time and attempts, set max_attempts explicitly. For a queue, the settings are"
             " RETRY_FOR, MAX_BLOCK and MAX_ATTEMPTS.",

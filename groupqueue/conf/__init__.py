@@ -21,6 +21,7 @@ from groupqueue.conf import schema
 from groupqueue.conf.django_settings import OUTBOX_HINT
 from groupqueue.conf.django_settings import cache_backends as cache_backends
 from groupqueue.conf.django_settings import cache_locations as cache_locations
+from groupqueue.conf.django_settings import get_preset_queues as get_preset_queues
 from groupqueue.conf.django_settings import has_outbox as has_outbox
 from groupqueue.conf.django_settings import has_outbox_per_tenant as has_outbox_per_tenant
 from groupqueue.conf.django_settings import is_aware as is_aware
@@ -28,6 +29,7 @@ from groupqueue.conf.django_settings import is_debug as is_debug
 from groupqueue.conf.django_settings import is_silenced as is_silenced
 from groupqueue.conf.django_settings import resets_between_tests as resets_between_tests
 from groupqueue.conf.handler_options import RETRY_OPTIONS, parse_options
+from groupqueue.conf.presets import Preset, resolve_preset
 from groupqueue.conf.schema import (
     MAX_DURABLE_RELAY_INTERVAL_SECONDS,
     REQUIRED,
@@ -105,6 +107,7 @@ class QueueConfig:
     max_lateness: float = 300
     silenced_problems: frozenset[str] = frozenset()
     evict_results: bool = False
+    preset: Preset = field(default_factory=Preset)
 
     @property
     def grace_seconds(self) -> float:
@@ -279,9 +282,10 @@ def get_task_errors(aliases: Iterable[str]) -> Iterator[SettingProblem]:
                 text = f"TASKS[{alias!r}]['QUEUES'] contains {queue!r}, which is not in GROUPQUEUE"
                 yield SettingProblem(text, f"Available queues: {', '.join(queues)}.")
             elif database and (outbox := get_config(queue).outbox) and database not in outbox:
+                origin = get_config(queue).preset.describe_origin("OUTBOX")
                 yield SettingProblem(
                     f"TASKS[{alias!r}]['OPTIONS']['DATABASE'] is {database!r}, which is not in"
-                    f" GROUPQUEUE[{queue!r}]['OUTBOX']",
+                    f" GROUPQUEUE[{queue!r}]['OUTBOX']{origin}",
                     f"Add the database to OUTBOX, or use one of: {', '.join(outbox)}.",
                 )
 
@@ -349,11 +353,13 @@ def _parse_queue(name: object, options: object) -> tuple[QueueConfig | None, lis
             validators.reject_unknown_keys(path, [key], schema.KEYS)
         except ConfigurationError as error:
             errors.append(SettingProblem(str(error), f"Valid keys: {', '.join(schema.KEYS)}."))
+    preset = resolve_preset(options)
+    defaults = preset.get_values()
     cleaned: dict[str, Any] = {}
     for key, spec in schema.KEYS.items():
         old_key = compat.get_old_name("GROUPQUEUE", key)
         spelling = old_key if old_key in options else key
-        value = options.get(spelling, spec.default)
+        value = options.get(spelling, defaults.get(key, spec.default))
         try:
             if spelling != key and key in options:
                 raise ConfigurationError(f"{path}: {compat.describe_conflict(old_key, key)}")
@@ -364,24 +370,31 @@ def _parse_queue(name: object, options: object) -> tuple[QueueConfig | None, lis
             errors.append(SettingProblem(str(error), f"{key}: {spec.description}."))
     if errors:
         return None, errors
-    errors += _find_conflicts(path, cleaned)
+    errors += _find_conflicts(path, cleaned, preset)
     try:
         policy = _build_policy(path, options, cleaned)
     except HandlerError as error:
         return None, [*errors, SettingProblem(str(error), "Remove one of them.")]
-    return (None if errors else _build_config(name, cleaned, policy, options.keys())), errors
+    if errors:
+        return None, errors
+    return _build_config(name, cleaned, policy, options.keys(), preset), []
 
 
 def _build_policy(path: str, options: Mapping[str, Any], cleaned: Mapping[str, Any]) -> RetryPolicy:
     retry_options = {name: options.get(name.upper()) for name in RETRY_OPTIONS}
     parsed = parse_options(retry_options, lambda name: f"{path}[{name!r}]", spell=str.upper)
     changes = dict(parsed.policy_changes, outage_errors=cleaned["TRANSIENT_ERRORS"])
+    # A preset's values are only defaults. Unlike explicit limits, they affect no other field.
+    changes.setdefault("max_attempts", cleaned["MAX_ATTEMPTS"])
+    changes.setdefault("on_exhausted", cleaned["ON_EXHAUSTED"])
     if cleaned["TRANSIENT_RETRY_FOR"] is not None:
         changes["outage_seconds"] = cleaned["TRANSIENT_RETRY_FOR"]
     return RetryPolicy(**changes)
 
 
-def _find_conflicts(path: str, options: Mapping[str, Any]) -> Iterable[SettingProblem]:
+def _find_conflicts(
+    path: str, options: Mapping[str, Any], preset: Preset
+) -> Iterable[SettingProblem]:
     """Yield errors for options that are valid individually but not in combination."""
     if (options["HIGH_RATIO"] is None) != (options["PRIORITY_THRESHOLD"] is None):
         text = f"{path} must set both 'HIGH_RATIO' and 'PRIORITY_THRESHOLD', or neither"
@@ -391,17 +404,22 @@ def _find_conflicts(path: str, options: Mapping[str, Any]) -> Iterable[SettingPr
     if options["DURABLE"] and options["RELAY_INTERVAL"] > MAX_DURABLE_RELAY_INTERVAL_SECONDS:
         yield SettingProblem(
             f"{path}['RELAY_INTERVAL'] must be at most {MAX_DURABLE_RELAY_INTERVAL_SECONDS} seconds"
-            f" with DURABLE, got {options['RELAY_INTERVAL']:g}",
+            f" with DURABLE{preset.describe_origin('DURABLE')}, got {options['RELAY_INTERVAL']:g}",
             "Lower it, so that lost messages are restored promptly.",
         )
     if options["OUTBOX"] and not has_outbox():
+        origin = preset.describe_origin("OUTBOX")
         yield SettingProblem(
-            f"{path}['OUTBOX'] requires the outbox app: {OUTBOX_HINT}", f"{OUTBOX_HINT}."
+            f"{path}['OUTBOX']{origin} requires the outbox app: {OUTBOX_HINT}", f"{OUTBOX_HINT}."
         )
 
 
 def _build_config(
-    name: str, options: Mapping[str, Any], policy: RetryPolicy, explicit_keys: Collection[str]
+    name: str,
+    options: Mapping[str, Any],
+    policy: RetryPolicy,
+    explicit_keys: Collection[str],
+    preset: Preset,
 ) -> QueueConfig:
     """Build a configuration from validated options.
 
@@ -418,6 +436,7 @@ def _build_config(
         "stored_name": _get_stored_name(name, options),
         "shards": Shards(name, options["SHARDS"], prefix=key_prefix),
         "policy": policy,
+        "preset": preset,
         "has_explicit_max_attempts": "MAX_ATTEMPTS" in explicit_keys,
         "rates": options["RATE"],
         "history": history,

@@ -41,9 +41,28 @@ def has_outbox() -> bool:
     return any(str(app).startswith("groupqueue.outbox") for app in settings.INSTALLED_APPS)
 
 
-def resets_between_tests() -> bool:
-    """Return whether GROUPQUEUE_RESET_BETWEEN_TESTS is enabled."""
-    return settings.configured and bool(getattr(settings, "GROUPQUEUE_RESET_BETWEEN_TESTS", False))
+def get_preset_queues() -> list[str]:
+    """Return the names of the queues that have a PRESET, without validating any settings."""
+    queues: object = getattr(settings, "GROUPQUEUE", None)
+    if not isinstance(queues, Mapping):
+        return []
+    return [
+        name
+        for name, options in queues.items()
+        if isinstance(options, Mapping) and options.get("PRESET")
+    ]
+
+
+def resets_between_tests(queue: str | None = None) -> bool:
+    """Return whether a queue is emptied before each test or, without a name, whether any is."""
+    if not settings.configured:
+        return False
+    setting = getattr(settings, "GROUPQUEUE_RESET_BETWEEN_TESTS", None)
+    if setting is not None:
+        return bool(setting)
+    if queue is None:
+        return bool(get_preset_queues())
+    return queue in get_preset_queues()
 
 
 def is_aware() -> bool:

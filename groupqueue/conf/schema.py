@@ -15,6 +15,7 @@ from django.utils.module_loading import import_string
 
 from groupqueue.common.durations import to_seconds
 from groupqueue.conf.handler_options import RETRY_OPTIONS
+from groupqueue.conf.presets import PRESETS
 from groupqueue.core import validators
 from groupqueue.core.codec import Codec
 from groupqueue.core.keys import DEFAULT_PREFIX, NAME_PATTERN, NAME_RULE
@@ -279,6 +280,11 @@ KEYS: Mapping[str, Key] = {
         "the Redis server, as a django-redis cache alias, a redis://, rediss://, redis+cluster://,"
         " rediss+cluster:// or unix:// URL, embedded://<directory>, or a callable (or its dotted"
         " path) that returns a client",
+    ),
+    "PRESET": Key(
+        None,
+        validators.optional(validators.one_of(tuple(PRESETS))),
+        "a set of defaults for the queue's other settings; 'production' is recommended",
     ),
     "EMBEDDED_REQUIRES_DEBUG": Key(
         False,

@@ -92,10 +92,9 @@ def check_scheduled_tasks(**_kwargs: Any) -> list[checks.CheckMessage]:
 
 def _check_limits(name: str, queue: str, options: Mapping[str, Any]) -> list[checks.CheckMessage]:
     parsed = parse_handler_options(name, options)
-    policies = parsed.get_time_limited_policies(
-        conf.get_config(options.get("queue_name", queue)).policy
-    )
-    return get_retry_warnings(f"task {name!r}", policies)
+    config = conf.get_config(options.get("queue_name", queue))
+    policies = parsed.get_time_limited_policies(config.policy)
+    return get_retry_warnings(f"task {name!r}", policies, config)
 
 
 def _validate_queue(where: str, name: str | None, allowed: Collection[str]) -> None:

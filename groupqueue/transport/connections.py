@@ -282,9 +282,10 @@ def _new_client(config: conf.QueueConfig) -> redis.Redis | Cluster:
         if connection.startswith(_EMBEDDED_SCHEME):
             is_test = key_prefix_for_tests.current() or key_prefix_for_tests.is_django_test_run()
             if config.embedded_requires_debug and not (conf.is_debug() or is_test):
+                origin = config.preset.describe_origin("EMBEDDED_REQUIRES_DEBUG")
                 raise ConfigurationError(
-                    f"{path} is the embedded server, which EMBEDDED_REQUIRES_DEBUG forbids with"
-                    " DEBUG off: use a Redis server's URL. If your settings read it from an"
+                    f"{path} is the embedded server, which EMBEDDED_REQUIRES_DEBUG{origin} forbids"
+                    " with DEBUG off: use a Redis server's URL. If your settings read it from an"
                     " environment variable such as REDIS_URL, set that variable"
                 )
             return embedded_client(parse_embedded_url(connection))

@@ -48,7 +48,7 @@ def init_worker(*args: Any) -> None:
 
 
 def reset_queues() -> None:
-    """Empty the queues before a test, if GROUPQUEUE_RESET_BETWEEN_TESTS is enabled."""
+    """Empty the queues that PRESET or GROUPQUEUE_RESET_BETWEEN_TESTS resets before a test."""
     if conf.resets_between_tests():
         from groupqueue.transport import cleanup_after_tests  # noqa: PLC0415 - loads the driver
 

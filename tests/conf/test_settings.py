@@ -128,6 +128,7 @@ def test_all_options_are_parsed(settings: Settings, monkeypatch: pytest.MonkeyPa
         PIPELINE_COMMIT=True,
         OVERLAP="skip",
         EVICT_RESULTS=True,
+        PRESET="production",
         EMBEDDED_REQUIRES_DEBUG=True,
         TEST={"PREFIX": "shop-tests"},
     )
@@ -176,6 +177,7 @@ def test_all_options_are_parsed(settings: Settings, monkeypatch: pytest.MonkeyPa
 def test_option_list_is_complete() -> None:
     # When adding an option, also add it to test_all_options_are_parsed.
     assert set(conf.schema.KEYS) == {
+        "PRESET",
         "EVICT_RESULTS",
         "CONNECTION",
         "EMBEDDED_REQUIRES_DEBUG",

@@ -11,6 +11,7 @@ import pytest
 from django.dispatch import Signal
 
 from groupqueue import checks, conf, signals
+from groupqueue.conf.presets import PRESETS
 from tests.markdown import DOCS, PAGES, ROOT, anchors, blocks, coded, links, rows
 from tests.worker.fork_server import run_python
 
@@ -51,6 +52,15 @@ def test_settings_and_defaults_are_documented():
             assert default == "required"
         else:
             assert ast.literal_eval(coded(default)[0]) == conf.KEYS[key].default, key
+
+
+def test_preset_is_documented():
+    table = rows(SETTINGS, "The production preset")
+    values = {coded(key)[0]: ast.literal_eval(coded(value)[0]) for key, value, _ in table}
+    defaults = rows(SETTINGS, "Queue settings")
+
+    assert values == PRESETS["production"]
+    assert {coded(key)[0] for key, default, _ in defaults if "†" in default} == set(values)
 
 
 def test_log_actions_are_documented():
