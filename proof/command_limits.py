@@ -138,6 +138,5 @@ _BOUNDS: dict[str, Bound] = {
     "start": _at_most(0),
     "heartbeat": _at_most(300),  # Three commands for each of up to 100 newly lost workers.
     "unregister": _at_most(0),
-    "share_tasks": _at_most(0),
     "report_metrics": _at_most(0),
 }

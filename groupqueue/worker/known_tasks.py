@@ -5,11 +5,10 @@ from __future__ import annotations
 import sys
 import time
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from groupqueue.common.signatures import get_signature
-from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.identifiers import derive_id, get_timestamp_ms
 from groupqueue.handlers.registry import get_unimported_modules
@@ -53,14 +52,21 @@ def count() -> int:
     return sum(module in sys.modules for module, *_ in list(_own.values()))
 
 
-def share(queue: str, prefix: str) -> calls.Flow[None]:
-    """Report this process's tasks, and read those of the queue's other workers."""
-    # A module whose import failed halfway isn't in sys.modules.
-    own = {digest for module, digest, _ in list(_own.values()) if module in sys.modules}
-    incomplete = {_INCOMPLETE} if get_unimported_modules() else set()
-    now, last = time.monotonic(), _others.get(queue, _Others())
-    lists = yield calls.worker.share_tasks(prefix, " ".join(sorted(own | incomplete)))
-    tasks = frozenset({*" ".join(lists).split(), *incomplete} - own)
+def encode_own() -> str:
+    """Return this process's list of tasks, for a heartbeat."""
+    digests = _get_own_digests()
+    if get_unimported_modules():
+        digests.add(_INCOMPLETE)
+    return " ".join(sorted(digests))
+
+
+def record_others(queue: str, lists: Sequence[str]) -> None:
+    """Record the lists of the queue's other workers, from the reply to a heartbeat."""
+    tasks = frozenset(" ".join(lists).split()) - _get_own_digests()
+    if get_unimported_modules():  # The reply leaves out the lists that equal this process's.
+        tasks |= {_INCOMPLETE}
+    now = time.monotonic()
+    last = _others.get(queue, _Others())
     # After an outage, the other workers need time to report again.
     _others[queue] = _Others(tasks, now, last.observed_since if _is_recent(last) else now)
 
@@ -83,6 +89,11 @@ def is_obsolete_tick(delivery: Delivery) -> bool:
         and _INCOMPLETE not in others.tasks
         and not is_known_elsewhere(delivery)
     )
+
+
+def _get_own_digests() -> set[str]:
+    # A module whose import failed halfway isn't in sys.modules.
+    return {digest for module, digest, _ in list(_own.values()) if module in sys.modules}
 
 
 def _is_recent(others: _Others) -> bool:

@@ -59,7 +59,7 @@ SHARDING_SCRIPTS = {
 """Scripts that tests/shards covers instead, because the model has only one shard."""
 RUN_SCRIPTS = {"read_history", "read_bodies"}
 """Scripts that tests/tasks/test_run_list.py covers instead."""
-TOPIC_SCRIPTS = {"pause_topic", "resume_topic", "share_tasks"}
+TOPIC_SCRIPTS = {"pause_topic", "resume_topic"}
 """These only take effect through a worker, and are covered by tests/management and tests/tasks."""
 
 SETTINGS = settings(

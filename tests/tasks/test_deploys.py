@@ -11,6 +11,7 @@ import pytest
 from django.db import transaction
 
 from groupqueue import get_queue
+from groupqueue.core import calls
 from groupqueue.management.subcommands import doctor
 from groupqueue.tasks import schedules
 from groupqueue.tasks.checks import check_scheduled_tasks
@@ -37,14 +38,30 @@ def clock(default_client: Any, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespa
     return clock
 
 
+def send_heartbeat() -> calls.worker.Heartbeat:
+    queue = get_queue()
+    tasks = known_tasks.encode_own()
+    return queue.perform(
+        calls.worker.heartbeat(queue.prefix, "worker", {"pid": 1}, retention_ms=60_000, tasks=tasks)
+    )
+
+
 def share() -> None:
-    get_queue().run(known_tasks.share("default", get_queue().prefix))
+    lists = send_heartbeat().other_tasks
+    assert lists is not None
+    known_tasks.record_others("default", lists)
 
 
 def switch_release(define: Define, source: str) -> Any:
     known_tasks._own.clear()
     schedules._declared.clear()
     return define(source, EVERY=EVERY)
+
+
+def test_damaged_lists_do_not_look_as_if_no_worker_had_a_task(default_client: Any) -> None:
+    default_client.set(f"{get_queue().prefix}:tasks", "damaged")
+
+    assert send_heartbeat().other_tasks is None
 
 
 @pytest.mark.parametrize("old", ["", "@task\ndef job(): ..."], ids=["task", "argument"])

@@ -335,12 +335,13 @@ OPERATIONS: dict[str, Prepare] = {
     "cancel_message": _cancel_message,
     "result": _script_call(lambda prefix: calls.tasks.result(prefix, "0" * 32)),
     "heartbeat": _script_call(
-        lambda prefix: calls.worker.heartbeat(prefix, "worker", {"pid": 1}, retention_ms=9000)
+        lambda prefix: calls.worker.heartbeat(
+            prefix, "worker", {"pid": 1}, tasks="a", retention_ms=9000
+        )
     ),
     "layout": _script_call(lambda prefix: calls.sharding.layout(prefix, "1 1")),
     "running": _script_call(lambda prefix: calls.inspection.running(prefix, ["w"], max_bytes=99)),
     "unregister": _script_call(lambda prefix: calls.worker.unregister(prefix, "worker")),
-    "share_tasks": _script_call(lambda prefix: calls.worker.share_tasks(prefix, "a")),
     "report_metrics": _script_call(
         lambda prefix: calls.worker.report_metrics(prefix, [("topic", TopicStats(handled=1))])
     ),

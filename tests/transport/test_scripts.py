@@ -622,6 +622,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             retention_ms=9000,
             evidence="0",
             report=(3, "x"),
+            tasks="a b",
         ),
         {
             "worker": "worker-1",
@@ -630,6 +631,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             "evidence": "0",
             "calls": 3,
             "report": "x",
+            "tasks": "a b",
             "fields": 2,
         },
         [{"name": "pid", "value": 7}, {"name": "host", "value": "here"}],
@@ -748,7 +750,6 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"worker": "worker-1", "is_lost": 1, "evidence": "5 0 9", "calls": 3, "report": "x"},
         [],
     ),
-    "share_tasks": (calls.worker.share_tasks("prefix", "a b"), {"tasks": "a b"}, []),
     "report_metrics": (
         calls.worker.report_metrics(
             "prefix", [("a", TopicStats({"handled": 2, 31: 1})), ("b", TopicStats(failed=1))]

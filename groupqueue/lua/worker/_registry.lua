@@ -38,6 +38,29 @@ local function store_calls(shard, worker, call_count, report)
   redis.call("PEXPIRE", key, RETENTION_MS)
 end
 
+--@define share_tasks
+-- Record a worker's list of tasks, which is opaque and the same in all workers of a release. Return the lists that
+-- differ from it, or 0 if the key is damaged. A list is kept for a minute, which allows for a restart.
+--@include format_int
+--@include try_read
+local function share_tasks(shard, tasks)
+  local RETENTION_MS = 60000
+  local key = shard.prefix .. ":tasks"
+  local size = try_read("ZCARD", key)
+  if not size then return 0 end
+  if tasks ~= "" then
+    redis.call("ZADD", key, format_int(shard.now_ms), tasks)
+    redis.call("PEXPIRE", key, format_int(RETENTION_MS))
+  end
+  local others = {}
+  if size == 0 then return others end
+  redis.call("ZREMRANGEBYSCORE", key, "-inf", format_int(shard.now_ms - RETENTION_MS))
+  for _, list in ipairs(redis.call("ZRANGE", key, "-inf", "+inf", "BYSCORE")) do
+    if list ~= tasks then others[#others + 1] = list end
+  end
+  return others
+end
+
 --@define sample_peers
 -- Return what a worker needs to choose its shards: the estimated number of live workers with the same `peer`
 -- field (including itself), and the shards that other workers report in `behind`.

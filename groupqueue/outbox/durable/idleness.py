@@ -19,7 +19,7 @@ from groupqueue.outbox.durable.checkpoints import Checkpoint
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.models import DatabaseName, KeptMessage
 
-MAX_SKIPPED_SECONDS = 10.0
+MAX_SKIPPED_SECONDS = 30.0
 """A full poll also refreshes the origin, and records that the queue has a relay."""
 
 

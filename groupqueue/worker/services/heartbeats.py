@@ -122,6 +122,7 @@ class HeartbeatSender:
         if shard >= shards.layout.in_use:
             return
         loop = self._dispatcher.pool.loop
+        shares_tasks = shard == 0 and has_variants()
         heartbeat = partial(
             calls.worker.heartbeat,
             worker_id=self._worker_id,
@@ -129,16 +130,16 @@ class HeartbeatSender:
             report=calls.worker.NO_REPORT if shard else build_report(self._table, loop, name),
             retention_ms=REGISTRY_TTL_MS,
             evidence=self._data_loss.get_evidence(name, shard),
+            tasks=known_tasks.encode_own() if shares_tasks else "",
             with_memory=self._dispatcher.rotations[name].config.evict_results,
         )
         try:
             reply = perform_flow(shards.at(shard, heartbeat), transport.perform)
             self._data_loss.record_heartbeat(name, shard, reply)
+            if shares_tasks and reply.other_tasks is not None:
+                known_tasks.record_others(name, reply.other_tasks)
             if not shard:
                 self._send_metrics(name, transport)
-                if has_variants():
-                    share = known_tasks.share(name, shards.prefix(0))
-                    perform_flow(share, transport.perform)
             if reply.unhandled:
                 self._maintenance.adopt(transport, shards.prefix(shard))
         except WrongShards as error:

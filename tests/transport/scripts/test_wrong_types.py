@@ -502,10 +502,6 @@ async def _depart(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(calls.worker.unregister(shard.prefix, "w"))
 
 
-async def _share_tasks(shard: Shard) -> Operation:
-    return lambda: shard.transport.perform(calls.worker.share_tasks(shard.prefix, "a"))
-
-
 async def _report(shard: Shard) -> Operation:
     call = calls.worker.report_metrics(shard.prefix, [("topic", TopicStats(handled=1))])
     return lambda: shard.transport.perform(call)
@@ -667,7 +663,6 @@ CASES = {
     "layout": Case("layout", _layout, ("layout",)),
     "running": Case("running", _running, ()),
     "unregister": Case("unregister", _depart, ("workers",)),
-    "share_tasks": Case("share_tasks", _share_tasks, ("tasks",)),
     "report_metrics": Case("report_metrics", _report),
     "trend": Case("trend", _trend),
     "errors": Case("errors", _errors),

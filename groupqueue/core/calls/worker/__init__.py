@@ -18,7 +18,6 @@ from groupqueue.core.calls.worker.heartbeats import (
     Heartbeat,
     heartbeat,
     report_metrics,
-    share_tasks,
     unregister,
 )
 from groupqueue.core.calls.worker.lease_rows import (
@@ -91,7 +90,6 @@ __all__ = [
     "renew",
     "report_metrics",
     "settle",
-    "share_tasks",
     "supersede",
     "sweep_windows",
     "unregister",

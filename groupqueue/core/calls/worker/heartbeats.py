@@ -51,6 +51,8 @@ class Heartbeat(NamedTuple):
     """When the shard was found to have lost data, if that was since the previous evidence."""
     memory: Memory | None = None
     """The server's memory use, if it was requested and the server reports it."""
+    other_tasks: Sequence[str] | None = ()
+    """The recent lists of tasks that differ from this worker's, or None if they can't be read."""
 
 
 def heartbeat(
@@ -61,6 +63,7 @@ def heartbeat(
     retention_ms: int,
     evidence: str = "",
     report: tuple[int, str] = NO_REPORT,
+    tasks: str = "",
     with_memory: bool = False,
 ) -> ScriptCall[Heartbeat]:
     """Register a worker or refresh its registration.
@@ -69,7 +72,7 @@ def heartbeat(
     `report` is the number of running calls and their encoded list.
     """
     arguments: list[Argument] = [worker_id, retention_ms, FIRST_SCHEMA_VERSION, evidence]
-    arguments += (*report, len(fields))
+    arguments += (*report, tasks, len(fields))
     for name, value in fields.items():
         arguments += (name, value)
     if with_memory:
@@ -77,7 +80,7 @@ def heartbeat(
 
     def decode(reply: Reply) -> Heartbeat:
         _, stored_schema, workers, unhandled, clock_rollback_ms, job_ids, *rest = reply
-        next_evidence, lost_ms, memory, *optional_fields = rest
+        next_evidence, lost_ms, memory, other_tasks, *optional_fields = rest
         is_number = stored_schema.isdigit() and len(stored_schema) <= MAX_DIGITS
         schema = int(stored_schema) if is_number else stored_schema.decode(errors="replace")
         return Heartbeat(
@@ -89,6 +92,7 @@ def heartbeat(
             evidence=next_evidence.decode(),
             data_lost_ms=lost_ms,
             memory=decode_memory(memory),
+            other_tasks=_decode_task_lists(other_tasks),
             **dict(zip(("peers", "behind", "snoozes"), optional_fields, strict=False)),
         )
 
@@ -120,12 +124,7 @@ def unregister(
     return ScriptCall("unregister", prefix, arguments, lambda reply: int(reply[1]), repeatable=True)
 
 
-def share_tasks(prefix: str, tasks: str) -> ScriptCall[list[str]]:
-    """Record a worker's list of tasks, and return the recent lists that differ from it."""
-    return ScriptCall(
-        "share_tasks",
-        prefix,
-        (tasks,),
-        lambda reply: [other.decode(errors="replace") for other in reply],
-        repeatable=True,
-    )
+def _decode_task_lists(reply: Reply) -> tuple[str, ...] | None:
+    if not isinstance(reply, list):
+        return None
+    return tuple(tasks.decode(errors="replace") for tasks in reply)
