@@ -1,7 +1,8 @@
 """Run the benchmarks of the manual's performance page in sequence, and rewrite its tables.
 
 Each table is replaced as soon as its benchmark has finished. If a benchmark fails, the others
-still run. The exit code is 1 if one failed. Goals aren't enforced here.
+still run. The exit code is 1 if one failed. Goals aren't enforced here. The README's table is then
+copied from the page.
 """
 
 from __future__ import annotations
@@ -22,9 +23,11 @@ from benchmarks import report
 from benchmarks.peers.environments import ROOT
 from benchmarks.server import running_server
 from benchmarks.workloads.catalogue import WORKLOADS
+from benchmarks.workloads.contenders import TASK
 from support.databases import find_program
 
 PAGE = ROOT / "docs" / "reference" / "performance.md"
+README = ROOT / "README.md"
 TIMEOUT_SECONDS = 15 * 60
 # The module and arguments of each part.
 PARTS = {
@@ -53,6 +56,15 @@ PARTS = {
     "pages": ("pages",),
     "scale": ("scale", "--no-drain"),
 }
+# The README's columns, each with its row on the page.
+SUMMARY_QUEUES = {"groupqueue": TASK, "Celery": "Celery", "Procrastinate": "Procrastinate"}
+# The README's rows, each with its table and column on the page.
+SUMMARY_FIGURES = {
+    "Requests per second, at full load": ("flat_out", "Requests per second"),
+    "Tasks handled per second, at full load": ("flat_out", "Handled per second"),
+    "Time added to a request (ms)": ("end_to_end", "Added to a request (ms)"),
+    "Time until the task starts (ms)": ("end_to_end", "Until the handler starts (ms)"),
+}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -69,6 +81,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         started = time.monotonic()
         outcome = run_part(name, [f"--scale={options.scale}"], options.page)
         outcomes[name] = outcome, time.monotonic() - started
+    if options.page == PAGE:
+        replace_tables(README, {"summary": summarize(PAGE.read_text())})
     for name, (outcome, seconds) in outcomes.items():
         print(f"{name}: {outcome} ({seconds:.0f} s)")
     return int(any(outcome != "ok" for outcome, _ in outcomes.values()))
@@ -108,6 +122,23 @@ def replace_tables(page: Path, tables: Mapping[str, str]) -> list[str]:
             missing.append(name)
     page.write_text(text)
     return missing
+
+
+def summarize(text: str) -> str:
+    """Return the README's table, with the medians from the text of the performance page."""
+    rows = [["Measurement", *SUMMARY_QUEUES], ["---"] * (len(SUMMARY_QUEUES) + 1)]
+    for label, (table, column) in SUMMARY_FIGURES.items():
+        medians = read_medians(text, table, column)
+        rows.append([label, *(medians.get(queue, "") for queue in SUMMARY_QUEUES.values())])
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+
+def read_medians(text: str, table: str, column: str) -> dict[str, str]:
+    """Return a column of a measured table by queue, without the ranges."""
+    section = text.partition(f"<!-- measured: {table} -->")[2].partition("<!-- end -->")[0]
+    header, *rows = [line.split(" | ") for line in re.findall(r"(?m)^\| (.*) \|$", section)]
+    index = header.index(column)
+    return {row[0]: row[index].partition(" (")[0] for row in rows}
 
 
 def describe_machine() -> str:

@@ -32,8 +32,8 @@ _RUN_NAME = re.compile(r"test-(\d+)-[0-9a-f]{8}(?=-|$)")
 # Django's entry points, including the wrappers that IDEs use.
 _DJANGO_COMMAND = re.compile(r"manage\.py$|django-admin(\.exe)?$|django[\\/]__main__\.py$")
 
-row_cleanups: set[Callable[[], bool]] = set()
-"""Functions that delete this process's test rows from a database, and return whether they could."""
+row_cleanups: dict[Callable[[], bool], str] = {}
+"""Functions that delete this process's test rows and return whether they could, and their queue."""
 
 _run_name: str | None = None
 _worker_id = ""

@@ -14,7 +14,7 @@ from groupqueue.common import key_prefix_for_tests
 from groupqueue.outbox import models
 
 
-def register(using: str, stored_name: str, queue_key: str) -> None:
+def register(using: str, queue: str, stored_name: str, queue_key: str) -> None:
     """Schedule the deletion of a queue's rows, unless a TestCase will roll them back."""
     connection = connections[using]
     is_rolled_back = any(
@@ -22,7 +22,7 @@ def register(using: str, stored_name: str, queue_key: str) -> None:
     )
     if not is_rolled_back:
         cleanup = _Cleanup(stored_name, queue_key, using, connection.settings_dict["NAME"])
-        key_prefix_for_tests.row_cleanups.add(cleanup)
+        key_prefix_for_tests.row_cleanups[cleanup] = queue
 
 
 @dataclass(frozen=True)

@@ -334,7 +334,7 @@ def track_test_rows(using: str, queue: str) -> None:
     """Have a queue's rows deleted along with the test run's keys. Does nothing outside tests."""
     stored_name = get_stored_name(queue)
     if stored_name != queue:
-        cleanup_after_tests.register(using, stored_name, get_queue_key(queue))
+        cleanup_after_tests.register(using, queue, stored_name, get_queue_key(queue))
 
 
 def get_group_key(group: str) -> str:

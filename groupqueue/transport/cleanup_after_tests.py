@@ -43,10 +43,10 @@ def clear() -> None:
 
 
 def reset_queues() -> None:
-    """Delete the keys under this process's test prefix, on the servers that the run has used."""
+    """Delete this process's test keys and rows for the queues that are reset between tests."""
     if not (run := key_prefix_for_tests.current()):
         return
-    _delete_rows()  # Or else their messages would be sent again.
+    _delete_rows(is_reset=True)  # Or else their messages would be sent again.
     known = {location for location, _ in connections.used_in_tests}
     if others := key_prefix_for_tests.recorded_servers() - known:  # Used only by subprocesses.
         _register_servers(others)
@@ -56,12 +56,14 @@ def reset_queues() -> None:
             _clear(client, prefix, run)
 
 
-def _delete_rows() -> None:
-    for cleanup in list(key_prefix_for_tests.row_cleanups):
+def _delete_rows(*, is_reset: bool = False) -> None:
+    for cleanup, queue in list(key_prefix_for_tests.row_cleanups.items()):
+        if is_reset and not conf.resets_between_tests(queue):
+            continue
         # The test framework may forbid queries at the moment, or the tables may be missing.
         with contextlib.suppress(Exception):
             if cleanup():
-                key_prefix_for_tests.row_cleanups.discard(cleanup)
+                del key_prefix_for_tests.row_cleanups[cleanup]
 
 
 def _clear_overridden_servers() -> None:
@@ -107,9 +109,18 @@ def _clear_server(client: redis.Redis, prefix: str, run: str) -> None:
 def _scan_stale_keys(client: Any, prefix: str, run: str) -> Iterator[list[bytes]]:
     """Yield the keys of one test run, or else of all finished runs, one page at a time."""
     deadline = time.monotonic() + SCAN_TIMEOUT_SECONDS
-    is_stale = run.__eq__ if run else key_prefix_for_tests.is_finished_run
     cursor = None
     while cursor != 0 and (run or time.monotonic() < deadline):
         cursor, keys = client.scan(cursor or 0, match=f"{prefix}:test-*", count=5000)
-        if stale := [key for key in keys if is_stale(key.decode(errors="replace").split(":")[1])]:
+        stale = [key for key in keys if _is_stale(key.decode(errors="replace"), run)]
+        if stale:
             yield stale
+
+
+def _is_stale(key: str, run: str) -> bool:
+    # A test key starts with prefix:run:{queue:shard}.
+    key_run = key.split(":")[1]
+    if not run:
+        return key_prefix_for_tests.is_finished_run(key_run)
+    queue = key.partition("{")[2].partition(":")[0]
+    return key_run == run and conf.resets_between_tests(queue)

@@ -40,6 +40,10 @@ class Scenario:
         """Publish a message to another group."""
         self.transport.publish_envelopes([Envelope(new_id(), "another", 0, b"body", options)])
 
+    def cancel_message(self) -> None:
+        request = calls.tasks.Cancellation(GROUP, self.message)
+        self.perform(calls.tasks.cancel_message(self.keys.prefix, request))
+
     def advance_time(self) -> None:
         """Simulate reaching the message's due time or expiry."""
         element = self.client.lindex(self.keys.fifo(GROUP), 0)
@@ -98,6 +102,7 @@ OPERATIONS: list[tuple[str, Step]] = [
         lambda s: s.perform(calls.scheduling.reschedule(s.keys.prefix, s.message, "+90000")),
     ),
     ("reschedule", lambda s: s.perform(calls.scheduling.reschedule(s.keys.prefix, s.message, "1"))),
+    ("cancel_message", Scenario.cancel_message),
     ("skip", lambda s: s.perform(calls.dead_letters.skip(s.keys.prefix, GROUP, s.message))),
     ("purge", lambda s: s.perform(calls.operations.purge(s.keys.prefix, [GROUP]))),
     (TIME_PASSES, Scenario.advance_time),

@@ -15,36 +15,12 @@ import redis
 from groupqueue import handlers, signals
 from support.servers import Server, start_server
 from tests.docs.project import SETTINGS_BLOCK, Project
-from tests.markdown import DOCS, README, ROOT, Block, blocks, run_examples
+from tests.markdown import DOCS, ROOT, Block, blocks, run_examples
 
 # The timeout allows for a heavily loaded machine.
 pytestmark = pytest.mark.timeout(600)
 
-TUTORIAL = DOCS / "tutorial.md"
 TRANSPORTS = DOCS / "how-to/without-django.md"
-
-# Tutorial commands that the test skips or replaces with Django's test client.
-SKIPPED_COMMANDS = ("mkdir", "python3 -m venv", "pip install", "python manage.py runserver", "curl")
-
-POST = """
-from django.test import Client
-client = Client(enforce_csrf_checks=True, SERVER_NAME="127.0.0.1")
-for path in {paths}:
-    response = client.post(path)
-    assert response.status_code == 200, response.content
-    assert len(response.json()["task"]) >= 32
-"""
-
-OPEN_ADMIN = """
-from django.contrib.auth.models import User
-from django.test import Client
-client = Client(SERVER_NAME="127.0.0.1")
-client.force_login(User.objects.create_superuser("admin"))
-assert "Group queues" in client.get("/admin/").content.decode()
-page = client.get("/admin/groupqueue/groupqueue/")
-assert page.status_code == 200
-print("acknowledged" in page.content.decode().lower())
-"""
 
 MODELS = """# shop/models.py
 from django.db import models
@@ -64,34 +40,6 @@ account = Account.objects.create()
 for _ in range(10):
     deposit.using(group="account-7").enqueue(account.pk, 1)
 """
-
-
-@pytest.mark.long
-def test_tutorial_steps_produce_the_documented_output(project: Project):
-    requests: list[str] = []
-    workers: list[str] = []
-    for block in blocks(TUTORIAL.read_text()):
-        if block.language == "python":
-            if block.path == SETTINGS_BLOCK.path:
-                project.write(SETTINGS_BLOCK)
-            project.write(block)
-        if block.language != "sh":
-            continue
-        for line in block.text.splitlines():
-            if "run_group_workers" in line:
-                workers.append(line)
-            elif line.startswith("curl"):
-                requests.append(line)
-            elif not line.startswith(SKIPPED_COMMANDS):
-                project.run(line)
-    paths = [re.sub(r".*http://127.0.0.1:8000", "", request) for request in requests]
-    project.shell(POST.format(paths=paths))
-    [worker] = workers
-    output = project.run(worker, "--burst")
-
-    printed = [line for line in output.splitlines() if line.startswith("order 17")]
-    assert printed == blocks(TUTORIAL.read_text(), "text")[0].text.splitlines()
-    assert project.shell(OPEN_ADMIN).strip() == "True"
 
 
 @pytest.fixture
@@ -187,23 +135,6 @@ def test_signal_example_connects_its_receiver():
     [namespace] = run_examples(DOCS / "reference/signals.md")
 
     assert signals.group_halted.disconnect(namespace["page_operator"])
-
-
-@pytest.mark.long
-def test_readme_steps_handle_messages_in_order(project: Project):
-    settings, tasks, publishing = blocks(README.read_text(), "python")
-    installation, worker = blocks(README.read_text(), "sh")
-    project.run("django-admin startproject mysite .")
-    project.run(installation.text.splitlines()[1])
-    project.write(settings, tasks)
-
-    project.shell(publishing.text)
-    output = project.run(worker.text, "--burst")
-
-    assert re.findall(r"^(?:charging|order-17) .*", output, re.MULTILINE) == [
-        "charging order 17",
-        "order-17 paid",
-    ]
 
 
 @pytest.mark.long

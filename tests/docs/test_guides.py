@@ -17,15 +17,6 @@ GUIDES = [
     and any(Path(block.path or "").match("test_*.py") for block in blocks(page.read_text()))
 ]
 EXAMPLES = Path(__file__).parent / "examples"
-SITE_SETTINGS = """# mysite/settings.py, at the end
-INSTALLED_APPS += [f"django.contrib.{app}" for app in ("auth", "contenttypes", "sessions")]
-MIDDLEWARE = [
-    "django.contrib.sessions.middleware.SessionMiddleware",
-    "django.contrib.auth.middleware.AuthenticationMiddleware",
-]
-TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}]
-ROOT_URLCONF = "shop.urls"
-"""
 
 
 def test_guides_are_discovered():
@@ -60,7 +51,7 @@ def test_opening_tasks_work_with_the_production_settings(project: Project):
         (project.directory / app / "__init__.py").touch()
     (project.directory / "test_guides.py").write_text((EXAMPLES / "guides.py").read_text())
 
-    assert project.run_tests() == 6
+    assert project.run_tests() == 7
 
 
 @pytest.mark.long
@@ -84,18 +75,6 @@ def test_recipe_examples_pass(project: Project):
 
     assert [app for app in apps if f"from {app}." not in tests] == ["parcels"]
     assert project.run_tests() >= tests.count("def test_")
-
-
-@pytest.mark.timeout(600)
-def test_export_page_works_with_the_production_settings(project: Project):
-    text = (DOCS / "recipes/export-page.md").read_text()
-    project.create_from_manual()
-    project.write(*blocks(text, "python"), Block("python", SITE_SETTINGS))
-    template = project.directory / "shop/templates/shop/export.html"
-    template.parent.mkdir(parents=True)
-    template.write_text(blocks(text, "html+django")[0].text)
-
-    assert project.run_tests() == text.count("def test_")
 
 
 @pytest.mark.long

@@ -1,20 +1,36 @@
-"""Take the tutorial's project to production, as the manual describes."""
+"""Follow the manual in one project, from the README to production and tests."""
 
 from __future__ import annotations
 
-import ast
-import json
-from pathlib import Path
-
 import pytest
-import redis
 
-from support.servers import Server, start_server
 from tests.docs.project import SETTINGS_BLOCK, Project
-from tests.markdown import DOCS, Block, blocks
-from tests.worker.databases import PostgreSQL, requires_postgresql
+from tests.markdown import DOCS, README, Block, blocks, section
 
-TUTORIAL, PRODUCTION = DOCS / "tutorial.md", DOCS / "production.md"
+TUTORIAL = DOCS / "tutorial.md"
+PRODUCTION = DOCS / "production.md"
+TESTING = DOCS / "how-to/testing.md"
+EXPORT = DOCS / "recipes/export-page.md"
+
+POST = """
+from django.test import Client
+client = Client(enforce_csrf_checks=True, SERVER_NAME="127.0.0.1")
+for path in {paths}:
+    response = client.post(path)
+    assert response.status_code == 200, response.content
+    assert len(response.json()["task"]) >= 32
+"""
+
+OPEN_ADMIN = """
+from django.contrib.auth.models import User
+from django.test import Client
+client = Client(SERVER_NAME="127.0.0.1")
+client.force_login(User.objects.create_superuser("admin"))
+assert "Group queues" in client.get("/admin/").content.decode()
+page = client.get("/admin/groupqueue/groupqueue/")
+assert page.status_code == 200
+print("acknowledged" in page.content.decode().lower())
+"""
 
 ENQUEUE = """
 from shop.tasks import update_order
@@ -23,12 +39,13 @@ for status in ("paid", "shipped"):
 """
 
 
-def test_settings_block_is_a_literal() -> None:
-    nodes = ast.walk(ast.parse(SETTINGS_BLOCK.text))
+def test_pages_print_the_same_settings() -> None:
+    readme = blocks(section(README, "Getting started"), "python")
+    names = SETTINGS_BLOCK.run(INSTALLED_APPS=[], BASE_DIR="", DATABASES={"default": {}})
 
-    calls = [ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)]
-
-    assert calls == ["os.environ.get"]
+    assert SETTINGS_BLOCK in readme
+    assert blocks(section(TUTORIAL, "Create a project"), "python") == readme
+    assert list(names["GROUPQUEUE"]["default"]) == ["CONNECTION", "PRESET"]
 
 
 def test_only_commands_that_need_redis_fail_in_production_without_its_url(project: Project) -> None:
@@ -39,48 +56,7 @@ def test_only_commands_that_need_redis_fail_in_production_without_its_url(projec
     project.write(Block("python", f"# mysite/settings.py, at the end\n{static}\n"))
 
     project.run("django-admin collectstatic --no-input")
-    with pytest.raises(AssertionError, match="REDIS_URL"):
+    with pytest.raises(AssertionError, match=r"PRESET.*REDIS_URL"):
         project.run("django-admin run_group_workers --burst")
 
     assert not (project.directory / ".groupqueue").exists()
-
-
-@requires_postgresql
-@pytest.mark.long
-@pytest.mark.timeout(600)
-def test_tutorial_project_passes_the_checks_and_survives_a_flush(
-    project: Project, default_server: Server, tmp_path: Path, request: pytest.FixtureRequest
-) -> None:
-    text, database = PRODUCTION.read_text(), PostgreSQL()
-    request.addfinalizer(database.drop)
-    options = [
-        f"--{word}" if number % 2 == 0 else word
-        for number, word in enumerate(blocks(text, "text")[0].text.split())
-    ]
-    server = start_server(default_server.kind, tmp_path / "server", extra_args=options)
-    request.addfinalizer(server.stop)
-    project.environment["REDIS_URL"] = server.url
-    project.run("django-admin startproject mysite .")
-    project.run("python manage.py startapp shop")
-    databases = f"# mysite/settings.py, at the end\nDATABASES['default'] = {database.settings()}\n"
-    project.write(
-        SETTINGS_BLOCK, *blocks(TUTORIAL.read_text(), "python"), Block("python", databases)
-    )
-    migrate, check, worker = blocks(text, "sh")[0].text.splitlines()
-
-    project.run(migrate)
-    project.run(check, "--fail-level", "WARNING")
-    project.run(worker.replace(" --http 8080", ""), "--burst")
-    for command in blocks(text, "sh")[2].text.splitlines():
-        project.run(command)
-    project.shell(ENQUEUE)
-    with redis.Redis.from_url(server.url) as client:
-        client.flushall()
-    output = project.run(worker.replace(" --http 8080", ""), "--burst")
-
-    printed = [line for line in output.splitlines() if line.startswith("order 17")]
-    assert printed == ["order 17 is paid", "order 17 is shipped"]
-    [schedule] = json.loads(project.run("python manage.py group_queues schedule --json"))[
-        "schedules"
-    ]
-    assert (schedule["topic"], schedule["became"]) == ("shop.tasks.clean_up", "new")

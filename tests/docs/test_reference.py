@@ -10,6 +10,7 @@ import re
 import pytest
 from django.dispatch import Signal
 
+from benchmarks import performance
 from groupqueue import checks, conf, signals
 from groupqueue.conf.presets import PRESETS
 from tests.markdown import DOCS, PAGES, ROOT, anchors, blocks, coded, links, rows
@@ -61,6 +62,13 @@ def test_preset_is_documented():
 
     assert values == PRESETS["production"]
     assert {coded(key)[0] for key, default, _ in defaults if "†" in default} == set(values)
+
+
+def test_readme_has_the_measurements_of_the_performance_page():
+    table = performance.summarize(performance.PAGE.read_text())
+
+    assert table in performance.README.read_text()
+    assert "|  |" not in table
 
 
 def test_log_actions_are_documented():

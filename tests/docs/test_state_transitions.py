@@ -191,6 +191,11 @@ def _skip(scenario: Scenario) -> None:
     scenario.perform(calls.dead_letters.skip(scenario.keys.prefix, GROUP, scenario.head))
 
 
+def _cancel_message(scenario: Scenario) -> None:
+    request = calls.tasks.Cancellation(GROUP, scenario.head)
+    scenario.perform(calls.tasks.cancel_message(scenario.keys.prefix, request))
+
+
 Operation = tuple[str, Callable[[Scenario], object]]
 
 # The steps that reach each state after publishing. Some states can be reached in several ways.
@@ -245,6 +250,7 @@ OPERATIONS: list[Operation] = [
     ("pause", _pause),
     ("resume", _resume),
     ("skip", _skip),
+    ("cancel_message", _cancel_message),
     ("set_tier", _set_tier),
     ("release", _release),
     ("purge", _purge),

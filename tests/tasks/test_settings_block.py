@@ -36,7 +36,9 @@ def _block(
 ) -> None:
     monkeypatch.setenv("REDIS_URL", settings.GROUPQUEUE["default"]["CONNECTION"])
     monkeypatch.setattr(handlers.registry, "_handlers", dict(handlers.registered()))
-    names = SETTINGS_BLOCK.run(INSTALLED_APPS=[], BASE_DIR="/nonexistent")
+    names = SETTINGS_BLOCK.run(
+        INSTALLED_APPS=[], BASE_DIR="/nonexistent", DATABASES={"default": {}}
+    )
     settings.GROUPQUEUE = dict.fromkeys(("default", "slow", "mail"), names["GROUPQUEUE"]["default"])
     settings.TASKS = names["TASKS"]
     enqueue_warnings._log_commit_hook.cache_clear()

@@ -10,7 +10,7 @@ from django.core.management import call_command
 from django.db import transaction
 from django.utils import timezone
 from outbox.tasks import sign_up
-from retries.tasks import send_invoice, send_receipt
+from retries.tasks import send_invoice, send_newsletter, send_receipt
 
 from groupqueue import get_queue
 from groupqueue.outbox.models import OutgoingMessage
@@ -36,6 +36,12 @@ def test_failing_task_is_attempted_up_to_its_limit(task, error, attempts):
 
     assert send_mail.call_count == attempts
     assert get_queue().dead_letters().total == 1
+
+
+def test_task_for_a_deleted_row_succeeds():
+    send_newsletter.enqueue(404)
+
+    assert run_until_empty().processed == 1
 
 
 def test_task_is_saved_with_its_transaction(mailoutbox):
