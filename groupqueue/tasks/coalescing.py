@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections.abc import Mapping, Sequence
+from functools import partial
 from inspect import Parameter, iscoroutinefunction
 from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.crypto import salted_hmac
 
 from groupqueue.common.durations import to_seconds
 from groupqueue.common.signatures import get_cached_signature
@@ -25,9 +28,11 @@ def get_coalescing_group(
     task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> str:
     """Return the group that a task's equal calls share. Every release must give the same name."""
-    # A digest, because group names are logged and arguments may be confidential.
-    text = _to_canonical_json(_name_arguments(task, args, kwargs))
-    digest = hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
+    arguments = _name_arguments(task, args, kwargs)
+    if arguments == _name_arguments(task, (), {}):
+        # There is nothing to hide, and a schedule must keep its group if SECRET_KEY changes.
+        return generate_group(COALESCE_PREFIX, task.module_path)
+    digest = _sign(task.module_path, _to_canonical_json(arguments))
     return generate_group(COALESCE_PREFIX, f"{task.module_path}:{digest}")
 
 
@@ -93,6 +98,16 @@ def validate_coalescing(where: str, options: Mapping[str, Any], *, is_merged: bo
             f"{where}: coalesce cannot be combined with concurrency or concurrency_key. Equal calls"
             " already run one at a time. To limit all calls of the task, give it its own queue"
         )
+
+
+def _sign(path: str, text: str) -> str:
+    """Return a keyed digest, so that someone who sees a group's name can't test a guess."""
+    sign = partial(salted_hmac, COALESCE_PREFIX + path, text, algorithm="sha256")
+    try:
+        signature = sign()
+    except ImproperlyConfigured:  # A project without SECRET_KEY has no admin either.
+        signature = sign(secret="")
+    return signature.hexdigest()[:32]
 
 
 def _name_arguments(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> object:

@@ -6,7 +6,7 @@ from inspect import Parameter
 from typing import Any
 
 from groupqueue.common.signatures import get_cached_signature
-from groupqueue.exceptions import InvalidArgument
+from groupqueue.exceptions import InvalidArgument, UnknownTask
 from groupqueue.tasks.compat import Task
 from groupqueue.tasks.loading import load_task
 
@@ -18,7 +18,8 @@ def redact_arguments(payload: Any, task: str, *names: str) -> Any:
 
     Call this from a `SHOW_PAYLOADS` function. If the function has another decorator below `@task`,
     which could change the positions, all positional arguments are replaced. If a call no longer
-    fits the function's parameters, all of its arguments are replaced.
+    fits the function's parameters, all of its arguments are replaced. So are those of any task that
+    can't be imported, because it may be this one under a former name.
 
     Args:
         payload: The payload of any message.
@@ -36,13 +37,20 @@ def redact_arguments(payload: Any, task: str, *names: str) -> Any:
         raise InvalidArgument(f"task must be a dotted path, got {type(task).__name__}")
     # Load it for every payload, because a misspelled path would otherwise reveal the arguments.
     loaded = load_task(task)
-    if not isinstance(payload, dict) or payload.get("task") != loaded.module_path:
+    is_task_call = isinstance(payload, dict) and payload.keys() >= {"task", "args", "kwargs"}
+    if not is_task_call:
+        return payload
+    try:
+        called = load_task(payload["task"])  # A task that was moved may have several paths.
+    except UnknownTask:
+        return _redact_all(payload)
+    if called.module_path != loaded.module_path:
         return payload
     _validate_names(loaded, names)
     args = payload["args"]
     kwargs = payload["kwargs"]
     if not _fits_signature(loaded, args, kwargs):
-        return payload | {"args": [REDACTED] * len(args), "kwargs": dict.fromkeys(kwargs, REDACTED)}
+        return _redact_all(payload)
     return payload | {
         "args": _redact_positional(loaded, args, names),
         "kwargs": _redact_keywords(loaded, kwargs, names),
@@ -69,6 +77,13 @@ def _fits_signature(task: Task[..., Any], args: list[Any], kwargs: dict[str, Any
     except TypeError:
         return False
     return True
+
+
+def _redact_all(payload: dict[str, Any]) -> dict[str, Any]:
+    return payload | {
+        "args": [REDACTED] * len(payload["args"]),
+        "kwargs": dict.fromkeys(payload["kwargs"], REDACTED),
+    }
 
 
 def _redact_positional(task: Task[..., Any], args: list[Any], names: tuple[str, ...]) -> list[Any]:

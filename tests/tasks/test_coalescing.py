@@ -132,7 +132,7 @@ def test_spelling_of_the_arguments_does_not_matter(define: Define) -> None:
 def test_group_name_is_stable_and_derived_again(define: Define) -> None:
     job = define_jobs(define).job
     result = job.enqueue(1)
-    expected = COALESCE_PREFIX + "tests.jobs.job:4e4d010c59052c8e11886aeda7c50af8"
+    expected = COALESCE_PREFIX + "tests.jobs.job:f7658f6bfabfb2d14e8ad36c209a5cc8"
 
     for task in (job, result.task, job.get_result(result.id).task):
         assert task.group is None

@@ -11,6 +11,7 @@ from django.test import Client
 from groupqueue import publish
 from groupqueue.exceptions import InvalidArgument, UnknownTask
 from groupqueue.tasks import redact_arguments
+from groupqueue.tasks.routing import get_message_group
 from tests.admin.conftest import admin_url
 from tests.management.conftest import run_cli
 from tests.markdown import DOCS, blocks, section
@@ -73,7 +74,7 @@ def test_argument_is_redacted_with_any_signature(
 
 
 def test_mistakes_raise_instead_of_revealing_the_argument(define: Define) -> None:
-    jobs = define("@task\ndef charge(card): ...")
+    jobs = define("@task\ndef charge(card): ...\n@task\ndef refund(card): ...")
     payload = {"task": PATH, "args": [CARD], "kwargs": {}}
 
     with pytest.raises(UnknownTask):
@@ -81,5 +82,28 @@ def test_mistakes_raise_instead_of_revealing_the_argument(define: Define) -> Non
     for arguments in ([PATH, "crad"], [PATH], [PATH, ["card"]], [jobs.charge, "card"]):
         with pytest.raises(InvalidArgument):
             redact_arguments(payload, *arguments)
-    for other in (None, [1], {"task": "tests.jobs.refund"}):
+    for other in (None, [1], {"task": "sweep"}, payload | {"task": "tests.jobs.refund"}):
         assert redact_arguments(other, PATH, "card") == other
+
+
+@pytest.mark.parametrize("stored", ["charge", "old_name", "deleted"])
+@pytest.mark.parametrize("configured", ["charge", "old_name"])
+def test_renamed_task_stays_redacted(define: Define, stored: str, configured: str) -> None:
+    define("@task\ndef charge(card): ...\nold_name = charge")
+    payload = {"task": f"tests.jobs.{stored}", "args": [CARD], "kwargs": {}, "using": {}}
+
+    assert redact_arguments(payload, f"tests.jobs.{configured}", "card")["args"] == ["…"]
+
+
+def test_coalescing_group_does_not_confirm_a_guess(define: Define, settings: Any) -> None:
+    charge = define("@task(coalesce=True, takes_context=True)\ndef f(context, card=None): ...").f
+    with_card = set()
+    without_arguments = set()
+
+    for secret in ("one", "another", ""):
+        settings.SECRET_KEY = secret
+        with_card.add(get_message_group(charge.enqueue(CARD).task))
+        without_arguments.add(get_message_group(charge.enqueue().task))
+
+    assert len(with_card) == 3
+    assert len(without_arguments) == 1
