@@ -95,6 +95,8 @@ class MessageDetails:
     """A task's last report. It has no text if SHOW_PAYLOADS is restricted."""
     replaced_by: str = ""
     """For a duplicate or a superseded call, the id of the task that runs in its place."""
+    has_failed_result: bool = False
+    """Whether a task's result has the status FAILED."""
     is_complete: bool = True
     """False if a search stopped before it found the message."""
 
@@ -139,6 +141,8 @@ class MessageDetails:
     def can_run_again(self) -> bool:
         """Whether the message is a finished task whose arguments are still stored."""
         is_task = self.message is not None and self.message.topic in TASK_TOPICS
+        if self.state == "unknown":  # It may have expired or been deleted without a history entry.
+            return is_task and self.is_complete and self.has_failed_result
         return is_task and self.state in (*FINAL_OUTCOMES, "dead")
 
     def _get_other_actions(self) -> tuple[str, ...]:
@@ -401,6 +405,7 @@ class _Lookup:
         if isinstance(fields := record.progress and decode(record.progress).payload, list):
             is_visible = self._config.show_payloads is True
             details.progress = Progress(*fields[: 3 if is_visible else 2])
+        details.has_failed_result = record.state == "FAILED"
         if record.cancelled_ms:
             details.state = "cancelled"
         if record.state == "SUCCESSFUL":

@@ -35,13 +35,13 @@ def run_again(
         "ok",
         _("Enqueued %(task)s again as %(id)s."),
         task=details.name,
-        id=_enqueue(context.queue.name, details.message, dedup_key),
+        id=_enqueue(context.queue.name, details.message, details.group, dedup_key),
         original_id=message_id,
     )
     return context.record(result, message_id, count=1, groups=[details.group])
 
 
-def _enqueue(queue: str, message: StoredMessage, dedup_key: str) -> str:
+def _enqueue(queue: str, message: StoredMessage, group: str, dedup_key: str) -> str:
     handler = get_handler(message.topic)
     if not (handler and handler.enqueue_again and handler.check_arguments):
         raise InvalidArgument(_("The TASKS setting of this process has no groupqueue backend."))
@@ -49,7 +49,7 @@ def _enqueue(queue: str, message: StoredMessage, dedup_key: str) -> str:
         problem = handler.check_arguments(message.payload)
         if problem:
             raise InvalidArgument(_("The task can't be run again: %s") % problem)
-        return handler.enqueue_again(queue, message, dedup_key)
+        return handler.enqueue_again(queue, message, group, dedup_key)
     except (GroupQueueError, DatabaseError):
         raise
     except Exception as error:  # The project's rules and middleware can raise anything.

@@ -91,7 +91,7 @@ class Handler(TopicPublisher, Generic[R_co]):
         """Returns the variant that handles a message. See `set_resolver`."""
         self.check_arguments: Callable[[Any], str] | None = None
         """For tasks, validates the arguments and returns an error message or an empty string."""
-        self.enqueue_again: Callable[[str, StoredMessage, str], str] | None = None
+        self.enqueue_again: Callable[[str, StoredMessage, str, str], str] | None = None
         """For tasks, enqueues a new call, given a queue, an earlier message and a dedup key."""
         self.get_result: Callable[[Delivery], TaskSuccess | None] | None = None
         """For tasks, returns the result to store for a message that committed before a crash."""

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from groupqueue import conf, signals
+from groupqueue.core.generated_groups import COALESCE_PREFIX, CONCURRENCY_PREFIX
 from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.messages import Envelope, Outgoing
 from groupqueue.core.task_results import TaskRecord
@@ -26,17 +27,19 @@ from groupqueue.tasks.serialization import (
 )
 
 
-def enqueue_again(queue: str, original: StoredMessage, dedup_key: str) -> str:
+def enqueue_again(queue: str, original: StoredMessage, group: str, dedup_key: str) -> str:
     """Enqueue a task with the arguments, group, priority and headers of an earlier call.
 
     `dedup_key` replaces the task's own key, which would drop the call as a duplicate. Return the
     new id.
+
+    This bypasses the backend's `enqueue()`, because a subclass has already changed the arguments.
     """
     config = conf.get_config(queue)
     task = deserialize_task(original.payload, load_task(original.payload["task"]))
     task = copy_task(task, run_after=None, queue_name=queue)
     backend_class = type(task.get_backend())
-    message = _build_message(task, original, dedup_key)
+    message = _build_message(task, original, group, dedup_key)
     envelope = _prepare(config, message)
     message_id = envelope.id
 
@@ -56,23 +59,27 @@ def enqueue_again(queue: str, original: StoredMessage, dedup_key: str) -> str:
     return message_id
 
 
-def _build_message(task: Task[..., Any], original: StoredMessage, dedup_key: str) -> Outgoing:
+def _build_message(
+    task: Task[..., Any], original: StoredMessage, group: str, dedup_key: str
+) -> Outgoing:
     args = original.payload["args"]
     kwargs = original.payload["kwargs"]
     options = get_options(task, task.backend) | {"dedup_key": FixedName(dedup_key)}
-    # The group may have come from using() or from a rule that depends on the request.
-    named_group = original.payload["using"].get("group")
-    if named_group:
-        options["group"] = FixedName(named_group)
-    task, group = resolve_group(task, args, kwargs, options)
-    return replace(build_message(task, args, kwargs, group, options), headers=original.headers)
+    # A group or a concurrency key may have come from using(), or have depended on the request.
+    # It is kept, unless the task has since changed from one of these options to the other.
+    keeps_named_group = original.payload["using"].get("group") and "concurrency" not in options
+    keeps_limit = group.startswith(CONCURRENCY_PREFIX) and "group" not in options
+    new_group: str | None = group
+    if not (keeps_named_group or keeps_limit):
+        task, new_group = resolve_group(task, args, kwargs, options)
+    if new_group and not new_group.startswith(COALESCE_PREFIX):
+        # Old arguments must not supersede a waiting call that has newer ones.
+        options.pop("coalesce", None)
+    return replace(build_message(task, args, kwargs, new_group, options), headers=original.headers)
 
 
 def _prepare(config: conf.QueueConfig, message: Outgoing) -> Envelope:
     envelope = prepare(config, message)
-    if message.headers:
-        # Middleware must not replace the original context, such as a tenant, with the operator's.
-        headers = {**(envelope.headers or {}), **message.headers}
-        body = config.codec.encode(message.topic, message.payload, headers)
-        envelope = envelope._replace(body=body)
-    return envelope._replace(result_ms=get_record_ms(message))
+    # Leave out what middleware has added, which is the operator's context, such as their tenant.
+    body = config.codec.encode(message.topic, message.payload, message.headers or None)
+    return envelope._replace(body=body, result_ms=get_record_ms(message))

@@ -11,8 +11,9 @@ from django.test import Client
 from django.utils import timezone
 
 from groupqueue import get_queue
-from groupqueue.tasks import cancel
+from groupqueue.tasks import GroupQueueBackend, cancel
 from groupqueue.tasks.compat import task_enqueued
+from groupqueue.tasks.routing import get_message_group
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import admin_url, get_page
 from tests.admin.html_parser import Form, Page
@@ -31,6 +32,11 @@ class TenantMiddleware:
         return {"tenant": self.tenant}
 
 
+class DoublingBackend(GroupQueueBackend):
+    def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
+        return super().enqueue(task, [value * 2 for value in args], kwargs)
+
+
 def get_forms(client: Client, message_id: str) -> list[Form]:
     page = get_page(client, admin_url("message"), id=message_id)
     return [form for form in page.forms if form.name() == "run-again"]
@@ -46,7 +52,7 @@ def run_again(message_id: str) -> Any:
     [
         "@task(dedup_key='{to}')\ndef",
         "@task(group='{to}', once=True)\ndef",
-        "@task(coalesce=True)\ndef",
+        "@task(coalesce=True, once=True, expires_in='1h')\ndef",
         "@task(concurrency=2)\nasync def",
     ],
 )
@@ -103,6 +109,85 @@ def test_new_call_keeps_its_context_but_not_its_delay(
     assert enqueued == [message.id] == [message_id]
     assert message.headers == {"tenant": "customer"}
     assert (result.args, result.task.priority, result.task.run_after) == (["ada"], 90, None)
+
+
+def test_new_call_gets_no_headers_from_the_operator(define: Define, settings: Any) -> None:
+    original = define("@task(group='mail')\ndef send(): ...").send.enqueue()
+    run_until_empty()
+    configure(settings, MIDDLEWARE=[f"{__name__}.TenantMiddleware"])
+
+    run_again(original.id)
+
+    [message] = get_queue().peek("mail").messages
+    assert not message.headers
+
+
+def test_old_arguments_do_not_supersede_a_waiting_call(define: Define) -> None:
+    jobs = define("sent = []\n@task(group='price', coalesce=True)\ndef push(n): sent.append(n)")
+    original = jobs.push.enqueue(1)
+    run_until_empty()
+
+    jobs.push.enqueue(2)
+    run_again(original.id)
+    jobs.push.enqueue(3)
+    run_until_empty()
+
+    assert jobs.sent == [1, 2, 1, 3]
+
+
+@pytest.mark.parametrize("options", ["", "concurrency=2"])
+def test_new_call_shares_the_original_limit(define: Define, options: str) -> None:
+    jobs = define(f"sent = []\n@task({options})\ndef send(n): sent.append(n)")
+    limited = jobs.send.using(concurrency=2, concurrency_key="tenant-7")
+    original = limited.enqueue(1)
+    run_until_empty()
+    limited.enqueue(2)
+
+    run_again(original.id)
+
+    view = get_queue().explain(get_message_group(original.task)).group
+    assert (view.depth, view.width) == (2, 2)
+    run_until_empty()
+    run_again(original.id)
+    run_until_empty()
+    assert sorted(jobs.sent) == [1, 1, 1, 2]
+
+
+def test_task_of_the_new_result_still_derives_its_group(define: Define) -> None:
+    send = define("@task(group='{to}')\ndef send(to): ...").send
+    original = send.enqueue("ada")
+    run_until_empty()
+
+    result = send.get_result(run_again(original.id).document["id"])
+
+    assert result.task.enqueue("bob").task.group == "bob"
+
+
+def test_backend_subclass_changes_the_arguments_only_once(define: Define, settings: Any) -> None:
+    settings.TASKS = {"default": {"BACKEND": f"{__name__}.DoublingBackend"}}
+    jobs = define("sent = []\n@task\ndef send(n): sent.append(n)")
+    original = jobs.send.enqueue(1)
+    run_until_empty()
+
+    run_again(original.id)
+    run_until_empty()
+
+    assert jobs.sent == [2, 2]
+
+
+def test_expired_call_can_be_run_again(define: Define, default_client: Any) -> None:
+    jobs = define("sent = []\n@task(group='mail', expires_in='1h')\ndef send(n): sent.append(n)")
+    original = jobs.send.enqueue(1)
+    key = f"{get_queue().prefix}:q:mail"
+    element = default_client.lindex(key, 0)
+    default_client.lset(key, 0, element[:45] + b"1000000000000" + element[58:])  # Its expiry.
+    run_until_empty(raise_errors=False)
+    assert jobs.sent == []
+
+    run_again(original.id)
+    run_until_empty()
+
+    assert jobs.sent == [1]
 
 
 def test_permission_is_required(define: Define) -> None:
