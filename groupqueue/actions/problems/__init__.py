@@ -10,7 +10,7 @@ from __future__ import annotations
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.problems.base import SEVERITIES, Problem, Severity
-from groupqueue.actions.problems.reading import is_out_of_memory, read_evidence, read_missing_counts
+from groupqueue.actions.problems.reading import is_out_of_memory, read_evidence, read_missing
 from groupqueue.actions.problems.rules.controls import check_controls
 from groupqueue.actions.problems.rules.delays import check_delays
 from groupqueue.actions.problems.rules.eviction import check_eviction
@@ -47,10 +47,10 @@ def find_problems(
     view = queue.partial()
     config = get_config(queue.name)
     problems = [*check_resharding(view.shards), *check_imports()]
-    missing_counts = read_missing_counts(view, outbox) if outbox and snapshot else {}
+    missing = read_missing(view, outbox, snapshot) if outbox and snapshot else {}
     if snapshot:
         evidence = read_evidence(view, snapshot)
-        problems += check_server(evidence, is_restored=is_restored(outbox, missing_counts))
+        problems += check_server(evidence, is_restored=is_restored(outbox, missing))
         problems += check_eviction(evidence)
         problems += check_undeliverable(evidence)
         problems += check_controls(queue.name, snapshot)
@@ -59,6 +59,7 @@ def find_problems(
         problems += check_delays(evidence)
         problems += check_workers(evidence)
     if outbox:
+        missing_counts = {using: found.messages for using, found in missing.items()}
         is_full = False
         is_waiting = outbox.longest_wait_seconds > config.grace_seconds
         if snapshot and (is_waiting or any(missing_counts.values())):

@@ -7,7 +7,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from groupqueue.actions.problems.base import MAX_LISTED
 from groupqueue.actions.problems.evidence import Evidence, Wait
@@ -38,6 +38,9 @@ from groupqueue.handlers.registry import find_by_name
 from groupqueue.outbox.backlog import Backlog
 from groupqueue.periodic import get_schedules, upcoming
 from groupqueue.queues import PartialQueue, Queue
+
+if TYPE_CHECKING:
+    from groupqueue.outbox.durable.missing import Missing
 
 RECENT_MINUTES = 5
 """How many minutes of statistics count as recent."""
@@ -93,15 +96,16 @@ def read_schedule_statuses(queue: Queue) -> list[ScheduleStatus]:
         raise
 
 
-def read_missing_counts(queue: PartialQueue, outbox: Backlog) -> dict[str, int]:
-    """Count the lost messages that haven't been restored yet, by database alias."""
-    counts = {}
+def read_missing(queue: PartialQueue, outbox: Backlog, snapshot: Snapshot) -> dict[str, Missing]:
+    """Look for lost messages that haven't been restored yet, by database alias."""
+    missing = {}
     for status in outbox.statuses:
-        from groupqueue.outbox.durable.missing import count_missing  # noqa: PLC0415 - optional app
+        from groupqueue.outbox.durable.missing import find_missing  # noqa: PLC0415 - optional app
 
         if status.rows and not status.is_inherited:
-            counts[status.using] = queue.run(count_missing(queue.name, status.using, queue.skipped))
-    return counts
+            flow = find_missing(queue.name, status.using, snapshot.data_lost_at, queue.skipped)
+            missing[status.using] = queue.run(flow)
+    return missing
 
 
 def is_out_of_memory(queue: PartialQueue) -> bool:

@@ -2,46 +2,121 @@
 
 from __future__ import annotations
 
+import datetime
 from collections import defaultdict
+from typing import NamedTuple
 
 from django.db import Error, connections
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
+from groupqueue.core.identifiers import get_timestamp_ms
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.messages import from_epoch_ms
 from groupqueue.database.query_timeouts import query_timeout
-from groupqueue.outbox.durable.rows import KeptRows
+from groupqueue.outbox.durable import checkpoints
+from groupqueue.outbox.durable.rows import MAX_KEY, KeptRows
 from groupqueue.outbox.models import KeptMessage
 
 SAMPLE_ROWS = 250
 
 
-def count_missing(queue: str, using: str, skipped: SkippedShards) -> Flow[int]:
-    """Count the lost messages among the oldest and newest rows, with one call per shard.
+class Missing(NamedTuple):
+    """The result of comparing one database's kept rows with Redis."""
 
-    A flush loses the oldest rows, and an old snapshot the newest.
-    """
-    rows, by_shard = KeptRows(queue, using), defaultdict[int, set[str]](set)
+    messages: int
+    """How many of the sampled rows Redis lacks."""
+    is_restored: bool
+    """Whether Redis is known to have every row from before the loss."""
+
+
+_UNKNOWN = Missing(0, is_restored=False)
+
+
+def find_missing(
+    queue: str, using: str, lost_at: datetime.datetime | None, skipped: SkippedShards
+) -> Flow[Missing]:
+    """Compare the kept rows with Redis, with at most two calls per shard."""
+    was_open = connections[using].connection is not None
+    try:
+        return (yield from _compare(KeptRows(queue, using), lost_at, skipped))
+    except Error:  # An unreadable database is reported with the outbox's backlog.
+        return _UNKNOWN
+    finally:
+        if not was_open:  # This may be a short-lived thread, which would leak the connection.
+            connections[using].close()
+
+
+def _compare(
+    rows: KeptRows, lost_at: datetime.datetime | None, skipped: SkippedShards
+) -> Flow[Missing]:
     shards = rows.config.shards
-    kept = KeptMessage.objects.using(using).filter(queue_key=rows.queue_key)
+    layout = shards.layout
+    # A flush loses the oldest rows, and an old snapshot the newest.
+    oldest = _read_sample(rows, "pk")
+    newest = _read_sample(rows, "-pk")
+    by_shard = defaultdict(list)
+    for message_id, group in (oldest | newest).items():
+        by_shard[layout.shard_of(group)].append(message_id)
 
     def check(prefix: str) -> calls.ScriptCall[set[str] | None]:
         return calls.durable.check_kept(prefix, rows.database, by_shard[shards.number(prefix)])
 
-    layout, was_open = shards.layout, connections[using].connection is not None
-    try:
-        with query_timeout(connections[using]):
-            for order in ("pk", "-pk"):
-                sample = kept.order_by(order).values_list("message_id", "group_name")[:SAMPLE_ROWS]
-                for message_id, name in sample:
-                    group = bytes(name).decode(errors="surrogateescape")
-                    by_shard[layout.shard_of(group)].add(message_id)
-        replies = yield from read_shards(shards, check, skipped)
-        if layout.is_changing or shards.layout != layout:  # Groups have no fixed shard.
-            return 0
-        return len(rows.confirm_lost({id_ for ids in replies.values() for id_ in ids or ()}))
-    except Error:  # An unreadable database is reported with the outbox's backlog.
-        return 0
-    finally:
-        if not was_open:  # This may be a short-lived thread, which would leak the connection.
-            connections[using].close()
+    replies = yield from read_shards(shards, check, skipped)
+    if layout.is_changing or shards.layout != layout:  # Groups have no fixed shard.
+        return _UNKNOWN
+    lost = rows.confirm_lost({message_id for ids in replies.values() for message_id in ids or ()})
+    if lost or skipped:
+        return Missing(len(lost), is_restored=False)
+    has_sampled_all = len(newest) < SAMPLE_ROWS
+    if lost_at is None or has_sampled_all:
+        return Missing(0, is_restored=True)
+
+    checkpoint = checkpoints.read(rows)
+    if checkpoint is None or _has_unchecked_rows(rows, checkpoint, lost_at, newest):
+        return _UNKNOWN
+    is_current = yield from _is_current(rows, checkpoint, skipped)
+    return Missing(0, is_restored=is_current)
+
+
+def _read_sample(rows: KeptRows, order: str) -> dict[str, str]:
+    """Return the groups of the first rows in an order, by message id."""
+    kept = KeptMessage.objects.using(rows.using).filter(queue_key=rows.queue_key)
+    with query_timeout(connections[rows.using]):
+        sample = list(kept.order_by(order).values_list("message_id", "group_name")[:SAMPLE_ROWS])
+    return {message_id: bytes(name).decode(errors="surrogateescape") for message_id, name in sample}
+
+
+def _has_unchecked_rows(
+    rows: KeptRows,
+    checkpoint: checkpoints.Checkpoint,
+    lost_at: datetime.datetime,
+    newest: dict[str, str],
+) -> bool:
+    """Return whether the relay has yet to check rows from before the loss."""
+    checked_earlier = rows.list_unchecked(checkpoint.number, (0, MAX_KEY), 1)
+    if checked_earlier:
+        return True
+    never_checked = rows.list_unchecked(checkpoint.number, (0, checkpoint.covered), 1)
+    if not never_checked:
+        return False
+    # A busy queue always has such rows, so only count old ones that weren't in the sample.
+    first_id = never_checked[0].message_id
+    return first_id not in newest and from_epoch_ms(get_timestamp_ms(first_id)) < lost_at
+
+
+def _is_current(
+    rows: KeptRows, checkpoint: checkpoints.Checkpoint, skipped: SkippedShards
+) -> Flow[bool]:
+    """Return whether every shard still has its checkpoint token, which a loss removes."""
+    shards = rows.config.shards
+
+    def has_token(prefix: str) -> Flow[bool]:
+        token = checkpoint.tokens.get(str(shards.number(prefix)))
+        if not token:
+            return False
+        reply = yield calls.durable.check_kept(prefix, rows.database, (), required=token)
+        return reply is not None
+
+    replies = yield from read_shards(shards, has_token, skipped)
+    return all(replies.values()) and not skipped

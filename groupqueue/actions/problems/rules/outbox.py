@@ -20,6 +20,7 @@ from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.outbox.backlog import Backlog
 
 if TYPE_CHECKING:
+    from groupqueue.outbox.durable.missing import Missing
     from groupqueue.outbox.durable.status import KeptStatus
 
 
@@ -68,13 +69,13 @@ def check_missing(
             yield Problem("restore-pending", "warning", text, hint, "workers")
 
 
-def is_restored(outbox: Backlog | None, missing_counts: Mapping[str, int]) -> bool:
+def is_restored(outbox: Backlog | None, missing: Mapping[str, Missing]) -> bool:
     """Return whether the kept rows could be read, and Redis lacks none of their messages."""
     if outbox is None or outbox.trouble:
         return False
     if any(status.is_inherited for status in outbox.statuses):  # These wait for an operator.
         return False
-    return not any(missing_counts.values())
+    return all(found.is_restored for found in missing.values())
 
 
 def advise_on_sending(queue: str, snapshot: Snapshot | None, *, is_full: bool) -> str:
