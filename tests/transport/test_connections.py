@@ -137,7 +137,7 @@ def test_prefixes_isolate_projects_in_one_database(
         get_transport().publish("g", b"1")
         asyncio.run(publish_from_loop())
         assert get_queue().peek("g").depth == 2
-        assert "ACL SETUSER default ~shop-staging:* +get" in acl_rule(get_transport(), ["get"])
+        assert "ACL SETUSER default ~shop-staging:* +eval" in acl_rule(get_transport(), ["eval"])
     with configured(default_server.url, PREFIX="shop"):
         assert get_queue().peek("g").depth == 0
 

@@ -138,13 +138,14 @@ def _check_databases(queue: str) -> Iterator[Problem]:
 
 
 def _check_shards(shards: Shards, faults: Sequence[Fault]) -> Iterator[Finding]:
-    layout, command = shards.layout, f"`{shards.reshard_command}`"
+    layout = shards.layout
+    command = shards.reshard_command.removeprefix("manage.py ")
     if any(fault.code == "wrong-shard" for fault in faults):
         text = "some groups are in the wrong shard, so their messages may be delivered out of order"
         hint = (
             "The messages may have been published by an earlier version of groupqueue or by"
-            f" another program. Set SHARDS to {layout.shards} in every process, then run {command}"
-            " to move the groups."
+            f" another program. Set SHARDS to {layout.shards} in every process, then run"
+            f" `{command}` to move the groups."
         )
         yield Finding("wrong-shard", "warning", text, hint)
 

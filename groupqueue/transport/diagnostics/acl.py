@@ -102,7 +102,11 @@ def acl_rule(transport: RedisTransport, commands: Sequence[str]) -> str:
     """Return an ACL SETUSER command that grants `commands` to the transport's user."""
     user = transport.connection_options.get("username") or "default"
     prefix = transport.prefix.partition(":")[0]
-    return f"ACL SETUSER {user} ~{prefix}:* " + " ".join(f"+{command}" for command in commands)
+    rules = [f"+{command}" for command in commands]
+    # A user who may run EVAL on the keys needs no pattern, and Redis rejects one after `~*`.
+    if "eval" in commands:
+        rules.insert(0, f"~{prefix}:*")
+    return f"ACL SETUSER {user} {' '.join(rules)}"
 
 
 def _extra_commands(transport: RedisTransport) -> Iterator[tuple[str, str]]:

@@ -105,7 +105,7 @@ def _check_memory(transport: RedisTransport, prefixes: Sequence[str]) -> Finding
         )
         queue = get_queue_name(prefixes[0])
         hint += (
-            " To delete the results of finished tasks now, run `manage.py group_queues drop-results"
+            " To delete the results of finished tasks now, run `group_queues drop-results"
             f" --older-than 1h --queue {queue}`, with a lower age if necessary. With the queue's"
             " EVICT_RESULTS setting, workers do so whenever Redis is nearly full. Smaller arguments"
             " and a lower RESULT_RETENTION only affect new results."

@@ -175,13 +175,13 @@ def _access_denied_finding(transport: RedisTransport, error: Exception) -> Findi
 
 
 def _permissions_finding(transport: RedisTransport, text: str, required: Sequence[str]) -> Finding:
-    return Finding(
-        "permissions",
-        "error",
-        text,
+    hint = (
         f"Grant the permissions with: {acl_rule(transport, required)}. Without them, groupqueue's"
-        " Lua scripts can fail partway through.",
+        " Lua scripts can fail partway through."
     )
+    if "eval" in required:
+        hint += " If the user can already access all keys, leave out the key pattern."
+    return Finding("permissions", "error", text, hint)
 
 
 def _check_missing_info(transport: RedisTransport, info: Info, info_error: str) -> Finding | None:

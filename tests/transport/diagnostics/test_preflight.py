@@ -144,7 +144,7 @@ def test_disabled_info_command_causes_warning(
     [finding] = check_with_acl(spare_server, raw_client, "~gq:* +@all -info")
     assert (finding.id, finding.level) == ("not-known", "warning")
     assert "version, eviction policy, persistence and role" in finding.text
-    assert "ACL SETUSER app ~gq:* +info." in finding.hint
+    assert "ACL SETUSER app +info." in finding.hint
 
     renamed = ("--rename-command", "INFO", "")
     server = start_server(spare_server.kind, tmp_path / "renaming", extra_args=renamed)
@@ -212,7 +212,7 @@ def test_ping_permission_is_required_only_if_health_checks_are_enabled(
     [finding] = run_checks(url)
 
     assert "run ping on" in finding.text
-    assert suggested_rules(finding) == "~gq:* +ping"
+    assert suggested_rules(finding) == "+ping"
 
 
 def test_full_acl_rule_is_suggested_if_the_permission_check_itself_is_denied(

@@ -305,7 +305,7 @@ def test_cluster_slots_and_wait_permissions_are_required(
     grant("+cluster|slots")
     assert preflight.check_transport(open_transport(url)) == []
     [finding] = preflight.check_transport(open_transport(url, confirm=1))
-    assert "~gq:* +wait." in finding.hint
+    assert "app +wait." in finding.hint
     with pytest.raises(ServerRefused, match="credentials"):
         open_transport(url.replace("pass", "wrong")).publish("group", b"1")
 

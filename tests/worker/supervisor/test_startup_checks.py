@@ -54,7 +54,7 @@ def test_missing_acl_permission_is_reported(
     finally:
         harness.client.acl_deluser(user)
     worker.wait_for_logged("gq:{restricted:0}:*")
-    worker.wait_for_logged(f"ACL SETUSER {user} ~gq:* +hmget")
+    worker.wait_for_logged(f"ACL SETUSER {user} +hmget")
     assert "--unsafe-server" not in worker.log
     assert harness.traces.all("worker_started") == []
 

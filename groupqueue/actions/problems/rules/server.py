@@ -15,7 +15,7 @@ from groupqueue.core.shard_router import Shards
 def check_resharding(shards: Shards) -> Iterator[Problem]:
     """Report an unfinished change of the shard count."""
     layout = shards.layout
-    command = shards.reshard_command
+    command = shards.reshard_command.removeprefix("manage.py ")
     if layout.is_changing:
         text = _("resharding from %(former)s to %(shards)s shards is in progress")
         hint = _("Run `%s` to finish it. Until then, the queue's data can't be checked.")

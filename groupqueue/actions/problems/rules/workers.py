@@ -31,7 +31,7 @@ def check_imports() -> Iterator[Problem]:
     for module in get_unimported_modules():
         text = _("module %s can't be imported, so its tasks and schedules don't run") % module
         yield Problem(
-            "import-failed", "warning", text, _("Run `manage.py check` to see the error.")
+            "import-failed", "warning", text, _("Run the `check` command to see the error.")
         )
 
 
