@@ -24,6 +24,7 @@ from groupqueue.core.inspection.running_calls import RunningCall, StackFrame, en
 from groupqueue.core.operations.halted_group_search import HaltFilter  # noqa: E402
 from groupqueue.management.base import get_action_context  # noqa: E402
 from support.servers import wait_until  # noqa: E402
+from tests.browser.shop.tasks import send_welcome  # noqa: E402
 
 
 def populate(scale: float) -> None:
@@ -57,6 +58,8 @@ def populate(scale: float) -> None:
     )
     # Keep this group from draining before the test that uses it runs.
     publish("stock.sync", {"seconds": 0}, group="shelf-12", delay=86_400, hold=True)
+    for customer_id, name in enumerate(("ada", "grace", "edsger")):
+        send_welcome.enqueue(customer_id, to=f"{name}@example.com")
     _fill_remaining_pages()
 
 
@@ -101,6 +104,7 @@ def wait_for_failures(scale: float) -> None:
     """Wait until the failing groups have halted, and the receipts are dead letters."""
     orders, mail = get_queue(), get_queue("mail")
     wait_until(lambda: orders.snapshot(limit=1).halted > int(3000 * scale), "the halts")
+    wait_until(lambda: orders.snapshot(limit=1).dead_letters, "the failed task")
     wait_until(lambda: mail.snapshot(limit=1).dead_letters == int(500 * scale), "the dead letters")
 
 

@@ -28,6 +28,7 @@ DATABASES = {
         "OPTIONS": {"transaction_mode": "IMMEDIATE"},
     }
 }
+TASKS = suite.TASKS
 GROUPQUEUE = {
     "default": {
         "CONNECTION": os.environ["SHOP_REDIS"],

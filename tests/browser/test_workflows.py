@@ -52,6 +52,38 @@ def test_find_and_retry_halted_group(root: Page, own_site: Site) -> None:
     expect(root.locator("#log")).to_contain_text("retry")
 
 
+def test_find_a_run_and_run_it_again(root: Page, own_site: Site) -> None:
+    root.get_by_role("link", name="default", exact=True).first.click()
+    root.get_by_role("link", name="Runs", exact=True).click()
+    root.get_by_label("Arguments contain").fill("ada@example.com")
+    root.get_by_role("button", name="Search runs").click()
+    root.wait_for_url("**/runs/*arguments=ada*")
+    expect(root.locator("#runs tbody tr")).to_have_count(1)
+    root.get_by_role("link", name='send_welcome(0, to="ada@example.com")').click()
+    expect(root.get_by_text("Last error: RuntimeError: the mailbox is full")).to_be_visible()
+
+    own_site.fix("welcome")
+    open_dialog(root, "Run again")
+    root.locator(":popover-open [type=submit]").click()
+
+    expect(root.locator("#result")).to_contain_text("sent to ada@example.com")
+    root.get_by_role("link", name="Audit log", exact=True).click()
+    expect(root.locator("#log")).to_contain_text("run-again")
+
+
+def test_viewer_finds_a_run_without_its_arguments(sign_in: SignIn) -> None:
+    page = sign_in("support")
+    page.goto(page.url.partition("?")[0] + "runs/?queue=default&outcome=dead")
+    expect(page.get_by_label("Arguments contain")).to_have_count(0)
+    assert "ada@" not in page.content()
+
+    page.get_by_role("link", name="send_welcome(…)").click()
+
+    expect(page.locator("#payload")).to_contain_text("hidden")
+    assert "ada@" not in page.content()
+    assert "Run again" not in page.content()
+
+
 def test_investigate_backlog(root: Page) -> None:
     root.get_by_role("link", name="default", exact=True).first.click()
 
