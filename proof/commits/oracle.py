@@ -6,6 +6,7 @@ The checks are listed in CHECKS. Only "starved" depends on execution speed.
 from __future__ import annotations
 
 import bisect
+import itertools
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -20,6 +21,8 @@ ROUNDING_SECONDS = 0.003
 
 MAX_WAIT_SECONDS = 120.0
 """How long a healthy message may take once it is due and first in its group."""
+MAX_GAP_SECONDS = 0.1
+"""Under load, the time between two effects counts towards a message's wait only up to this."""
 
 RATE_PER_SECOND, RATE_BURST = 2, 2
 """The rate limit of each group whose name starts with "limited-"."""
@@ -239,29 +242,52 @@ def find_violations(history: History) -> dict[str, list[str]]:
 
 def measure_waits(history: History) -> Iterator[tuple[float, Publication]]:
     """Yield how long each handled message took once it was due and its group had made progress."""
-    progress: dict[object, list[float]] = defaultdict(list)
+    for start, end, message in _find_waits(history):
+        yield end - start, message
+
+
+def _find_waits(history: History) -> Iterator[tuple[float, float, Publication]]:
     events = [(effects[0].at, message) for message, effects in history.handled.items()]
     events += [
         (at, history.by_id[key]) for key, _, at, _ in history.verdicts if key in history.by_id
     ]
+    progress: dict[str, list[tuple[float, Publication]]] = defaultdict(list)
     for at, message in sorted(events):
-        progress[_get_line(message)].append(at)
+        progress[message.group].append((at, message))
     for message, (effect, *_) in history.handled.items():
-        if not message.group.startswith(OPERATED_FAMILIES):
-            times = progress[_get_line(message)]
-            previous = times[: bisect.bisect_left(times, effect.at)][-1:]
-            yield effect.at - max([message.due_at, *previous]), message
+        if message.group.startswith(OPERATED_FAMILIES):
+            continue
+        group_events = progress[message.group]
+        before = group_events[: bisect.bisect_left(group_events, (effect.at,))]
+        times = (at for at, other in reversed(before) if _may_wait_for(message, other))
+        yield max(message.due_at, next(times, 0)), effect.at, message
 
 
-def _get_line(message: Publication) -> object:
-    """Return what identifies the messages that wait for each other."""
-    return message.number if message.order == "none" else message.group
+def _may_wait_for(message: Publication, other: Publication) -> bool:
+    """In a concurrent group, a message only waits for the slots of those that were due earlier."""
+    return message.order != "none" or other.due_at < message.due_at
 
 
 def _find_starved(history: History) -> Iterator[str]:
-    for seconds, message in measure_waits(history):
-        if seconds > MAX_WAIT_SECONDS:
+    for start, end, message in _find_waits(history):
+        seconds = end - start
+        if seconds <= MAX_WAIT_SECONDS:
+            continue
+        if seconds - _measure_slowdown(history, start, end) > MAX_WAIT_SECONDS:
             yield f"{message} waited for {seconds:.0f} s"
+
+
+def _measure_slowdown(history: History, start: float, end: float) -> float:
+    """Return how many seconds of a period were lost to all groups alike.
+
+    On a slow machine, faults follow each other so closely that one turn of the groups takes
+    minutes. That excuses neither a long standstill nor a wait after the load has ended.
+    """
+    load = [message for message in history.publications.values() if not message.parent]
+    end = min(end, max(message.due_at - message.delay for message in load))
+    times = sorted(first.at for first, *_ in history.handled.values() if start < first.at < end)
+    gaps = [later - earlier for earlier, later in itertools.pairwise([start, *times, end])]
+    return sum(gap - MAX_GAP_SECONDS for gap in gaps if MAX_GAP_SECONDS < gap <= MAX_WAIT_SECONDS)
 
 
 def _find_lost(history: History) -> Iterator[str]:

@@ -39,6 +39,14 @@ def effects(*numbers):
     return [Effect(number, at=100) for number in numbers]
 
 
+def waiting_under_load(gap_seconds):
+    """Return a history in which one message waits 160 seconds, while others are handled at once."""
+    numbers = range(1, round(160 / gap_seconds) + 1)
+    others = [message(n, group=f"other-{n}", due_at=n * gap_seconds) for n in numbers]
+    handled = [Effect(other.number, other.due_at) for other in others]
+    return History([message(9999, due_at=0), *others], [*handled, Effect(9999, 160)])
+
+
 def swapped(first, second, **options):
     return History([message(1, **first), message(2, **second)], effects(2, 1), **options)
 
@@ -152,6 +160,8 @@ VIOLATIONS = {
     "starved while other groups progress": History(
         [message(1), message(2, group="other")], [Effect(2, 100), Effect(1, 200)]
     ),
+    "starved under load": waiting_under_load(gap_seconds=0.125),
+    "starved by a standstill": waiting_under_load(gap_seconds=150),
     "starved in a concurrent group": History(
         [message(1, order="none"), message(2, order="none")], [Effect(2, 100), Effect(1, 200)]
     ),
@@ -263,6 +273,10 @@ VALID = {
     "slot of an expired lease": two_limited_calls(53, first_end=55),
     "slot released": two_limited_calls(50.5, Disruption("release", 50.2, 50.2, token=50_000_000)),
     "slot lost with the data": two_limited_calls(50.5, losses=[(50.2, 50.3)]),
+    "waiting while everything is slow": waiting_under_load(gap_seconds=2),
+    "waiting for a slot": History(
+        [message(1, order="none"), message(2, order="none")], [Effect(1, 100), Effect(2, 200)]
+    ),
     "waiting behind its group": History(TWO, [Effect(1, 100), Effect(2, 200)]),
     "waiting behind a dead letter": History(
         [message(1, defect="reject"), message(2)], [Effect(2, 170)], verdicts=[dead("defective")]
