@@ -35,9 +35,28 @@ def main() -> None:
                     handlers.sync_task.enqueue(f"{schema} task")
                     handlers.async_task.enqueue(f"{schema} atask")
 
+    if settings.TASKS:
+        check_concurrency_keys()
     publish_round()
     run_until_empty(handlers.QUEUE, raise_errors=False)
     publish_round()
+
+
+def check_concurrency_keys() -> None:
+    """Check that the documented task has a limit for each tenant."""
+    from django_tenants.utils import schema_context
+
+    from groupqueue.testing import capture_published
+    from tests.worker.tenants import exports, handlers
+
+    with capture_published() as published:
+        for schema in "ab":
+            with schema_context(schema):
+                exports.export.using(queue_name=handlers.QUEUE).enqueue(7)
+    assert [(message.group, message.width) for message in published] == [
+        ("groupqueue:concurrency:exports:a", 2),
+        ("groupqueue:concurrency:exports:b", 2),
+    ]
 
 
 if __name__ == "__main__":
