@@ -85,11 +85,14 @@ end
 local function assign_positions(shard, database, send, messages, new_messages)
   local highest = {} -- By group, the highest position among this call's messages.
   local unplaced = {}
+  local taken = {} -- Senders that ignore each other's rows get equal positions if the clock has gone back.
   for _, message in ipairs(messages) do
     local group = message.group
     local position = send.positions[message.id]
     if position and not send.broken[group] then
-      if position <= (send.last[group] or 0) then unplaced[#unplaced + 1] = message end
+      taken[group] = taken[group] or {}
+      if position <= (send.last[group] or 0) or taken[group][position] then unplaced[#unplaced + 1] = message end
+      taken[group][position] = true
       highest[group] = math.max(highest[group] or 0, position)
     end
   end

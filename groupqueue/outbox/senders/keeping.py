@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from django.db import connections
 
 from groupqueue.core.calls.publish import BROKEN, RelayResult
+from groupqueue.core.generated_groups import CONCURRENCY_PREFIX
 from groupqueue.core.messages import Envelope
 from groupqueue.outbox import commit_times, queries
 from groupqueue.outbox.durable import origins
@@ -22,6 +23,8 @@ from groupqueue.transport.redis import RedisTransport
 
 MAX_PREDECESSORS = 15
 """The most rows that publishers leave pending in a group."""
+MAX_UNORDERED_ROWS = 200
+"""The same for the group of a task's `concurrency`, whose rows are listed but not verified."""
 MAX_LEFT_BYTES = 16_384
 """The relay reads and sends a pending row again, so moving a larger one at once is cheaper."""
 NOT_STORED = 0
@@ -42,12 +45,13 @@ class KeepingDisposal(Disposal):
 
     def choose_rows(self, listing: Listing, own: Mapping[str, Envelope]) -> list[RowInfo]:
         """Return only the commit's own rows if they can stay pending, or else all rows."""
-        if not self._may_leave(listing, own):
+        relevant = _omit_unordered_rows(listing, own)
+        if not self._may_leave(relevant, own):
             return listing.rows
         own_rows = []
         group_names: dict[str, str] = {}
         earlier_ids: dict[str, list[str]] = {}
-        for row in listing.rows:
+        for row in relevant.rows:
             if row.message_id in own:
                 own_rows.append(row)
                 group_names[row.group_key] = own[row.message_id].group
@@ -155,3 +159,19 @@ class KeepingDisposal(Disposal):
     def _describe_tail(self, group: str) -> str:
         tail = self._tails.get(queries.get_group_key(group)) if self._tails else None
         return f"{tail.message_id}:{tail.position}" if tail else ""
+
+
+def _omit_unordered_rows(listing: Listing, own: Mapping[str, Envelope]) -> Listing:
+    """Return a listing without the other rows, pending or kept, in the groups of `concurrency`.
+
+    Many processes publish to such a group at once, and none of its calls has to wait for another.
+    """
+    groups = {envelope.group for envelope in own.values()}
+    keys = {queries.get_group_key(name) for name in groups if name.startswith(CONCURRENCY_PREFIX)}
+    if not keys or listing.tails is None:
+        return listing
+    rows_per_group = Counter(row.group_key for row in listing.rows)
+    keys = {key for key in keys if rows_per_group[key] <= MAX_UNORDERED_ROWS}
+    rows = [row for row in listing.rows if row.message_id in own or row.group_key not in keys]
+    tails = {key: tail for key, tail in listing.tails.items() if key not in keys}
+    return listing._replace(rows=rows, tails=tails)
