@@ -92,7 +92,7 @@ end
 -- Append "<kind><time in µs: 16 digits><id><detail>" to a database's journal for each of up to 1,000 ids that
 -- it keeps. The kinds are F (finished), D (dead-lettered, with the fields; see encode_fields), R and T
 -- (redriven to the front or tail, with the call's time), E (edited, with the body) and S (rescheduled, with the due
--- time).
+-- time). For a superseded task, F has the id of the survivor.
 -- Invariants: a key of the wrong type raises no error, because the caller has already written.
 --@include try_read
 local function append_changes(shard, database, kind, ids, detail)

@@ -94,14 +94,18 @@ local function shrink_lease(group)
   released = released + extra
 end
 
-local function remove_superseded(group, position, survivor_id, deliveries)
+local function remove_superseded(request)
+  local group = request.group
+  local position = request.position
+  local survivor_id = request.id
   local removed = redis.call("LPOP", prefix .. ":q:" .. group, format_int(position))
   local snoozed_ms = take_snooze(shard, group, removed[1])
   if snoozed_ms then redis.call("ZADD", prefix .. ":snoozed", snoozed_ms, survivor_id .. group) end
   record_removed(shard, group, removed, "superseded")
-  record_changes(shard, "F", removed)
+  local is_task = request.kind ~= "message"
+  record_changes(shard, "F", removed, is_task and survivor_id or "")
   clear_head_state(shard, { group })
-  redis.call("HSET", prefix .. ":attempts", group, deliveries)
+  redis.call("HSET", prefix .. ":attempts", group, request.deliveries)
   increment(prefix .. ":backlog", get_tier(shard, group), format_int(-position))
   superseded = superseded + position
   return removed
@@ -129,7 +133,7 @@ local function supersede(request)
     -- A redrive and a cancellation together can leave the survivor in its place. Candidates were never redriven.
     local second = position > 1 and string.sub(redis.call("LINDEX", prefix .. ":q:" .. group, "1"), 1, ID_LENGTH)
     if second and redis.call("EXISTS", prefix .. ":redriven:" .. second) == 1 then return { "moved" } end
-    local removed = remove_superseded(group, position, id, request.deliveries)
+    local removed = remove_superseded(request)
     if request.kind == "result" then link_to_survivor(group, removed, id) end
     if request.kind ~= "message" then mark_merged(shard, group, id) end
     if request.window_ms > 0 then
