@@ -19,7 +19,7 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.inspection.explanations import decode_explanation
-from groupqueue.exceptions import Snooze, StaleLease
+from groupqueue.exceptions import GroupQueueError, Snooze, StaleLease
 from groupqueue.handlers.call import once_database
 from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.inbox.transaction import autocommit, handler_transaction
@@ -30,6 +30,7 @@ log = logging.getLogger("groupqueue.worker")
 MAX_TRIES = 3
 # PostgreSQL soon ends the transaction of a dead host, but MySQL can take hours.
 SNOOZE_SECONDS = {"postgresql": 2.0, "mysql": 10.0}
+UNVERIFIED_SNOOZE_SECONDS = 1.0
 STALE_READS_HINT = (
     "This also happens if a database proxy sends reads to a replica. Route every statement on the"
     " groupqueue_outbox_ tables to the primary"
@@ -56,6 +57,7 @@ def call_once(
     on_commit: Callable[[], None] = _ignore,
     on_error: Callable[[], None] = _ignore,
     idle_seconds: float | None = None,
+    verifies_lease: bool = False,
 ) -> Any:
     """Call a handler, skipping the messages that have already been handled.
 
@@ -71,16 +73,26 @@ def call_once(
         on_error: Called after a rollback or a failed commit hook, before any other query can run.
         idle_seconds: How long PostgreSQL keeps the transaction open after the inbox write, if this
             process stops responding.
+        verifies_lease: Whether to commit only if Redis confirms the lease after the inbox write.
 
     Returns:
         The return value of the call that was committed, or None if all messages were skipped.
 
     Raises:
         StaleLease: If a lease has ended. Nothing is committed.
-        Snooze: If an earlier delivery's transaction is still open.
+        Snooze: If an earlier delivery's transaction is still open, or the lease can't be verified.
     """
     for read in _get_readers(first_read):
-        attempt = _attempt(argument, using, has_lease, read, on_commit, on_error, idle_seconds)
+        attempt = _attempt(
+            argument,
+            using,
+            has_lease,
+            read,
+            on_commit,
+            on_error,
+            idle_seconds,
+            verifies_lease=verifies_lease,
+        )
         with contextlib.suppress(_Conflict), attempt as new:
             return handler(new) if new else None
     raise _repeated_conflict(argument)
@@ -96,10 +108,20 @@ async def acall_once(
     on_commit: Callable[[], None] = _ignore,
     on_error: Callable[[], None] = _ignore,
     idle_seconds: float | None = None,
+    verifies_lease: bool = False,
 ) -> Any:
     """Async version of `call_once`. The transaction runs in the same thread as the queries."""
     for read in _get_readers(first_read):
-        attempt = _attempt(argument, using, has_lease, read, on_commit, on_error, idle_seconds)
+        attempt = _attempt(
+            argument,
+            using,
+            has_lease,
+            read,
+            on_commit,
+            on_error,
+            idle_seconds,
+            verifies_lease=verifies_lease,
+        )
         new = await sync_to_async(attempt.__enter__)()
         end = sync_to_async(attempt.__exit__)
         with contextlib.suppress(_Conflict):
@@ -132,6 +154,8 @@ def _attempt(  # noqa: PLR0917
     on_commit: Callable[[], None],
     on_error: Callable[[], None],
     idle_seconds: float | None,
+    *,
+    verifies_lease: bool,
 ) -> Iterator[Delivery | list[Delivery] | None]:
     """Open a transaction and yield the messages that haven't been handled yet, if any.
 
@@ -177,6 +201,8 @@ def _attempt(  # noqa: PLR0917
                 is_handled = True
                 inbox_queries.record(using, new, state.fences, idle_seconds)
                 is_recorded = True
+                if verifies_lease:
+                    _verify_lease(first)
                 check_lease()  # The insert may have waited for another transaction.
         except BaseException as error:
             on_error()
@@ -236,6 +262,15 @@ def _check_fences(deliveries: list[Delivery], state: inbox_queries.State) -> Non
         # Redis loses its data. Only Redis can tell the two cases apart.
         if fence and fence.token > token and not _owns_lock(delivery):
             raise StaleLease(delivery.lease)
+
+
+def _verify_lease(delivery: Delivery) -> None:
+    try:
+        is_current = _owns_lock(delivery)
+    except GroupQueueError as error:  # The handler hasn't failed, so this mustn't use an attempt.
+        raise Snooze(UNVERIFIED_SNOOZE_SECONDS) from error
+    if not is_current:
+        raise StaleLease(delivery.lease)
 
 
 def _owns_lock(delivery: Delivery) -> bool:

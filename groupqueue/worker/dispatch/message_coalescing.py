@@ -102,13 +102,13 @@ def _apply_reply(
     if not count:
         return survivor._replace(position=0) if has_more else None
     newest = lease.of(reply.messages[count - 1])
-    is_once_task = owned.handler.once and survivor.kind != "message"
-    if is_once_task and config.outbox and _may_have_committed(config, owned.handler.once, newest):
+    once_database = owned.handler.once
+    if once_database and config.outbox and _may_have_committed(config, once_database, newest):
         return None
     # The newer message probably crashes for the same reason, but it always gets one delivery.
     crashes = max(0, min(lease.crashes, owned.handler.policy_for(config.policy).max_crashes - 1))
     # A failover could bring them back after the survivor, which only matters if they differ.
-    if config.durable and owned.handler.once and not is_generated(lease.group):
+    if once_database and config.outbox and not is_generated(lease.group):
         replaced[owned] = (lease.id, *(message.id for message in reply.messages[: count - 1]))
     return survivor._replace(
         lease=newest._replace(deliveries=1 + crashes, is_alone=lease.is_alone),
@@ -123,6 +123,7 @@ def _may_have_committed(config: conf.QueueConfig, using: str, lease: Lease) -> b
     """Return whether `once` may skip a call, which then must not replace others.
 
     After a loss, the outbox can resend a call that has run behind one that was committed later.
+    If that call is still running, `verifies_lease` in `call_once` keeps it from committing.
     """
     from groupqueue.worker.execution import inbox  # noqa: PLC0415 - needs the outbox app
 

@@ -69,12 +69,9 @@ def recover_commit(call: HandlerCall) -> bool:
 def is_committed(using: str, delivery: Delivery) -> bool | None:
     """Return whether an earlier delivery of a message committed, or None if it still may.
 
-    For the dispatcher's thread.
+    For the dispatcher, which closes or keeps the connection as CONN_MAX_AGE says.
     """
-    try:
+    with autocommit(using):
         if delivery.id in inbox_queries.read(using, [delivery]).handled_ids:
             return True
         return inbox_queries.probe(using, delivery)
-    finally:
-        if not connections[using].in_atomic_block:  # A TestCase must keep its connection.
-            connections[using].close()

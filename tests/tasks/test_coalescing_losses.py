@@ -1,0 +1,124 @@
+"""Tests that coalescing misses no change when Redis loses messages whose rows are still pending."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest import mock
+
+import pytest
+from django.db import connection
+
+from groupqueue import handler, handlers, publish
+from groupqueue.conf import get_config
+from groupqueue.exceptions import ServerUnavailable
+from groupqueue.outbox.durable import journal
+from groupqueue.outbox.durable.rows import KeptRows
+from groupqueue.outbox.inbox import exactly_once
+from groupqueue.outbox.models import OutgoingMessage
+from groupqueue.queues import get_queue
+from groupqueue.tasks import cancel
+from groupqueue.testing import run_until_empty
+from tests.durable.conftest import count_rows, relay
+from tests.tasks.test_coalescing import define_jobs, plan
+from tests.tasks.test_concurrency import configure_queue
+from tests.worker.local_worker import LocalWorker
+
+
+@pytest.fixture(autouse=True)
+def _durable(transactional_db, default_client, settings) -> None:
+    configure_queue(settings, OUTBOX=True, DURABLE=True)
+
+
+@pytest.mark.parametrize("is_lost_first", [False, True])
+def test_cancelling_a_lost_survivor_discards_no_other_call(
+    define, default_client, is_lost_first
+) -> None:
+    jobs = define_jobs(define)
+    jobs.job.enqueue()
+    survivor = jobs.job.enqueue()
+    plan()
+    rows = KeptRows("default", "default")
+    prefix = get_config("default").prefix
+    if is_lost_first:
+        changes = get_queue().run(journal.read_journal(rows, prefix))
+        default_client.flushdb()
+        journal.apply_changes(rows, changes)
+    else:
+        get_queue().run(journal.apply_journal(rows, prefix))
+        assert sum(count_rows()) == 1
+        default_client.flushdb()
+    relay()
+
+    cancel(survivor)
+    run_until_empty()
+
+    assert jobs.calls == [1]
+
+
+def test_resent_message_that_once_skips_replaces_no_other(default_client, monkeypatch) -> None:
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    handled: list[Any] = []
+    handler("t", once=True, coalesce=True)(lambda delivery: handled.append(delivery.payload))
+    publish("t", "committed last", group="group")
+    slow_row = OutgoingMessage.objects.get()
+    OutgoingMessage.objects.all().delete()
+    default_client.flushdb()
+    publish("t", "committed first", group="group")
+    worker = LocalWorker()
+    worker.run_call(worker.start(*worker.claim()))
+    default_client.flushdb()
+    slow_row.save()
+
+    relay()
+    run_until_empty()
+
+    assert handled == ["committed first", "committed last"]
+
+
+def test_once_run_from_before_a_loss_does_not_stand_in_for_a_later_merge(
+    define, default_client
+) -> None:
+    jobs = define_jobs(define, once=True, result_retention=0)
+    jobs.job.enqueue()
+    slow_row = OutgoingMessage.objects.get()  # Its transaction will commit during the next run.
+    OutgoingMessage.objects.all().delete()
+    default_client.flushdb()
+    jobs.job.enqueue()
+    worker = LocalWorker()
+    early_call = worker.start(*worker.claim())
+    default_client.flushdb()
+    slow_row.save()
+    relay()
+    assert len(plan()) == 1
+
+    worker.run_call(early_call)
+
+    assert jobs.calls == [1]
+    assert not early_call.is_committed
+
+
+@pytest.mark.parametrize("keyword", ["def", "async def"])
+def test_once_run_that_cannot_verify_its_lease_uses_no_attempt(define, keyword) -> None:
+    jobs = define_jobs(define, keyword, once=True, max_attempts=1)
+    result = jobs.job.enqueue()
+
+    replies = [ServerUnavailable("down"), True]
+    with mock.patch.object(exactly_once, "_owns_lock", side_effect=replies):
+        run_until_empty()
+        run_until_empty(advance_parked=True)
+
+    assert jobs.calls == [1, 1]
+    assert jobs.job.get_result(result.id).return_value == 100
+
+
+def test_merging_keeps_the_database_connection(define, monkeypatch) -> None:
+    job = define_jobs(define, once=True).job
+    job.enqueue()
+    survivor = job.enqueue()
+    closed = []
+
+    with monkeypatch.context() as patch:
+        patch.setattr(connection, "close", lambda: closed.append(True))
+        assert [call.deliveries[0].id for call in plan()] == [survivor.id]
+
+    assert not closed
