@@ -136,7 +136,9 @@ def test_crashed_message_is_undecided_while_its_transaction_may_commit(*, commit
 
     def check() -> bool | None:
         with ThreadPoolExecutor(1) as pool:
-            return pool.submit(is_committed, "default", deliveries[0]).result()
+            answer = pool.submit(is_committed, "default", deliveries[0])
+            pool.submit(connections.close_all)
+        return answer.result()
 
     with transaction.atomic():
         inbox_queries.record("default", deliveries, {})

@@ -15,7 +15,7 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from groupqueue.exceptions import InvalidMessage, PartlyPublished, PayloadTooLarge
-from groupqueue.outbox import commit_times
+from groupqueue.outbox import commit_times, queries
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.publishing import sending
 from groupqueue.tasks import GroupQueueBackend, aenqueue_many, cancel, compat, enqueue_many
@@ -245,6 +245,31 @@ def test_large_commit_makes_few_calls_within_its_time_limit(
     assert 2 <= len(deadlines) <= 4  # Each of the two pages may read the server's clock first.
     assert None not in deadlines
     assert job.get_result(results[-1].id).status == "READY"
+
+
+@IN_AND_OUTSIDE_ATOMIC
+@pytest.mark.parametrize("seconds_after_commit", [0, 600])
+@pytest.mark.parametrize("is_delayed", [False, True])
+def test_tasks_left_to_a_worker_keep_their_order_and_options(
+    define, monkeypatch, block, seconds_after_commit, is_delayed
+) -> None:
+    monkeypatch.setattr(queries, "MAX_BATCH_ROWS", 2)
+    monkeypatch.setattr(commit_times, "MAX_SECONDS_AFTER_COMMIT", seconds_after_commit)
+    monkeypatch.setattr(commit_times, "PUBLISHER_TIMEOUT_SECONDS", 0)
+    jobs = define(SOURCE, options={"group": "all", "dedup_key": "{key}", "expires_in": "2h"})
+    job = jobs.job
+    if is_delayed:
+        job = job.using(run_after=timezone.now() + datetime.timedelta(hours=1))
+    numbers = [*range(7), 0, 6]
+
+    with block():
+        results = enqueue_many(job, [(number, number) for number in numbers])
+
+    assert OutgoingMessage.objects.exists()
+    assert run_until_empty().processed == (0 if is_delayed else 7)
+    run_until_empty(advance_parked=True)
+    assert [key for key, _ in jobs.calls] == list(range(7))
+    assert [job.get_result(result.id).return_value for result in results] == numbers
 
 
 def test_rows_are_inserted_together(define) -> None:
