@@ -6,16 +6,20 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import pytest
+import redis
 
 from groupqueue import checks, conf
+from groupqueue.common import key_prefix_for_tests
 from groupqueue.common.compat import get_old_name
 from groupqueue.conf.presets import PRESETS
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS
 from groupqueue.exceptions import ConfigurationError
+from groupqueue.transport import connections, django_test_hooks
 
 if TYPE_CHECKING:
     from pytest_django import Settings
 
+RUN = "test-1798124916-5f3a9c01"
 ORIGIN = "set by PRESET 'production'"
 
 
@@ -76,6 +80,36 @@ def test_features_can_be_turned_off(settings: Settings) -> None:
 def test_errors_name_their_cause(settings: Settings, options: dict[str, Any], error: str) -> None:
     with pytest.raises(ConfigurationError, match=error):
         configure(settings, **options)
+
+
+@pytest.mark.parametrize(
+    ("setting", "kept"), [(None, {"plain"}), (True, set()), (False, {"default", "plain"})]
+)
+def test_preset_resets_only_its_own_queue_unless_the_setting_differs(
+    default_client: redis.Redis,
+    settings: Settings,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    setting: bool | None,
+    kept: set[str],
+) -> None:
+    cleanups = {lambda: True: "default", lambda: True: "plain"}
+    monkeypatch.setenv(key_prefix_for_tests.VARIABLE, RUN)
+    monkeypatch.setattr(key_prefix_for_tests, "_run_name", None)
+    monkeypatch.setattr(key_prefix_for_tests, "record_server", lambda _: None)
+    monkeypatch.setattr(key_prefix_for_tests, "row_cleanups", cleanups)
+    monkeypatch.setattr(connections, "used_in_tests", {})
+    plain = settings.GROUPQUEUE["default"]
+    settings.GROUPQUEUE = {"default": plain | {"PRESET": "production"}, "plain": plain}
+    settings.GROUPQUEUE_RESET_BETWEEN_TESTS = setting
+    connections.get_transport("default")
+    keys = {f"gq:{RUN}:{{{queue}:0}}:prio": queue for queue in settings.GROUPQUEUE}
+    default_client.mset(keys)
+
+    django_test_hooks.reset_queues()
+
+    assert {queue for key, queue in keys.items() if default_client.exists(key)} == kept
+    assert set(cleanups.values()) == kept
 
 
 def test_warning_about_attempts_names_the_preset(settings: Settings) -> None:
