@@ -123,6 +123,7 @@ class TaskOptions(NamedTuple):
     database: str | None
     task_options: Mapping[str, Mapping[str, Any]]
     strict: bool = False
+    eager: bool = False
 
     def get_retention_ms(self, delay_seconds: float = 0.0, *, is_finished: bool) -> int:
         """Return how long to keep a task's result, in milliseconds.

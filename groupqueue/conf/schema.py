@@ -489,6 +489,11 @@ TASK_KEYS = {
         validators.boolean,
         "whether ImmediateBackend converts and rejects values as GroupQueueBackend does",
     ),
+    "EAGER": Key(
+        False,
+        validators.boolean,
+        "whether ImmediateBackend ignores run_after and raises the exceptions of tasks",
+    ),
     "TASK_OPTIONS": Key(
         {}, _clean_task_options, "per-task options, keyed by dotted path or pattern"
     ),

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Mapping
 from decimal import Decimal
 from typing import Any, NamedTuple, Protocol
 
+from groupqueue.core.display_names import describe_subject
 from groupqueue.exceptions import CorruptMessage, InvalidMessage
 
 # msgspec is several times faster than the standard library. Both decode identically, and both
@@ -150,8 +151,9 @@ class JSONCodec:
                 # JSONEncoder doesn't reject excessive nesting or colliding keys.
                 _convert_content(content)
         except (TypeError, ValueError, RecursionError) as error:
+            subject = describe_subject(topic=content[0], payload=content[1])
             raise InvalidMessage(
-                f"the message for topic {content[0]!r} cannot be encoded as JSON: {error}"
+                f"the message for {subject} cannot be encoded as JSON: {error}"
             ) from error
         return body
 

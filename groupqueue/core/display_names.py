@@ -30,6 +30,12 @@ def get_name(topic: str, payload: Any) -> str:
     return str(name)[:MAX_TOPIC_LENGTH] if is_valid else topic
 
 
+def describe_subject(topic: str, payload: Any) -> str:
+    """Name a message's task or topic in an error."""
+    name = get_name(topic, payload)
+    return f"topic {topic!r}" if name == topic else f"the task {name}"
+
+
 def abbreviate_ungrouped(group: str, message_id: str = "") -> str:
     """Return the end of an ungrouped message's id, or else "". Without the id, go by its form."""
     is_ungrouped = group == message_id if message_id else _GENERATED_ID.fullmatch(group)

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from groupqueue.conf import QueueConfig, is_aware
-from groupqueue.core.display_names import TASK_TOPICS, get_name
+from groupqueue.core.display_names import TASK_TOPICS, describe_subject, get_name
 from groupqueue.core.generated_groups import reject_generated
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.message_options import build_envelope_options
@@ -73,8 +73,9 @@ def _encode(
     topic, group = message.topic, message.group
     body = config.codec.encode(topic, message.payload, message.headers)
     if len(body) > config.max_payload_bytes:
+        subject = describe_subject(topic, message.payload)
         raise PayloadTooLarge(
-            f"the encoded message for topic {topic!r} is {len(body)} bytes; the limit is"
+            f"the encoded message for {subject} is {len(body)} bytes; the limit is"
             f" {config.max_payload_bytes} (GROUPQUEUE[{config.name!r}]['MAX_PAYLOAD_BYTES'])"
         )
     raw_options = message.options

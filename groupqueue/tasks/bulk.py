@@ -63,9 +63,9 @@ async def aenqueue_many(
 
 
 def _has_custom_enqueue(task: Task[..., Any], backend: GroupQueueBackend) -> bool:
-    """Return whether a subclass expects to see each call."""
+    """Return whether a subclass or a mock expects to see each call."""
     return (
-        type(task).enqueue is not Task.enqueue
+        getattr(task.enqueue, "__func__", None) is not Task.enqueue
         or type(backend).enqueue is not GroupQueueBackend.enqueue
     )
 

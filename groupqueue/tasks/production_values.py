@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import warnings
 from collections.abc import Sequence
@@ -13,6 +12,7 @@ from groupqueue.core.message_validation import validate_group
 from groupqueue.tasks.compat import Task, normalize_json
 from groupqueue.tasks.serialization import (
     TOPIC,
+    add_task_name,
     describe_argument,
     encode_value,
     normalize_arguments,
@@ -36,6 +36,7 @@ def check_arguments(
         stored = _round_trip(task, serialize_task(task, args, kwargs))
     except Exception as error:  # A custom codec can raise anything.
         if is_strict:
+            add_task_name(error, task)
             raise
         _warn(task, f"enqueuing {task.module_path} raises {type(error).__name__}: {error}")
         return args, kwargs
@@ -54,11 +55,15 @@ def check_return_value(task: Task[..., Any], value: Any) -> Any:
         stored, difference = _round_trip(task, value), _CONVERTED
     except Exception:  # As in a worker, the task still succeeds.
         stored, difference = None, "cannot be stored, and is replaced with None"
-    if conf.task_options(task.backend).strict:
+    options = conf.task_options(task.backend)
+    if options.strict:
         return stored
-    with contextlib.suppress(TypeError, ValueError, RecursionError):
+    try:
         if _is_same(normalize_json(value), stored):
             return value
+    except (TypeError, ValueError, RecursionError):
+        if options.eager:  # Django would fail a task that succeeds in a worker.
+            return stored
     _warn(task, f"the return value of {task.module_path} {difference}")
     return value
 

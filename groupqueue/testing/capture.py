@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import logging
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
@@ -20,7 +22,14 @@ from groupqueue.testing import simulated_commits
 if TYPE_CHECKING:
     from django.tasks.base import Task
 
+log = logging.getLogger("groupqueue")
+
 MAX_DESCRIPTION_LENGTH = 300
+_COMMIT_HINT = (
+    "messages are sent after the commit, and a TestCase never commits. Wrap the code under test in"
+    " captureOnCommitCallbacks(execute=True), inside capture_published(). With pytest, use"
+    " django_capture_on_commit_callbacks(execute=True)."
+)
 
 
 @dataclass(slots=True)
@@ -75,6 +84,8 @@ class PublishedMessages(Sequence[PublishedMessage]):
         self.queue = queue
         """The queue whose messages are captured; None for all queues."""
         self._messages: list[PublishedMessage] = []
+        self._earlier_ids = _get_pending_ids()
+        """The uncommitted messages from before the capture, such as those of `setUp()`."""
 
     @overload
     def __getitem__(self, index: int) -> PublishedMessage: ...
@@ -145,8 +156,10 @@ class PublishedMessages(Sequence[PublishedMessage]):
         """
         matches = self.matching(topic, **criteria)
         if len(matches) == count or (count is None and matches):
+            if count is not None:
+                _warn_about_unseen(self._get_uncommitted().matching(topic, **criteria))
             return matches
-        times = {None: "", 1: " once"}.get(count, f" {count} times")
+        times = _describe_count(count)
         raise AssertionError(
             f"expected {_describe(topic, criteria)} to be published{times},"
             f" found {len(matches) or 'none'}. {self._summarize()}"
@@ -161,24 +174,28 @@ class PublishedMessages(Sequence[PublishedMessage]):
             task: The task. The options set by `using()` are not compared.
             *args: The arguments, as for `enqueue()`. Passing one by position or by name, or
                 omitting its default value, makes no difference. `mock.ANY` matches any value.
-            **kwargs: The keyword arguments.
+            **kwargs: The keyword arguments. Unless the task itself accepts `count`, that is the
+                exact number of matches to expect. If it is the only argument, every call matches.
 
         Returns:
             The matching messages.
 
         Raises:
-            AssertionError: If there is no such message.
+            AssertionError: If the number of matches is not as expected.
+            TypeError: If `count` is 0 and the arguments don't fit the task, so could never match.
         """
-        expected = _bind(task, args, kwargs)
-        matches = [
-            message
-            for message in self.matching(task.module_path)
-            if message.topic in TASK_TOPICS and _arguments_match(message, task, expected)
-        ]
-        if not matches:
-            call = _describe(task.module_path, expected)
-            raise AssertionError(f"expected {call} to be enqueued. {self._summarize()}")
-        return matches
+        count = None if _accepts_count(task) else kwargs.pop("count", None)
+        expected = None
+        if count is None or args or kwargs:
+            expected = _bind(task, args, kwargs, must_fit=count == 0)
+        matches = self._find_calls(task, expected)
+        if len(matches) == count or (count is None and matches):
+            if count is not None:
+                _warn_about_unseen(self._get_uncommitted()._find_calls(task, expected))
+            return matches
+        call = _describe(task.module_path, expected or {})
+        times = _describe_count(count)
+        raise AssertionError(f"expected {call} to be enqueued{times}. {self._summarize()}")
 
     def assert_nothing_published(self) -> None:
         """Assert that no message was published.
@@ -188,10 +205,12 @@ class PublishedMessages(Sequence[PublishedMessage]):
         """
         if self:
             raise AssertionError(f"expected nothing to be published. {self._summarize()}")
+        _warn_about_unseen(self._get_uncommitted())
 
     def clear(self) -> None:
         """Discard the messages captured so far."""
         self._messages.clear()
+        self._earlier_ids = _get_pending_ids()
 
     def add(self, queue: str, envelopes: Sequence[Envelope]) -> None:
         """Record messages. Called by `capture_published`.
@@ -219,6 +238,22 @@ class PublishedMessages(Sequence[PublishedMessage]):
                 )
             )
 
+    def _find_calls(
+        self, task: Task[..., Any], arguments: dict[str, Any] | None
+    ) -> list[PublishedMessage]:
+        calls = [call for call in self.matching(task.module_path) if call.topic in TASK_TOPICS]
+        if arguments is None:
+            return calls
+        return [call for call in calls if _arguments_match(call, task, arguments)]
+
+    def _get_uncommitted(self) -> PublishedMessages:
+        """Return the messages that are missing only because a TestCase never commits."""
+        uncommitted = PublishedMessages(self.queue)
+        for queue, envelope in simulated_commits.get_pending():
+            if self.queue in (None, queue) and envelope.id not in self._earlier_ids:
+                uncommitted.add(queue, [envelope])
+        return uncommitted
+
     def _summarize(self) -> str:
         if self:
             lines = [f"\n  {number}. {message}" for number, message in enumerate(self, 1)]
@@ -226,10 +261,7 @@ class PublishedMessages(Sequence[PublishedMessage]):
         if simulated_commits.has_unsent():
             return (
                 "Nothing was published, but publish() was called in a transaction that is still"
-                " open:"
-                " messages are sent after the commit, and a TestCase never commits. Wrap the"
-                " code under test in captureOnCommitCallbacks(execute=True), inside"
-                " capture_published()."
+                f" open: {_COMMIT_HINT}"
             )
         return "Nothing was published."
 
@@ -270,6 +302,30 @@ def capture_published(queue: str | None = None) -> Iterator[PublishedMessages]:
 # Helpers ---------------------------------------------------------------------------------
 
 
+def _get_pending_ids() -> set[str]:
+    return {envelope.id for _, envelope in simulated_commits.get_pending()}
+
+
+def _warn_about_unseen(messages: Sequence[PublishedMessage]) -> None:
+    if not messages:
+        return
+    name = get_name(messages[0].topic, messages[0].payload)
+    text = f"This assertion passed only because it cannot see {name!r}: {_COMMIT_HINT}"
+    try:
+        warnings.warn(text, RuntimeWarning, stacklevel=3)
+    except RuntimeWarning:  # With -W error, raising would break tests that used to pass.
+        log.warning("%s", text, extra={"action": "assertion_before_commit"})
+
+
+def _describe_count(count: int | None) -> str:
+    return {None: "", 1: " once"}.get(count, f" {count} times")
+
+
+def _accepts_count(task: Task[..., Any]) -> bool:
+    parameters = get_cached_signature(task.func).parameters.values()
+    return any(item.name == "count" or item.kind is item.VAR_KEYWORD for item in parameters)
+
+
 def _field_matches(message: PublishedMessage, name: str, value: Any) -> bool:
     actual = getattr(message, name)
     if actual == _normalize_option(name, value):
@@ -287,11 +343,18 @@ def _arguments_match(
     )
 
 
-def _bind(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+def _bind(
+    task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], *, must_fit: bool = False
+) -> dict[str, Any]:
     """Return the arguments of a task by name, including default values."""
     try:
         bound = get_cached_signature(task.func).bind(*[None] * task.takes_context, *args, **kwargs)
-    except TypeError:  # A decorator may change the arguments.
+    except TypeError as error:
+        is_decorated = hasattr(task.func, "__wrapped__")  # A decorator may change the arguments.
+        if must_fit and not is_decorated:
+            raise TypeError(
+                f"the arguments don't fit the task {task.module_path}: {error}"
+            ) from None
         return {"*args": list(args), "**kwargs": kwargs}
     bound.apply_defaults()
     return dict(list(bound.arguments.items())[task.takes_context :])

@@ -12,6 +12,7 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from groupqueue.conf import get_config
+from groupqueue.core.messages import Envelope
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.publishing import transactions
 from groupqueue.transport.connections import get_transport
@@ -23,6 +24,13 @@ log = logging.getLogger("groupqueue")
 def has_unsent() -> bool:
     """Return whether any published message is waiting for a commit."""
     return any(_publishing_hooks(connection) for connection in _connections())
+
+
+def get_pending() -> Iterator[tuple[str, Envelope]]:
+    """Yield the queue and envelope of each message that `send_pending` would send."""
+    for connection in _connections():
+        if _only_testcase_is_open(connection):
+            yield from transactions.get_unsent(connection)
 
 
 def send_pending() -> None:

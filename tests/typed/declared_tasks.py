@@ -27,3 +27,33 @@ assert_type(collect.enqueue(order=17).return_value, int)
 charge.enqueue("17")  # type: ignore[arg-type]
 ship.enqueue()  # type: ignore[call-arg]
 task(group=17)  # type: ignore[call-overload]
+
+
+@task(dedup_key="{order}", expires_in="1h")
+async def track(order: int, details: dict[str, Any]) -> str:
+    return f"{order}: {details}"
+
+
+@task(takes_context=True)
+async def count_attempts(context: TaskContext[Any, Any]) -> int:
+    return context.attempt
+
+
+@task
+def load(order: int) -> Any: ...
+
+
+assert_type(ship.enqueue(17).return_value, None)
+assert_type(track.enqueue(17, {}).return_value, str)
+assert_type(count_attempts.enqueue().return_value, int)
+assert_type(track.call(17, {}), str)
+load.enqueue("17")  # type: ignore[arg-type]
+track.using(priority=1).enqueue("17", {})  # type: ignore[arg-type]
+charge.call("17")  # type: ignore[arg-type]
+task(max_atempts=3)  # type: ignore[call-overload]
+task(takes_context=True, max_atempts=3)  # type: ignore[call-overload]
+
+
+async def enqueue_asynchronously() -> None:
+    assert_type(await track.acall(17, {}), str)
+    await charge.aenqueue("17")  # type: ignore[arg-type]

@@ -1,0 +1,36 @@
+"""Let tests replace the methods of a task, although its fields are frozen."""
+
+from __future__ import annotations
+
+from dataclasses import FrozenInstanceError
+from inspect import ismethod
+from typing import Any
+
+_METHODS = ("enqueue", "aenqueue", "using", "call", "acall", "get_result", "aget_result")
+
+
+class Patchable:
+    """Gives a dataclass with slots a `__dict__`, which holds the replaced methods."""
+
+
+def allow_patching(task_class: Any) -> None:
+    """Replace the guards of a frozen dataclass, which may not define them in its body."""
+    task_class.__setattr__ = _set_method
+    task_class.__delattr__ = _restore_method
+
+
+def _set_method(task: Patchable, name: str, value: object) -> None:
+    _restore_method(task, name)
+    # monkeypatch undoes a patch by assigning the original, which would hide a patch of the class.
+    is_original = ismethod(value) and value == getattr(task, name)
+    if not is_original:
+        vars(task)[name] = value
+
+
+def _restore_method(task: Patchable, name: str) -> None:
+    if name not in _METHODS:
+        raise FrozenInstanceError(
+            f"cannot change {name!r} of a task: call using() to change an option, or patch one of"
+            f" {', '.join(_METHODS)}"
+        )
+    vars(task).pop(name, None)
