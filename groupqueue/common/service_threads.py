@@ -30,6 +30,10 @@ class Activity(Protocol):
 class ServiceThread(threading.Thread):
     """An untraced daemon thread. It is dead if it raises, and stalled if it stays busy."""
 
+    # At a breakpoint, debugpy suspends all other threads, and leases would expire.
+    pydev_do_not_trace = True
+    is_pydev_daemon_thread = True
+
     def __init__(
         self,
         name: str,

@@ -75,6 +75,12 @@ def is_silenced(check_id: str) -> bool:
     return f"groupqueue.{check_id}" in settings.SILENCED_SYSTEM_CHECKS
 
 
+def has_default_logging() -> bool:
+    """Return whether the "django" logger has the handlers that Django gives it."""
+    is_standard = settings.LOGGING_CONFIG == "logging.config.dictConfig"
+    return is_standard and "django" not in (settings.LOGGING or {}).get("loggers", {})
+
+
 def is_debug() -> bool:
     """Return whether DEBUG is enabled."""
     return bool(settings.DEBUG)

@@ -33,6 +33,7 @@ _STATUS = struct.Struct("=ddQ256pB")
 _ENTRY = struct.Struct(f"={_IDENTITY}{_STATUS.format[1:]}")
 _ENTRY_BYTES = 1024
 _STATUS_OFFSET, _ACTIVITY_OFFSET = _ENTRY.size - _STATUS.size, _ENTRY.size - 1
+_DEADLINE_OFFSET = _STATUS_OFFSET + struct.calcsize("=d")
 _SESSION_BYTES = 512 * 1024
 _MIN_BYTES, _MAX_BYTES = 1 << 20, 1 << 26  # Unused entries take no memory.
 # A sandbox may lack or deny memfd_create(), and a container may have no writable /tmp.
@@ -144,6 +145,10 @@ class Board:
         """Write the fields from `started_at` onwards."""
         start, name = offset + _STATUS_OFFSET, label.encode("utf-8", "replace")
         _STATUS.pack_into(self._memory, start, started_at, deadline, thread, name, activity)
+
+    def clear_deadline(self, offset: int) -> None:
+        """Keep the supervisor from enforcing an entry's timeout."""
+        struct.pack_into("=d", self._memory, offset + _DEADLINE_OFFSET, math.inf)
 
     def write_activity(self, offset: int, activity: int) -> None:
         """Write only the activity."""

@@ -15,7 +15,7 @@ from groupqueue.core.delivery import Delivery
 from groupqueue.core.exception_chains import get_exc_info
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.periodic import get_schedules, log_halted
-from groupqueue.worker import log_escaping
+from groupqueue.worker import console, log_escaping
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -51,8 +51,11 @@ def configure_logging(verbosity: int) -> None:
     if not root.hasHandlers():
         handler = logging.StreamHandler()
         handler.name = _DEFAULT_HANDLER
-        handler.setFormatter(logging.Formatter("%(asctime)s %(process)d %(levelname)s %(message)s"))
+        handler.setFormatter(
+            console.ConsoleFormatter("%(asctime)s %(process)d %(levelname)s %(message)s")
+        )
         root.addHandler(handler)
+        console.shorten_task_failures()
     if root.level == logging.NOTSET:
         root.setLevel(_LEVELS.get(verbosity, logging.INFO))
     _connect(signals.message_failed, _log_failed, logging.WARNING)

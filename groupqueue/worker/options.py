@@ -37,6 +37,9 @@ class WorkerOptions:
     """The address of the health probe server, as "port" or "host:port"."""
     unsafe_server: bool = False
     verbosity: int = 1
+    reload: bool = False
+    terminal: str = ""
+    """The path of the terminal on the supervisor's standard input, if any."""
     schedules: dict[str, str] = field(default_factory=dict, compare=False)
     """The supervisor's version of each schedule."""
     is_isolated: bool = False
@@ -45,7 +48,8 @@ class WorkerOptions:
     def to_json(self) -> str:
         """Serialise the options for a child process."""
         # Earlier releases reject options that they don't know. The schedules are sent separately.
-        omitted = ("schedules", "" if self.is_isolated else "is_isolated")
+        unset = [name for name in ("is_isolated", "reload", "terminal") if not getattr(self, name)]
+        omitted = ("schedules", *unset)
         return json.dumps({key: item for key, item in asdict(self).items() if key not in omitted})
 
     @classmethod

@@ -30,7 +30,7 @@ from groupqueue.database.connection_reuse import (
 from groupqueue.database.schema_changes import record_migration_files
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.transport.connections import new_transport, new_transports
-from groupqueue.worker import log_thread
+from groupqueue.worker import debugging, log_thread
 from groupqueue.worker.background_threads import PeriodicThread
 from groupqueue.worker.board import Board
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
@@ -53,6 +53,7 @@ from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import get_stop_signals, install_signal_handler
 from groupqueue.worker.process_limits import RecyclingLimits
 from groupqueue.worker.services.bulk_jobs import BulkJobService
+from groupqueue.worker.services.code_watcher import CodeWatcher
 from groupqueue.worker.services.evictor import Evictor
 from groupqueue.worker.services.health_reporter import LivenessReporter
 from groupqueue.worker.services.heartbeats import HeartbeatSender
@@ -80,6 +81,7 @@ def run(options_json: str, commands: FileIO, *, report_to: int, board_fd: int = 
     """Run a worker process until it is stopped, and return the exit code."""
     options = WorkerOptions.from_json(options_json)
     configure_logging(options.verbosity)
+    debugging.install(options.terminal)
     handlers.discover()
     if options.conn_max_age is not None:
         set_conn_max_age(float(options.conn_max_age))
@@ -189,6 +191,7 @@ class WorkerProcess:
             self._dispatcher.pool.loop,
             restart=self._shutdown.restart,
             exit_now=self._shutdown.force,
+            report=self._report,
             expire_leases=lambda: expire_leases(self._table, self._signal_thread.send_signal),
         )
         self._recycling: RecyclingLimits | None = None
@@ -220,8 +223,7 @@ class WorkerProcess:
         self._table.board.pulse()
         self._watchdog.start()
         self._heartbeats.register()
-        self._renewer.start()
-        self._maintenance.start()
+        self._start_periodic_threads()
         queues = self._options.queues
         signals.send(signals.worker_started, type(self), worker_id=self.worker_id, queues=queues)
         self._start_relay()
@@ -261,6 +263,12 @@ class WorkerProcess:
             thread.join(LAST_STEP_SECONDS)
         self._shutdown.finish()
         return self._shutdown.exit_code
+
+    def _start_periodic_threads(self) -> None:
+        self._renewer.start()
+        self._maintenance.start()
+        if self._options.reload:
+            CodeWatcher(lambda: self._report({"code_changed": True})).start()
 
     def _stop_periodic_threads(self) -> None:
         for thread in (self._renewer, self._maintenance, self._scheduler):

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from groupqueue.worker import log_thread, timeouts
+from groupqueue.worker import debugging, log_thread, timeouts
 from groupqueue.worker.background_threads import PeriodicThread
 
 if TYPE_CHECKING:  # The supervisor imports this module, and doesn't need these.
@@ -51,11 +51,13 @@ class Watchdog(PeriodicThread):
         restart: Callable[[float], None],
         exit_now: Callable[[], None],
         expire_leases: Callable[[], float],
+        report: Callable[[dict[str, object]], None] = lambda _: None,
     ) -> None:
         """Initialise the watchdog.
 
         `restart` drains the process within a number of seconds. `expire_leases` must not block, and
-        returns the monotonic time at which the next lease expires.
+        returns the monotonic time at which the next lease expires. `report` sends fields to the
+        supervisor.
         """
         super().__init__(
             "watchdog",
@@ -70,6 +72,8 @@ class Watchdog(PeriodicThread):
         self._expire_leases = expire_leases
         self._is_restarting = self._is_orphaned = False
         self._checked_at = math.inf
+        self._report_status = report
+        self._debugged: set[HandlerCall] = set()
 
     def start(self) -> None:
         """Check the running calls until the process exits."""
@@ -82,6 +86,8 @@ class Watchdog(PeriodicThread):
     def check(self, now: float) -> None:
         """Take the next step for each call that has passed its deadline."""
         self._measure_stall()
+        if self._exempt_debugged_calls():
+            return
         overdue = [
             call
             for call in list(self._table.running)
@@ -115,6 +121,27 @@ class Watchdog(PeriodicThread):
         self._is_orphaned = True
         deadlines = [call.deadline for call in list(self._table.running)]
         _arm_exit(min(deadlines, default=math.inf) - time.monotonic())
+
+    def _exempt_debugged_calls(self) -> bool:
+        """While a debugger is active, remove all current timeouts and return True.
+
+        The other calls may be waiting for the paused one, for example on the event loop.
+        """
+        is_active = debugging.is_active()
+        if not is_active and not self._debugged:
+            return False
+        debugged = set(self._table.running)
+        if is_active:
+            for call in debugged:
+                call.deadline = math.inf
+            for owned in self._table.all():
+                self._table.board.clear_deadline(owned.offset)
+        else:
+            debugged &= self._debugged
+        if bool(debugged) != bool(self._debugged):
+            self._report_status({"is_debugging": bool(debugged)})
+        self._debugged = debugged
+        return is_active
 
     def _measure_stall(self) -> None:
         now = time.monotonic()

@@ -24,7 +24,7 @@ from dataclasses import asdict, dataclass, replace
 from groupqueue import integrations
 from groupqueue.handlers import registered
 from groupqueue.periodic import DIFFERING_HINT, describe_schedules
-from groupqueue.worker import blame, log_thread, subprocesses
+from groupqueue.worker import blame, debugging, log_thread, subprocesses
 from groupqueue.worker import child as child_main
 from groupqueue.worker.board import Board
 from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_TIMEOUT, FINAL_STOP_REASONS
@@ -81,7 +81,12 @@ class Supervisor:
 
         Each worker process runs `entry_point`, or only `django.setup()` if `entry_point` is None.
         """
-        self._options = options = replace(options, schedules=describe_schedules(options.queues))
+        options = replace(
+            options,
+            schedules=describe_schedules(options.queues),
+            terminal=debugging.find_terminal(),
+        )
+        self._options = options
         self._entry_point = entry_point
         self._children = [
             ChildProcess(number, self._get_process_options(number))
@@ -183,7 +188,9 @@ class Supervisor:
 
     def _process_signals(self) -> None:
         """Drain on a code change or on the first OS signal. Stop immediately on a second signal."""
-        commands = ("drain", "stop")[: max(self._signals_seen, self._has_code_changed)]
+        # Draining has a time limit, which would end a debugging session.
+        should_reload = self._has_code_changed and not any(map(_is_debugging, self._children))
+        commands = ("drain", "stop")[: max(self._signals_seen, should_reload)]
         for command in commands:
             if command not in self._commands_sent:
                 self.broadcast(command)
@@ -301,6 +308,8 @@ class Supervisor:
                         self._compare_handlers(set(fields["topics"]))
                     elif "schedule" in fields:
                         self._warn_about_schedule(*fields["schedule"])
+                    elif "code_changed" in fields:
+                        self.request_reload()
                     elif "reconnects" in fields:
                         self._warn_about_reconnects(*fields["reconnects"])
                     else:
@@ -419,6 +428,8 @@ class Supervisor:
             self._read_reports(child)
             self._unregister(child.report_fd)
             os.close(child.report_fd)
+        if _is_debugging(child):
+            debugging.restore_terminal()
         exited_cleanly = process.returncode == 0 and "reason" in child.status
         if "exit" in child.status or (not exited_cleanly and "worker_id" in child.status):
             self._reaper.reap(child)
@@ -487,6 +498,10 @@ def _start_child(
         threading.Thread(target=wait, daemon=True).start()
         cleanup.pop_all()
     return process, read_fd, write_fd, board
+
+
+def _is_debugging(child: ChildProcess) -> bool:
+    return child.process is not None and bool(child.status.get("is_debugging"))
 
 
 def _is_alive(child: ChildProcess) -> bool:
