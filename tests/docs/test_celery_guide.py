@@ -47,3 +47,17 @@ DATABASES["default"]["OPTIONS"] = {{"timeout": 60, "transaction_mode": "IMMEDIAT
     shop.environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
 
     shop.run("python -m pytest --rootdir . -p no:cacheprovider --exitfirst scenarios.py")
+
+
+def test_eager_settings(shop: Project):
+    code = """
+from django.core import mail
+from django.utils import timezone
+from shop.tasks import send_receipt
+
+send_receipt.using(run_after=timezone.now()).enqueue(17)
+print(mail.outbox[0].subject)
+"""
+    output = shop.run("django-admin shell --settings mysite.settings_for_tests -c", code)
+
+    assert "Receipt for order 17" in output
