@@ -24,7 +24,7 @@ def test_options_table_matches_defaults() -> None:
 
 @pytest.mark.usefixtures("default_client")
 def test_examples_run(define: Define) -> None:
-    _, definitions, calls, *_ = blocks(PAGE.read_text(), "python")
+    definitions, calls, *_ = blocks(PAGE.read_text(), "python")
     shop = define(definitions.text)
 
     result = calls.run(charge=shop.charge, ship=shop.ship)["result"]
