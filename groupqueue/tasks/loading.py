@@ -85,7 +85,8 @@ def _warn_if_outside_project(module: str) -> None:
     if not _is_in_project(module):
         log.warning(
             "Module %r is not in an installed app, so workers will not import it on demand. To"
-            " let them run its tasks, import the module in an app's handlers.py",
+            " let them run its tasks, add its app to INSTALLED_APPS, or import the module in an"
+            " app's handlers.py",
             module,
             extra={"action": "task_outside_apps"},
         )

@@ -39,6 +39,13 @@ assert page.status_code == 200
 print("acknowledged" in page.content.decode().lower())
 """
 
+POLL_OUTBOX = """
+import logging, sys
+from groupqueue.outbox.relay import TableRelay
+logging.basicConfig(stream=sys.stdout)
+TableRelay("default", "default", "worker").poll(leader_only=False)
+"""
+
 ENQUEUE = """
 from shop.tasks import update_order
 for status in ("paid", "shipped"):
@@ -95,6 +102,7 @@ def _follow_readme(project: Project) -> None:
     project.run("python manage.py check --fail-level WARNING")
     with pytest.raises(AssertionError, match=r"manage\.py migrate"):
         project.shell(calls.text)
+    assert "manage.py migrate" in project.shell(POLL_OUTBOX)
     project.run(migrate)
     project.shell(calls.text)
 
