@@ -77,7 +77,8 @@ def _wrap_pdb(terminal: str) -> None:
         if thread in _prompting_threads:  # The `debug` command nests prompts.
             original(self, intro)
             return
-        self.nosigint = True  # After `continue`, Ctrl-C must still stop the worker.
+        # After `continue`, Ctrl-C must still stop the worker.
+        self.nosigint = True  # type: ignore[attr-defined]
         _prompting_threads.add(thread)
         try:
             if self.stdin is not sys.stdin:  # A remote debugger has its own input.

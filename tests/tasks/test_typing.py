@@ -15,7 +15,7 @@ follow_imports = skip
 ignore_missing_imports = true
 no_site_packages = true
 
-[mypy-groupqueue.tasks,groupqueue.tasks.decorators,groupqueue.tasks.compat]
+[mypy-groupqueue.tasks,groupqueue.tasks.decorators,groupqueue.tasks.compat,groupqueue.core.*]
 follow_imports = silent
 """
 PROGRAM = """
