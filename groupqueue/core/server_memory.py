@@ -33,9 +33,13 @@ class Memory(NamedTuple):
     @property
     def is_critical(self) -> bool:
         """Whether the server may soon reject messages."""
-        if not self.is_nearly_full:
-            return False
-        return self.ratio > CRITICAL_RATIO or self.limit_bytes - self.used_bytes < MIN_FREE_BYTES
+        return self.is_nearly_full and self.used_bytes > self.critical_bytes
+
+    @property
+    def critical_bytes(self) -> float:
+        """The use above which memory is critical."""
+        level_bytes = min(self.limit_bytes * CRITICAL_RATIO, self.limit_bytes - MIN_FREE_BYTES)
+        return max(level_bytes, self.limit_bytes * NEARLY_FULL_RATIO)
 
 
 def decode_memory(reply: Sequence[int]) -> Memory | None:

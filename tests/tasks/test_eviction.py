@@ -8,6 +8,7 @@ import json
 import threading
 import time
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +35,7 @@ from groupqueue.worker.services.eviction import EvictionInterrupted, ServerEvict
 from groupqueue.worker.services.evictor import Evictor
 from support.servers import Server, start_server, wait_until
 from tests.tasks.conftest import Define
+from tests.tasks.test_links import enqueue_twice
 
 MB = 2**20
 DAY = datetime.timedelta(days=1)
@@ -220,6 +222,79 @@ def test_link_is_dropped_with_its_target(jobs: Any, default_client: Any) -> None
     assert not default_client.keys("*:task:*")
 
 
+@pytest.mark.django_db(transaction=True)
+def test_link_to_a_durable_dead_letter_is_dropped(
+    jobs: Any, default_client: Any, settings: Any
+) -> None:
+    options = {"OUTBOX": True, "DURABLE": True}
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
+    enqueue_twice(jobs.die.using(group="group"))
+    run_until_empty(raise_errors=False)
+    # A scan can reach the result before the links.
+    default_client.delete(*default_client.keys("*:result:*"))
+
+    assert drop_results() == 1
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_link_to_a_waiting_task_without_a_record_is_kept(
+    jobs: Any, default_client: Any, settings: Any, *, is_durable: bool
+) -> None:
+    options = {"OUTBOX": True, "DURABLE": is_durable}
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
+    for key in ("first", "second"):
+        enqueue_twice(jobs.succeed.using(group="group"), key=key)
+    default_client.delete(*default_client.keys("*:result:*"))
+
+    assert drop_results() == 0
+
+
+def test_long_chain_of_links_is_dropped_in_one_scan(define: Define, default_client: Any) -> None:
+    job = define("@task\ndef job(): pass").job
+    chain = [*(new_id() for _ in range(100)), job.enqueue().id]
+    for source, target in pairwise(chain):
+        link = {"group": chain[-1], "link": target, "kind": "superseded"}
+        default_client.hset(f"{get_queue().prefix}:task:{source}", mapping=link)
+    assert drop_results() == 0
+
+    run_until_empty()
+
+    assert drop_results() == len(chain)
+
+
+@pytest.mark.parametrize("retention", [0, 600])
+def test_merged_calls_leave_nothing(define: Define, default_client: Any, retention: int) -> None:
+    source = f"""
+        @task(coalesce=True, result_retention={retention})
+        def job(): calls.append(drop_results())
+    """
+    module = define(source, drop_results=drop_results)
+    for _ in range(3):
+        module.job.enqueue()
+    run_until_empty()
+
+    drop_results()
+
+    assert module.calls == [0]
+    assert not default_client.keys("*:task:*")
+
+
+@pytest.mark.parametrize("state", ["RUNNING", "FAILED", "SUCCESSFUL"])
+def test_leased_task_beyond_the_read_budget_is_kept(default_client: Any, state: str) -> None:
+    prefix = get_queue().prefix
+    for group in ("first", "second"):
+        envelopes = [raw_envelope(group, b"x" * 100_000, 0) for _ in range(30)]
+        get_transport().publish_envelopes(envelopes)
+        [lease] = get_transport().fetch("worker", [], 1, visibility=600, batch=30).leases
+        key = f"{prefix}:result:{lease.rest[-1].id}"
+        default_client.rpush(key, group, "body", f"{lease.token} {state} 1 ")
+
+    page = get_queue().perform(calls.eviction.scan_results(prefix, "0", 10**14))
+
+    assert not page.tasks
+
+
 @pytest.mark.django_db(transaction=True, databases="__all__")
 def test_result_of_a_task_in_the_outbox_is_kept(jobs: Any, settings: Any) -> None:
     options = {"OUTBOX": True, "MAX_GROUP_DEPTH": 1}
@@ -297,15 +372,22 @@ def test_history_and_metrics_give_way_to_live_work(
     assert int(client.get(f"{prefix}:history:state").split()[0]) == pages * 64
     assert client.exists(*results, *metrics) == 102
 
-    client.setrange("live", 16 * MB, "x")
+    client.setrange("live", 20 * MB, "x")
     monkeypatch.setattr(eviction, "LAST_RESORT_SECONDS", 3600)
     assert not new_eviction().make_room()
     assert client.zcard(f"{prefix}:history") == pages
 
     monkeypatch.setattr(eviction, "LAST_RESORT_SECONDS", 0)
     assert not new_eviction().make_room()
+    assert client.zcard(f"{prefix}:history") == pages  # Live work alone fills the server.
 
-    assert 0 < client.zcard(f"{prefix}:history") < 60
+    client.config_set("maxmemory", client.info("memory")["used_memory"] + 4 * MB)
+    new_eviction().make_room()
+    assert pages / 2 < client.zcard(f"{prefix}:history") < pages
+
+    fill_to(client, 1)
+    new_eviction().make_room()
+    assert 0 < client.zcard(f"{prefix}:history") < 80
     assert client.keys("*:work:*") == [metrics[0].encode()]
 
 

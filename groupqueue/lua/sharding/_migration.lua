@@ -304,6 +304,14 @@ local function has_later_tick(key, fields)
   return (tonumber(redis.pcall("HGET", key, "tick")) or 0) > tick_ms
 end
 
+-- The source's `links` doesn't migrate; see expire_links.
+local function list_if_linked(shard, id)
+  local link, is_merged = unpack(redis.call("HMGET", shard.prefix .. ":task:" .. id, "link", "merged"))
+  if not link and not is_merged then return end
+  redis.pcall("RPUSH", shard.prefix .. ":links", id)
+  redis.call("PEXPIRE", shard.prefix .. ":links", format_int(PENDING_TASK_TTL_MS))
+end
+
 function unpackers.key(shard, name, ttl_ms, kind, ...)
   local key = shard.prefix .. ":" .. name
   -- The publisher's task record must not replace the worker's.
@@ -312,6 +320,8 @@ function unpackers.key(shard, name, ttl_ms, kind, ...)
   redis.call("DEL", key)
   redis.call(({ string = "SET", list = "RPUSH", hash = "HSET" })[kind], key, ...)
   if ttl_ms ~= "-1" then redis.call("PEXPIRE", key, ttl_ms) end
+  local task_id = string.match(name, "^task:(.*)$")
+  if task_id and kind == "hash" then list_if_linked(shard, task_id) end
   local watched = string.find(name, "^receipt:") and shard.prefix .. ":watched"
   if watched and tonumber(ttl_ms) > math.max(0, redis.call("PTTL", watched)) then
     redis.call("SET", watched, "1", "PX", ttl_ms)

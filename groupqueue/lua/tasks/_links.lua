@@ -54,16 +54,6 @@ local function read_link_target(shard, id)
   return shard.link_targets[id]
 end
 
---@define is_link_finished
--- Return whether an id has a link, and the task that it leads to has finished or no longer exists.
---@include try_read
---@include read_link_target
-local function is_link_finished(shard, id)
-  local link = try_read("HGET", shard.prefix .. ":task:" .. id, "link")
-  if not link then return false end
-  return not read_link_target(shard, link).is_waiting
-end
-
 --@define expire_links
 -- Check the first `count` ids of `links`. If a link's target has finished, the link now expires with the target's
 -- record. The other ids go to the end of the list.
@@ -71,6 +61,7 @@ end
 --@include try_read
 --@include read_link_target
 --@include is_task_head
+--@include load_move
 
 -- Return whether the link must be checked again.
 local function check_link(shard, id)
@@ -95,6 +86,10 @@ end
 local function expire_links(shard, count)
   local list = shard.prefix .. ":links"
   if (try_read("LLEN", list) or 0) == 0 then return end
+  -- During resharding, a target may be in another shard. A worker's call hasn't read the layout.
+  local routing = { prefix = shard.prefix }
+  load_move(routing, try_read("GET", shard.prefix .. ":layout"))
+  if routing.move then return end
   for _, id in ipairs(redis.call("LPOP", list, format_int(count))) do
     if check_link(shard, id) then redis.call("RPUSH", list, id) end
   end

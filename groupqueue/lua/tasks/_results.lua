@@ -13,6 +13,23 @@ local function is_task_head(shard, group, id)
   return string.sub(head or "", 1, ID_LENGTH) == id
 end
 
+--@define find_kept_group
+-- Return the group of a message that a database keeps, or nil.
+--@include try_read
+--@include read_durable
+--@include parse_kept
+local function find_kept_group(shard, id)
+  local durable = read_durable(shard)
+  for _, database in ipairs(durable and durable.databases or {}) do
+    local kept = try_read("HGET", shard.prefix .. ":kept:" .. database, id)
+    if kept then
+      local _, group = parse_kept(id, kept)
+      return group
+    end
+  end
+  return nil
+end
+
 --@define read_task_record
 -- Return a task's record: its group, its message body and up to 100 status entries; see `record_task`. To tolerate a
 -- wrong type, pass try_read as `read_key`.

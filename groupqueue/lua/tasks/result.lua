@@ -16,8 +16,7 @@
 --@include read_task_record
 --@include format_start_entry
 --@include follow_links
---@include read_durable
---@include parse_kept
+--@include find_kept_group
 --@include parse_scheduled_group
 local MAX_SHORT_DEPTH = 16
 local MAX_HOPS = 1000
@@ -31,18 +30,6 @@ reset_read_budget(shard)
 local target = follow_links(shard, id, MAX_HOPS)
 if target.id ~= id then return { "linked", target.id, target.is_superseded and 1 or 0 } end
 
-local function find_group()
-  local durable = read_durable(shard)
-  for _, database in ipairs(durable and durable.databases or {}) do
-    local kept = try_read("HGET", prefix .. ":kept:" .. database, id)
-    if kept then
-      local _, group = parse_kept(id, kept)
-      return group
-    end
-  end
-  return id -- The group of an ungrouped task is named after its id.
-end
-
 -- Return a record without entries if the message is scheduled, or is the head of a known group.
 local function build_record()
   local group, element
@@ -51,7 +38,7 @@ local function build_record()
     group = parse_scheduled_group(scheduled)
     element = string.sub(scheduled, SCHEDULED_HEADER_LENGTH + #group + 1)
   else
-    group = find_group()
+    group = find_kept_group(shard, id) or id -- The group of an ungrouped task is named after its id.
     element = try_read("LINDEX", prefix .. ":q:" .. get_lease_name(shard, group, id), 0)
   end
   if not element or string.sub(element, 1, ID_LENGTH) ~= id then return nil end

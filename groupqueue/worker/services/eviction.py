@@ -98,8 +98,7 @@ class ServerEviction:
         self._critical_since = min(self._critical_since, time.monotonic())
         if time.monotonic() - self._critical_since >= LAST_RESORT_SECONDS:
             self._drop_metrics()
-            if self._read_memory().is_critical:
-                self._limit_history(memory.limit_bytes * MIN_HISTORY_RATIO)
+            self._trim_history_for_room()
         return False
 
     def hold_role(self, seconds: float = ROLE_TTL_SECONDS) -> eviction.Election:
@@ -179,6 +178,15 @@ class ServerEviction:
                 if not entries:
                     break
                 self.deleted[shard.queue].history_entries += entries
+
+    def _trim_history_for_room(self) -> None:
+        """Delete as much history as live work needs, and none if that alone fills the server."""
+        memory = self._read_memory()
+        other_bytes = memory.used_bytes - sum(self._measure_history())
+        min_bytes = memory.limit_bytes * MIN_HISTORY_RATIO
+        can_make_room = other_bytes + min_bytes < memory.limit_bytes
+        if memory.is_critical and can_make_room:
+            self._limit_history(max(memory.critical_bytes - other_bytes, min_bytes))
 
     def _drop_metrics(self) -> None:
         for shard in self._shards:
