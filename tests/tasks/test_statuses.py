@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import datetime
 import itertools
+import math
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -15,14 +17,18 @@ from django.db import transaction
 from django.utils import timezone
 
 from groupqueue import Reject, Snooze, get_queue, publish
+from groupqueue.core import calls
 from groupqueue.outbox.senders.commit import CommitSender
 from groupqueue.tasks import cancel, get_progress, report_progress
 from groupqueue.tasks.compat import TaskResultDoesNotExist
-from groupqueue.testing import run_until_empty
+from groupqueue.testing import inline_worker, run_until_empty
+from groupqueue.worker.execution import preparation
+from groupqueue.worker.leases import Source
 from support.servers import wait_for_next_ms
 from tests.durable.conftest import relay
 from tests.management.conftest import run_cli
 from tests.tasks.conftest import Define
+from tests.tasks.test_eviction import drop_results
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -58,16 +64,23 @@ ROUTES = {
 
 
 class Shape(NamedTuple):
-    """What decides whether a task is sent with a record."""
+    """What decides whether a task is sent with a record, and how a worker records its attempts."""
 
     group: str | None
     argument: str
+    is_once: bool = False
+    is_async: bool = False
+    is_batched: bool = False
+    """Whether the task is the second of its lease, as with `--batch`."""
 
 
 SHAPES = {
     "ungrouped": Shape(None, "small"),
     "grouped": Shape("group", "small"),
     "large": Shape("group", "x" * 10_000),
+    "once": Shape("group", "x" * 10_000, is_once=True),
+    "async": Shape(None, "small", is_async=True),
+    "batched": Shape("group", "x" * 10_000, is_batched=True),
 }
 
 
@@ -92,14 +105,25 @@ class Story:
         self._define = define
 
     def enqueue(self, options: str = "", **using: Any) -> None:
+        options = f"group={self.shape.group!r}, once={self.shape.is_once}, {options}"
         source = f"""
-            @task(group={self.shape.group!r}, backoff=(3600, 3600), {options})
+            from asgiref.sync import sync_to_async
+
+            @task(backoff=(3600, 3600), {options})
             def job(argument):
-                report_progress(1, 2)
-                story.work()
-                return "value"
+                return story.perform()
+
+            @task(backoff=(3600, 3600), {options})
+            async def async_job(argument):
+                return await sync_to_async(story.perform)()
+
+            @task(group="group")
+            def earlier(): pass
         """
-        self.job = self._define(source, story=self, report_progress=report_progress).job
+        module = self._define(source, story=self)
+        self.job = module.async_job if self.shape.is_async else module.job
+        if self.shape.is_batched:
+            module.earlier.enqueue()
         if self.route.is_duplicate:
             using["dedup_key"] = "key"
         self.id = self._commit(using)
@@ -114,6 +138,11 @@ class Story:
             self.client.flushdb()
         if self.route.is_relayed or self.route.is_restored:
             relay()
+
+    def perform(self) -> str:
+        report_progress(1, 2)
+        self.work()
+        return "value"
 
     def run(self, error: Exception | None = None) -> None:
         if error:
@@ -169,8 +198,13 @@ def paused(story: Story) -> None:
 
 
 def running(story: Story) -> None:
+    def work() -> None:
+        assert bool(story.client.keys("*:batch:*")) == story.shape.is_batched
+        drop_results()
+        story.observe()
+
     story.send()
-    story.work = story.observe
+    story.work = work
     run_until_empty()
 
 
@@ -229,8 +263,9 @@ def expired(story: Story) -> None:
 def cancelled(story: Story) -> None:
     story.send()
     assert cancel(story.id)
-    story.work = pytest.fail
-    assert run_until_empty().processed == 0
+    story.work = mock.Mock()
+    run_until_empty()
+    story.work.assert_not_called()
 
 
 def succeeded(story: Story) -> None:
@@ -264,7 +299,7 @@ EXPECTED = {
     succeeded: Seen("SUCCESSFUL", has_progress=True),
     succeeded_a_weekend_ago: Seen("unknown"),
 }
-SAMPLE_STEP = 13  # Coprime with the sizes of the tables, so that the sample has all their rows.
+SAMPLE_STEP = 23  # Coprime with the sizes of the tables, so that the sample has all their rows.
 
 
 def list_cases() -> Iterator[Any]:
@@ -272,6 +307,29 @@ def list_cases() -> Iterator[Any]:
         marks = [pytest.mark.long, pytest.mark.extended] if index % SAMPLE_STEP else []
         name = f"{route}-{shape}-{state.__name__}"
         yield pytest.param(ROUTES[route], SHAPES[shape], state, marks=marks, id=name)
+
+
+class BatchWorker(inline_worker._InlineWorker):
+    """An inline worker that runs all of a lease's tasks before it settles."""
+
+    def _step(self) -> None:
+        self._planner.update(-math.inf)
+        self._table.enqueue(self._planner.take_ready())
+        call = self._table.start_next()
+        while call:
+            self._table.begin(call)
+            result = inline_worker._handle(call)
+            call = preparation.finish_call(self._table, call, result, is_stopping=False)
+        super()._step()
+
+
+@pytest.fixture(autouse=True)
+def batch_leases(shape: Shape, monkeypatch: pytest.MonkeyPatch) -> None:
+    if shape.is_batched:
+        monkeypatch.setattr(inline_worker, "_InlineWorker", BatchWorker)
+        monkeypatch.setattr(inline_worker, "Source", partial(Source, max_batch=8))
+        monkeypatch.setattr(calls.worker, "fetch", partial(calls.worker.fetch, batch=8))
+        monkeypatch.setattr(preparation, "MAX_RUN_SECONDS", math.inf)
 
 
 @pytest.fixture
@@ -290,6 +348,9 @@ def test_status_progress_and_cancelling(story: Story, reach_state: Callable[[Sto
 
     reach_state(story)
 
+    is_unfinished = expected.can_cancel and reach_state is not cancelled
+    if is_unfinished:
+        drop_results()
     if story.seen is None:
         story.observe()
     assert story.seen == expected
