@@ -8,7 +8,9 @@ from __future__ import annotations
 import time
 
 from groupqueue.conf import TaskOptions, get_backend_options, get_config
+from groupqueue.core.codec import Codec
 from groupqueue.core.display_names import TASK_TOPICS
+from groupqueue.core.message_options import get_content_digest
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 
 # A task that starts just before it expires needs its record while it runs.
@@ -52,6 +54,19 @@ def request_link(queue: str, envelope: Envelope) -> Envelope:
         return envelope
     task_options = _read_task_options(queue, envelope)
     return envelope._replace(needs_link=bool(task_options and task_options.result_retention))
+
+
+def add_former_digest(codec: Codec, envelope: Envelope) -> Envelope:
+    """Let a delayed task match the dedup key of a release that counted `run_after` as content."""
+    options = envelope.options or EnvelopeOptions()
+    if not (options.dedup_key and options.due and envelope.topic in TASK_TOPICS):
+        return envelope
+    try:
+        content = codec.encode(envelope.topic, codec.decode(envelope.body).payload, None)
+    except Exception:  # A malformed task mustn't block the outbox. Its worker reports the error.
+        return envelope
+    group = None if envelope.group == envelope.id else envelope.group
+    return envelope._replace(former_digest=get_content_digest(group, content))
 
 
 def _read_task_options(queue: str, envelope: Envelope) -> TaskOptions | None:

@@ -58,7 +58,7 @@ def build_envelope_options(
     window = default_dedup_window if message.dedup_window is None else message.dedup_window
     dedup_by = default_dedup_by if message.dedup_by is None else message.dedup_by
     validate_choice("dedup_by", dedup_by, DEDUP_BY, error=InvalidMessage)
-    digest = _content_digest(message.group, content)
+    digest = get_content_digest(message.group, content)
     return options._replace(
         dedup_key=validate_utf8(
             "dedup_key", message.dedup_key, MAX_DEDUP_KEY_BYTES, error=InvalidMessage
@@ -76,6 +76,12 @@ def encode_due_time(
     if not due:
         raise InvalidMessage("either delay or eta is required")
     return due
+
+
+def get_content_digest(group: str | None, content: bytes) -> str:
+    """Return the hash that tells a duplicate from a conflict."""
+    key = b"" if group is None else hashlib.blake2b(group.encode(), digest_size=32).digest()
+    return hashlib.blake2b(content, digest_size=16, key=key).hexdigest()
 
 
 def _encode_due(delay: Duration | None, eta: datetime.datetime | None, *, aware_only: bool) -> str:
@@ -113,8 +119,3 @@ def _validate_width(width: object, group: str | None) -> int | None:
             "width requires a group name; with group=None, messages already run concurrently"
         )
     return width
-
-
-def _content_digest(group: str | None, body: bytes) -> str:
-    key = b"" if group is None else hashlib.blake2b(group.encode(), digest_size=32).digest()
-    return hashlib.blake2b(body, digest_size=16, key=key).hexdigest()

@@ -184,6 +184,8 @@ class Envelope(NamedTuple):
     """How long to keep the task record that is created with the message. Not kept in the outbox."""
     needs_link: bool = False
     """Whether a duplicate's id must lead to the original's result. Not kept in the outbox."""
+    former_digest: str = ""
+    """The digest that earlier releases give this content, if it differs. Not kept in the outbox."""
 
 
 class Leased(bytes):

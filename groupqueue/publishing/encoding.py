@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from groupqueue.conf import QueueConfig, is_aware
+from groupqueue.conf.task_records import add_former_digest
 from groupqueue.core.display_names import TASK_TOPICS, describe_subject, get_name
 from groupqueue.core.generated_groups import reject_generated
 from groupqueue.core.identifiers import new_id
@@ -88,7 +89,10 @@ def _encode(
         # Lets a lookup by id try the right shard first.
         message_id = colocate_id(message_id, group)
     group_name = message_id if group is None else group
-    return Envelope(message_id, group_name, tier, body, options, topic, raw_options, name, headers)
+    envelope = Envelope(
+        message_id, group_name, tier, body, options, topic, raw_options, name, headers
+    )
+    return envelope if message.dedup_key is None else add_former_digest(config.codec, envelope)
 
 
 def _build_options(config: QueueConfig, message: Outgoing, body: bytes) -> EnvelopeOptions:

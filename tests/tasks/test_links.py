@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 from itertools import pairwise
 from typing import Any
+from unittest import mock
 
 import pytest
 import redis
@@ -16,9 +17,12 @@ from groupqueue.core import calls
 from groupqueue.core.identifiers import new_id
 from groupqueue.exceptions import DedupConflict
 from groupqueue.outbox.models import OutgoingMessage
+from groupqueue.outbox.senders.commit import CommitSender
+from groupqueue.publishing import encoding
 from groupqueue.tasks import cancel
 from groupqueue.testing import run_until_empty
-from tests.shards.conftest import Configure, configure, reshard  # noqa: F401
+from tests.durable.conftest import relay
+from tests.shards.conftest import Configure, configure, group_in_shard, reshard  # noqa: F401
 from tests.tasks import shop
 from tests.tasks.conftest import Define
 
@@ -123,6 +127,79 @@ def test_links_move_with_their_targets(configure: Configure) -> None:  # noqa: F
 
     for task, number, duplicate in links:
         assert task.get_result(duplicate).args == [number]
+
+
+@pytest.mark.parametrize("step", ["mark_migrating", "seal", "unpack"])
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_links_from_before_and_during_resharding_expire_with_their_targets(
+    configure: Configure,  # noqa: F811
+    define: Define,
+    default_client: redis.Redis,
+    step: str,
+    *,
+    is_durable: bool,
+) -> None:
+    configure(2, OUTBOX=is_durable, DURABLE=is_durable)
+    job = define("@task(result_retention=600)\ndef job(): pass").job
+    name = group_in_shard(1, of=2)
+    tasks = [job.using(group=name), job]
+    ids = [enqueue_twice(task, key=name) for task in tasks]
+
+    reshard(1, until=step)
+    ids += [enqueue_twice(task, key=name) for task in tasks]
+    reshard(1)
+    send_heartbeat()
+
+    assert all(default_client.ttl(get_link_key(item)) > DAY_SECONDS for item in ids)
+    assert run_until_empty().processed == 2
+    send_heartbeat()
+    assert {job.get_result(item).status for item in ids} == {"SUCCESSFUL"}
+    assert all(0 < default_client.ttl(get_link_key(item)) <= 600 for item in ids)
+
+
+def test_link_is_not_expired_while_its_target_migrates(default_client: redis.Redis) -> None:
+    key = get_link_key(enqueue_twice(shop.charge, 17))
+    default_client.set(f"{get_queue().prefix}:layout", "2 2 1 moving")
+    default_client.delete(*default_client.keys("*:result:*"))  # Records migrate before links.
+
+    send_heartbeat()
+
+    assert default_client.ttl(key) > DAY_SECONDS
+
+
+def test_link_moves_with_an_original_in_another_group(
+    configure: Configure,  # noqa: F811
+    default_client: redis.Redis,
+) -> None:
+    configure(1, DEDUP_BY="key")
+    shop.note.using(group=group_in_shard(0, of=2), dedup_key="key").enqueue(1)
+    duplicate = enqueue_twice(shop.note.using(group=group_in_shard(1, of=2)), 2)
+
+    reshard(2)
+
+    assert default_client.exists(get_link_key(duplicate))
+
+
+@pytest.mark.parametrize("sender", ["publisher", "commit", "relay"])
+def test_key_that_an_earlier_release_stored_with_the_due_time_matches(
+    configure: Configure,  # noqa: F811
+    sender: str,
+) -> None:
+    configure(1, OUTBOX=sender != "publisher")
+    run_after = timezone.now() + datetime.timedelta(hours=1)
+    task = shop.charge.using(dedup_key="key", run_after=run_after)
+    with mock.patch.object(encoding, "_without_run_after", lambda message: message.payload):
+        task.enqueue(17)
+
+    if sender == "relay":
+        with mock.patch.object(CommitSender, "send", return_value={}):
+            duplicate = task.enqueue(17)
+        relay()
+    else:
+        duplicate = task.enqueue(17)
+
+    assert task.get_result(duplicate.id).status == "READY"
+    assert not OutgoingMessage.objects.exists()
 
 
 def test_due_time_is_not_content(configure: Configure) -> None:  # noqa: F811

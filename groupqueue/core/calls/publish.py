@@ -276,6 +276,8 @@ def _publish_with_options(
             metadata += f" r{envelope.result_ms}"
         if envelope.needs_link:
             metadata += " l"
+        if envelope.former_digest:
+            metadata += f" ={envelope.former_digest}"
         arguments += (envelope.group, metadata, envelope.body)
         arguments += (
             options.dedup_key,

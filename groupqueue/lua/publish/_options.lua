@@ -11,6 +11,7 @@
 --   committed_ms  optional commit time of an outbox row, which replaces "now"
 --   result_ms     optional, after an "r": how long to keep a new task record
 --   needs_link    optional "l": link the id to the original's if this is a duplicate; see link_duplicates
+--   former_digest optional, after an "=": a second digest that matches an original, but isn't stored
 -- A message also gets these fields:
 --   number        its index in the call, from 0
 --   element       the value to store
@@ -24,8 +25,8 @@ local ARGUMENTS_PER_MESSAGE = 7
 local function parse_message(shard, number, layout)
   local offset = FIRST_MESSAGE_OFFSET + number * ARGUMENTS_PER_MESSAGE
   local group, options, body, dedup_key, dedup_ms, digest, width = unpack(ARGV, offset, offset + 6)
-  local id, tier, expires_ms, due, hold, committed, result_ms, needs_link =
-    string.match(options, "^(%S*) (%S*) (%S*) (%S*) (%S*) ?(%d*) ?r?(%d*) ?(l?)$")
+  local id, tier, expires_ms, due, hold, committed, result_ms, needs_link, former_digest =
+    string.match(options, "^(%S*) (%S*) (%S*) (%S*) (%S*) ?(%d*) ?r?(%d*) ?(l?) ?=?(%x*)$")
   local committed_ms = shard.now_ms
   if committed ~= "" then committed_ms = math.min(tonumber(committed), shard.now_ms) end
   local expires = NO_EXPIRY
@@ -49,6 +50,7 @@ local function parse_message(shard, number, layout)
     message.needs_link = needs_link == "l"
     message.compares_digest = string.sub(digest, 1, 1) ~= "*"
     message.digest = string.match(digest, "^%*?(.*)$")
+    if former_digest ~= "" then message.former_digest = former_digest end
     if layout then
       message.unscoped_key = dedup_key
       message.dedup_key = dedup_key .. "\255" .. (group == id and "" or group)
@@ -95,7 +97,8 @@ local function find_original(shard, message, seen)
     return nil
   end
   if original.id == message.id then return nil end
-  return original.id, message.compares_digest and original.digest ~= message.digest
+  local is_equal = original.digest == message.digest or original.digest == message.former_digest
+  return original.id, message.compares_digest and not is_equal
 end
 
 --@define deduplicate
@@ -128,14 +131,26 @@ end
 
 --@define link_duplicates
 -- Link the ids of duplicate tasks to their originals. `duplicates` is from `deduplicate`.
+--@include try_read
+--@lazy find_kept_group
 --@lazy link_tasks
+local function find_original_group(shard, message, original_id)
+  if not message.compares_digest then -- The original may be in another group.
+    local recorded_group = try_read("LINDEX", shard.prefix .. ":result:" .. original_id, "0")
+    local group = recorded_group or find_kept_group(shard, original_id)
+    if group then return group end
+    if redis.call("EXISTS", shard.prefix .. ":q:" .. original_id) == 1 then return original_id end
+  end
+  return message.group == message.id and original_id or message.group
+end
+
 local function link_duplicates(shard, messages, duplicates)
   local links = {}
   for offset = 1, #duplicates, 2 do
     local message = messages[duplicates[offset] + 1]
     local original_id = duplicates[offset + 1]
     if message.needs_link then
-      local group = message.group == message.id and original_id or message.group
+      local group = find_original_group(shard, message, original_id)
       table.insert(links, { id = message.id, target = original_id, group = group, kind = "duplicate" })
     end
   end

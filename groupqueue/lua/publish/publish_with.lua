@@ -11,7 +11,7 @@
 -- ARGV[5] count      integer       number of messages, 1..500
 -- then per message:
 --   group      string
---   options    id, tier, expires_ms, due, hold and optionally committed_ms, result_ms and needs_link; see parse_messages
+--   options    id, tier, expires_ms, due, hold and some optional values; see parse_messages
 --   body       opaque bytes
 --   dedup_key  string or ""
 --   dedup_ms   length of the deduplication window, or ""
