@@ -150,10 +150,8 @@ def _run(connection: Any, cursor: Any, sql: str, values: Sequence[Any], settings
     elif connection.autocommit:
         # Statements that are sent together form one transaction and take one round trip.
         prefix = "".join([f"SET LOCAL {name} = {value}; " for name, value in settings.items()])
-        if connection.features.uses_server_side_binding:  # That allows only one statement.
-            with connection.wrap_database_errors:
-                composed = connection.ops.compose_sql(sql, values)
-                cursor.cursor.execute(prefix + composed, prepare=False)
+        if connection.features.uses_server_side_binding:
+            _execute_unprepared(connection, cursor, prefix + sql, values)
         else:
             cursor.execute(prefix + sql, values)
         while connection.Database.__name__ == "psycopg" and cursor.cursor.nextset():
@@ -162,6 +160,19 @@ def _run(connection: Any, cursor: Any, sql: str, values: Sequence[Any], settings
         previous = _replace_settings(connection, settings)
         cursor.execute(sql, values)  # After an error, the rollback restores the settings.
         _replace_settings(connection, previous)
+
+
+def _execute_unprepared(connection: Any, cursor: Any, sql: str, values: Sequence[Any]) -> None:
+    """Send several statements, which the server can neither prepare nor bind parameters to."""
+    with connection.wrap_database_errors:
+        composed = connection.ops.compose_sql(sql, values)
+    session = connection.connection
+    threshold = session.prepare_threshold
+    try:
+        session.prepare_threshold = None
+        cursor.execute(composed)
+    finally:
+        session.prepare_threshold = threshold
 
 
 def _replace_settings(connection: Any, settings: Settings) -> Settings:

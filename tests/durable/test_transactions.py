@@ -96,6 +96,20 @@ def test_statements_are_single_and_use_djangos_cursor(options, snapshots) -> Non
     assert (payloads(), payloads(text)) == ([text, 1], [1])
 
 
+@ON_POSTGRESQL
+@pytest.mark.parametrize("threshold", [None, 0, 1])
+def test_server_side_binding_hides_no_statement_from_django(threshold) -> None:
+    def count_statements(group: str) -> int:
+        with CaptureQueriesContext(connection) as captured:
+            publish("t", 0, group=group, delay=3600)  # Keeping its row needs planner settings.
+        return len(captured)
+
+    expected = count_statements("client")
+    with connected_with(server_side_binding=True, prepare_threshold=threshold):
+        assert count_statements("'; 100% %s $1") == expected
+        assert connection.connection.prepare_threshold == threshold
+
+
 @ALL_DATABASES
 def test_rollbacks_discard_their_messages() -> None:
     with contextlib.suppress(KeyError), transaction.atomic():
