@@ -458,11 +458,11 @@ def _key_prefix(options: Mapping[str, Any]) -> str:
 
 def _get_stored_name(name: str, options: Mapping[str, Any]) -> str:
     """Keep a test run's rows apart from the site's, in case they share a database."""
-    run = key_prefix_for_tests.current()
-    if not run or options["TEST"]:
+    if _key_prefix(options) == options["PREFIX"]:
         return name
+    owner = options["TEST"] or key_prefix_for_tests.current()
     # Together, the two names could be too long for the column.
-    digest = hashlib.blake2b(f"{run} {name}".encode(), digest_size=16).hexdigest()
+    digest = hashlib.blake2b(f"{owner} {name}".encode(), digest_size=16).hexdigest()
     return f"test:{digest}"
 
 

@@ -16,6 +16,7 @@ from django.db import DataError, Error, connections, transaction
 from django.db.models import Q, QuerySet
 
 from groupqueue import conf
+from groupqueue.common import key_prefix_for_tests
 from groupqueue.core.calls.common import chunked
 from groupqueue.core.database_errors import ErrorKind, classify
 from groupqueue.core.identifiers import get_timestamp_ms, new_id
@@ -332,9 +333,12 @@ def get_queue_key(queue: str) -> str:
 
 def track_test_rows(using: str, queue: str) -> None:
     """Have a queue's rows deleted along with the test run's keys. Does nothing outside tests."""
-    stored_name = get_stored_name(queue)
-    if stored_name != queue:
-        cleanup_after_tests.register(using, queue, stored_name, get_queue_key(queue))
+    config = conf.get_config(queue)
+    if config.stored_name == queue:
+        return
+    has_temporary_keys = key_prefix_for_tests.current() in config.prefix  # Not with TEST["PREFIX"].
+    if has_temporary_keys:
+        cleanup_after_tests.register(using, queue, config.stored_name, get_queue_key(queue))
 
 
 def get_group_key(group: str) -> str:

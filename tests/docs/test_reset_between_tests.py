@@ -89,6 +89,9 @@ class PlainTests(TestCase):
 
     test_job_again = test_job
 """
+FIXED_PREFIX = """# mysite/settings.py, at the end
+GROUPQUEUE["default"]["TEST"] = {"PREFIX": "shop-tests"}
+"""
 PRINT_ROWS = """
 from django.apps import apps
 for model in apps.get_app_config("groupqueue_outbox").get_models():
@@ -116,6 +119,24 @@ def test_run_without_a_test_database_shares_no_rows_with_the_site(
     default_client.flushdb()  # The site's tasks now depend on their rows.
     output = project.shell("from groupqueue.testing import run_until_empty; run_until_empty()")
     assert sorted(output.split()) == ["a", "b"]
+
+
+@pytest.mark.long
+def test_run_with_a_fixed_prefix_of_its_own_shares_no_rows_with_the_site(
+    project: Project, default_server: Server, default_client: redis.Redis
+) -> None:
+    project.create_from_manual()
+    project.write(*(Block("python", text) for text in (FIXED_PREFIX, ONCE_TASKS, PLAIN_TESTS)))
+    project.environment["REDIS_URL"] = default_server.url
+    del project.environment[key_prefix_for_tests.VARIABLE]
+    project.run("django-admin migrate")
+    project.shell("from shop.tasks import job; job.enqueue('site')")
+
+    project.run("django-admin test shop.test_plain.PlainTests.test_job")
+
+    default_client.flushdb()
+    output = project.shell("from groupqueue.testing import run_until_empty; run_until_empty()")
+    assert output.split() == ["site"]
 
 
 @pytest.mark.parametrize(
