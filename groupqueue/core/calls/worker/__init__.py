@@ -51,6 +51,8 @@ from groupqueue.core.calls.worker.leases import (
     validate_min_priority,
 )
 
+Turned = FetchResult  # Pickles from earlier releases look for the old name in this module.
+
 __all__ = [
     "ALL_FETCHES",
     "FIRST_EVIDENCE",
