@@ -14,7 +14,6 @@ from django.core.servers.basehttp import ThreadedWSGIServer, WSGIRequestHandler
 from django.core.wsgi import get_wsgi_application
 from django.urls import reverse
 
-from demo.airport import sample_data
 from demo.flights.dataset import departures, read_rows
 from demo.flights.workers import LOG, fresh_workers
 from groupqueue import Outgoing, get_queue, publish_many
@@ -30,6 +29,8 @@ DUE_GROUPS = 300
 
 def run(port: int, seconds: float | None) -> None:
     """Run the site, its workers and a publisher for `seconds`, or until interrupted."""
+    from demo.airport import sample_data  # noqa: PLC0415 - only the admin demo has its settings
+
     # Lease one message at a time, so that each failure affects only one flight.
     with fresh_workers("--concurrency=4", "--batch=1", DEMO_TROUBLE="1") as workers:
         get_user_model().objects.create_superuser(USERNAME, "", USERNAME)
