@@ -15,7 +15,6 @@ from django.db import connection, transaction
 from benchmarks import report
 from benchmarks.goals import Goal
 from benchmarks.peers.environments import ROOT
-from benchmarks.workloads.project import Project
 from benchmarks.workloads.servers import reset, running_servers
 
 CALLS = 1000
@@ -36,7 +35,9 @@ def main() -> int:
         project = plain_project._replace(handlers="notes", queues=(("default", "production"),))
         os.environ.update(project.variables)
         django.setup()
-        runs = [_count_runs(project, calls_per_thread) for _ in range(options.rounds)]
+        reset(project)  # Only once, because this process remembers the database's name.
+        call_command("migrate", run_syncdb=True, verbosity=0)
+        runs = [_count_runs(calls_per_thread) for _ in range(options.rounds)]
     title = f"Runs for {calls_per_thread * WEB_THREADS:,} equal waiting calls"
     table = report.format_markdown([["Figure", "Result"], [title, report.format_spread(runs, 0)]])
     report.write({"runs": runs, "tables": {"coalescing": table}}, options.output)
@@ -46,7 +47,7 @@ def main() -> int:
     return 0 if is_met else 1
 
 
-def _count_runs(project: Project, calls_per_thread: int) -> int:
+def _count_runs(calls_per_thread: int) -> int:
     from benchmarks.workloads.coalescing_task import reindex  # noqa: PLC0415 - needs Django
     from benchmarks.workloads.models import Note  # noqa: PLC0415
 
@@ -58,9 +59,7 @@ def _count_runs(project: Project, calls_per_thread: int) -> int:
         connection.close()
         return ids
 
-    connection.close()
-    reset(project)
-    call_command("migrate", run_syncdb=True, verbosity=0)
+    Note.objects.all().delete()
     with ThreadPoolExecutor(WEB_THREADS) as pool:
         ids_by_thread = list(pool.map(run_requests, [calls_per_thread] * WEB_THREADS))
     command = [sys.executable, "-m", "django", "run_group_workers", "--burst", "--verbosity=0"]
