@@ -254,8 +254,8 @@ def test_decode_simple_replies():
     assert calls.operations.resume("p", "g").decode([b"not paused"]) is False
     assert calls.dead_letters.skip("p", "g", "id").decode([b"leased"]) == "leased"
     heartbeat = calls.worker.heartbeat("p", "w", {"pid": 1}, retention_ms=1)
-    reply = heartbeat.decode([b"ok", b"1", 4, 2, 0, [b"job"], b"5 0 9", 7])
-    assert reply == (1, 4, 2, 0, ["job"], 1, (), (), "5 0 9", 7)
+    reply = heartbeat.decode([b"ok", b"1", 4, 2, 0, [b"job"], b"5 0 9", 7, [], [b"tasks"]])
+    assert reply == (1, 4, 2, 0, ["job"], 1, (), (), "5 0 9", 7, None, ("tasks",))
     assert calls.worker.unregister("p", "w").decode([b"ok", 7]) == 7
 
 

@@ -57,6 +57,8 @@ SHARDING_SCRIPTS = {
     *("seal", "replicated", "move_status", "clear_retired", "move_history"),
 }
 """Scripts that tests/shards covers instead, because the model has only one shard."""
+PROBLEM_SCRIPTS = {"note_unloaded"}
+"""Scripts that touch no group. tests/test_problems.py covers them instead."""
 RUN_SCRIPTS = {"read_history", "read_bodies"}
 """Scripts that tests/tasks/test_run_list.py covers instead."""
 TOPIC_SCRIPTS = {"pause_topic", "resume_topic"}
@@ -166,7 +168,7 @@ def test_model_steps_call_every_script_of_a_plain_queue(
 
     missing = set(scripts.names()) - set(machine.transport.call_counts) - SHARDING_SCRIPTS
     missing -= eviction_script_names()
-    missing -= DURABLE_SCRIPTS | RUN_SCRIPTS | TOPIC_SCRIPTS
+    missing -= DURABLE_SCRIPTS | PROBLEM_SCRIPTS | RUN_SCRIPTS | TOPIC_SCRIPTS
     assert not missing, f"add steps that call these scripts: {sorted(missing)}"
 
 

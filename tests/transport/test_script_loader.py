@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from groupqueue.conf import PENDING_RESULT_RETENTION_SECONDS
 from groupqueue.core.inspection.worker_status import HEARTBEAT_TIMEOUT_SECONDS
 from groupqueue.core.messages import HEADER_LENGTH, ID_LENGTH, TIMESTAMP_LENGTH
 from groupqueue.transport import scripts
@@ -64,6 +65,14 @@ def test_constants_match_their_python_counterparts():
         "TIMESTAMP_FORMAT": f"%0{TIMESTAMP_LENGTH}d",
         "NO_EXPIRY": "0" * TIMESTAMP_LENGTH,
         "CANCELLED_EXPIRY": "2".zfill(TIMESTAMP_LENGTH),
+        "ISOLATED_BATCH_SIZE": "-1",
+        "LEASE_GROUP": 1,
+        "LEASE_TOKEN": 2,
+        "LEASE_DELIVERIES": 3,
+        "LEASE_FAILURES": 4,
+        "LEASE_ELEMENT": 6,
+        "LEASE_REST": 7,
+        "PENDING_TASK_TTL_MS": PENDING_RESULT_RETENTION_SECONDS * 1000,
         "MIN_TASK_TTL_MS": 86_400_000,
         "HEARTBEAT_TIMEOUT_MS": HEARTBEAT_TIMEOUT_SECONDS * 1000,
     }
