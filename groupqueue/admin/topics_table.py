@@ -10,12 +10,15 @@ from typing import NamedTuple
 
 from django.utils.translation import gettext as _
 
+from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Column, Row, Table
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import get_hours
 from groupqueue.admin.request_state import PageContext
+from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.snapshot import RunningDelivery, Snapshot
+from groupqueue.core.inspection.topic_backlog import estimate_backlog
 from groupqueue.core.inspection.topic_totals import read_topic_totals
 from groupqueue.core.inspection.worker_status import is_unresponsive
 from groupqueue.core.topic_statistics import TopicStats, percentile
@@ -72,14 +75,24 @@ def topics_table(snapshot: Snapshot, context: PageContext) -> Table:
     )
 
 
-def _read_topics(snapshot: Snapshot, hours: int, context: PageContext) -> list[_Topic]:
+def _read_figures(
+    hours: int, context: PageContext
+) -> Flow[tuple[dict[str, TopicStats], Counter[str]]]:
+    """Read the statistics and the backlog by name. As one flow, they share a connection."""
     queue = context.queue
     totals: dict[str, TopicStats] = {}
     if 0 not in queue.skipped:
-        totals = queue.run(queue.shards.at(0, partial(read_topic_totals, minutes=hours * 60)))
+        totals = yield from queue.shards.at(0, partial(read_topic_totals, minutes=hours * 60))
+    codec = conf.get_config(queue.name).codec
+    estimates = yield from estimate_backlog(queue.shards, codec, queue.skipped)
     backlog = Counter[str]()
-    for estimate in queue.backlog_by_topic():
+    for estimate in estimates:
         backlog[estimate.name] += estimate.messages
+    return totals, backlog
+
+
+def _read_topics(snapshot: Snapshot, hours: int, context: PageContext) -> list[_Topic]:
+    totals, backlog = context.queue.run(_read_figures(hours, context))
     longest_calls = _find_longest_calls(snapshot)
     topics = []
     for name in sorted({*totals, *backlog, *longest_calls}):
