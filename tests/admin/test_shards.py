@@ -51,8 +51,9 @@ def test_round_trips_and_connections_are_bounded(
             **({page.required_param: params[page.required_param]} if page.required_param else {}),
             **({"group": GROUPS[1]} if name == "message" else {}),  # Otherwise it is a search.
         )
-        topic_table_calls = 1 if name == "now" else 0  # Its statistics are all in shard 0.
-        assert len(calls_made) <= 6 * SHARDS + topic_table_calls, name
+        # The statistics of topics are all in shard 0.
+        statistics_calls = 1 if name in ("now", "topic") else 0
+        assert len(calls_made) <= 6 * SHARDS + statistics_calls, name
         assert len(opened) <= 6, name
 
 
