@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import logging
 import os
 import signal
@@ -42,6 +43,7 @@ def install(terminal: str) -> None:
     has_custom_hook = sys.breakpointhook is not sys.__breakpointhook__
     if terminal:
         _wrap_pdb(terminal)
+        _wrap_end_of_input()
     elif not has_custom_hook and not os.environ.get("PYTHONBREAKPOINT"):
         sys.breakpointhook = lambda *_, **__: _log_skipped(sys._getframe(1))
 
@@ -93,6 +95,24 @@ def _wrap_pdb(terminal: str) -> None:
             _prompting_threads.discard(thread)
 
     pdb.Pdb.cmdloop = cmdloop  # type: ignore[assignment, method-assign, unused-ignore]
+
+
+def _wrap_end_of_input() -> None:
+    """Resume the task after Ctrl-Z and `bg`. pdb would take the failed read for Ctrl-D and quit."""
+    import pdb  # noqa: PLC0415 - slow to import, and not needed without a terminal
+
+    original = pdb.Pdb.do_EOF
+
+    @functools.wraps(original)
+    def handle_end_of_input(self: pdb.Pdb, arg: str) -> bool | None:
+        is_remote = self.stdin is not sys.stdin
+        if is_remote or _is_in_foreground():
+            return original(self, arg)
+        _log_skipped(self.curframe)
+        self.set_continue()
+        return True
+
+    pdb.Pdb.do_EOF = handle_end_of_input  # type: ignore[assignment, method-assign, unused-ignore]
 
 
 def _is_in_foreground() -> bool:

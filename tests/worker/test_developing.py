@@ -167,6 +167,26 @@ def test_breakpoint_is_skipped_outside_the_foreground(harness, terminal, place):
     assert "debugged/handlers.py:" in worker.wait_for_logged("Skipping the breakpoint")
 
 
+@pytest.mark.long
+@pytest.mark.usefixtures("app")
+def test_task_continues_if_its_prompt_moves_to_the_background(harness, terminal):
+    harness.publish("sync")
+    harness.start_worker(launcher=terminal.get_launcher())
+    terminal.wait_for("(Pdb)")
+
+    # Give the terminal to another job, as Ctrl-Z and `bg` do, and type a line for that job.
+    terminal.type(
+        "import os, subprocess;"
+        " sys.job = subprocess.Popen(['cat'], stdin=subprocess.PIPE, process_group=0);"
+        " os.tcsetpgrp(0, sys.job.pid)\n"
+    )
+    terminal.wait_for("(Pdb)", times=2)
+    terminal.type("jobs\n")
+
+    [ended] = harness.wait_for_ended()
+    assert ended.deliveries == 1
+
+
 @pytest.mark.parametrize("is_attached", [False, True])
 def test_debugpy_is_only_active_with_a_client(monkeypatch, is_attached):
     monkeypatch.setitem(sys.modules, "pydevd", SimpleNamespace(_is_attached=lambda: is_attached))
