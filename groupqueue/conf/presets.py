@@ -24,8 +24,6 @@ PRESETS: Mapping[str, Mapping[str, Any]] = {
 }
 """A released preset never changes. To recommend other values, add a preset with another name."""
 
-_RETRY_LIMITS = ("MAX_ATTEMPTS", "MAX_BLOCK", "RETRY_FOR")
-
 
 class Preset(NamedTuple):
     """The part of a preset that applies to one queue. It's empty if the queue has no preset."""
@@ -51,8 +49,7 @@ def resolve_preset(options: Mapping[str, Any]) -> Preset:
     replaced = {renames.get(key, key) for key in options}
     if options.get("RETRY_FOR") is not None:
         replaced.add("MAX_ATTEMPTS")
-    # An explicit limit also applies to transient errors, as it does without a preset.
-    if any(options.get(key) is not None for key in _RETRY_LIMITS):
+        # Otherwise "retry for a day" would give up after an hour of an outage.
         replaced.add("TRANSIENT_RETRY_FOR")
     if "OUTBOX" in options and not options["OUTBOX"]:
         replaced.add("DURABLE")

@@ -43,8 +43,10 @@ def test_preset_equals_its_values_written_out(settings: Settings) -> None:
     [
         ({"RETRY_FOR": "1d"}, UNLIMITED_ATTEMPTS, 86400),
         ({"RETRY_FOR": None, "MAX_BLOCK": None}, 12, 3600),
-        ({"MAX_BLOCK": 60}, 12, 60),
-        ({"MAX_ATTEMPTS": 1}, 1, None),
+        ({"MAX_BLOCK": 60}, 12, 3600),
+        ({"MAX_ATTEMPTS": 1}, 1, 3600),
+        ({"MAX_ATTEMPTS": 3, "MAX_BLOCK": 60}, 3, 3600),
+        ({"MAX_ATTEMPTS": 1, "TRANSIENT_RETRY_FOR": None}, 1, None),
         ({"MAX_ATTEMPTS": 1, "TRANSIENT_RETRY_FOR": 60}, 1, 60),
         ({"TRANSIENT_RETRY_FOR": None}, 12, 3600),
         ({get_old_name("GROUPQUEUE", "TRANSIENT_RETRY_FOR"): 60}, 12, 60),
