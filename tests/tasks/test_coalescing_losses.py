@@ -122,3 +122,37 @@ def test_merging_keeps_the_database_connection(define, monkeypatch) -> None:
         assert [call.deliveries[0].id for call in plan()] == [survivor.id]
 
     assert not closed
+
+
+def test_once_run_that_would_not_be_restored_commits_after_a_loss(
+    define, default_client, settings
+) -> None:
+    configure_queue(settings, OUTBOX=True, DURABLE=False)
+    define_jobs(define, once=True, result_retention=0).job.enqueue()
+    worker = LocalWorker()
+    call = worker.start(*worker.claim())
+    default_client.flushdb()
+
+    worker.run_call(call)
+
+    assert call.is_committed
+
+
+def test_superseded_message_runs_if_its_survivor_is_lost_for_good(
+    default_client, monkeypatch, settings
+) -> None:
+    configure_queue(settings, OUTBOX=True, DURABLE=False)
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    handled: list[Any] = []
+    handler("t", once=True, coalesce=True)(lambda delivery: handled.append(delivery.payload))
+    publish("t", "replicated", group="group")
+    replica = {key: default_client.dump(key) for key in default_client.scan_iter()}
+    publish("t", "lost", group="group")
+    assert len(plan()) == 1
+    default_client.flushdb()
+    for key, value in replica.items():
+        default_client.restore(key, 0, value)
+
+    run_until_empty()
+
+    assert handled == ["replicated"]

@@ -108,7 +108,8 @@ def _apply_reply(
     # The newer message probably crashes for the same reason, but it always gets one delivery.
     crashes = max(0, min(lease.crashes, owned.handler.policy_for(config.policy).max_crashes - 1))
     # A failover could bring them back after the survivor, which only matters if they differ.
-    if once_database and config.outbox and not is_generated(lease.group):
+    # Without DURABLE, it could also lose the survivor for good, and then they must run.
+    if once_database and config.durable and not is_generated(lease.group):
         replaced[owned] = (lease.id, *(message.id for message in reply.messages[: count - 1]))
     return survivor._replace(
         lease=newest._replace(deliveries=1 + crashes, is_alone=lease.is_alone),

@@ -185,7 +185,8 @@ def _bind(call: HandlerCall, guard: Callable[[Function], Function]) -> Function:
             on_error=call.record_error,
             idle_seconds=max(call.leases[0].source.visibility_seconds, MIN_IDLE_SECONDS),
             # After a loss, a resent copy may have superseded changes that this call hasn't seen.
-            verifies_lease=handler.coalesce and bool(call.queue.outbox),
+            # Without DURABLE, rolling the call back would usually lose it.
+            verifies_lease=handler.coalesce and call.queue.durable,
         )
 
     if handler.defers_once:
