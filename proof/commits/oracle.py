@@ -22,7 +22,9 @@ ROUNDING_SECONDS = 0.003
 MAX_WAIT_SECONDS = 120.0
 """How long a healthy message may take once it is due and first in its group."""
 MAX_GAP_SECONDS = 0.1
-"""Under load, the time between two effects counts towards a message's wait only up to this."""
+"""Under load, a longer time between two effects shows that the machine is slow."""
+MAX_SLOW_GAP_SECONDS = 10.0
+"""Any time between two effects beyond this is a standstill, which a slow machine doesn't excuse."""
 
 RATE_PER_SECOND, RATE_BURST = 2, 2
 """The rate limit of each group whose name starts with "limited-"."""
@@ -287,7 +289,9 @@ def _measure_slowdown(history: History, start: float, end: float) -> float:
     end = min(end, max(message.due_at - message.delay for message in load))
     times = sorted(first.at for first, *_ in history.handled.values() if start < first.at < end)
     gaps = [later - earlier for earlier, later in itertools.pairwise([start, *times, end])]
-    return sum(gap - MAX_GAP_SECONDS for gap in gaps if MAX_GAP_SECONDS < gap <= MAX_WAIT_SECONDS)
+    return sum(
+        min(gap, MAX_SLOW_GAP_SECONDS) - MAX_GAP_SECONDS for gap in gaps if gap > MAX_GAP_SECONDS
+    )
 
 
 def _find_lost(history: History) -> Iterator[str]:

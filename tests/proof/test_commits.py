@@ -161,6 +161,7 @@ VIOLATIONS = {
         [message(1), message(2, group="other")], [Effect(2, 100), Effect(1, 200)]
     ),
     "starved under load": waiting_under_load(gap_seconds=0.125),
+    "starved by repeated stalls": waiting_under_load(gap_seconds=80),
     "starved by a standstill": waiting_under_load(gap_seconds=150),
     "starved in a concurrent group": History(
         [message(1, order="none"), message(2, order="none")], [Effect(2, 100), Effect(1, 200)]
