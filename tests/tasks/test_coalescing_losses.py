@@ -144,11 +144,18 @@ def test_superseded_message_runs_if_its_survivor_is_lost_for_good(
     configure_queue(settings, OUTBOX=True, DURABLE=False)
     monkeypatch.setattr(handlers.registry, "_handlers", {})
     handled: list[Any] = []
-    handler("t", once=True, coalesce=True)(lambda delivery: handled.append(delivery.payload))
+
+    @handler("t", once=True, coalesce=True, max_attempts=1)
+    def handle(delivery) -> None:
+        if delivery.payload == "lost":
+            raise ValueError
+        handled.append(delivery.payload)
+
     publish("t", "replicated", group="group")
     replica = {key: default_client.dump(key) for key in default_client.scan_iter()}
     publish("t", "lost", group="group")
-    assert len(plan()) == 1
+    run_until_empty(raise_errors=False)
+    assert not handled
     default_client.flushdb()
     for key, value in replica.items():
         default_client.restore(key, 0, value)
