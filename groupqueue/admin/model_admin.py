@@ -39,7 +39,6 @@ from groupqueue.admin.action_forms import (
 )
 from groupqueue.admin.downloads import stream_lines
 from groupqueue.admin.error_redaction import RedactingQueue, reject_error_filters, should_redact
-from groupqueue.admin.language import PageResponse, single_language
 from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES
 from groupqueue.admin.request_state import PageContext, Permissions
 from groupqueue.admin.template_context import get_layout_context, get_live_context
@@ -167,7 +166,7 @@ class GroupQueueAdmin(_ModelAdmin):
         live = get_live_context(page, context)
         if is_fragment:
             status = HTTPStatus.OK if live["is_available"] else HTTPStatus.SERVICE_UNAVAILABLE
-            return PageResponse(request, "groupqueue/admin/live.html", live, status=status)
+            return TemplateResponse(request, "groupqueue/admin/live.html", live, status=status)
         return self._render_page(request, live | get_layout_context(page, context), extra_context)
 
     def _download(
@@ -197,7 +196,7 @@ class GroupQueueAdmin(_ModelAdmin):
         title = capfirst(self.opts.verbose_name_plural)
         site = self.admin_site.each_context(request)
         context = {**site, "title": title, "opts": self.opts, **context, **(extra or {})}
-        return PageResponse(request, "groupqueue/admin/page.html", context)
+        return TemplateResponse(request, "groupqueue/admin/page.html", context)
 
     def entry_view(self, _request: HttpRequest, object_id: str) -> HttpResponse:
         """Redirect from an admin log entry ("queue/group") to the group's or queue's page."""
@@ -346,8 +345,7 @@ class GroupQueueAdmin(_ModelAdmin):
                 raise PermissionDenied
             # Make {% url %} resolve to this admin site.
             request.current_app = self.admin_site.name
-            with single_language():
-                return view(request, *args, **kwargs)
+            return view(request, *args, **kwargs)
 
         return self.admin_site.admin_view(wrapper)
 

@@ -14,7 +14,6 @@ from django.urls import path
 from django.utils import translation
 
 from groupqueue.actions import bulk
-from groupqueue.admin import language
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.management.base import get_action_context
 from groupqueue.queues import get_queue
@@ -33,25 +32,15 @@ def german(settings: Any) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("part", ["", "live"])
-def test_untranslated_page_is_english_but_keeps_its_urls(
+def test_page_uses_the_translations_formats_and_urls_of_the_language(
     viewer: Client, busy_shard: RedisTransport, german: None, part: str
 ) -> None:
     page = get_page(viewer, admin_url("now"), part=part)
 
-    assert "View" in page.texts["problems"]
-    assert not any(word in page.html for word in ("Ansehen", "Abmelden", "Gruppen", "Suchen"))
+    assert "Ansehen" in page.texts["problems"]  # From Django's catalogue.
     assert page.totals["tiers"]["Longest wait"].title.count(",") == 1  # A decimal comma.
     links = [attrs.get("href") or "" for tag, attrs in page.tags if tag == "a"]
     assert {link[:4] for link in links if "/admin/" in link} == {"/de/"}
-    assert translation.gettext("View") == "Ansehen"
-
-
-def test_project_can_translate_the_pages(
-    viewer: Client, busy_shard: RedisTransport, german: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(language, "SAMPLE", "View")  # A string that has a translation.
-
-    assert "Ansehen" in get_page(viewer, admin_url("now")).texts["problems"]
 
 
 def test_jobs_page_uses_local_time(viewer: Client, shard: RedisTransport, settings: Any) -> None:
