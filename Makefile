@@ -32,7 +32,7 @@ TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-admin test test-all test-long test-browser model mutants fuzz soak commits deploys full-redis cluster matrix matrix-corners prereleases lint format reference docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
+.PHONY: help install demo demo-admin test test-all test-long test-browser model mutants fuzz soak commits deploys full-redis cluster matrix matrix-corners prereleases lint format constraints reference docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
 .NOTPARALLEL:
 
 help: ## List the available targets
@@ -79,8 +79,9 @@ model: $(TEST) ## Run the model-based tests (EXAMPLES=5000)
 	MODEL_EXAMPLES=$(EXAMPLES) $(RUN) -m pytest tests/model tests/worker/test_lease_table.py \
 		-p no:randomly --no-header -q
 
-mutants: $(TEST) ## Run mutation tests and list the surviving mutants (COUNT=100)
-	@$(RUN) -m proof.mutate --count $(COUNT) --seed $(SEED)
+mutants: $(TEST) ## Run mutation tests and list the surviving mutants (COUNT=100 WITHIN=groupqueue/tasks TESTS=tests/tasks)
+	@$(RUN) -m proof.mutate --count $(COUNT) --seed $(SEED) --tests='$(TESTS)' \
+		$(if $(WITHIN),--within $(WITHIN))
 
 soak: $(TEST) ## Run the fault-injection soak test (SECONDS=3600 SEED=7 SERVER=redis KEEP=1)
 	@$(RUN) -m proof.soak --seconds $(SECONDS) --seed $(SEED) --server $(SERVER) $(if $(KEEP),--keep)
@@ -122,6 +123,11 @@ format: $(LINT) ## Format the code and templates
 	$(RUN) -m ruff check --fix --exit-zero .
 	$(RUN) -m ruff format .
 	$(if $(TEMPLATES),-$(RUN) -m djlint --reformat --quiet $(TEMPLATES))
+
+constraints: $(NOX)/.made ## Pin new dependencies in constraints.txt (UPGRADE=1 to update all)
+	$(NOX)/bin/uv pip compile --quiet pyproject.toml --all-extras --universal --python-version 3.11 \
+		--no-annotate --custom-compile-command 'make constraints' --output-file constraints.txt \
+		$(if $(UPGRADE),--upgrade)
 
 reference: $(TEST) ## Regenerate the API and command references in docs/reference
 	$(RUN) scripts/reference.py
@@ -165,7 +171,7 @@ clean: ## Remove environments, caches and build output
 	rm -rf .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# Stamp files trigger a reinstall when pyproject.toml changes. Installation
+# Stamp files trigger a reinstall when the dependencies change. Installation
 # output goes to stderr, leaving stdout for the requested target.
 
 # Collect the tests once, in two halves, so that the xdist workers don't each compile them.
@@ -177,12 +183,13 @@ PRECOMPILE := $(COLLECT) $(HALF) & $(COLLECT) $(addprefix --ignore=,$(HALF)); wa
 # so pip is the fallback.
 COMMA := ,
 $(VENV)/.with-%: EXTRAS = $(subst +,$(COMMA),$*)
-$(VENV)/.with-%: pyproject.toml scripts/bootstrap
+$(VENV)/.with-%: REQUIREMENTS = --constraint constraints.txt --editable '.[$(EXTRAS)]'
+$(VENV)/.with-%: pyproject.toml constraints.txt scripts/bootstrap
 	@{ sh scripts/bootstrap "$(PYTHON)" $(VENV) \
 		&& echo "Installing groupqueue[$(EXTRAS)] into $(VENV) ..." \
 		&& { { test -x $(VENV)/bin/uv || $(PIP_INSTALL) uv; } \
-			&& $(VENV)/bin/uv pip install --quiet --python $(RUN) --editable '.[$(EXTRAS)]' \
-			|| $(PIP_INSTALL) --editable '.[$(EXTRAS)]'; } \
+			&& $(VENV)/bin/uv pip install --quiet --python $(RUN) $(REQUIREMENTS) \
+			|| $(PIP_INSTALL) $(REQUIREMENTS); } \
 		&& touch $@; } >&2
 	@$(if $(filter dev dev-test,$*),$(PRECOMPILE))
 
