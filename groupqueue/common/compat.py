@@ -1,7 +1,8 @@
-"""Keep the names of earlier releases working, without warnings.
+"""Keep the names of version 0.1 working, without warnings.
 
-To rename something public, add it to `RENAMES` and to the table in `docs/reference/renamed.md`,
-and decorate its owner with `accept_old_names`.
+This module is frozen. Public names don't change (docs/reference/compatibility.md), so `RENAMES` is
+complete, and no other class or function needs `accept_old_names`. It rewrites signatures and
+inspects a stack frame, which is only known to work for the names below.
 """
 
 from __future__ import annotations
@@ -82,8 +83,9 @@ RENAMES: Mapping[str, Mapping[str, str]] = {
 }
 """For each owner, maps old names to current names."""
 
+# These classes have the same old names as another class.
 _SHARED_OWNERS = {"AsyncRedisTransport": "RedisTransport", "PartialQueue": "Queue"}
-_INVERTED = {"patient"}
+_INVERTED = {"patient"}  # patient=True means fail_fast=False.
 # Pickles refer to a class by the module that defined it.
 _MOVED_MODULES = {
     "groupqueue.core.calls.leases_and_heartbeats": "groupqueue.core.calls.worker",
@@ -101,7 +103,8 @@ def accept_old_names(target: T) -> T:
     raises the class's `_conflict_error`, or else TypeError. The members of a direct base class
     whose name ends in `Mixin` count as the class's own.
     """
-    renames = RENAMES.get(_SHARED_OWNERS.get(target.__name__, target.__name__), {})
+    owner = _SHARED_OWNERS.get(target.__name__, target.__name__)
+    renames = RENAMES.get(owner, {})
     if not isinstance(target, type):
         return _accept_old_arguments(target, renames)  # type: ignore[no-any-return]
     for old, new in (*RENAMES["groupqueue"].items(), *RENAMES["groupqueue.testing"].items()):
@@ -133,7 +136,8 @@ def _add_old_members(cls: Any, renames: Mapping[str, str]) -> None:
     members[constructor] = getattr(cls, constructor)
     old_names = {prefix + new: prefix + old for old, new in renames.items() for prefix in ("", "a")}
     for name in {*members, *inspect.get_annotations(cls)}:
-        member, old = members.get(name), old_names.get(name)
+        member = members.get(name)
+        old = old_names.get(name)
         if not inspect.isfunction(member):
             if old:
                 setattr(cls, old, _forward_attribute(name))
@@ -142,7 +146,9 @@ def _add_old_members(cls: Any, renames: Mapping[str, str]) -> None:
         elif name == "__new__":
             cls.__new__ = staticmethod(_accept_old_arguments(member, renames))
         elif name in ("_replace", "__replace__") and issubclass(cls, tuple):
-            setattr(cls, name, _translate_arguments(member, renames) if renames else member)
+            # These take the fields as **kwargs, so their signatures need no change.
+            if renames:
+                setattr(cls, name, _translate_arguments(member, renames))
         elif name == constructor or not name.startswith("_"):
             setattr(cls, name, _accept_old_arguments(member, renames))
 
@@ -178,8 +184,10 @@ def _accept_old_arguments(function: Any, renames: Mapping[str, str]) -> Any:
         if default is Parameter.empty:
             default = None
         parameters[new] = parameters[new].replace(default=default)
-        default = not default if old in _INVERTED else default
+        if old in _INVERTED:
+            default = not default
         parameters[old] = Parameter(old, Parameter.KEYWORD_ONLY, default=default)
+    # A signature can't have a required positional parameter after an optional one.
     follows_default = False
     for name, parameter in parameters.items():
         if parameter.default is not Parameter.empty:
@@ -197,16 +205,21 @@ def _translate_arguments(function: Any, renames: Mapping[str, str]) -> Any:
 
     def translate(*args: Any, **kwargs: Any) -> Any:
         for old in renames:
-            if old in kwargs:
-                new, value = renames[old], kwargs.pop(old)
-                other = kwargs.get(new)
-                is_given = other is not None and not _is_copied_by_replace(new, other)
-                if is_given and value is None:  # None means that an argument is unset.
-                    continue
-                if is_given or new in positional[: len(args)]:
-                    error = getattr(args[0], "_conflict_error", TypeError) if args else TypeError
-                    raise error(describe_conflict(old, new))
-                kwargs[new] = not value if old in _INVERTED else value
+            if old not in kwargs:
+                continue
+            new = renames[old]
+            value = kwargs.pop(old)
+            # In either spelling, None means that the argument is unset.
+            new_value = kwargs.get(new)
+            is_given_by_name = new_value is not None and not _is_copied_by_replace(new, new_value)
+            if is_given_by_name and value is None:
+                continue
+            is_given_by_position = new in positional[: len(args)]
+            if is_given_by_name or is_given_by_position:
+                instance = args[0] if args else None
+                error_class = getattr(instance, "_conflict_error", TypeError)
+                raise error_class(describe_conflict(old, new))
+            kwargs[new] = not value if old in _INVERTED else value
         return function(*args, **kwargs)
 
     return _wrap_like(function, translate)
@@ -217,10 +230,10 @@ def _is_copied_by_replace(field: str, value: object) -> bool:
 
     It passes every field that its caller didn't name, so an old name arrives with the new one.
     """
-    caller = sys._getframe(2)
+    caller = sys._getframe(2)  # The caller of translate().
     if caller.f_globals.get("__name__") != "dataclasses":
         return False
-    original = caller.f_locals[caller.f_code.co_varnames[0]]
+    original = caller.f_locals[caller.f_code.co_varnames[0]]  # The first argument of replace().
     return getattr(original, field) is value
 
 
