@@ -1,7 +1,17 @@
 -- Manage concurrent groups, which can have several messages in flight at once.
 --
 -- When a message of a concurrent group starts, it moves to a subgroup: a single-message group that is leased
--- and settled like any other. A subgroup needs one of its parent's slots to be in flight.
+-- and settled like any other. A subgroup needs one of its parent's slots to be in flight. The parent's width is
+-- its number of slots.
+
+-- The slot state of a subgroup, which is its score in `places:<parent>`.
+-- The subgroup has no slot, for example because it is parked for a retry.
+--@const SLOT_NONE "0"
+-- The subgroup has a slot: it is leased, quarantined or waiting for a paused topic.
+--@const SLOT_IN_FLIGHT "1"
+-- The subgroup is due and waiting for a slot.
+--@const SLOT_WAITING "2"
+--@const SLOT_HALTED "3"
 
 --@define get_parent_group
 -- Return the parent of a subgroup, or nil for any other group. Subgroups are named "<group>\255<id>". Byte

@@ -16,3 +16,8 @@
 
 -- A worker counts as alive for three heartbeat intervals.
 --@const HEARTBEAT_TIMEOUT_MS 15000
+
+-- Scores are in milliseconds, so this is the smallest step between two due times.
+--@const ONE_MICROSECOND 0.001
+-- Takes the place of a waiting time if no group or message has a due time.
+--@const WAIT_INDEFINITELY -1
