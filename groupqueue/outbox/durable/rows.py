@@ -88,6 +88,13 @@ class Unchecked(NamedTuple):
     group: str
 
 
+class _GroupCursor(NamedTuple):
+    """A place among a group's rows, which are ordered by `joins` and then by primary key."""
+
+    joins: int
+    key: int
+
+
 class KeptRows:
     """The kept rows of one queue in one database."""
 
@@ -177,8 +184,10 @@ class KeptRows:
         return list(map(Listed._make, rows))
 
     def list_group(self, group: str, after: Listed | None, limit: int) -> list[Listed]:
-        """Return a group's next rows."""
-        return [Listed._make(row) for row in self._page_group(group, "size, place", after, limit)]
+        """Return a group's next rows, in the order in which to restore them."""
+        cursor = _GroupCursor(after.joins, after.key) if after else None
+        rows = self._select_group_page(group, "size, place", cursor, limit)
+        return [Listed(*row) for row in rows]
 
     def read(
         self, listed: Sequence[Listed], failures: Mapping[str, GroupFailure]
@@ -220,21 +229,23 @@ class KeptRows:
 
     def list_ids(self, group: str) -> list[str]:
         """Return the ids of a group's pending and kept rows."""
-        pages = pending_rows.iterate_pages(
-            self.using, self.config.name, queries.get_group_key(group)
-        )
-        ids = [row.message_id for page in pages for row in page]
-        # A row that moves in the meantime is found by the later queries.
-        return ids + [row[0] for page in self.read_group(group, "message_id") for row in page]
+        ids: list[str] = []
+        group_key = queries.get_group_key(group)
+        # Read the pending rows first, so that a row that is kept in the meantime isn't missed.
+        for pending_page in pending_rows.iterate_pages(self.using, self.config.name, group_key):
+            ids.extend(row.message_id for row in pending_page)
+        for kept_page in self._iterate_group(group, "message_id"):
+            ids.extend(message_id for _joins, _key, message_id in kept_page)
+        return ids
 
-    def read_group(self, group: str, columns: str) -> Iterator[list[Any]]:
-        """Yield pages with some columns of a group's rows."""
-        after = None
-        while page := self._page_group(group, columns, after, MAX_BATCH_ROWS):
-            yield [row[2:] for row in page]
-            if len(page) < MAX_BATCH_ROWS:
-                return
-            after = page[-1]
+    def iterate_queued_ids(self, group: str, now_ms: int) -> Iterator[list[str]]:
+        """Yield pages of a group's ids, without dead letters and messages that join it later."""
+        for page in self._iterate_group(group, "message_id, dead IS NULL"):
+            yield [
+                message_id
+                for joins_us, _key, message_id, is_live in page
+                if is_live and joins_us // 1000 <= now_ms
+            ]
 
     def list_unchecked(
         self, number: int, after: tuple[int, int], limit: int = MAX_BATCH_ROWS
@@ -298,10 +309,23 @@ class KeptRows:
 
     # Helpers --------------------------------------------------------------------------------
 
-    def _page_group(
-        self, group: str, columns: str, after: Sequence[Any] | None, limit: int
+    def _iterate_group(self, group: str, columns: str) -> Iterator[list[Any]]:
+        """Yield pages of a group's rows. Each row has `joins` and `id`, followed by `columns`."""
+        after = None
+        while page := self._select_group_page(group, columns, after, MAX_BATCH_ROWS):
+            yield page
+            if len(page) < MAX_BATCH_ROWS:
+                return
+            last_joins, last_key, *_ = page[-1]
+            after = _GroupCursor(last_joins, last_key)
+
+    def _select_group_page(
+        self, group: str, columns: str, after: _GroupCursor | None, limit: int
     ) -> list[Any]:
-        start = f" AND {sql.is_after(self.using, 'joins', after[0], after[1])}" if after else ""
+        """Return a group's next rows. Each row has `joins` and `id`, followed by `columns`."""
+        start = ""
+        if after:
+            start = " AND " + sql.is_after(self.using, "joins", after.joins, after.key)
         rest = f"group_key = %s AND queue_key = %s{start} ORDER BY joins, id LIMIT {limit:d}"
         values = [queries.get_group_key(group), self.queue_key]
         return self._select(f"joins, id, {columns}", "gq_kept_joins", rest, values)
