@@ -1,24 +1,33 @@
-"""Verify that the shards have every kept row, and restore the groups that they don't have."""
+"""Verify that the shards have every kept row, and restore the groups that they don't have.
+
+Asking about every row on every poll would be too slow, so each row is only checked once:
+
+- The call that checks rows also stores a random *checkpoint token* on the shard, and the relay
+  saves that token in the database's checkpoint. A loss returns a shard to an earlier state, so a
+  shard that still has the token still has the rows that were found with it.
+- The rows that were found are *marked*: their `checked` column gets the checkpoint's number. On
+  PostgreSQL, where that update is expensive, the checkpoint can instead *cover* all new rows up to
+  a primary key.
+- If a shard lacks its token, the number is incremented, which makes all rows unchecked again.
+"""
 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import logging
 import time
 from collections import deque
-from collections.abc import Collection, Sequence
-from functools import partial
-from typing import Any
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow
+from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.identifiers import new_id
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable import checkpoints, origins, state
 from groupqueue.outbox.durable.checkpoints import Checkpoint
 from groupqueue.outbox.durable.restoring import Restorer
-from groupqueue.outbox.durable.rows import MAX_KEY, KeptRows, Unchecked
+from groupqueue.outbox.durable.rows import MAX_KEY, NEVER_CHECKED, CheckCursor, KeptRows, Unchecked
 from groupqueue.outbox.durable.shard_errors import ShardErrors
 from groupqueue.outbox.failures import Failures
 
@@ -27,12 +36,24 @@ log = logging.getLogger("groupqueue")
 REFRESH_SECONDS = 10.0
 """How often to ask the database for its identity."""
 HEARTBEAT_MS = 30_000
-# One foreign checkpoint token can be due to a change of leader, followed by a loss.
-MIN_CONFLICTS, CONFLICT_WINDOW_SECONDS = 3, 60.0
+"""How often to record that the queue has a relay."""
+# A single conflict can be harmless: another relay was the leader for a while, and the shard has
+# then lost that relay's token.
+MIN_CONFLICTS = 3
+CONFLICT_WINDOW_SECONDS = 60.0
 
 
 class _Outdated(Exception):
     """A shard has lost data, or another relay has taken over. The next pass starts afresh."""
+
+
+class _ShardCheck(NamedTuple):
+    """The result of looking for some rows on their shard."""
+
+    token: str
+    """The new checkpoint token that was stored on the shard."""
+    lost: dict[str, str]
+    """The groups of the unfinished messages that the shard lacked at that moment, by id."""
 
 
 class Checker:
@@ -42,14 +63,18 @@ class Checker:
         self._rows = rows
         self._restorer = restorer
         self._shards = rows.config.shards
-        self._checkpoint = Checkpoint(0, {})
+        self._checkpoint = Checkpoint(number=0, tokens={})
+        """The checkpoint as this relay last read or saved it."""
         self._errors = ShardErrors()
+        """The shards that have failed in this pass. The rest of the pass skips them."""
         self._failures = Failures(rows.config.name, rows.using, "check message", rows.check_access)
         self._inherited: origins.Inherited | None = None
-        self._own_checkpoint_tokens: dict[str, str] = {}
-        self._conflicts: deque[float] = deque(maxlen=MIN_CONFLICTS)
-        self._refresh_at = 0.0
-        self._watch, self._is_waiting = origins.Watch(rows), False
+        self._own_tokens: dict[int, str] = {}
+        """The last checkpoint token that this relay has saved, by shard."""
+        self._conflict_times: deque[float] = deque(maxlen=MIN_CONFLICTS)
+        self._refresh_origin_at = 0.0
+        self._watch = origins.Watch(rows)
+        self._has_warned_of_dump = False
 
     def run_pass(self) -> Flow[None]:
         """Verify the shards' checkpoint tokens, and check the rows that are unchecked.
@@ -57,160 +82,264 @@ class Checker:
         The groups that senders are waiting for go first. They are restored in this flow, because
         two restores of one group would make it look incomplete to each other.
         """
-        rows, self._errors = self._rows, ShardErrors()
-        # Adopting rows changes the checkpoint, so reading it first invalidates an outdated pass.
+        rows = self._rows
+        self._errors = ShardErrors()
+        # Read the checkpoint before the origin. Adopting inherited rows changes both, so a pass
+        # that has read the old origin also has the old checkpoint, and fails to save it.
         checkpoint = checkpoints.read(rows)
         stored = state.read(rows.using, rows.config.name, [state.ORIGIN, state.RELAYED_AT])
         origin = stored.get(state.ORIGIN)
-        was_waiting, self._is_waiting = self._is_waiting, self._watch.is_loading(origin)
-        if self._is_waiting:
-            if not was_waiting:
-                log.warning(
-                    "Not restoring queue %r while database %r is being replaced. If it was only"
-                    " emptied, restart the workers",
-                    rows.config.name,
-                    rows.using,
-                    extra={"action": "relay_failed", "queue": rows.config.name},
-                )
+        if self._watch.is_loading(origin):
+            self._warn_of_dump()
             return
+        self._has_warned_of_dump = False
+
         self._checkpoint = checkpoint or checkpoints.create(rows)
         self._inherited = yield from origins.check(rows, origin)
         if self._inherited:
             origins.report(rows, self._inherited)
         with contextlib.suppress(_Outdated):
-            yield from self._verify_checkpoint_tokens()
-            self._record_presence(origin, stored.get(state.RELAYED_AT, 0))
-            yield from self._restore_broken()
+            yield from self._verify_tokens()
+            self._refresh_origin(origin)
+            self._record_heartbeat(stored.get(state.RELAYED_AT, 0))
+            yield from self._restore_broken_groups()
             yield from self._check_rows()
         self._errors.raise_first()
 
-    def _record_presence(self, origin: Any, relayed_ms: int) -> None:
-        if time.monotonic() >= self._refresh_at and not self._errors:
-            self._refresh_at = time.monotonic() + REFRESH_SECONDS
+    def _warn_of_dump(self) -> None:
+        if self._has_warned_of_dump:
+            return
+        self._has_warned_of_dump = True
+        queue = self._rows.config.name
+        log.warning(
+            "Not restoring queue %r while database %r is being replaced. If it was only"
+            " emptied, restart the workers",
+            queue,
+            self._rows.using,
+            extra={"action": "relay_failed", "queue": queue},
+        )
+
+    def _refresh_origin(self, origin: Any) -> None:
+        if self._errors:  # The origin may only name a Redis whose shards all have their tokens.
+            return
+        if time.monotonic() >= self._refresh_origin_at:
+            self._refresh_origin_at = time.monotonic() + REFRESH_SECONDS
             origins.refresh(self._rows, origin)
-        if abs(queries.now_ms() - relayed_ms) > HEARTBEAT_MS:
+
+    def _record_heartbeat(self, last_heartbeat_ms: int) -> None:
+        # The last heartbeat is in the future if another host's clock is ahead.
+        if abs(queries.now_ms() - last_heartbeat_ms) > HEARTBEAT_MS:
             self._write_time(state.RELAYED_AT)
 
-    def _check_rows(self) -> Flow[None]:
-        rows, number, covered = self._rows, self._checkpoint.number, self._checkpoint.covered
-        # If the keys' sequence has been reset, new rows would otherwise count as checked.
-        if covered and (last_key := checkpoints.get_last_key(rows.using)) < covered:
-            self._save(self._checkpoint.with_covered(covered := last_key))
-        after = 0, covered
-        # A migrating group has no fixed shard. The final layout invalidates all tokens.
-        if self._shards.layout.is_changing or not rows.list_unchecked(number, after, 1):
-            return
-        final_key = checkpoints.get_final_key(rows.using)
-        can_cover, last_key = bool(final_key), final_key or checkpoints.get_last_key(rows.using)
-        while not self._shards.layout.is_changing and (page := rows.list_unchecked(number, after)):
-            is_last = len(page) < queries.MAX_BATCH_ROWS
-            # New rows sort first, so without a limit a busy queue would starve its idle groups.
-            # They aren't final yet either, so leaving them to the next pass saves marking them.
-            after = (page[-1].checked, MAX_KEY) if page[-1].key > last_key else page[-1][:2]
-            page = [row for row in page if row.key <= last_key]
-            can_cover = yield from self._check_page(page, can_cover=can_cover)
-            yield from self._restore_broken()
-            yield 0.0
-            if is_last:
-                return
-
-    def _restore_broken(self) -> Flow[None]:
+    def _restore_broken_groups(self) -> Flow[None]:
+        """Restore the groups that senders can't append to, because earlier messages are lost."""
         by_shard: dict[int, list[str]] = {}
         for group in self._restorer.broken_groups:
-            by_shard.setdefault(self._shards.layout.shard_of(group), []).append(group)
+            shard = self._shards.layout.shard_of(group)
+            by_shard.setdefault(shard, []).append(group)
         for shard, groups in by_shard.items():
-            if shard not in self._errors:
-                with self._errors.catch(shard):
-                    skipped = yield from self._restorer.restore(groups)
-                    self._restorer.broken_groups.difference_update(groups)
-                    self._restorer.repaired_groups.update(set(groups) - skipped)
+            if shard in self._errors:
+                continue
+            with self._errors.catch(shard):
+                skipped = yield from self._restorer.restore(groups)
+                self._restorer.broken_groups.difference_update(groups)
+                self._restorer.repaired_groups.update(set(groups) - skipped)
 
-    def _verify_checkpoint_tokens(self) -> Flow[None]:
-        tokens = {}
+    # Verifying tokens -----------------------------------------------------------------------
+
+    def _verify_tokens(self) -> Flow[None]:
+        """If any shard lacks its token, give it a new one and start a new check of all rows."""
+        new_tokens: dict[int, str] = {}
         for shard in range(self._shards.layout.in_use):
             with self._errors.catch(shard):
-                known = self._checkpoint.tokens.get(str(shard))
-                if not known or (yield from self._call(shard, (), required=known)) is None:
-                    yield from self._detect_conflict(shard)
-                    yield from self._call(shard, (), new_token=(token := new_id()))
-                    tokens[str(shard)] = token
-        if tokens:
-            self._save(self._checkpoint._replace(number=self._checkpoint.number + 1), tokens)
+                is_intact = yield from self._has_token(shard, self._checkpoint.get_token(shard))
+                if is_intact:
+                    continue
+                yield from self._detect_conflict(shard)
+                token = new_id()
+                yield from self._call_check_kept(shard, new_token=token)
+                new_tokens[shard] = token
+        if new_tokens:
+            next_check = self._checkpoint._replace(number=self._checkpoint.number + 1)
+            self._save(next_check, new_tokens)
+
+    def _has_token(self, shard: int, token: str | None) -> Flow[bool]:
+        if not token:
+            return False
+        reply = yield from self._call_check_kept(shard, required=token)
+        return reply is not None
 
     def _detect_conflict(self, shard: int) -> Flow[None]:
-        """Report another relay whose tokens keep replacing the ones that this shard still has."""
-        own = self._own_checkpoint_tokens.get(str(shard))
-        if not own or (yield from self._call(shard, (), required=own)) is None:
+        """Report a relay that uses the same database with another Redis.
+
+        The shard lacks the checkpoint's token. If it still has the last token that this relay
+        saved, another relay has saved a token since, and has probably stored it on another server.
+        """
+        has_own_token = yield from self._has_token(shard, self._own_tokens.get(shard))
+        if not has_own_token:
             return
-        self._conflicts.append(now := time.monotonic())
-        count = sum(now - other < CONFLICT_WINDOW_SECONDS for other in self._conflicts)
-        if count >= MIN_CONFLICTS:
-            self._conflicts.clear()
-            self._write_time(state.CONFLICT_AT)
-            queue, using = self._rows.config.name, self._rows.using
-            log.error(
-                "Workers that use another Redis server also relay queue %r from database %r, so"
-                " messages are handled on both. Stop the workers of one of the servers",
-                queue,
-                using,
-                extra={"action": "relays_conflict", "queue": queue, "database": using},
-            )
+        now = time.monotonic()
+        self._conflict_times.append(now)
+        recent = [at for at in self._conflict_times if now - at < CONFLICT_WINDOW_SECONDS]
+        if len(recent) < MIN_CONFLICTS:
+            return
+        self._conflict_times.clear()
+        self._write_time(state.CONFLICT_AT)
+        queue = self._rows.config.name
+        using = self._rows.using
+        log.error(
+            "Workers that use another Redis server also relay queue %r from database %r, so"
+            " messages are handled on both. Stop the workers of one of the servers",
+            queue,
+            using,
+            extra={"action": "relays_conflict", "queue": queue, "database": using},
+        )
+
+    # Checking rows --------------------------------------------------------------------------
+
+    def _check_rows(self) -> Flow[None]:
+        """Check the unchecked rows that exist at this moment.
+
+        Later rows wait for the next pass. New rows are listed first, so a busy queue would
+        otherwise never reach its older rows. The next pass may also be able to cover them.
+        """
+        rows = self._rows
+        self._limit_coverage()
+        # A migrating group has no fixed shard. All rows are checked when resharding has ended,
+        # because the new layout invalidates the tokens.
+        if self._shards.layout.is_changing:
+            return
+        if not rows.list_unchecked(self._checkpoint.number, self._checkpoint.cursor, 1):
+            return
+        final_key = checkpoints.get_final_key(rows.using)
+        if final_key:
+            yield from self._check_rows_up_to(final_key, can_cover=True)
+        else:  # A row with a lower key may yet appear, and mustn't count as checked.
+            last_key = checkpoints.get_last_key(rows.using)
+            yield from self._check_rows_up_to(last_key, can_cover=False)
+
+    def _limit_coverage(self) -> None:
+        """Cover no key above the last row. After a reset of the sequence, new rows reuse them."""
+        if not self._checkpoint.covered:
+            return
+        last_key = checkpoints.get_last_key(self._rows.using)
+        if last_key < self._checkpoint.covered:
+            self._save(self._checkpoint.with_covered(last_key), new_tokens={})
+
+    def _check_rows_up_to(self, last_key: int, *, can_cover: bool) -> Flow[None]:
+        """Check the unchecked rows whose keys are at most `last_key`, a page at a time."""
+        after = self._checkpoint.cursor
+        while not self._shards.layout.is_changing:
+            listed = self._rows.list_unchecked(self._checkpoint.number, after)
+            if not listed:
+                return
+            page = [row for row in listed if row.key <= last_key]
+            can_cover = yield from self._check_page(page, can_cover=can_cover)
+            yield from self._restore_broken_groups()  # Senders may have found more meanwhile.
+            yield 0.0  # Let the relay do other work.
+            if len(listed) < queries.MAX_BATCH_ROWS:
+                return
+            after = listed[-1].cursor
+            if after.key > last_key:  # The other rows with this `checked` value are newer still.
+                after = CheckCursor(after.checked, MAX_KEY)
 
     def _check_page(self, page: Sequence[Unchecked], *, can_cover: bool) -> Flow[bool]:
-        """Check rows and record the result. Return whether the checkpoint covers all of them."""
-        by_shard: dict[int, dict[str, str]] = {}
-        done, tokens = set[str](), {}
-        for _, key, message_id, group in page:
-            if self._inherited and key <= self._inherited.kept:
-                done.add(message_id)
-            else:
-                by_shard.setdefault(self._shards.layout.shard_of(group), {})[message_id] = group
-        for shard, groups in by_shard.items():
-            if shard not in self._errors:
-                with self._errors.catch(shard):
-                    tokens[str(shard)], found = yield from self._check_shard(shard, groups)
-                    done |= found
-        # Advancing a key is much cheaper than updating the rows, but it can't skip any.
-        covered = list(
-            itertools.takewhile(
-                lambda row: not row.checked and row.message_id in done, page if can_cover else ()
-            )
-        )
-        if done:
+        """Check rows and record the result. Return whether the next page can be covered too."""
+        checked_ids, new_tokens = yield from self._check_on_shards(page)
+        covered = _get_coverable_rows(page, checked_ids) if can_cover else []
+        uncovered = page[len(covered) :]
+        if checked_ids:
             checkpoint = self._checkpoint
-            self._save(checkpoint.with_covered(covered[-1].key) if covered else checkpoint, tokens)
-            rest = (row.message_id for row in page[len(covered) :] if row.message_id in done)
-            for attempt in self._failures.isolate(rest, set()):
-                with attempt.catch(), attempt.limit():
-                    self._rows.mark_checked(checkpoint.number, attempt.keys)
-        return can_cover and len(covered) == len(page)
+            if covered:
+                checkpoint = checkpoint.with_covered(covered[-1].key)
+            # Save the tokens before marking rows. Only the new tokens reveal a loss of these rows.
+            self._save(checkpoint, new_tokens)
+            self._mark([row.message_id for row in uncovered if row.message_id in checked_ids])
+        return can_cover and not uncovered
 
-    def _check_shard(self, shard: int, groups: dict[str, str]) -> Flow[tuple[str, set[str]]]:
-        """Return a new token, and the ids that had finished or were there when it was stored."""
-        required, lost = self._checkpoint.tokens.get(str(shard)), dict[str, str]()
-        for _ in range(2):
-            if lost:
-                yield from self._restorer.restore(dict.fromkeys(lost.values()))
-            token = new_id()
-            missing = yield from self._call(
-                shard, groups, required=required or token, new_token=token
+    def _check_on_shards(self, page: Sequence[Unchecked]) -> Flow[tuple[set[str], dict[int, str]]]:
+        """Return the ids of the rows that need no further check, and each shard's new token."""
+        checked_ids: set[str] = set()
+        ids_by_shard: dict[int, set[str]] = {}
+        for row in page:
+            if self._inherited and row.key <= self._inherited.kept:
+                checked_ids.add(row.message_id)  # The rows of a copied database aren't restored.
+            else:
+                shard = self._shards.layout.shard_of(row.group)
+                ids_by_shard.setdefault(shard, set()).add(row.message_id)
+
+        new_tokens: dict[int, str] = {}
+        for shard, ids in ids_by_shard.items():
+            if shard in self._errors:
+                continue
+            with self._errors.catch(shard):
+                check = yield from self._check_and_restore(shard, ids)
+                new_tokens[shard] = check.token
+                checked_ids |= ids.difference(check.lost)
+        return checked_ids, new_tokens
+
+    def _check_and_restore(self, shard: int, ids: Collection[str]) -> Flow[_ShardCheck]:
+        """Check rows on a shard. If any are lost, restore their groups and check once more."""
+        check = yield from self._check_shard(shard, ids)
+        if not check.lost:
+            return check
+        distinct_groups = list(dict.fromkeys(check.lost.values()))
+        yield from self._restorer.restore(distinct_groups)
+        return (yield from self._check_shard(shard, ids))
+
+    def _check_shard(self, shard: int, ids: Collection[str]) -> Flow[_ShardCheck]:
+        """Look for rows on a shard and store a new token, provided that it has its saved token."""
+        token = new_id()
+        # A shard that was added during this pass has no saved token. It can't have the new token
+        # either, so requiring that one ends the pass.
+        required = self._checkpoint.get_token(shard) or token
+        missing = yield from self._call_check_kept(shard, ids, required=required, new_token=token)
+        if missing is None:
+            raise _Outdated
+        return _ShardCheck(token, lost=self._rows.confirm_lost(missing))
+
+    def _mark(self, message_ids: Sequence[str]) -> None:
+        """Mark rows as checked. A row that can't be written is checked again in a later pass."""
+        for attempt in self._failures.isolate(message_ids, set()):
+            with attempt.catch(), attempt.limit():
+                self._rows.mark_checked(self._checkpoint.number, attempt.keys)
+
+    # Helpers --------------------------------------------------------------------------------
+
+    def _call_check_kept(
+        self, shard: int, ids: Collection[str] = (), *, required: str = "", new_token: str = ""
+    ) -> Flow[set[str] | None]:
+        """Return the ids that a shard lacks, or None if it lacks the `required` token."""
+        database = self._rows.database
+
+        def build_call(prefix: str) -> ScriptCall[set[str] | None]:
+            return calls.durable.check_kept(
+                prefix, database, ids, required=required, new_token=new_token
             )
-            if missing is None:
-                raise _Outdated
-            if not (lost := self._rows.confirm_lost(missing)):
-                break
-        return token, groups.keys() - lost.keys()
 
-    def _call(self, shard: int, ids: Collection[str], **tokens: str) -> Flow[set[str] | None]:
-        check = partial(calls.durable.check_kept, database=self._rows.database, rows=ids, **tokens)
-        return self._shards.at(shard, check)
+        return self._shards.at(shard, build_call)
 
-    def _save(self, checkpoint: Checkpoint, tokens: dict[str, str] | None = None) -> None:
-        checkpoint = checkpoint._replace(tokens=checkpoint.tokens | (tokens or {}))
-        if not checkpoints.save(self._rows, self._checkpoint, checkpoint):
+    def _save(self, checkpoint: Checkpoint, new_tokens: Mapping[int, str]) -> None:
+        """Replace the stored checkpoint, or end the pass if it has changed since it was read."""
+        checkpoint = checkpoint.with_tokens(new_tokens)
+        if not checkpoints.save(self._rows, old=self._checkpoint, new=checkpoint):
             raise _Outdated
         self._checkpoint = checkpoint
-        self._own_checkpoint_tokens |= tokens or {}
+        self._own_tokens.update(new_tokens)
 
     def _write_time(self, name: bytes) -> None:
         state.write(self._rows.using, self._rows.config.name, {name: queries.now_ms()})
+
+
+def _get_coverable_rows(page: Sequence[Unchecked], checked_ids: set[str]) -> list[Unchecked]:
+    """Return the rows at the start of a page that the checkpoint can cover.
+
+    Covering a key covers all new rows below it, so it can't skip a row that is still unchecked.
+    It also has no effect on a row that an earlier check has marked.
+    """
+    coverable = []
+    for row in page:
+        if row.checked != NEVER_CHECKED or row.message_id not in checked_ids:
+            break
+        coverable.append(row)
+    return coverable

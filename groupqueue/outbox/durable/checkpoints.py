@@ -1,4 +1,7 @@
-"""Store how far a durable queue's rows have been checked, and the checkpoint tokens."""
+"""Store how far a durable queue's rows have been checked, and the checkpoint tokens.
+
+`checking.py` explains checks, tokens and covered rows.
+"""
 
 # ruff: noqa: S608 - only internal names and placeholders are interpolated
 
@@ -6,6 +9,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from django.db import connections
@@ -13,16 +17,20 @@ from django.db.models import Model
 
 from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.outbox import sql
-from groupqueue.outbox.durable.rows import KeptRows
+from groupqueue.outbox.durable.rows import NEVER_CHECKED, CheckCursor, KeptRows
 from groupqueue.outbox.models import KeptCheckpoint, KeptMessage
 
-MAX_WRITER_POLLS, WRITER_POLL_SECONDS = 10, 0.01
+MAX_WRITER_POLLS = 10
+WRITER_POLL_SECONDS = 0.01
 
-_TABLE, _KEPT = KeptCheckpoint._meta.db_table, KeptMessage._meta.db_table
+_TABLE = KeptCheckpoint._meta.db_table
+_KEPT = KeptMessage._meta.db_table
+# The other sessions' open transactions that have written to the table of kept rows.
 _WRITERS = (
     f"ARRAY(SELECT virtualtransaction FROM pg_locks WHERE relation = '{_KEPT}'::regclass"
     " AND mode = 'RowExclusiveLock' AND pid IS DISTINCT FROM pg_backend_pid())"
 )
+# If sessions cache values of the sequence, a later transaction can draw a lower key.
 _ARE_KEYS_ORDERED = (
     "(SELECT seqcache = 1 FROM pg_sequence"
     f" WHERE seqrelid = pg_get_serial_sequence('{_KEPT}', 'id')::regclass)"
@@ -30,17 +38,34 @@ _ARE_KEYS_ORDERED = (
 
 
 class Checkpoint(NamedTuple):
-    """The number of the current check of all rows, and the token of each shard by its number."""
+    """The progress of checking a queue's kept rows."""
 
     number: int
+    """The number of the current check. Incrementing it makes all rows unchecked."""
     tokens: dict[str, str]
+    """The stored JSON object, such as `{"0": <token of shard 0>, "covered": "<number> <key>"}`."""
 
     @property
     def covered(self) -> int:
-        """The key up to which rows count as checked, although their `checked` column is 0."""
-        # It is stored with the tokens, which older releases preserve when they increment `number`.
+        """The key up to which rows count as checked, although they are marked NEVER_CHECKED."""
+        # The entry names its check, so that incrementing `number` is enough to invalidate it.
+        # Older releases increment `number` without knowing about the entry.
         number, _, key = self.tokens.get("covered", "").partition(" ")
         return int(key) if number == str(self.number) else 0
+
+    @property
+    def cursor(self) -> CheckCursor:
+        """The place from which to list the unchecked rows. It skips the covered rows."""
+        return CheckCursor(NEVER_CHECKED, self.covered)
+
+    def get_token(self, shard: int) -> str | None:
+        """Return the token that a shard must have, or None if it hasn't been given one."""
+        return self.tokens.get(str(shard))
+
+    def with_tokens(self, new_tokens: Mapping[int, str]) -> Checkpoint:
+        """Return a copy in which some shards have new tokens."""
+        entries = {str(shard): token for shard, token in new_tokens.items()}
+        return self._replace(tokens=self.tokens | entries)
 
     def with_covered(self, key: int) -> Checkpoint:
         """Return a copy that covers the rows up to `key`."""
@@ -49,9 +74,12 @@ class Checkpoint(NamedTuple):
 
 def read(rows: KeptRows) -> Checkpoint | None:
     """Return a queue's checkpoint, or None if no relay has run yet."""
-    for number, tokens in sql.select(rows.using, *select(rows, "number, tokens")):
-        return Checkpoint(number, json.loads(tokens))
-    return None
+    query, values = select(rows, "number, tokens")
+    found = sql.select(rows.using, query, values)
+    if not found:
+        return None
+    number, tokens = found[0]
+    return Checkpoint(number, json.loads(tokens))
 
 
 def select(rows: KeptRows, columns: str) -> sql.Fragment:
@@ -64,7 +92,7 @@ def create(rows: KeptRows) -> Checkpoint:
     with query_timeout(connections[rows.using]):
         first = KeptCheckpoint(queue_key=rows.queue_key, number=0, tokens="{}")
         KeptCheckpoint.objects.using(rows.using).bulk_create([first], ignore_conflicts=True)
-    return Checkpoint(0, {})
+    return Checkpoint(number=0, tokens={})
 
 
 def save(rows: KeptRows, old: Checkpoint, new: Checkpoint) -> bool:
@@ -98,14 +126,24 @@ def get_final_key(using: str) -> int:
     if connections[using].vendor != "postgresql":
         return 0  # The other databases update a row's `checked` column far more cheaply.
     query = f"SELECT ({select_last_key(using, KeptMessage)}), {_ARE_KEYS_ORDERED}, {_WRITERS}"
-    [(key, is_ordered, writers)] = sql.select(using, query)
-    for _ in range(MAX_WRITER_POLLS):
-        if writers:
-            time.sleep(WRITER_POLL_SECONDS)
-            writers = set(writers).intersection(sql.select(using, f"SELECT {_WRITERS}")[0][0])
-    return key if key and is_ordered and not writers else 0
+    [(last_key, are_keys_ordered, writers)] = sql.select(using, query)
+    have_writers_ended = _wait_for_writers(using, set(writers))
+    if last_key and are_keys_ordered and have_writers_ended:
+        return int(last_key)
+    return 0
 
 
 def select_last_key(using: str, model: type[Model]) -> str:
     """Return a query for the highest primary key of any queue's rows."""
     return f"SELECT id FROM {sql.scan(using, model, sql.PRIMARY)} ORDER BY id DESC LIMIT 1"
+
+
+def _wait_for_writers(using: str, writers: set[str]) -> bool:
+    """Wait briefly for these PostgreSQL transactions, and return whether all have ended."""
+    for _ in range(MAX_WRITER_POLLS):
+        if not writers:
+            break
+        time.sleep(WRITER_POLL_SECONDS)
+        [(current_writers,)] = sql.select(using, f"SELECT {_WRITERS}")
+        writers = writers.intersection(current_writers)
+    return not writers

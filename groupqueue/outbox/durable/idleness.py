@@ -72,9 +72,7 @@ class IdleDetector:
         checkpoint = self._checkpoint
         lookups: dict[str, sql.Fragment] = {
             "pending_key": pending_rows.select_oldest(using, queue, "id", 1),
-            "unchecked_key": rows.select_unchecked(
-                "id", checkpoint.number, (0, checkpoint.covered), 1
-            ),
+            "unchecked_key": rows.select_unchecked("id", checkpoint.number, checkpoint.cursor, 1),
             "last_kept_key": (checkpoints.select_last_key(using, KeptMessage), []),
             "check_number": checkpoints.select(rows, "number"),
             "tokens": checkpoints.select(rows, "tokens"),

@@ -15,7 +15,7 @@ from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.outbox.durable import checkpoints
-from groupqueue.outbox.durable.rows import MAX_KEY, KeptRows
+from groupqueue.outbox.durable.rows import MAX_KEY, NEVER_CHECKED, CheckCursor, KeptRows
 from groupqueue.outbox.models import KeptMessage
 
 SAMPLE_ROWS = 250
@@ -94,10 +94,11 @@ def _has_unchecked_rows(
     newest: dict[str, str],
 ) -> bool:
     """Return whether the relay has yet to check rows from before the loss."""
-    checked_earlier = rows.list_unchecked(checkpoint.number, (0, MAX_KEY), 1)
+    after_new_rows = CheckCursor(NEVER_CHECKED, MAX_KEY)
+    checked_earlier = rows.list_unchecked(checkpoint.number, after_new_rows, limit=1)
     if checked_earlier:
         return True
-    never_checked = rows.list_unchecked(checkpoint.number, (0, checkpoint.covered), 1)
+    never_checked = rows.list_unchecked(checkpoint.number, checkpoint.cursor, limit=1)
     if not never_checked:
         return False
     # A busy queue always has such rows, so only count old ones that weren't in the sample.
@@ -112,7 +113,7 @@ def _is_current(
     shards = rows.config.shards
 
     def has_token(prefix: str) -> Flow[bool]:
-        token = checkpoint.tokens.get(str(shards.number(prefix)))
+        token = checkpoint.get_token(shards.number(prefix))
         if not token:
             return False
         reply = yield calls.durable.check_kept(prefix, rows.database, (), required=token)

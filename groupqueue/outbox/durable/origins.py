@@ -20,7 +20,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.outbox import pending_rows, queries, sql
 from groupqueue.outbox.durable import checkpoints, state
-from groupqueue.outbox.durable.rows import MAX_KEY, KeptRows
+from groupqueue.outbox.durable.rows import BEFORE_ALL_ROWS, MAX_KEY, KeptRows
 from groupqueue.outbox.models import KeptMessage, OutgoingMessage
 from groupqueue.transport.connections import get_identity
 
@@ -147,13 +147,16 @@ def find_discardable(rows: KeptRows, *, is_all: bool) -> Flow[Inherited | None]:
 
 def discard(rows: KeptRows, inherited: Inherited) -> int:
     """Delete rows and the mirrored controls, and return the number of messages."""
-    using, queue, after = rows.using, rows.config.name, (0, 0)
+    using = rows.using
+    queue = rows.config.name
     pending = queries.get_queue_rows(using, queue).filter(pk__lte=inherited.pending)
-    count = pending._raw_delete(using)
-    while page := rows.list_unchecked(MAX_KEY, after):
+    count = pending._raw_delete(using)  # Unlike delete(), this sends no model signals.
+    after = BEFORE_ALL_ROWS
+    while page := rows.list_all(after):
         ids = [row.message_id for row in page if row.key <= inherited.kept]
         rows.delete(ids)
-        count, after = count + len(ids), page[-1][:2]
+        count += len(ids)
+        after = page[-1].cursor
     state.clear(using, queue, keep=[state.ORIGIN])
     adopt(rows)
     return count

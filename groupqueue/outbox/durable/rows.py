@@ -18,6 +18,8 @@ from groupqueue.outbox.pending_rows import Tail
 from groupqueue.outbox.queries import MAX_BATCH_ROWS, Row
 
 MAX_KEY = 2**63 - 1
+NEVER_CHECKED = 0
+"""The `checked` column of a new row."""
 
 _KEPT, _PENDING = KeptMessage._meta.db_table, OutgoingMessage._meta.db_table
 _NUMBERS = ("place", "previous", "joins", "committed_ms", "due_ms")
@@ -79,13 +81,29 @@ class GroupFailure(NamedTuple):
     head_id: str
 
 
-class Unchecked(NamedTuple):
-    """A kept row in the order of checking."""
+class CheckCursor(NamedTuple):
+    """A place in the order of checking: by the `checked` column and then by primary key."""
 
     checked: int
     key: int
+
+
+BEFORE_ALL_ROWS = CheckCursor(NEVER_CHECKED, key=0)
+
+
+class Unchecked(NamedTuple):
+    """A kept row that the relay has yet to look for on its shard."""
+
+    checked: int
+    """The number of the last check that found the row, or NEVER_CHECKED."""
+    key: int
     message_id: str
     group: str
+
+    @property
+    def cursor(self) -> CheckCursor:
+        """The place from which to list the rows after this one."""
+        return CheckCursor(self.checked, self.key)
 
 
 class _GroupCursor(NamedTuple):
@@ -248,27 +266,35 @@ class KeptRows:
             ]
 
     def list_unchecked(
-        self, number: int, after: tuple[int, int], limit: int = MAX_BATCH_ROWS
+        self, number: int, after: CheckCursor, limit: int = MAX_BATCH_ROWS
     ) -> list[Unchecked]:
-        """Return the next rows after `(checked, key)` whose last check was before `number`."""
+        """Return the next rows whose last check was before the check with this number."""
         columns = "checked, id, message_id, group_name"
         rows = sql.select(self.using, *self.select_unchecked(columns, number, after, limit))
-        return [Unchecked(checked, key, name, _decode(group)) for checked, key, name, group in rows]
+        return [
+            Unchecked(checked, key, message_id, _decode(group))
+            for checked, key, message_id, group in rows
+        ]
 
     def select_unchecked(
-        self, columns: str, number: int, after: tuple[int, int], limit: int
+        self, columns: str, number: int, after: CheckCursor, limit: int
     ) -> sql.Fragment:
         """Return a query for the rows of `list_unchecked`."""
+        is_after = sql.is_after(self.using, "checked", after.checked, after.key)
         query = (
             f"SELECT {columns} FROM {sql.scan(self.using, KeptMessage, 'gq_kept_checked')}"
-            f" WHERE queue_key = %s AND {sql.is_after(self.using, 'checked', *after)}"
+            f" WHERE queue_key = %s AND {is_after}"
             f" AND checked < {number:d} ORDER BY checked, id LIMIT {limit:d}"
         )
         return query, [self.queue_key]
 
+    def list_all(self, after: CheckCursor, limit: int = MAX_BATCH_ROWS) -> list[Unchecked]:
+        """Return the next rows in the order of checking, whether or not they have been checked."""
+        return self.list_unchecked(MAX_KEY, after, limit)  # No check has a number this high.
+
     def exist(self) -> bool:
         """Return whether the queue has any kept rows."""
-        return bool(self.list_unchecked(MAX_KEY, (0, 0), 1))
+        return bool(self.list_all(BEFORE_ALL_ROWS, limit=1))
 
     # Changing rows --------------------------------------------------------------------------
 
