@@ -18,7 +18,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
@@ -95,7 +95,7 @@ class Checker:
         self._has_warned_of_dump = False
 
         self._checkpoint = checkpoint or checkpoints.create(rows)
-        self._inherited = yield from origins.check(rows, origin)
+        self._inherited = yield from origins.establish(rows, origin)
         if self._inherited:
             origins.report(rows, self._inherited)
         with contextlib.suppress(_Outdated):
@@ -119,7 +119,7 @@ class Checker:
             extra={"action": "relay_failed", "queue": queue},
         )
 
-    def _refresh_origin(self, origin: Any) -> None:
+    def _refresh_origin(self, origin: state.Origin | None) -> None:
         if self._errors:  # The origin may only name a Redis whose shards all have their tokens.
             return
         if time.monotonic() >= self._refresh_origin_at:

@@ -91,7 +91,7 @@ class Mirror:
         names = [_get_token_name(shard) for shard in range(count + 1)]
         stored = state.read(self._rows.using, self._queue, [state.ORIGIN, *names])
         origin = stored.get(state.ORIGIN)
-        if self._watch.is_loading(origin) or (yield from origins.check(self._rows, origin)):
+        if self._watch.is_loading(origin) or (yield from origins.establish(self._rows, origin)):
             return
         if names[-1] in stored and (yield from self._shards.refresh_layout()).in_use == count:
             retired = itertools.product(state.SHARD_KINDS, range(count, MAX_SHARDS))

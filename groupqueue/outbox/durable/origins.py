@@ -1,8 +1,12 @@
 """Tell a copy of the database from a loss in Redis.
 
-The origin says which database and which configured Redis the rows belong to. If both have changed,
-and Redis has no token from the checkpoint, the rows that exist at that moment are *inherited*. They
-are neither sent nor deleted until an operator adopts or discards them.
+If production's database is copied to staging, staging's Redis lacks the messages of all rows. That
+looks like a loss, but restoring the rows would run production's messages in staging.
+
+So the database stores an *origin*, which says which database and which configured Redis the rows
+belong to. If both have changed, and Redis has no token from the checkpoint, the database is a copy.
+The rows that exist at that moment are *inherited*. They are neither sent nor deleted until an
+operator adopts or discards them.
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ import logging
 import os
 from collections.abc import Collection
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from django.db import connections, transaction
 
@@ -21,18 +25,20 @@ from groupqueue.core.calls import Flow
 from groupqueue.outbox import pending_rows, queries, sql
 from groupqueue.outbox.durable import checkpoints, state
 from groupqueue.outbox.durable.rows import BEFORE_ALL_ROWS, MAX_KEY, KeptRows
+from groupqueue.outbox.durable.state import Origin
 from groupqueue.outbox.models import KeptMessage, OutgoingMessage
 from groupqueue.transport.connections import get_identity
 
 log = logging.getLogger("groupqueue")
 
 _accepted: set[tuple[str, str, str, str]] = set()
-"""The stored origins that name another Redis, but turned out not to be a copy's."""
+"""Caches the origins that name another Redis, but that `is_new_copy` has found to be harmless."""
 conf.on_reset(_accepted.clear)
 _seen: set[tuple[str, str]] = set()
 """The queues and databases for which this process has seen an origin."""
 conf.on_reset(_seen.clear)
 _reported: set[tuple[str, str, Inherited]] = set()
+"""The inherited rows that this process has logged, with their queue and database."""
 conf.on_reset(_reported.clear)
 
 
@@ -40,74 +46,110 @@ class Inherited(NamedTuple):
     """The primary keys up to which rows came from another database."""
 
     kept: int
+    """The last inherited key in the table of kept rows."""
     pending: int
+    """The last inherited key in the outbox table."""
 
 
 class Watch:
-    """Notices that a dump is being loaded under a running relay. Its origin follows its rows."""
+    """Notices that a dump is being loaded under a running relay.
+
+    A dump inserts its rows before its origin. In between, nothing shows whether they are a copy.
+    """
 
     def __init__(self, rows: KeptRows) -> None:
-        self._rows, self._had_origin = rows, False
+        self._rows = rows
+        self._has_run_normally = False
 
-    def is_loading(self, stored: Any) -> bool:
+    def is_loading(self, stored: Origin | None) -> bool:
         """Return whether the origin has vanished since an earlier call."""
-        has_vanished = _has_vanished(self._rows, stored)
-        self._had_origin |= not has_vanished
-        return has_vanished and self._had_origin
+        if _has_vanished(self._rows, stored):
+            # A relay that was started after the database had been emptied has nothing to wait for.
+            return self._has_run_normally
+        self._has_run_normally = True
+        return False
 
 
-def read(rows: KeptRows) -> Any:
+def read(rows: KeptRows) -> Origin | None:
     """Return the stored origin, or None."""
     return state.read(rows.using, rows.config.name, [state.ORIGIN]).get(state.ORIGIN)
 
 
-def check(rows: KeptRows, stored: Any, own_ids: Collection[str] = ()) -> Flow[Inherited | None]:
-    """Return which rows are inherited, if any. `own_ids` are messages that the caller published."""
-    if _has_vanished(rows, stored):  # A dump may be about to insert its own.
+def establish(
+    rows: KeptRows, stored: Origin | None, own_ids: Collection[str] = ()
+) -> Flow[Inherited | None]:
+    """Store this environment's origin if the database has none, or if it is a new copy.
+
+    Args:
+        rows: The queue's rows in the database.
+        stored: The origin as the caller has just read it.
+        own_ids: The messages that the caller has just published, which aren't inherited.
+
+    Returns:
+        The inherited rows, whether this call or an earlier one has found them, or None.
+    """
+    if _has_vanished(rows, stored):  # A dump may be about to insert its own origin.
         return None
     _seen.add((rows.config.name, rows.using))
-    while stored is None or (yield from is_new_copy(rows, stored)):
-        origin: dict[str, Any] = _describe(rows)
-        if stored:
-            keys = [key - 1 for key in rows.find_pending(own_ids).values()]
-            pending = min([checkpoints.get_last_key(rows.using, OutgoingMessage), *keys])
-            if has_rows(rows, pending):
-                origin["inherited"] = [checkpoints.get_last_key(rows.using), pending]
+    while True:
+        if stored is None:
+            origin = _build_origin(rows)
+        else:
+            is_copy = yield from is_new_copy(rows, stored)
+            if not is_copy:
+                return get_inherited(stored)
+            origin = _build_origin_of_copy(rows, own_ids)
         if state.replace(rows.using, rows.config.name, state.ORIGIN, stored, origin):
-            stored = origin
-            if inherited := get_inherited(origin):
-                report(rows, inherited)
             break
-        stored = read(rows)
-    return get_inherited(stored)
+        stored = read(rows)  # Another process has written an origin first.
+    inherited = get_inherited(origin)
+    if inherited:
+        report(rows, inherited)
+    return inherited
 
 
-def get_inherited(stored: Any) -> Inherited | None:
+def get_inherited(stored: Origin | None) -> Inherited | None:
     """Return the rows that have already been found to be inherited."""
-    return Inherited(*stored["inherited"]) if stored and "inherited" in stored else None
+    if stored is None or "inherited" not in stored:
+        return None
+    return Inherited(*stored["inherited"])
 
 
-def has_other_redis(rows: KeptRows, stored: Any) -> bool:
+def has_other_redis(rows: KeptRows, stored: Origin) -> bool:
     """Return whether the stored origin names another Redis or prefix than this process uses."""
-    return bool(stored["redis"] != _get_redis(rows))
+    return stored["redis"] != _identify_redis(rows)
 
 
-def is_new_copy(rows: KeptRows, stored: Any) -> Flow[bool]:
+def is_new_copy(rows: KeptRows, stored: Origin) -> Flow[bool]:
     """Return whether the stored origin is that of another environment. Nothing is written."""
-    key = rows.config.name, rows.using, stored["redis"], stored["database"]
-    if not has_other_redis(rows, stored) or key in _accepted:
+    if not has_other_redis(rows, stored):
         return False
-    is_same = stored["database"] == _get_database(rows.using)
-    # The relay of a copy replaces the tokens, but only after it has replaced the origin.
-    if not (is_same or ((yield from _has_checkpoint_token(rows)) and read(rows) == stored)):
-        return True
-    _accepted.add(key)
+    cache_key = (rows.config.name, rows.using, stored["redis"], stored["database"])
+    if cache_key in _accepted:
+        return False
+    if stored["database"] != _identify_database(rows.using):
+        # Both servers look different. A token shows that Redis has the original's data anyway, as
+        # when a whole environment has moved.
+        has_token = yield from _has_checkpoint_token(rows)
+        if not has_token:
+            return True
+        # The relay of a copy stores tokens too, but only after it has replaced the origin.
+        if read(rows) != stored:
+            return True
+    _accepted.add(cache_key)
     return False
 
 
-def refresh(rows: KeptRows, stored: Any) -> None:
-    """Record the current servers, once `check` has passed and Redis has the checkpoint's tokens."""
-    if stored and (origin := stored | _describe(rows)) != stored:
+def refresh(rows: KeptRows, stored: Origin | None) -> None:
+    """Record the current servers, so that replacing one after the other doesn't look like a copy.
+
+    Call this only after `establish`, and once Redis has the checkpoint's tokens.
+    """
+    if stored is None:
+        return
+    origin = stored.copy()  # Any inherited rows stay inherited.
+    origin.update(_build_origin(rows))
+    if origin != stored:
         state.replace(rows.using, rows.config.name, state.ORIGIN, stored, origin)
 
 
@@ -123,7 +165,8 @@ def describe_problem(rows: KeptRows) -> str:
 
 def report(rows: KeptRows, inherited: Inherited) -> None:
     """Log that there are inherited rows, unless this process already has."""
-    if (key := (rows.config.name, rows.using, inherited)) in _reported:
+    key = (rows.config.name, rows.using, inherited)
+    if key in _reported:
         return
     _reported.add(key)
     fields = {"action": "rows_inherited", "queue": rows.config.name, "database": rows.using}
@@ -134,15 +177,24 @@ def adopt(rows: KeptRows) -> None:
     """Make all rows this environment's own, and have the relay restore those that Redis lacks."""
     with transaction.atomic(using=rows.using):
         checkpoints.restart(rows)
-        state.write(rows.using, rows.config.name, {state.ORIGIN: _describe(rows)})
+        state.write(rows.using, rows.config.name, {state.ORIGIN: _build_origin(rows)})
 
 
 def find_discardable(rows: KeptRows, *, is_all: bool) -> Flow[Inherited | None]:
-    """Return the inherited rows or, if DURABLE is off, the kept ones. Some copies need `is_all`."""
-    if not is_all and ((inherited := (yield from check(rows, read(rows)))) or rows.config.durable):
+    """Return the rows that an operator may discard, or None.
+
+    `is_all` selects every row. It is for copies that can't be told from their original.
+    """
+    if is_all:
+        last_pending = checkpoints.get_last_key(rows.using, OutgoingMessage)
+        return Inherited(kept=checkpoints.get_last_key(rows.using), pending=last_pending)
+    inherited = yield from establish(rows, read(rows))
+    if inherited:
         return inherited
-    pending = checkpoints.get_last_key(rows.using, OutgoingMessage) if is_all else 0
-    return Inherited(checkpoints.get_last_key(rows.using), pending)
+    if rows.config.durable:
+        return None
+    # Without DURABLE, the kept rows are leftovers, but the pending rows must still be sent.
+    return Inherited(kept=checkpoints.get_last_key(rows.using), pending=0)
 
 
 def discard(rows: KeptRows, inherited: Inherited) -> int:
@@ -163,58 +215,91 @@ def discard(rows: KeptRows, inherited: Inherited) -> int:
 
 
 def has_rows(rows: KeptRows, last_pending: int = MAX_KEY) -> bool:
-    """Return whether there is anything to inherit."""
-    using, queue = rows.using, rows.config.name
-    pending = pending_rows.list_queue(using, queue, 1).rows
-    return (
-        any(row.key <= last_pending for row in pending)
-        or rows.exist()
-        or any(
-            name[:1] in state.CONTROLS for page in state.read_pages(using, queue) for name in page
-        )
-    )
+    """Return whether there is anything to inherit: a pending row, a kept row or a control."""
+    queue = rows.config.name
+    oldest_pending = pending_rows.list_queue(rows.using, queue, 1).rows
+    if any(row.key <= last_pending for row in oldest_pending):
+        return True
+    if rows.exist():
+        return True
+    for page in state.read_pages(rows.using, queue):
+        if any(state.get_kind(name) in state.CONTROLS for name in page):
+            return True
+    return False
 
 
-def _has_vanished(rows: KeptRows, stored: Any) -> bool:
+def _has_vanished(rows: KeptRows, stored: Origin | None) -> bool:
     return stored is None and (rows.config.name, rows.using) in _seen
 
 
 def _has_checkpoint_token(rows: KeptRows) -> Flow[bool]:
-    checkpoint, shards = checkpoints.read(rows), rows.config.shards
+    """Return whether any shard has the token that the database's checkpoint lists for it."""
+    checkpoint = checkpoints.read(rows)
+    if checkpoint is None:
+        return False
+    shards = rows.config.shards
     for shard in range(shards.layout.in_use):
-        if checkpoint and (token := checkpoint.tokens.get(str(shard))):
-            call = partial(
-                calls.durable.check_kept, database=rows.database, rows=(), required=token
-            )
-            if (yield from shards.at(shard, call)) is not None:
-                return True
+        token = checkpoint.get_token(shard)
+        if not token:
+            continue
+        check = partial(calls.durable.check_kept, database=rows.database, rows=(), required=token)
+        reply = yield from shards.at(shard, check)
+        if reply is not None:
+            return True
     return False
 
 
-def _describe(rows: KeptRows) -> dict[str, str]:
-    return {"redis": _get_redis(rows), "database": _get_database(rows.using)}
+def _build_origin(rows: KeptRows) -> Origin:
+    return Origin(redis=_identify_redis(rows), database=_identify_database(rows.using))
 
 
-def _get_redis(rows: KeptRows) -> str:
+def _build_origin_of_copy(rows: KeptRows, own_ids: Collection[str]) -> Origin:
+    """Return an origin that marks the existing rows as inherited, up to the caller's own."""
+    origin = _build_origin(rows)
+    own_keys = rows.find_pending(own_ids).values()
+    last_pending = checkpoints.get_last_key(rows.using, OutgoingMessage)
+    if own_keys:
+        last_pending = min(last_pending, min(own_keys) - 1)
+    if has_rows(rows, last_pending):
+        inherited = Inherited(kept=checkpoints.get_last_key(rows.using), pending=last_pending)
+        origin["inherited"] = list(inherited)
+    return origin
+
+
+def _identify_redis(rows: KeptRows) -> str:
     return queries.get_digest(get_identity(rows.config.name).encode(errors="replace"))
 
 
-def _get_database(using: str) -> str:
-    """Return what the server says about itself, which doesn't depend on how it is reached."""
+def _identify_database(using: str) -> str:
+    """Return a digest of what the server says about itself, however it is reached."""
     vendor = connections[using].vendor
     if vendor == "postgresql":
-        query = (
-            f"SELECT '{KeptMessage._meta.db_table}'::regclass::oid, current_database(),"
-            " has_function_privilege('pg_control_system()', 'execute')"
-        )
-        [(*parts, is_allowed)] = sql.select(using, query, settings={})
-        if is_allowed:
-            parts += sql.select(
-                using, "SELECT system_identifier FROM pg_control_system()", settings={}
-            )[0]
+        facts = _describe_postgresql(using)
     elif vendor == "mysql":
-        parts = list(sql.select(using, "SELECT DATABASE(), @@hostname, @@port, @@datadir")[0])
+        [facts] = sql.select(using, "SELECT DATABASE(), @@hostname, @@port, @@datadir")
     else:
-        path = sql.select(using, "PRAGMA database_list")[0][2]
-        parts = [os.path.realpath(path), os.stat(path).st_ino] if os.path.exists(path) else []
-    return queries.get_digest(" ".join(map(str, parts)).encode(errors="replace"))
+        facts = _describe_sqlite(using)
+    text = " ".join(str(fact) for fact in facts)
+    return queries.get_digest(text.encode(errors="replace"))
+
+
+def _describe_postgresql(using: str) -> list[object]:
+    # Loading a dump creates the table again, with a new OID.
+    query = (
+        f"SELECT '{KeptMessage._meta.db_table}'::regclass::oid, current_database(),"
+        " has_function_privilege('pg_control_system()', 'execute')"
+    )
+    [(table_oid, name, may_read_cluster_id)] = sql.select(using, query, settings={})
+    if not may_read_cluster_id:
+        return [table_oid, name]
+    query = "SELECT system_identifier FROM pg_control_system()"
+    [(cluster_id,)] = sql.select(using, query, settings={})
+    return [table_oid, name, cluster_id]
+
+
+def _describe_sqlite(using: str) -> list[object]:
+    main_database = sql.select(using, "PRAGMA database_list")[0]
+    _number, _name, path = main_database
+    if not os.path.exists(path):  # The database is in memory.
+        return []
+    return [os.path.realpath(path), os.stat(path).st_ino]

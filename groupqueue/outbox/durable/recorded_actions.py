@@ -392,7 +392,7 @@ class _FullPurge(_Purge):
         group_key = queries.get_group_key(group)
         for page in pending_rows.iterate_pages(rows.using, self._queue, group_key):
             keys = [row.key for row in page]
-            inherited = self._run_flow(origins.check(rows, origins.read(rows)))
+            inherited = self._run_flow(origins.establish(rows, origins.read(rows)))
             if inherited:  # The rows of a copied database wait for an operator's decision.
                 keys = [key for key in keys if key > inherited.pending]
             envelopes = queries.read_headers(rows.using, keys).values()

@@ -52,11 +52,11 @@ class Restorer:
         If `is_quick` is true, a shard's groups are also skipped unless they fit in one call.
         """
         rows, names, skipped = self._rows, list(groups), set[str]()
-        inherited = yield from origins.check(rows, origins.read(rows))
+        inherited = yield from origins.establish(rows, origins.read(rows))
         self._last_inherited = inherited.kept if inherited else 0
         self._mirror = mirror = controls.get_mirror_rows(rows)
         if mirror.using != rows.using:
-            inherited = yield from origins.check(mirror, origins.read(mirror))
+            inherited = yield from origins.establish(mirror, origins.read(mirror))
         if inherited:
             self._mirror = None
 

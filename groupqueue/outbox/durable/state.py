@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterator, Mapping
-from typing import Any
+from typing import Any, NotRequired, TypedDict
 
 from django.db import connections, transaction
 
@@ -18,22 +18,47 @@ from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.outbox import queries, sql
 from groupqueue.outbox.models import QueueState
 
-# Followed by a group. The scripts use the same letters.
-PAUSE, GROUP_RATE, GROUP_FAILURE = b"P", b"R", b"G"
-# Followed by a shard number.
-STOP, TOPIC_PAUSES, QUEUE_RATE, MIRROR_TOKEN = b"S", b"N", b"Q", b"T"
-ORIGIN, RELAYED_AT, CONFLICT_AT = b"O", b"H", b"C"
+# These kinds are followed by a group. The scripts use the same letters.
+PAUSE = b"P"
+GROUP_RATE = b"R"
+GROUP_FAILURE = b"G"
+# These kinds are followed by a shard number.
+STOP = b"S"
+TOPIC_PAUSES = b"N"
+QUEUE_RATE = b"Q"
+MIRROR_TOKEN = b"T"
+# These are complete names.
+ORIGIN = b"O"
+RELAYED_AT = b"H"  # The time of a relay's last heartbeat, in epoch milliseconds.
+CONFLICT_AT = b"C"  # When relays were last found to use different Redis servers.
 
-GROUP_KINDS, SHARD_KINDS = (PAUSE, GROUP_RATE), (STOP, TOPIC_PAUSES, QUEUE_RATE, MIRROR_TOKEN)
-"""The kinds that mirror a queue's controls."""
+# The kinds that mirror a queue's controls; see controls.py.
+GROUP_KINDS = (PAUSE, GROUP_RATE)
+SHARD_KINDS = (STOP, TOPIC_PAUSES, QUEUE_RATE, MIRROR_TOKEN)
 CONTROLS = (*GROUP_KINDS, STOP, TOPIC_PAUSES, QUEUE_RATE)
 
 _INDEX = "gq_state_name"
 
 
+class Origin(TypedDict):
+    """The value of ORIGIN; see origins.py. It stays a dict, because `replace` compares its JSON."""
+
+    redis: str
+    """A digest of the configured Redis and key prefix."""
+    database: str
+    """A digest of what the database server says about itself."""
+    inherited: NotRequired[list[int]]
+    """The fields of `origins.Inherited`, if the database has been found to be a copy."""
+
+
 def get_name(kind: bytes, subject: str | int) -> bytes:
     """Return the name of a fact about a group or shard."""
     return kind + str(subject).encode(errors="surrogateescape")
+
+
+def get_kind(name: bytes) -> bytes:
+    """Return the letter that says what kind of fact a name refers to."""
+    return name[:1]
 
 
 def get_subject(name: bytes) -> str:

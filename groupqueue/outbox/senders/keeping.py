@@ -71,8 +71,8 @@ class KeepingDisposal(Disposal):
     def prepare(self, listing: Listing, own_ids: Collection[str]) -> set[str]:
         """Note the tails, and return the keys of the groups that have inherited rows."""
         self._tails = listing.tails or {}
-        check = origins.check(self._rows, listing.origin, own_ids)
-        inherited = perform_flow(check, self._transport.perform)
+        flow = origins.establish(self._rows, listing.origin, own_ids)
+        inherited = perform_flow(flow, self._transport.perform)
         if not inherited:
             return set()
         kept = {key for key, tail in self._tails.items() if tail.key <= inherited.kept}
