@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import redis
+from django.db import DatabaseError
 from django.test import Client
 
 from groupqueue import Outgoing, get_queue, handler, handlers, publish, publish_many
+from groupqueue.actions.message_details import find_message, lookup
 from groupqueue.admin.pages import message_detail
-from groupqueue.core.calls import Settlement
+from groupqueue.core.calls import Flow, Settlement
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection import search
+from groupqueue.outbox.listing import OutboxUnavailable
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import SignIn, admin_url, get_page
 from tests.admin.html_parser import Page
@@ -263,3 +267,50 @@ def test_group_json_is_not_redirected_to_the_followed_message(admin_client: Clie
     params = {"group": "a", "follow": message_id, "format": "json"}
     response = admin_client.get(admin_url("group"), params)
     assert response.json()["messages"][0]["id"] == message_id
+
+
+def test_history_leads_to_a_redriven_message_that_the_search_missed(
+    helper: QueueHelper, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def give_up(*args: object, **kwargs: object) -> Flow[search.SearchResult]:
+        yield from ()
+        return search.SearchResult((), (), scanned=0, is_complete=False)
+
+    configure(settings, HISTORY={"count": 100})
+    helper.publish("earlier")
+    run_until_empty()  # A worker starts the history.
+    [message_id] = helper.publish("order")
+    get_queue().skip("order", message_id)
+    get_queue().redrive()
+    monkeypatch.setattr(lookup, "find_in_queue", give_up)
+
+    details = find_message(get_queue().partial(), message_id, max_calls=10)
+
+    assert (details.state, details.group, details.is_complete) == ("waiting", "order", True)
+
+
+def test_entry_alone_finds_a_dead_letter_until_it_is_gone(helper: QueueHelper) -> None:
+    helper.dead_letter("order")
+    [letter] = helper.queue.dead_letters().letters
+
+    before = find_message(helper.queue.partial(), "", entry=letter.entry, max_calls=1)
+    helper.queue.redrive()
+    after = find_message(helper.queue.partial(), "", entry=letter.entry, max_calls=1)
+
+    assert (before.state, before.id, before.dead_letter) == ("dead", letter.message.id, letter)
+    assert (after.state, after.id, after.dead_letter) == ("dead", "", None)
+
+
+@pytest.mark.usefixtures("helper")
+@pytest.mark.parametrize(
+    ("query", "error"), [("list_rows", OutboxUnavailable), ("find_unfinished", DatabaseError)]
+)
+def test_search_is_incomplete_if_the_database_cannot_be_read(
+    monkeypatch: pytest.MonkeyPatch, query: str, error: type[Exception]
+) -> None:
+    assert find_message(get_queue().partial(), new_id(), max_calls=10).is_complete
+    monkeypatch.setattr(lookup, query, Mock(side_effect=error("connection refused")))
+
+    details = find_message(get_queue().partial(), new_id(), max_calls=10)
+
+    assert (details.state, details.is_complete) == ("unknown", False)
