@@ -24,13 +24,13 @@ from django.test import Client
 import groupqueue
 from groupqueue import handler, handlers, monitoring, publish
 from groupqueue.actions.autoscaling import count_due_work
-from groupqueue.actions.problems import find_problems
+from groupqueue.actions.problems import find_problems, reading
 from groupqueue.actions.problems.rules import failures, workers
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.inspection.worker_status import TIMED_FIELD
-from groupqueue.core.messages import Lease
+from groupqueue.core.messages import Lease, from_epoch_ms
 from groupqueue.core.text_formatting import format_error
 from groupqueue.core.topic_statistics import TopicStats, bin_durations
 from groupqueue.outbox import backlog
@@ -670,6 +670,16 @@ def too_few_workers_for_the_rate_limit(site: Site) -> Steps:
 
 
 @state("long-wait", "'mail'")
+def rate_limit_that_an_operator_has_lifted(site: Site) -> Steps:
+    site.configure(RATE="100/s")
+    site.fill("mail", age=HOUR)
+    site.count(acked=5700)
+    site.queue.set_rate("none")
+    yield
+    site.queue.set_rate(None)
+
+
+@state("long-wait", "'mail'")
 def more_is_published_than_the_rate_limit_allows(site: Site) -> Steps:
     site.configure(RATE="1/s")
     site.fill("mail", age=HOUR)
@@ -818,6 +828,32 @@ def limited_backlog_that_drains(site: Site) -> None:
     fill_limited(site, width=2)
     run_limited(site, 2, seconds=5)
     site.report(seconds=10, handled=60)
+
+
+@state()
+def limited_backlog_that_was_just_paused(site: Site) -> None:
+    site.configure(HANDLER_TIMEOUT="1h")
+    fill_limited(site, width=2)
+    run_limited(site, 2, seconds=11 * MINUTE)
+    site.queue.pause(LIMITED)
+
+
+@state()
+def new_limited_backlog_behind_long_calls(site: Site) -> None:
+    site.configure(HANDLER_TIMEOUT="1h")
+    fill_limited(site, width=2)
+    run_limited(site, 2, seconds=11 * MINUTE)
+    site.backdate(LIMITED, 2 * MINUTE, 0)
+
+
+@state()
+def limited_backlog_that_a_schedule_shares(site: Site) -> None:
+    site.schedule(every="1m")
+    site.queue.purge("report")
+    [status] = upcoming(site.queue)
+    oldest_at = from_epoch_ms(site.ms_ago(HOUR))
+    shared = replace(status, state="active", group=LIMITED, backlog=250, oldest_at=oldest_at)
+    site.patch.setattr(reading, "upcoming", lambda _queue: [shared])
 
 
 @state()

@@ -7,6 +7,9 @@ a state in tests/test_problems.py.
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING
+
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.problems.base import SEVERITIES, Problem, Severity
@@ -28,7 +31,10 @@ from groupqueue.conf import get_config
 from groupqueue.core.inspection.partial_reads import describe_skipped
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.outbox.backlog import Backlog
-from groupqueue.queues import Queue
+from groupqueue.queues import PartialQueue, Queue
+
+if TYPE_CHECKING:
+    from groupqueue.outbox.durable.missing import Missing
 
 __all__ = ["SEVERITIES", "Problem", "Severity", "find_problems"]
 
@@ -59,17 +65,27 @@ def find_problems(
         problems += check_delays(evidence)
         problems += check_workers(evidence)
     if outbox:
-        missing_counts = {using: found.messages for using, found in missing.items()}
-        is_full = False
-        is_waiting = outbox.longest_wait_seconds > config.grace_seconds
-        if snapshot and (is_waiting or any(missing_counts.values())):
-            is_full = is_out_of_memory(view)
-        hint = advise_on_sending(queue.name, None if view.skipped else snapshot, is_full=is_full)
-        problems += check_outbox(config, outbox, snapshot, hint)
-        problems += check_missing(outbox, missing_counts, hint)
+        problems += _check_database_rows(view, snapshot, outbox, missing)
     if view.skipped and not error:
         error = describe_skipped(view.skipped)
     if error:
         problems.insert(0, Problem("unavailable", "error", _("the queue can't be read"), error))
     shown = (problem for problem in problems if problem.id not in config.silenced_problems)
     return sorted(shown, key=lambda problem: SEVERITIES.index(problem.level))
+
+
+def _check_database_rows(
+    queue: PartialQueue, snapshot: Snapshot | None, outbox: Backlog, missing: Mapping[str, Missing]
+) -> Iterator[Problem]:
+    """Report problems with outbox and kept rows, with advice that fits the state of Redis."""
+    config = get_config(queue.name)
+    missing_counts = {using: found.messages for using, found in missing.items()}
+    has_late_rows = outbox.longest_wait_seconds > config.grace_seconds
+    needs_advice = has_late_rows or any(missing_counts.values())
+    is_full = False
+    if snapshot and needs_advice:  # The probe costs a call to each shard.
+        is_full = is_out_of_memory(queue)
+    complete_snapshot = None if queue.skipped else snapshot
+    hint = advise_on_sending(queue.name, complete_snapshot, is_full=is_full)
+    yield from check_outbox(config, outbox, snapshot, hint)
+    yield from check_missing(outbox, missing_counts, hint)

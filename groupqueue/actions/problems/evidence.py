@@ -49,7 +49,10 @@ class Evidence:
     failing: Sequence[FailingMessage]
     """The messages that are being retried, longest first."""
     last_successes: Mapping[str, datetime.datetime | None]
-    """For failing topics without a recent success, the minute of the last one, if one was found."""
+    """When each topic last succeeded, or None if no success was found.
+
+    This only has topics with no recent success, and a message that has failed beyond MAX_LATENESS.
+    """
     dead_letters: Sequence[DeadLetter]
     """The newest dead letters, newest first, except for those that an operator skipped."""
 

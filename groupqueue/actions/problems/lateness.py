@@ -3,6 +3,9 @@
 Work is late when it has waited longer than MAX_LATENESS. That is expected if the project asked for
 it, for example with a rate limit or a low priority, and the work is making progress. These are pure
 functions of the evidence. docs/operations/doctor.md has the resulting rules.
+
+A *turn* is one claim of a group, in which a worker handles a message or a batch. Between turns, the
+group waits for a worker behind the other groups of its tier.
 """
 
 from __future__ import annotations
@@ -54,13 +57,15 @@ def is_falling_behind(evidence: Evidence, late: LateGroup) -> bool:
         return False
 
     turn_seconds = _get_call_seconds(evidence, late) + _get_seconds_between_turns(evidence, late)
-    drain_seconds = (view.depth - 1) * turn_seconds / _count_messages_per_turn(evidence, late)
+    messages_behind_head = view.depth - 1
+    drain_seconds = messages_behind_head * turn_seconds / _count_messages_per_turn(evidence, late)
     arrival_seconds = late.head_age_seconds - late.tail_age_seconds
     # The last message will be later than the first if they drain slower than they arrived.
     if drain_seconds > max(arrival_seconds, limit):
         return True
 
-    # That estimate may be too low, but a large group's growth is recorded.
+    # That estimate may be too low, so also compare the depth with an earlier one. Publishing only
+    # records the depth of large groups; for the others, `recorded_depth` is 0.
     has_grown = 0 < late.recorded_depth < view.depth
     is_receiving_messages = late.tail_age_seconds < limit
     return has_grown and is_receiving_messages
@@ -74,17 +79,14 @@ def is_waiting_for_slot(late: LateGroup) -> bool:
 def is_stalled(evidence: Evidence, late: LateGroup) -> bool:
     """Return whether a backlog is late because calls that don't end use up its `concurrency`."""
     limit = evidence.config.max_lateness
-    if not _is_limited(late.view.group) or not is_waiting_for_slot(late):
+    if not _has_concurrency_limit(late.view.group) or not is_waiting_for_slot(late):
         return False
     if late.is_held or late.head_age_seconds <= limit:
         return False
     call = _find_running_call(evidence, late)
     if call and call.has_own_timeout:
         return False  # The project expects long calls.
-    # A token is the time of the claim in microseconds.
-    cutoff_us = (evidence.snapshot.taken_at.timestamp() - 2 * limit) * 1_000_000
-    tokens = [other.view.token for other in evidence.groups if other.view.group == late.view.group]
-    long_calls = sum(1 for token in tokens if token and token < cutoff_us)
+    long_calls = _count_leases_older_than(evidence, late.view.group, seconds=2 * limit)
     return long_calls >= late.view.width
 
 
@@ -92,10 +94,11 @@ def is_schedule_behind(evidence: Evidence, status: ScheduleStatus) -> bool:
     """Return whether a schedule's ticks are piling up."""
     if status.state != "active" or status.overlap != "queue" or not status.oldest_at:
         return False
-    if _is_limited(status.group):
+    if _has_concurrency_limit(status.group):
         return False  # The backlog has other calls too, so the rules for groups apply.
     if (status.backlog or 0) <= 2:  # One tick may wait while another runs.
         return False
+    # The oldest tick may be running, so measure the wait of the tick after it.
     second_tick_at = evidence.schedules[status.topic].times.following(status.oldest_at)
     return evidence.seconds_since(second_tick_at) > evidence.config.max_lateness
 
@@ -103,7 +106,7 @@ def is_schedule_behind(evidence: Evidence, status: ScheduleStatus) -> bool:
 def is_topic_failing(evidence: Evidence, name: str) -> bool:
     """Return whether every call of a topic or task has failed for longer than MAX_LATENESS."""
     if name not in evidence.last_successes:
-        return False
+        return False  # For example, it has succeeded recently, or hasn't been failing for long.
     messages = [message for message in evidence.failing if message.name == name]
     last_success = evidence.last_successes[name]
     if last_success:
@@ -111,7 +114,8 @@ def is_topic_failing(evidence: Evidence, name: str) -> bool:
         messages = [message for message in messages if message.first_failed_at >= last_success]
     if not any(message.seconds > evidence.config.max_lateness for message in messages):
         return False
-    # A single message may be one customer's webhook, but it is all that a schedule has.
+    # One failing message, such as one customer's webhook, says little about its topic, so allow it
+    # its `retry_for`. A schedule is different, because one message may be all that it has.
     if len(messages) == 1 and name not in evidence.schedules:
         return not _is_within_retry_for(evidence, messages[0])
     return True
@@ -158,7 +162,16 @@ def is_tier_accepted(evidence: Evidence, tier: int) -> bool:
     return str(tier) >= min(lowest_tiers, default="0")
 
 
+def _count_leases_older_than(evidence: Evidence, group: str, *, seconds: float) -> int:
+    # Each running message of a concurrent group is listed separately, under the group's name.
+    tokens = [late.view.token for late in evidence.groups if late.view.group == group]
+    # A fencing token is the time of the claim in microseconds.
+    cutoff_us = (evidence.snapshot.taken_at.timestamp() - seconds) * 1_000_000
+    return sum(1 for token in tokens if token and token < cutoff_us)
+
+
 def _is_within_retry_for(evidence: Evidence, message: FailingMessage) -> bool:
+    """Return whether a message has unlimited attempts, and its `retry_for` hasn't run out."""
     policies = [evidence.config.policy]
     handler = evidence.handlers.get(message.name)
     if handler:
@@ -177,23 +190,26 @@ def _has_low_priority(evidence: Evidence, late: LateGroup) -> bool:
 
 
 def _is_tier_served(evidence: Evidence, tier: int) -> bool:
+    """Return whether workers are making progress on the groups of a tier."""
     tiers = evidence.snapshot.tiers
     if any(other.leased for other in tiers if other.tier == tier):
         return True  # Long calls may not have reached the statistics yet.
     has_strict_priorities = evidence.config.priority_share >= 1
     if has_strict_priorities and any(other.due for other in tiers if other.tier > tier):
-        return False
+        return False  # Every claim goes to a higher tier.
     has_recent_calls = any(minute.finished or minute.failed for minute in evidence.minutes)
     return is_tier_accepted(evidence, tier) and has_recent_calls
 
 
-def _is_limited(group: str) -> bool:
+def _has_concurrency_limit(group: str) -> bool:
+    """Return whether a group was generated for a task's `concurrency` option."""
     return group.startswith(CONCURRENCY_PREFIX)
 
 
 def _is_draining_at_concurrency_limit(evidence: Evidence, late: LateGroup) -> bool:
+    """Return whether a task's backlog isn't growing, and runs as fast as `concurrency` allows."""
     view = late.view
-    if not _is_limited(view.group):
+    if not _has_concurrency_limit(view.group):
         return False
     is_receiving_messages = late.tail_age_seconds < evidence.config.max_lateness
     if is_receiving_messages and _is_queue_growing(evidence):
@@ -232,6 +248,7 @@ def _runs_long_jobs(evidence: Evidence, late: LateGroup) -> bool:
 
 
 def _get_call_seconds(evidence: Evidence, late: LateGroup) -> float:
+    """Estimate the duration of a group's calls from the statistics, or else its running call."""
     if late.name in evidence.topics:
         return evidence.topics[late.name].median_seconds
     call = _find_running_call(evidence, late)
@@ -248,7 +265,7 @@ def _get_seconds_between_turns(evidence: Evidence, late: LateGroup) -> float:
 
 
 def _count_messages_per_turn(evidence: Evidence, late: LateGroup) -> int:
-    if _is_limited(late.view.group):
+    if _has_concurrency_limit(late.view.group):
         return late.view.in_flight or 1  # The workers may have fewer threads than the limit.
     count = late.view.width or 1
     handler = evidence.handlers.get(late.name)
@@ -272,6 +289,7 @@ def _find_running_call(evidence: Evidence, late: LateGroup) -> _RunningCall | No
 
 
 def _get_rate(override: str, configured: Rate | None) -> Rate | None:
+    """Return the rate that an operator has set, or else the configured rate."""
     try:
         return parse_rate(override) if override else configured
     except InvalidArgument:  # "none", or an interval that isn't a whole number of seconds.

@@ -50,7 +50,7 @@ DEAD_LETTERS_READ = 50
 
 
 def read_evidence(queue: PartialQueue, snapshot: Snapshot) -> Evidence:
-    """Read what the rules need besides the snapshot."""
+    """Read what the rules need besides the snapshot. Skip statistics that no rule would use."""
     config = get_config(queue.name)
     groups, failing = _read_late_work(queue, snapshot)
     statuses = read_schedule_statuses(queue)
@@ -60,10 +60,13 @@ def read_evidence(queue: PartialQueue, snapshot: Snapshot) -> Evidence:
 
     minutes: Sequence[Minute] = ()
     if is_late or overdue:
-        minutes = queue.run(read_counts(queue.shards, RECENT_MINUTES, 1, queue.skipped))
+        flow = read_counts(queue.shards, RECENT_MINUTES, step_minutes=1, skipped=queue.skipped)
+        minutes = queue.run(flow)
     topics = {}
     last_successes = {}
-    has_statistics = snapshot.has_worker_registry and 0 not in queue.skipped  # Both are in shard 0.
+    # The topics' statistics are in shard 0, like the worker registry. That shard may have been
+    # unavailable for the snapshot, or for one of the reads above.
+    has_statistics = snapshot.has_worker_registry and 0 not in queue.skipped
     if has_statistics and (is_late or failing or may_be_retrying):
         topics = _read_topics(queue)
         last_successes = _read_last_successes(queue, failing, topics)
@@ -75,7 +78,7 @@ def read_evidence(queue: PartialQueue, snapshot: Snapshot) -> Evidence:
         handlers=_find_handlers(names),
         schedules=get_schedules(queue.name),
         schedule_statuses=statuses,
-        unloaded_since=_note_unloaded(queue, statuses),
+        unloaded_since=_record_unloaded(queue, statuses),
         groups=groups,
         overdue=overdue,
         minutes=minutes,
@@ -87,7 +90,7 @@ def read_evidence(queue: PartialQueue, snapshot: Snapshot) -> Evidence:
 
 
 def read_schedule_statuses(queue: Queue) -> list[ScheduleStatus]:
-    """Read the status of each schedule, or of none if resharding prevents it."""
+    """Read the status of each schedule. Return an empty list if resharding prevents that."""
     try:
         return upcoming(queue)
     except ServerUnavailable:
@@ -126,16 +129,18 @@ def _find_handlers(names: Iterable[str]) -> dict[str, Handler[Any]]:
     return {name: handler for name, handler in found.items() if handler}
 
 
-def _note_unloaded(
+def _record_unloaded(
     queue: PartialQueue, statuses: Sequence[ScheduleStatus]
 ) -> dict[str, datetime.datetime]:
-    """Return when each unloaded schedule was first seen, and record that if it is now.
+    """Return when a check first saw each schedule that no worker has loaded.
 
-    This is the checks' only write. Nothing else shows whether a past tick predates the schedule.
+    The first check to see such a schedule stores the time in Redis; this is the checks' only write.
+    Without that time, a tick from before the schedule was deployed would look like a missed tick.
     """
     unloaded = [status for status in statuses if status.state == "active" and not status.due_at]
     since = {}
     for chunk in calls.common.chunked(unloaded, calls.inspection.MAX_GROUPS_LISTED_PER_CALL):
+        # Changing the times of a schedule makes it count as a new schedule.
         versions = [f"{status.topic} {status.times}" for status in chunk]
         note = partial(calls.scheduling.note_unloaded, versions=versions)
         try:
@@ -171,6 +176,7 @@ def _read_overdue(queue: PartialQueue, snapshot: Snapshot) -> list[Wait]:
 
 
 def _read_topics(queue: PartialQueue) -> dict[str, TopicSummary]:
+    """Read each topic's statistics for the last MAX_LATENESS, but at most RECENT_MINUTES."""
     # One more, because the current minute is incomplete.
     minutes = math.ceil(get_config(queue.name).max_lateness / 60) + 1
     summaries = queue.run(read_topic_summaries(queue.shards, min(minutes, RECENT_MINUTES)))
@@ -180,6 +186,7 @@ def _read_topics(queue: PartialQueue) -> dict[str, TopicSummary]:
 def _read_last_successes(
     queue: PartialQueue, failing: Sequence[FailingMessage], topics: Mapping[str, TopicSummary]
 ) -> dict[str, datetime.datetime | None]:
+    """Look further back for a success of the topics that have the most long-failing messages."""
     limit = get_config(queue.name).max_lateness
     succeeding = {name for name, summary in topics.items() if summary.handled}
     counts = Counter(

@@ -73,7 +73,9 @@ def describe_data_loss(snapshot: Snapshot, *, is_durable: bool) -> str:
     if shards:
         text = _("Redis lost data in shards %(shards)s (detected at %(time)s)")
     text %= {"time": format_time(snapshot.data_lost_at), "shards": shards}
-    return f"{text}; {describe_replayed(snapshot)}" if is_durable or snapshot.replayed else text
+    if is_durable or snapshot.replayed:
+        text += f"; {describe_replayed(snapshot)}"
+    return text
 
 
 def describe_replayed(snapshot: Snapshot) -> str:

@@ -34,7 +34,8 @@ def check_undeliverable(evidence: Evidence) -> Iterator[Problem]:
 def check_failures(evidence: Evidence) -> Iterator[Problem]:
     """Report dead letters, failing topics and the groups that failures block."""
     yield from _check_dead_letters(evidence)
-    # A paused topic is reported as such, and its groups may not have been parked for that yet.
+    # `topic-paused` already covers a paused topic. Its messages can still look as if they were
+    # being retried, until a worker claims their groups and parks them.
     paused = {pause.topic for pause in evidence.snapshot.paused_topics}
     messages = [
         message for message in evidence.failing if paused.isdisjoint((message.topic, message.name))

@@ -63,6 +63,7 @@ def check_missing(
         count = missing_counts.get(status.using)
         if count:
             text = _("lost messages waiting to be restored from database '%(database)s': %(count)s")
+            # Only a sample is checked, so the count is a minimum unless every row is missing.
             number = format_count(count, is_exact=count == status.rows)
             text %= {"database": format_name(status.using), "count": number}
             hint = _("Don't publish them again.") + " " + sending_hint
@@ -90,13 +91,11 @@ def advise_on_sending(queue: str, snapshot: Snapshot | None, *, is_full: bool) -
     relay = format_command(queue, "relay")
     if not snapshot.workers_alive:
         return _("Start a worker or run %s.") % relay
-    return (
-        _(
-            "If this lasts, check the workers' logs or run %s. The messages of a full group wait"
-            " until it has room."
-        )
-        % relay
+    hint = _(
+        "If this lasts, check the workers' logs or run %s. The messages of a full group wait"
+        " until it has room."
     )
+    return hint % relay
 
 
 def _check_kept_rows(
@@ -133,11 +132,15 @@ def _check_kept_rows(
             "Without one, finished rows pile up and lost messages aren't restored. Start a worker"
             " in this project, or run %(relay)s every minute."
         )
-        # With workers scaled to zero, the rows of unfinished messages need no maintenance.
-        is_idle = snapshot and not snapshot.workers_alive and status.rows <= _count_stored(snapshot)
-        yield Problem("no-relay", warn_if(not is_idle), text % fields, hint % commands)
+        level = warn_if(_needs_relay(status, snapshot))
+        yield Problem("no-relay", level, text % fields, hint % commands)
 
 
-def _count_stored(snapshot: Snapshot) -> int:
+def _needs_relay(status: KeptStatus, snapshot: Snapshot | None) -> bool:
+    if snapshot is None or snapshot.workers_alive:
+        return True
+    # With workers scaled to zero, the rows of unfinished messages need no maintenance. Any further
+    # rows belong to messages that have finished or were lost.
     queued = sum(tier.messages for tier in snapshot.tiers)
-    return queued + snapshot.scheduled + snapshot.dead_letters
+    messages_in_redis = queued + snapshot.scheduled + snapshot.dead_letters
+    return status.rows > messages_in_redis
