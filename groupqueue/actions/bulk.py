@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from django.utils.translation import gettext as _
@@ -44,9 +45,11 @@ def resume_halted(
     names = {group.group for group in groups}
     calls.common.validate_per_second(per_second)
     flow = foreground_bulk_runner.resume_halted(context.queue.shards, groups, per_second)
-    count = _run_counted(context, selection, "resume", flow, names)
-    if isinstance(count, ActionResult):
-        return count
+    operation = _BulkOperation(context, selection, script="resume", groups=names)
+    try:
+        count = operation.run(flow)
+    except KeyboardInterrupt:
+        return operation.record_interruption()
     skipped = len(groups) - count
     data = {"groups": count, "left_alone": skipped}
     if not count:
@@ -72,20 +75,21 @@ def redrive(
     The result's data includes a cutoff: `until`, plus `upto` for a sharded queue. A filter that
     uses this cutoff excludes the messages that are dead-lettered again after the redrive.
     """
-    until, entries = context.queue.dead_letters(limit=1).until, get_shard_cutoff(context.queue)
+    until = context.queue.dead_letters(limit=1).until
+    shard_cutoff = get_shard_cutoff(context.queue)
     cutoff = {}
     if until:
         cutoff["until"] = until.isoformat(timespec="milliseconds")
-        if entries:
-            cutoff["upto"] = entries
+        if shard_cutoff:
+            cutoff["upto"] = shard_cutoff
     return _process_dead_letters(
-        context, "redrive", selection, cutoff, to_tail=to_tail, per_second=per_second
+        context, "redrive", selection, extra_data=cutoff, to_tail=to_tail, per_second=per_second
     )
 
 
 def drop(context: ActionContext, selection: DeadLetterFilter) -> ActionResult:
     """Delete dead letters."""
-    return _process_dead_letters(context, "drop", selection, {})
+    return _process_dead_letters(context, "drop", selection, extra_data={})
 
 
 def submit_job(
@@ -149,10 +153,12 @@ def get_halt_cutoff(queue: Queue) -> datetime.datetime:
 
     If the shards' clocks differ, the earliest time is returned.
     """
-    replies = queue.run(
-        queue.shards.each(lambda prefix: calls.inspection.trend(prefix, 1, 0, list))
+    # Only the time in each reply is needed, so ask for as few statistics as possible.
+    flow = queue.shards.each(
+        lambda prefix: calls.inspection.trend(prefix, minutes=1, last=0, decode=list)
     )
-    return from_epoch_ms(min(reply[0] for reply in replies))
+    times_ms = [now_ms for now_ms, *_statistics in queue.run(flow)]
+    return from_epoch_ms(min(times_ms))
 
 
 def describe_job(job: BulkJob) -> str:
@@ -181,11 +187,11 @@ def describe_filter(selection: HaltFilter | DeadLetterFilter) -> str:
         "until": _("before"),
         "cutoff": _("up to"),
     }
-    conditions = [
-        f"{label} {_format_value(value)}"
-        for name, label in labels.items()
-        if (value := getattr(selection, name, None))
-    ]
+    conditions = []
+    for name, label in labels.items():
+        value = getattr(selection, name, None)  # Each type of filter has only some of the fields.
+        if value:
+            conditions.append(f"{label} {_format_value(value)}")
     return printable(", ".join(conditions)) or _("all")
 
 
@@ -197,7 +203,8 @@ def _format_value(value: str | datetime.datetime | Collection[str]) -> str:
         is_convertible = value.tzinfo and datetime.MINYEAR < value.year < datetime.MAXYEAR
         return format_time(value) if is_convertible else value.isoformat(" ", "seconds")
     entries = list(dict.fromkeys(value))
-    text, omitted = ", ".join(entries[:MAX_ENTRIES_SHOWN]), len(entries) - MAX_ENTRIES_SHOWN
+    text = ", ".join(entries[:MAX_ENTRIES_SHOWN])
+    omitted = len(entries) - MAX_ENTRIES_SHOWN
     if omitted > 0:
         return _("%(entries)s and %(count)d more") % {"entries": text, "count": omitted}
     return text
@@ -207,62 +214,80 @@ def _process_dead_letters(
     context: ActionContext,
     kind: JobKind,
     selection: DeadLetterFilter,
-    data: dict[str, str],
-    **options: Any,
+    *,
+    extra_data: dict[str, str],
+    to_tail: bool = False,
+    per_second: float | None = None,
 ) -> ActionResult:
-    queue, groups = context.queue, set[str]()
+    """Redrive or drop dead letters. `extra_data` is added to the data of a successful result."""
+    queue = context.queue
+    codec = conf.get_config(queue.name).codec
+    groups: set[str] = set()  # The flow adds each group that it changes.
     flow = foreground_bulk_runner.process_dead_letters(
-        queue.shards, conf.get_config(queue.name).codec, kind, selection, groups=groups, **options
+        queue.shards, codec, kind, selection, to_tail=to_tail, per_second=per_second, groups=groups
     )
-    count = _run_counted(context, selection, kind, flow, groups)
-    if isinstance(count, ActionResult):
-        return count
+    operation = _BulkOperation(context, selection, script=kind, groups=groups)
+    try:
+        count = operation.run(flow)
+    except KeyboardInterrupt:
+        return operation.record_interruption()
     if not count:
         return make_result("none", _("No matching dead letters."), letters=0)
-    redriven = ngettext(
-        "Redrove %(count)d dead letter (%(filter)s).",
-        "Redrove %(count)d dead letters (%(filter)s).",
-        count,
-    )
-    deleted = ngettext(
-        "Deleted %(count)d dead letter (%(filter)s).",
-        "Deleted %(count)d dead letters (%(filter)s).",
-        count,
-    )
-    params = {"count": count, "filter": describe_filter(selection)}
-    text = (redriven if kind == "redrive" else deleted) % params
-    result = ActionResult("ok", text, {"letters": count, **data})
+    if kind == "redrive":
+        text = ngettext(
+            "Redrove %(count)d dead letter (%(filter)s).",
+            "Redrove %(count)d dead letters (%(filter)s).",
+            count,
+        )
+    else:
+        text = ngettext(
+            "Deleted %(count)d dead letter (%(filter)s).",
+            "Deleted %(count)d dead letters (%(filter)s).",
+            count,
+        )
+    text %= {"count": count, "filter": describe_filter(selection)}
+    result = ActionResult("ok", text, {"letters": count, **extra_data})
     return context.record(result, _get_target(selection), count=count, groups=groups)
 
 
-def _run_counted(
-    context: ActionContext,
-    selection: HaltFilter | DeadLetterFilter,
-    script: str,
-    flow: Flow[int],
-    groups: Collection[str],
-) -> int | ActionResult:
-    """Run a bulk operation. If it is interrupted or fails, log the changes that `script` made."""
-    count, target = 0, _get_target(selection)
-    text = _(
-        "Interrupted before finishing (filter: %s). Run the same command again to continue."
-    ) % describe_filter(selection)
+@dataclass
+class _BulkOperation:
+    """Counts a flow's changes as they are made, so that they can be logged if it stops early."""
 
-    def perform(call: ScriptCall[Any]) -> Any:
-        nonlocal count
-        result = context.queue.perform(call)
-        count += result if call.script == script else 0
-        return result
+    context: ActionContext
+    selection: HaltFilter | DeadLetterFilter
+    script: str
+    """The script that makes the changes. Its reply is the number of items that it changed."""
+    groups: Collection[str]
+    changed: int = 0
 
-    try:
-        return perform_flow(flow, perform)
-    except KeyboardInterrupt:
-        return context.record(ActionResult("interrupted", text), target, count=count, groups=groups)
-    except GroupQueueError:
-        if count:
-            context.record(ActionResult("interrupted", text), target, count=count, groups=groups)
-        raise
+    def run(self, flow: Flow[int]) -> int:
+        """Return the flow's result. If the flow fails, log any changes before raising the error."""
+        try:
+            return perform_flow(flow, self._perform)
+        except GroupQueueError:
+            if self.changed:
+                self.record_interruption()
+            raise
+
+    def record_interruption(self) -> ActionResult:
+        """Write the changes made so far to the audit log."""
+        text = _(
+            "Interrupted before finishing (filter: %s). Run the same command again to continue."
+        )
+        result = ActionResult("interrupted", text % describe_filter(self.selection))
+        target = _get_target(self.selection)
+        return self.context.record(result, target, count=self.changed, groups=self.groups)
+
+    def _perform(self, call: ScriptCall[Any]) -> Any:
+        reply = self.context.queue.perform(call)
+        if call.script == self.script:
+            self.changed += reply
+        return reply
 
 
 def _get_target(selection: HaltFilter | DeadLetterFilter) -> str:
-    return (selection.group or "") if isinstance(selection, DeadLetterFilter) else ""
+    """Return the target for the audit log: the filter's group, if it has one."""
+    if isinstance(selection, DeadLetterFilter) and selection.group:
+        return selection.group
+    return ""

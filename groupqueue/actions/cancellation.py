@@ -1,4 +1,13 @@
-"""Cancel one message, whether it is in Redis, in the outbox or waiting for a commit."""
+"""Cancel one message, whether it is in Redis, in the outbox or waiting for a commit.
+
+The message is looked for in the caller's open transaction, then in the database, then in Redis.
+What is found becomes a `Cancellation`, the request for `cancel_message.lua`. That script decides
+the outcome even if the message hasn't reached Redis yet, because a sender may be sending it. The
+message's other copies are deleted only after the script has cancelled it.
+
+A task is *merged* if it has superseded other calls through `coalesce`. Cancelling that task would
+cancel their work too, so only an operator may do it.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +22,7 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.actions.message_details import find_message
-from groupqueue.actions.scheduled_messages import find_groups
+from groupqueue.actions.scheduled_messages import find_scheduled_group
 from groupqueue.core import calls
 from groupqueue.core.calls.tasks import Cancellation
 from groupqueue.core.inspection.stored_messages import decode_body
@@ -71,7 +80,7 @@ def cancel(context: ActionContext, message_id: str, group: str = "") -> ActionRe
     else:
         text = _("Message %(id)s is not scheduled or waiting, or wasn't found.")
         result = make_result("not scheduled", text, id=message_id)
-    count = int(status is CancelStatus.CANCELLED)
+    count = 1 if status is CancelStatus.CANCELLED else 0
     return context.record(result, message_id, count=count, groups=[group] if group else [])
 
 
@@ -80,8 +89,13 @@ def cancel_message(
 ) -> CancelStatus:
     """Cancel a message wherever it waits.
 
-    `group` is needed for a message that has neither a row nor a task record. With `is_task`, other
-    messages are ignored, and so is a task that has superseded other calls.
+    Args:
+        queue: The message's queue.
+        message_id: The message's id.
+        group: The message's group. Needed if the message has neither a row nor a task record.
+        is_task: True if the project's code is cancelling a task, and False for an operator. Only
+            an operator can cancel a plain message, a merged task, or a `once` task that has
+            already committed. Such a task may have to be removed if it has halted its group.
     """
     if not (message_id.isascii() and message_id.isalnum()):
         return CancelStatus.GONE
@@ -94,15 +108,16 @@ def cancel_message(
         request = _build_envelope_request(queue.name, unsent, source="caller")
     else:
         request = _build_stored_request(queue, message_id, group, is_task=is_task)
-    found_task = request.retention_ms is not None
-    if not request.group or (is_task and not found_task):
+    if not request.group:
         return CancelStatus.GONE
-    # An operator may still remove such a task, for example if it has halted its group.
-    if is_task and _has_committed(queue.name, message_id):
-        return CancelStatus.GONE
-    # No worker has seen a call of the caller's own transaction.
-    may_be_merged = request.may_be_merged and not unsent
-    request = request._replace(keeps_merged=is_task, may_be_merged=may_be_merged)
+
+    found_task = request.retention_ms is not None  # Only tasks have results to retain.
+    if is_task:
+        if not found_task or _has_committed(queue.name, message_id):
+            return CancelStatus.GONE
+        request = request._replace(keeps_merged=True)
+    if unsent:  # No worker has seen the call, so it can't have superseded others.
+        request = request._replace(may_be_merged=False)
 
     flow = partial(cancellation.cancel, request=request)
     reply, _cursor = queue.run(queue.shards.run_for_group(request.group, flow))
@@ -118,9 +133,9 @@ def cancel_message(
 
 def _find_group(queue: Queue, message_id: str) -> str:
     """Return a message's group, or an empty string if the message wasn't found."""
-    scheduled_groups = find_groups(queue, message_id)
-    if scheduled_groups:
-        return scheduled_groups[0]
+    group = find_scheduled_group(queue, message_id)
+    if group is not None:
+        return group
     with contextlib.suppress(InvalidArgument):  # The id is malformed.
         return find_message(queue.partial(), message_id, max_calls=MAX_SEARCH_CALLS).group
     return ""
@@ -133,10 +148,10 @@ def _find_row(queue: str, message_id: str) -> _Row | None:
 
         with translate_errors(using):
             rows = queries.find(using, [message_id], "id, envelope, queue, refused")
-            for key, data, name, reason in rows:
-                if name == queries.get_stored_name(queue):
+            for key, data, queue_name, rejection in rows:
+                if queue_name == queries.get_stored_name(queue):
                     envelope = queries.deserialize(bytes(data))
-                    return _Row(envelope, using, outbox_key=key, is_rejected=bool(reason))
+                    return _Row(envelope, using, outbox_key=key, is_rejected=bool(rejection))
             kept = find_unfinished(queue, message_id, [using])
         if kept:
             envelope, is_dead = kept
@@ -186,7 +201,7 @@ def _build_stored_request(
 ) -> Cancellation:
     """Build the request for a message that can only be in Redis."""
     read = partial(calls.tasks.result, message_id=message_id)
-    record = queue.run(queue.shards.run_for_message(message_id, read, bool))
+    record = queue.run(queue.shards.run_for_message(message_id, read, is_found=bool))
     retention_ms = None
     if record:
         group = record.group
@@ -198,6 +213,7 @@ def _build_stored_request(
 
 
 def _coalesces(queue: str, message_id: str, body: bytes) -> bool:
+    """Return whether a body is that of a task with the `coalesce` option."""
     payload = decode_body(message_id, 0, body, conf.get_config(queue).codec).payload
     return isinstance(payload, dict) and "coalesce" in payload
 
@@ -212,7 +228,7 @@ def _delete_row(row: _Row, *, is_uncommitted: bool) -> None:
     """Delete a cancelled message's outbox row, or leave that to a sender or the relay."""
     from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
 
-    if row.outbox_key is None:
+    if row.outbox_key is None:  # The durable queue deletes a kept row as part of the action.
         return
     is_read_by_senders = not is_uncommitted and not row.is_rejected
     if is_read_by_senders and connections[row.using].in_atomic_block:

@@ -14,7 +14,7 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.core import calls
-from groupqueue.core.codec import Content
+from groupqueue.core.codec import Codec, Content
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Lease
 from groupqueue.core.operations.halted_group_search import read_halted_head
@@ -27,6 +27,7 @@ from groupqueue.queues import Queue
 from groupqueue.worker.execution.preparation import validate_payload
 
 TASK_FIELDS = {"args": list, "kwargs": dict}
+"""The editable fields of a task's payload, and their types."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +35,7 @@ class EditableMessage:
     """A halted message whose payload can be edited."""
 
     lease: Lease
+    """The stored message, in the form in which a worker receives it. Nothing is leased."""
     content: Content
     handler: Handler[Any]
 
@@ -86,29 +88,31 @@ class Revision:
 def read(
     queue: Queue, group: str, message_id: str = "", digest: str | None = None
 ) -> EditableMessage | ActionResult:
-    """Return a group's halted message, or a result that explains why it can't be edited."""
-    config, halted_id = conf.get_config(queue.name), queue.explain(group).halted_id
-    flow = queue.shards.run_for_group(
-        group, lambda prefix: read_halted_head(prefix, group, message_id or halted_id)
-    )
-    if not halted_id or not (lease := queue.run(flow)):
+    """Return a group's halted message, or a result that explains why it can't be edited.
+
+    If `message_id` or `digest` is given, the message must match it.
+    """
+    config = conf.get_config(queue.name)
+    lease = _read_halted(queue, group, message_id)
+    if not lease:
         return _reject("not halted", group)
-    try:
-        content = config.codec.decode(lease.payload)
-        is_json = json.loads(json.dumps(content.payload, allow_nan=False)) == content.payload
-    except Exception:  # A custom codec can raise anything.
-        is_json = False
-    if not is_json:
+
+    content = _decode_if_json(lease.payload, config.codec)
+    if content is None:
         return _reject("unsupported", group)
     visible = get_visible_data(queue.name, content).get("payload", changes.MISSING)
-    if visible != content.payload:  # Saving it would store the placeholders.
+    if visible != content.payload:  # Saving a redacted payload would store its placeholders.
         return _reject("redacted", group)
-    if not (handler := registered().get(content.topic)):
+
+    handler = registered().get(content.topic)
+    if not handler:
         return _reject("no handler", group)
     message = EditableMessage(lease, content, handler)
-    if outcome := _check_handler(message, queue.name):
-        return _reject(outcome, group)
-    return message if digest in (None, message.digest) else _reject("changed", group)
+    rejection = _check_handler(message, queue.name)
+    if rejection:
+        return _reject(rejection, group)
+    has_changed = digest is not None and digest != message.digest
+    return _reject("changed", group) if has_changed else message
 
 
 def revise(queue: Queue, message: EditableMessage, change: str | Sequence[str]) -> Revision:
@@ -129,6 +133,7 @@ def revise(queue: Queue, message: EditableMessage, change: str | Sequence[str]) 
         except ValueError as error:
             raise InvalidArgument(_("The payload is not valid JSON: %s") % error) from None
     body = _encode(message, value, config)
+    _validate_for_handler(message, body, config)
     return Revision(body, list(changes.compare(message.value, value)))
 
 
@@ -149,12 +154,14 @@ def edit(
     if isinstance(message, ActionResult):
         return message
     revision = revise(queue, message, change)
-    lease, body = message.lease, revision.body
+    lease = message.lease
+    body = revision.body
     has_successor = _has_successor(queue, message)
     flow = queue.shards.run_for_group(
         group, lambda prefix: calls.operations.edit(prefix, group, lease.id, lease.payload, body)
     )
-    if (outcome := queue.run(flow)) != "ok":
+    outcome = queue.run(flow)
+    if outcome != "ok":
         return _reject(outcome, group)
     result = make_result(
         "ok",
@@ -176,39 +183,79 @@ def edit(
             )
         )
     result = context.record(result, group, count=1)
-    # Keys are part of the payload, so they stay out of the audit log.
+    # This warning names keys of the payload, so it is added after the audit log is written.
     return result.with_warning(revision.warning) if revision.warning else result
+
+
+def _read_halted(queue: Queue, group: str, message_id: str) -> Lease | None:
+    """Read the halted message with this id or, without an id, the group's first halted message."""
+    halted_id = queue.explain(group).halted_id
+    if not halted_id:
+        return None
+    flow = queue.shards.run_for_group(
+        group, lambda prefix: read_halted_head(prefix, group, message_id or halted_id)
+    )
+    return queue.run(flow)
+
+
+def _decode_if_json(body: bytes, codec: Codec) -> Content | None:
+    """Decode a body, or return None if it is corrupt or if JSON would alter its payload."""
+    try:
+        content = codec.decode(body)
+        as_json = json.dumps(content.payload, allow_nan=False)
+        return content if json.loads(as_json) == content.payload else None
+    except Exception:  # A custom codec can raise anything.
+        return None
+
+
+def _resolve_handler(handler: Handler[Any], delivery: Delivery[Any]) -> Handler[Any]:
+    """Return the handler with this message's options. Tasks share a topic, but not options."""
+    return handler.resolve(delivery) if handler.resolve else handler
 
 
 def _has_successor(queue: Queue, message: EditableMessage) -> bool:
     """Return whether coalescing could discard this message in favour of the group's next one."""
-    handler, delivery = message.handler, Delivery(message.lease, message.content, queue.name)
-    if not (handler.resolve(delivery) if handler.resolve else handler).coalesce:
+    delivery = Delivery(message.lease, message.content, queue.name)
+    if not _resolve_handler(message.handler, delivery).coalesce:
         return False
-    if queue.explain(delivery.group).group.width:
+    if queue.explain(delivery.group).group.width:  # The message is alone in its subgroup.
         return False
     following = queue.peek(delivery.group, start=1, limit=1).messages
     return bool(following) and following[0].name == delivery.name
 
 
-def _encode(message: EditableMessage, payload: Any, config: conf.QueueConfig) -> bytes:
+def _encode(message: EditableMessage, value: Any, config: conf.QueueConfig) -> bytes:
+    """Return the message's body with `value` in place of the editable part of its payload."""
+    payload = value
     if message.is_task:
-        types = isinstance(payload, dict) and {name: type(item) for name, item in payload.items()}
-        if types != TASK_FIELDS:
+        if not _has_only_task_fields(value):
             raise InvalidArgument(
                 _(
                     'Only the arguments of a task can be edited. Use the format {"args": […],'
                     ' "kwargs": {…}}, or keys such as args.0 and kwargs.name.'
                 )
             )
-        payload = message.content.payload | payload
+        payload = message.content.payload | value
     body = config.codec.encode(message.content.topic, payload, message.content.headers)
     if len(body) > config.max_payload_bytes:
         raise PayloadTooLarge(
             _("The edited message is %(size)d bytes, but MAX_PAYLOAD_BYTES is %(limit)d.")
             % {"size": len(body), "limit": config.max_payload_bytes}
         )
-    handler, content = message.handler, config.codec.decode(body)
+    return body
+
+
+def _has_only_task_fields(value: object) -> bool:
+    if not isinstance(value, dict):
+        return False
+    types = {name: type(item) for name, item in value.items()}
+    return types == TASK_FIELDS
+
+
+def _validate_for_handler(message: EditableMessage, body: bytes, config: conf.QueueConfig) -> None:
+    """Decode and validate a new body as a worker would."""
+    handler = message.handler
+    content = config.codec.decode(body)
     if handler.check_arguments:
         problem = handler.check_arguments(content.payload)
     else:
@@ -216,22 +263,23 @@ def _encode(message: EditableMessage, payload: Any, config: conf.QueueConfig) ->
         problem = validate_payload(handler, Delivery(lease, content, config.name))
     if problem:
         raise InvalidArgument(_("The handler would reject this payload: %s") % problem)
-    return body
 
 
 def _check_handler(message: EditableMessage, queue: str) -> str:
     """Return why an edited payload wouldn't reach the handler, or an empty string if it would."""
     if message.is_task and not isinstance(message.content.payload, dict):
         return "unsupported"
-    handler, delivery = message.handler, Delivery(message.lease, message.content, queue)
-    if not (using := (handler.resolve(delivery) if handler.resolve else handler).once):
+    delivery = Delivery(message.lease, message.content, queue)
+    inbox_database = _resolve_handler(message.handler, delivery).once
+    if not inbox_database:
         return ""
     from groupqueue.outbox.inbox import queries as inbox_queries  # noqa: PLC0415 - needs the outbox app
 
     try:
-        return "handled" if delivery.id in inbox_queries.read(using, [delivery]).handled_ids else ""
+        handled_ids = inbox_queries.read(inbox_database, [delivery]).handled_ids
     except Error:
         return "unavailable"
+    return "handled" if delivery.id in handled_ids else ""
 
 
 def _get_digest(body: bytes) -> str:

@@ -8,7 +8,6 @@ from dataclasses import replace
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from groupqueue import conf
 from groupqueue.actions import topics
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.conf import get_config
@@ -17,7 +16,7 @@ from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.inactive_message_search import Query, look_up
 from groupqueue.core.message_validation import validate_group
 from groupqueue.exceptions import GroupQueueError
-from groupqueue.outbox.backlog import get_backlog
+from groupqueue.outbox.backlog import Backlog, get_backlog
 from groupqueue.queues import Queue
 
 
@@ -26,9 +25,11 @@ def pause(context: ActionContext, group: str, note: str) -> ActionResult:
     if not context.queue.pause(group, note):
         return make_result("held", _("Group %(group)s is already paused or halted."), group=group)
     result = make_result("ok", _("Paused group %(group)s."), group=group)
-    with contextlib.suppress(GroupQueueError):  # The change has been made.
+    # The group is paused, so a failure of this check mustn't be reported as a failure to pause.
+    with contextlib.suppress(GroupQueueError):
         view = context.queue.explain(group).group
-        if not (view.depth or view.started) and topics.is_known(context.queue, group):
+        is_empty = not view.depth and not view.started
+        if is_empty and topics.is_known(context.queue, group):
             warning = _(
                 "The group is empty, and a topic has the same name. To stop that topic's messages,"
                 " resume the group and pause the topic, on its admin page or with `pause-topic`."
@@ -50,15 +51,18 @@ def retry(context: ActionContext, group: str) -> ActionResult:
     """Immediately retry a group's first message if it is halted or waiting for a retry."""
     explanation = context.queue.explain(group)
     view = explanation.group
-    # In a concurrent group, the head is the next waiting message, not the failed message.
-    head_id = explanation.halted_id or ("" if view.started else view.head_id)
+    # If a concurrent group has started messages, its head is only the next message to start.
+    retries_head = not view.started
+    message_id = explanation.halted_id
+    if not message_id and retries_head:
+        message_id = view.head_id
     if not context.queue.retry(group):
         text = _describe_not_retryable(context.queue.explain(group))
         return make_result("not retryable", text, group=group)
-    result = make_result("ok", _("Queued group %(group)s for a retry."), group=group, id=head_id)
+    result = make_result("ok", _("Queued group %(group)s for a retry."), group=group, id=message_id)
     if explanation.stopped_since:
         result = result.with_warning(_("The queue is stopped. Start it to run the retry."))
-    if view.paused_topic and not view.started:
+    if view.paused_topic and retries_head:
         result = result.with_warning(_("Its topic is paused. Resume the topic to run the retry."))
     return context.record(result, group, count=1)
 
@@ -118,8 +122,10 @@ def purge(context: ActionContext, group: str, cutoff: str | None = None) -> Acti
     has_scheduled = _has_scheduled_messages(context.queue, group)
     count = context.queue.purge(group, cutoff=cutoff)
     config = get_config(context.queue.name)
-    if backlog and backlog.waiting and config.durable and not config.max_group_depth:
-        backlog = get_backlog(context.queue.name, group)  # The purge has included some of them.
+    # A durable queue's purge also deletes outbox rows, unless MAX_GROUP_DEPTH is set.
+    may_have_purged_rows = config.durable and not config.max_group_depth
+    if may_have_purged_rows and backlog and backlog.waiting:
+        backlog = get_backlog(context.queue.name, group)
     remaining = context.queue.peek(group, limit=1).depth if cutoff else 0
     if remaining and not count:
         text = _(
@@ -127,34 +133,48 @@ def purge(context: ActionContext, group: str, cutoff: str | None = None) -> Acti
             " again. If the group is busy, pause it first."
         )
         return make_result("changed", text, group=group, messages=0)
-    if count:
-        text = ngettext(
-            "Deleted %(messages)d message from group %(group)s.",
-            "Deleted %(messages)d messages from group %(group)s.",
-            count,
-        )
-    else:
-        text = _("Group %(group)s has no messages waiting.")
-    result = make_result("ok" if count else "empty", text, group=group, messages=count)
+    result = _make_purge_result(group, count)
     if remaining:
         result = result.with_warning(
             _("Only the messages that you confirmed were deleted. Messages kept: %d.") % remaining
         )
-    if backlog and (backlog.waiting or backlog.trouble):
+    if backlog:
+        result = _add_outbox_warnings(result, backlog)
+    if has_scheduled:
+        warning = _("The group's scheduled messages were not deleted. Cancel them separately.")
+        result = result.with_warning(warning)
+    return context.record(result, group, count=count)
+
+
+def _make_purge_result(group: str, count: int) -> ActionResult:
+    if not count:
+        text = _("Group %(group)s has no messages waiting.")
+        return make_result("empty", text, group=group, messages=0)
+    text = ngettext(
+        "Deleted %(messages)d message from group %(group)s.",
+        "Deleted %(messages)d messages from group %(group)s.",
+        count,
+    )
+    return make_result("ok", text, group=group, messages=count)
+
+
+def _add_outbox_warnings(result: ActionResult, backlog: Backlog) -> ActionResult:
+    """Warn about the messages that a purge has left in the outbox."""
+    if backlog.waiting or backlog.trouble:
+        result = replace(result, data={**result.data, "outbox": backlog.to_dict()})
+    if backlog.trouble:  # The outbox couldn't be read.
+        result = result.with_warning(backlog.trouble)
+    elif backlog.waiting:
         warning = ngettext(
             "%d message in the outbox was not deleted and will still be sent.",
             "%d messages in the outbox were not deleted and will still be sent.",
             backlog.waiting,
         )
-        result = replace(result, data={**result.data, "outbox": backlog.to_dict()})
-        result = result.with_warning(backlog.trouble or warning % backlog.waiting)
-    if backlog and backlog.refused:
+        result = result.with_warning(warning % backlog.waiting)
+    if backlog.refused:
         warning = _("Rejected messages that remain in the outbox: %d.")
         result = result.with_warning(warning % backlog.refused)
-    if has_scheduled:
-        warning = _("The group's scheduled messages were not deleted. Cancel them separately.")
-        result = result.with_warning(warning)
-    return context.record(result, group, count=count)
+    return result
 
 
 def _describe_not_retryable(explanation: Explanation) -> str:
@@ -173,7 +193,7 @@ def _describe_not_retryable(explanation: Explanation) -> str:
         ),
         "rate-limited": _("Group %(group)s is delayed by its rate limit, which a retry must obey."),
     }
-    if view.width and explanation.state == "parked":  # It is waiting for a free slot.
+    if view.width and explanation.state == "parked":  # A concurrent group without a free slot.
         return _("Group %(group)s has no message that is waiting for a retry.")
     return texts.get(explanation.state, _("Group %(group)s has just changed state. Try again."))
 
@@ -181,5 +201,7 @@ def _describe_not_retryable(explanation: Explanation) -> str:
 def _has_scheduled_messages(queue: Queue, group: str) -> bool:
     """Return whether the group has scheduled messages. Only a limited number are scanned."""
     query = Query(validate_group(group), limit=1, max_calls=2, sources=["scheduled"])
-    view, codec = queue.partial(), conf.get_config(queue.name).codec
-    return bool(view.run(look_up(view.shards, codec, None, query, view.skipped)).scheduled)
+    view = queue.partial()
+    codec = get_config(queue.name).codec
+    matches = view.run(look_up(view.shards, codec, None, query, view.skipped))
+    return bool(matches.scheduled)

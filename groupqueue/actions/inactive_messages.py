@@ -32,11 +32,12 @@ class RelatedMessages(NamedTuple):
     @property
     def ids(self) -> set[str]:
         """The ids of all matching messages."""
+        entries = self.history.entries if self.history else ()
         return {
             *(row.id for row in self.outbox),
             *(message.id for message in self.scheduled),
             *(letter.message.id for letter in self.dead_letters),
-            *(entry.id for entry in (self.history or History()).entries),
+            *(entry.id for entry in entries),
         }
 
     def to_dict(self) -> dict[str, Any]:
@@ -45,7 +46,7 @@ class RelatedMessages(NamedTuple):
             "outbox": list(map(json_output.to_dict, self.outbox)),
             "scheduled": list(map(json_output.scheduled_to_dict, self.scheduled)),
             "dead_letters": list(map(json_output.dead_letter_to_dict, self.dead_letters)),
-            "history": self.history and json_output.history_to_dict(self.history),
+            "history": json_output.history_to_dict(self.history) if self.history else None,
             "incomplete": list(self.incomplete),
         }
 
@@ -57,17 +58,19 @@ def find_related(queue: Queue, query: Query) -> RelatedMessages:
     """
     validate_group(query.text)
     view = queue.partial()
-    return view.run(_read_related(view, query))  # The admin redacts the results of flows.
+    # The outbox is read inside the flow too, because the admin redacts what `run()` returns.
+    return view.run(_read_related(view, query))
 
 
 def _read_related(queue: PartialQueue, query: Query) -> Flow[RelatedMessages]:
-    config, outbox = conf.get_config(queue.name), search_outbox(queue.name, query)
+    config = conf.get_config(queue.name)
+    outbox = search_outbox(queue.name, query)
     matches = yield from look_up(queue.shards, config.codec, config.history, query, queue.skipped)
     return RelatedMessages(
-        outbox.rows,
-        matches.scheduled,
-        matches.dead_letters,
-        matches.history if config.history else None,
-        matches.incomplete if outbox.is_complete else ("outbox", *matches.incomplete),
-        matches.calls,
+        outbox=outbox.rows,
+        scheduled=matches.scheduled,
+        dead_letters=matches.dead_letters,
+        history=matches.history if config.history else None,
+        incomplete=matches.incomplete if outbox.is_complete else ("outbox", *matches.incomplete),
+        calls=matches.calls,
     )

@@ -10,6 +10,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.message_status import (
     MAX_DEAD_LETTERS_SCANNED,
+    MessageStatus,
     read_queued_statuses,
     scan_dead_letters,
 )
@@ -44,17 +45,25 @@ def read_last_runs(queue: Queue, statuses: Sequence[ScheduleStatus]) -> dict[str
 def _read_shard(
     statuses: Sequence[ScheduleStatus], prefix: str, indexes: list[int]
 ) -> Flow[list[RunState]]:
+    """Return the states for one shard, which has the schedules at `indexes` in `statuses`."""
     messages = [(statuses[index].group, statuses[index].last_id) for index in indexes]
     queued = yield from read_queued_statuses(prefix, messages)
     states: dict[str, RunState] = {}
     for (_group, message_id), status in zip(messages, queued, strict=True):
-        if status.state in _BY_MESSAGE_STATE:
-            states[message_id] = _BY_MESSAGE_STATE[status.state]
-        else:
-            record = yield calls.tasks.result(prefix, message_id)
-            states[message_id] = _BY_TASK_STATE.get(record.state, "ended") if record else "ended"
+        states[message_id] = yield from _read_run_state(prefix, message_id, status)
+    # A run that has left no other record may be among the recent dead letters.
     ended = {message_id for message_id, state in states.items() if state == "ended"}
     dead, _newest = yield from scan_dead_letters(prefix, ended, limit=MAX_DEAD_LETTERS_SCANNED)
     for message_id in dead:
         states[message_id] = "failed"
     return [states[message_id] for _group, message_id in messages]
+
+
+def _read_run_state(prefix: str, message_id: str, status: MessageStatus) -> Flow[RunState]:
+    if status.state in _BY_MESSAGE_STATE:
+        return _BY_MESSAGE_STATE[status.state]
+    # The message has left its group. If it was a task, its result may still be stored.
+    record = yield calls.tasks.result(prefix, message_id)
+    if record and record.state in _BY_TASK_STATE:
+        return _BY_TASK_STATE[record.state]
+    return "ended"

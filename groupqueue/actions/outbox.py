@@ -30,21 +30,15 @@ def relay(context: ActionContext, rejected: Literal["retry", "drop"] | None) -> 
     if backlog and backlog.trouble:
         text = _("%s. Have you run migrate?") % printable(backlog.trouble)
         return ActionResult("unavailable", text)
-    sent = deleted = 0
+    sent = 0
+    deleted = 0
     for using in get_outbox_databases(name):
         from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
-        from groupqueue.outbox.relay import TableRelay  # noqa: PLC0415
-        from groupqueue.outbox.senders.backlog import BacklogSender  # noqa: PLC0415
 
         with autocommit(using):
             if rejected == "retry":
                 queries.retry_rejected(using, name)
-            transport = get_transport(name)
-            table = TableRelay(name, using, "group_queues relay", transport)
-            # A poll restores the controls before it sends, but only logs its errors.
-            while table.poll(leader_only=False) and table.is_busy and not table.is_failing:
-                pass
-            sent += table.sent + BacklogSender(name, using, transport).send_all(float("inf"))
+            sent += _send_all(name, using)
             if rejected == "drop":
                 deleted += queries.delete_rejected(using, name)
     remaining = get_backlog(name) or Backlog()
@@ -61,30 +55,21 @@ def retry(context: ActionContext, ids: Collection[str]) -> ActionResult:
     Other pending rows are sent too, so that the messages stay in order.
     """
     name = context.queue.name
-    if not (rows := list_rows(name, ids=ids).rows):
+    rows = list_rows(name, ids=ids).rows
+    if not rows:
         return _not_found()
-    from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
-    from groupqueue.outbox.senders.backlog import BacklogSender  # noqa: PLC0415
-
     for using in dict.fromkeys(row.database for row in rows):
         keys = [row.key for row in rows if row.database == using]
-        with (
-            translate_errors(using),
-            autocommit(using),
-            closing(new_transport(name, fail_fast=True)) as transport,
-        ):
-            for key in keys:  # On MySQL, an IN clause may block on other transactions' row locks.
-                with query_timeout(connections[using]):
-                    queries.get_queue_rows(using, name).filter(pk=key).update(refused="")
-            BacklogSender(name, using, transport).send_all(MAX_SEND_SECONDS)
-    states = [row.state for row in list_rows(name, ids=ids).rows]
+        _retry_rows(name, using, keys)
+    # A row that has been sent is no longer listed.
+    unsent_states = [row.state for row in list_rows(name, ids=ids).rows]
     data = {
-        "sent": len(rows) - len(states),
-        "rejected": states.count("rejected"),
-        "waiting": states.count("waiting"),
+        "sent": len(rows) - len(unsent_states),
+        "rejected": unsent_states.count("rejected"),
+        "waiting": unsent_states.count("waiting"),
     }
     text = _("Messages sent: %(sent)d, rejected: %(rejected)d, still waiting: %(waiting)d.") % data
-    has_changed = states != [row.state for row in rows]
+    has_changed = unsent_states != [row.state for row in rows]
     result = ActionResult("ok" if has_changed else "not sent", text, data)
     return context.record(
         result, _get_target(rows), count=data["sent"], groups={row.group for row in rows}
@@ -103,12 +88,13 @@ def delete(context: ActionContext, ids: Collection[str], state: str | None = Non
     except GroupQueueError as error:
         if not deleted:
             raise
-        failure = str(error)
+        failure = str(error)  # The rows that were already deleted must still be logged.
     if not deleted:
         return _not_found()
     text = _("Deleted from the outbox: %s.") % ", ".join(row.id for row in deleted)
     result = ActionResult("interrupted" if failure else "ok", text, {"messages": len(deleted)})
-    if skipped := set(ids).difference(row.id for row in deleted):
+    skipped = set(ids).difference(row.id for row in deleted)
+    if skipped:
         warning = _(
             "Messages skipped because they were already sent or their state changed: %d."
         ) % len(skipped)
@@ -119,7 +105,10 @@ def delete(context: ActionContext, ids: Collection[str], state: str | None = Non
 
 
 def adopt_kept_rows(context: ActionContext, databases: Collection[str]) -> ActionResult:
-    """Have the relay restore every kept row that Redis lacks, including inherited ones."""
+    """Have the relay restore every kept row that Redis lacks.
+
+    That includes inherited rows, which were published with another database and another Redis.
+    """
     from groupqueue.outbox.durable import origins  # noqa: PLC0415 - needs the outbox app
     from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415
 
@@ -133,7 +122,10 @@ def adopt_kept_rows(context: ActionContext, databases: Collection[str]) -> Actio
 def discard_kept_rows(
     context: ActionContext, databases: Collection[str], *, is_all: bool
 ) -> ActionResult:
-    """Delete the rows that `find_discardable` selects. Redis keeps its messages."""
+    """Delete the rows that a copy of a database has inherited or, if DURABLE is off, the kept rows.
+
+    With `is_all`, delete all of the queue's rows. Redis keeps its messages.
+    """
     from groupqueue.outbox.durable import origins  # noqa: PLC0415 - needs the outbox app
     from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415
 
@@ -141,29 +133,68 @@ def discard_kept_rows(
     for using in databases:
         with translate_errors(using), autocommit(using):
             rows = KeptRows(context.queue.name, using)
-            if inherited := context.queue.run(origins.find_discardable(rows, is_all=is_all)):
-                counts.append(origins.discard(rows, inherited))
+            discardable = context.queue.run(origins.find_discardable(rows, is_all=is_all))
+            if discardable:
+                counts.append(origins.discard(rows, discardable))
     if not counts:
         text = _("The database isn't known to be a copy. To delete all rows anyway, pass --all.")
         return ActionResult("none", text, {"messages": 0})
-    result = ActionResult("ok", _("Rows deleted: %d.") % sum(counts), {"messages": sum(counts)})
-    return context.record(result, count=sum(counts))
+    deleted = sum(counts)
+    result = ActionResult("ok", _("Rows deleted: %d.") % deleted, {"messages": deleted})
+    return context.record(result, count=deleted)
+
+
+def _send_all(queue: str, using: str) -> int:
+    """Do the relay's work for one database, and return the number of messages sent."""
+    from groupqueue.outbox.relay import TableRelay  # noqa: PLC0415 - needs the outbox app
+    from groupqueue.outbox.senders.backlog import BacklogSender  # noqa: PLC0415
+
+    transport = get_transport(queue)
+    # Poll first, because a poll restores lost controls, such as pauses, before it sends anything.
+    table_relay = TableRelay(queue, using, "group_queues relay", transport)
+    while True:
+        made_progress = table_relay.poll(leader_only=False) != 0
+        if not made_progress or not table_relay.is_busy or table_relay.is_failing:
+            break
+    # A poll only logs its errors. Sending the rest directly raises them for the operator to see.
+    sent_directly = BacklogSender(queue, using, transport).send_all(float("inf"))
+    return table_relay.sent + sent_directly
+
+
+def _retry_rows(queue: str, using: str, keys: Collection[int]) -> None:
+    """Clear the rejections of the rows with these primary keys, and send the pending rows."""
+    from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
+    from groupqueue.outbox.senders.backlog import BacklogSender  # noqa: PLC0415
+
+    with (
+        translate_errors(using),
+        autocommit(using),
+        closing(new_transport(queue, fail_fast=True)) as transport,
+    ):
+        for key in keys:  # On MySQL, an IN clause may block on other transactions' row locks.
+            with query_timeout(connections[using]):
+                queries.get_queue_rows(using, queue).filter(pk=key).update(refused="")
+        BacklogSender(queue, using, transport).send_all(MAX_SEND_SECONDS)
 
 
 def _delete_row(queue: Queue, row: OutboxRow) -> bool:
+    """Delete an unsent row. Return False if it has been sent or retried in the meantime."""
     from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
 
     using = row.database
     stored = queries.get_queue_rows(using, queue.name).filter(pk=row.key)
     if row.rejection:
+        still_rejected = stored.exclude(refused="")
         with query_timeout(connections[using]):
-            return bool(stored.exclude(refused="")._raw_delete(using))
-    # Rows are relayed without locking. Withdraw the message in Redis first to avoid a race.
+            return bool(still_rejected._raw_delete(using))
+    # Senders don't lock rows, so a sender may already have read this row. Withdraw the message
+    # first, so that Redis ignores it if it still arrives.
     database = queries.read_database_name(using)
     flow = queue.shards.run_for_group(
         row.group, lambda prefix: calls.publish.withdraw(prefix, row.group, row.id, database)
     )
-    if is_withdrawn := queue.run(flow):
+    is_withdrawn = queue.run(flow)
+    if is_withdrawn:
         with query_timeout(connections[using]):
             stored._raw_delete(using)
     return is_withdrawn
@@ -176,5 +207,6 @@ def _not_found() -> ActionResult:
 
 
 def _get_target(rows: Collection[OutboxRow]) -> str:
+    """Return the target for the audit log: the rows' group, if they all have the same group."""
     groups = {row.group for row in rows}
     return groups.pop() if len(groups) == 1 else ""

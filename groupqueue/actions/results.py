@@ -13,7 +13,7 @@ from groupqueue.queues.finished_results import FinishedResults
 def drop(context: ActionContext, min_age_seconds: float) -> ActionResult:
     """Delete the results of the tasks that finished at least `min_age_seconds` ago."""
     queue = context.queue
-    # Reading the servers' clocks also refreshes the shard layout.
+    # Without a database, `relay` only reads the time. The calls also refresh the shard layout.
     clocks = queue.run(queue.shards.each(calls.publish.relay))
     deleted = 0
     warning = ""

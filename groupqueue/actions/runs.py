@@ -28,6 +28,9 @@ MAX_CALLS = 25
 """The limit for reading the history of each shard. A call returns at most 1 MB."""
 MAX_SECONDS = 5.0
 
+_NO_BODY = b""
+"""The body of a run that has no stored result, or whose arguments aren't needed."""
+
 
 @dataclass(frozen=True, slots=True)
 class Run:
@@ -137,7 +140,7 @@ def find_runs(
 
 
 def describe_no_runs(queue: str, page: RunPage) -> str:
-    """Explain an empty page, without denying runs that weren't searched."""
+    """Explain an empty page. Only say that no run matches if every run was searched."""
     if not page.is_enabled:
         text = _("Runs aren't recorded. Set GROUPQUEUE[%r]['HISTORY'] to list and search them.")
         return text % queue
@@ -167,6 +170,8 @@ def describe_coverage(page: RunPage) -> Iterator[str]:
 
 
 class _Search:
+    """Collects one page of runs from a scan of the history."""
+
     def __init__(
         self,
         queue: PartialQueue,
@@ -180,61 +185,73 @@ class _Search:
         self._matcher = matcher
         self._limit = limit
         self._with_arguments = with_arguments
-        self.runs: dict[RawEntry, Run] = {}  # Resharding can leave duplicate entries.
+        # Keyed by the stored entry, because resharding can leave duplicates of an entry.
+        self.runs: dict[RawEntry, Run] = {}
         self.counts = SearchCounts()
 
     def run(self, scan: HistoryScan) -> Flow[None]:
+        """Add runs until the page is full, the scan ends or MAX_SECONDS have passed."""
         deadline = time.monotonic() + MAX_SECONDS
         yield from scan.start()
         while len(self.runs) < self._limit:
+            # Without a search text, every entry matches, so take only as many as the page lacks.
             count = MAX_LISTED_PER_CALL if self._matcher else self._limit - len(self.runs)
             batch = yield from scan.take(count)
             bodies = yield from self._read_bodies(batch)
-            for index, (item, body) in enumerate(zip(batch, bodies, strict=True)):
-                if body is None or len(self.runs) == self._limit:
-                    scan.put_back(batch[index:])
+            for index, item in enumerate(batch):
+                is_body_unread = index not in bodies
+                is_page_full = len(self.runs) == self._limit
+                if is_body_unread or is_page_full:
+                    scan.put_back(batch[index:])  # The next batch or page starts here.
                     break
-                self._add_if_matching(item, body)
+                self._add_if_matching(item, bodies[index])
             if not batch or time.monotonic() >= deadline:
                 break
 
-    def _read_bodies(self, batch: Sequence[ScannedEntry]) -> Flow[list[bytes | None]]:
-        """Return each entry's body, b"" if it has none, or None if it has yet to be read."""
-        bodies: list[bytes | None] = [b""] * len(batch)
+    def _read_bodies(self, batch: Sequence[ScannedEntry]) -> Flow[dict[int, bytes]]:
+        """Return the bodies by index in the batch, omitting those that couldn't be read yet."""
+        bodies = {}
         indexes_by_shard = defaultdict(list)
         for index, item in enumerate(batch):
             # With a custom codec, the entry of a task that never ran has no topic.
             may_be_task = item.entry.topic in TASK_TOPICS or not item.entry.topic
             if self._with_arguments and may_be_task:
                 indexes_by_shard[item.shard].append(index)
-                bodies[index] = None
+            else:
+                bodies[index] = _NO_BODY
         for shard, indexes in indexes_by_shard.items():
             ids = [batch[index].entry.id for index in indexes]
-            read = partial(calls.history.read_bodies, message_ids=ids)
-            try:
-                reply = yield from self._queue.shards.at(shard, read)
-            except ServerUnavailable as error:
-                self._queue.skipped[shard] = error
-                if len(self._queue.skipped) >= self._queue.shards.layout.in_use:
-                    raise
-                continue
-            for index, body in zip(indexes, reply, strict=False):  # Large replies are truncated.
-                bodies[index] = body
+            reply = yield from self._read_shard(shard, ids)
+            bodies.update(zip(indexes, reply, strict=False))  # Large replies are truncated.
         return bodies
+
+    def _read_shard(self, shard: int, ids: list[str]) -> Flow[Sequence[bytes]]:
+        """Read bodies from one shard. Skip an unavailable shard, unless it is the last one left."""
+        read = partial(calls.history.read_bodies, message_ids=ids)
+        try:
+            return (yield from self._queue.shards.at(shard, read))
+        except ServerUnavailable as error:
+            self._queue.skipped[shard] = error
+            if len(self._queue.skipped) >= self._queue.shards.layout.in_use:
+                raise
+            return []
 
     def _add_if_matching(self, item: ScannedEntry, body: bytes) -> None:
         message = decode_body(item.entry.id, 0, body, self._codec) if body else None
+        run = Run(item.entry, message)
         if self._matcher is None:
-            self.runs[item.raw] = Run(item.entry, message)
-        elif message:
-            excerpt = self._matcher.find(message)
-            if excerpt is None:
-                self.counts.hidden += 1
+            self.runs[item.raw] = run
+            return
+        if message is None:
+            if run.has_expired_arguments:
+                self.counts.expired += 1
             else:
-                self.counts.searched += 1
-            if excerpt:
-                self.runs[item.raw] = Run(item.entry, message, excerpt)
-        elif Run(item.entry, None).has_expired_arguments:
-            self.counts.expired += 1
-        else:
-            self.counts.not_kept += 1
+                self.counts.not_kept += 1
+            return
+        excerpt = self._matcher.find(message)
+        if excerpt is None:  # The arguments are hidden or corrupt.
+            self.counts.hidden += 1
+            return
+        self.counts.searched += 1
+        if excerpt:  # It is empty if the arguments don't contain the text.
+            self.runs[item.raw] = Run(item.entry, message, excerpt)

@@ -24,13 +24,16 @@ def reschedule(
     eta: datetime.datetime | None,
 ) -> ActionResult:
     """Change when a scheduled message is due."""
-    groups = find_groups(context.queue, message_id)
+    group = find_scheduled_group(context.queue, message_id)
     if not context.queue.reschedule(message_id, delay=delay, eta=eta):
         return _not_scheduled(message_id)
-    due = eta.isoformat(" ", "seconds") if eta else _("in %s") % format_duration(to_seconds(delay))
+    if eta:
+        due = eta.isoformat(sep=" ", timespec="seconds")
+    else:
+        due = _("in %s") % format_duration(to_seconds(delay))
     text = _("Rescheduled message %(id)s. Due: %(due)s.") % {"id": message_id, "due": due}
     result = ActionResult("ok", printable(text), {"id": message_id})
-    return context.record(result, message_id, count=1, groups=groups)
+    return context.record(result, message_id, count=1, groups=[] if group is None else [group])
 
 
 def run_periodic(context: ActionContext, topic: str) -> ActionResult:
@@ -47,16 +50,17 @@ def run_periodic(context: ActionContext, topic: str) -> ActionResult:
     return context.record(result, count=1, groups=[envelope.group])
 
 
-def find_groups(queue: Queue, message_id: str) -> list[str]:
-    """Return the group of a scheduled message, if there is one."""
+def find_scheduled_group(queue: Queue, message_id: str) -> str | None:
+    """Return a message's group, or None if the message isn't scheduled."""
     codec = conf.get_config(queue.name).codec
     flow = queue.shards.run_for_message(
         message_id,
-        lambda prefix: find_in_group(prefix, codec, "", message_id),
-        lambda found: found.scheduled is not None,
+        # Without a group, only the schedule can match.
+        lambda prefix: find_in_group(prefix, codec, group="", message_id=message_id),
+        is_found=lambda found: found.scheduled is not None,
     )
     scheduled = queue.run(flow).scheduled
-    return [scheduled.group] if scheduled else []
+    return scheduled.group if scheduled else None
 
 
 def _not_scheduled(message_id: str) -> ActionResult:

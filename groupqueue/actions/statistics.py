@@ -25,7 +25,7 @@ def serialize_stats(queue: Queue, snapshot: Snapshot, backlog: Backlog | None) -
 def get_effective_rates(queue: Queue, snapshot: Snapshot) -> dict[str, str]:
     """Return the queue's rate limit and the default rate limit for its groups."""
     configured = get_config(queue.name).rates
-    return {
-        "rate": snapshot.rate or (configured.queue.text if configured.queue else ""),
-        "group_rate": configured.group.text if configured.group else "",
-    }
+    queue_rate = configured.queue.text if configured.queue else ""
+    group_rate = configured.group.text if configured.group else ""
+    # The snapshot only has a rate if an operator has overridden the setting.
+    return {"rate": snapshot.rate or queue_rate, "group_rate": group_rate}

@@ -75,7 +75,8 @@ class TopicDetails:
         if not self.minutes:
             return None
         stats = _sum(list(self.minutes.values())[-minutes:])
-        handled, failed = stats["handled"], stats["failed"]
+        handled = stats["handled"]
+        failed = stats["failed"]
         return PeriodSummary(
             handled=handled,
             per_minute=handled / minutes,
@@ -86,14 +87,14 @@ class TopicDetails:
         )
 
     def get_intervals(self, count: int, step: int) -> dict[datetime.datetime, TopicStats]:
-        """Return the statistics of the last complete intervals of `step` minutes."""
-        end = max(self.minutes) // step * step
-        return {
-            from_epoch_ms(start * 60_000): _sum(
-                map(self.minutes.__getitem__, range(start, start + step))
-            )
-            for start in range(end - count * step, end, step)
-        }
+        """Return the statistics of the last `count` complete intervals of `step` minutes."""
+        current_minute = max(self.minutes)
+        end = current_minute - current_minute % step  # The incomplete interval starts here.
+        intervals = {}
+        for start in range(end - count * step, end, step):
+            encoded = [self.minutes[minute] for minute in range(start, start + step)]
+            intervals[from_epoch_ms(start * 60_000)] = _sum(encoded)
+        return intervals
 
 
 def read_topic(
@@ -103,22 +104,17 @@ def read_topic(
     max_calls: int,
     make_key: Callable[[bytes], str] = bytes.hex,
 ) -> Flow[TopicDetails]:
-    """Read a topic's details. `max_calls` bounds each scan."""
-    config = conf.get_config(queue.name)
-    shards, skipped, codec = queue.shards, queue.skipped, config.codec
+    """Read a topic's details.
+
+    `max_calls` bounds each scan. `make_key` builds the keys that identify kinds of error.
+    """
+    codec = conf.get_config(queue.name).codec
+    shards = queue.shards
+    skipped = queue.skipped
     validate_topic(name)
-    snapshot = yield from read_snapshot(shards, 1, skipped, count_halted=False)
-    minutes: Mapping[int, str] = {}
-    if 0 not in skipped:
-        length = PERIODS["day"] + DAY_STEP_MINUTES
-        minutes = yield from shards.at(0, lambda prefix: read_topic_minutes(prefix, name, length))
-    workers = tuple(worker for worker in snapshot.workers if not is_unresponsive(worker))
-    reports = []
-    for worker, report in (
-        yield from read_reports(shards, replace(snapshot, workers=workers, lost_workers=()))
-    ):
-        if calls := tuple(call for call in report.calls if name in (call.topic, call.name)):
-            reports.append((worker, CallReport(calls=calls, call_count=len(calls))))
+    snapshot = yield from read_snapshot(shards, limit=1, skipped=skipped, count_halted=False)
+    minutes = yield from _read_minutes(queue, name)
+    reports = yield from _read_running_calls(queue, snapshot, name)
     errors = yield from read_errors(
         shards,
         skipped,
@@ -135,10 +131,11 @@ def read_topic(
         lambda scanned, _matches: scanned >= scan_limit,
         skipped=skipped,
     )
-    has_halted = bool(errors.halted) or not errors.overview.is_complete
+    may_have_halted = bool(errors.halted) or not errors.overview.is_complete
     unfinished = yield from read_unfinished(
-        shards, name, codec, max_calls, skipped, has_halted=has_halted
+        shards, name, codec, max_calls, skipped, has_halted=may_have_halted
     )
+    # The backlog is counted by topic. Pausing the topic that carries a task also stops the task.
     names = {name, *unfinished.backlog}
     return TopicDetails(
         name=name,
@@ -162,11 +159,15 @@ def find_topics(queue: str, text: str) -> list[str]:
 def describe_topic(details: TopicDetails) -> Iterator[str]:
     """Yield the reasons why a topic isn't being delivered, and other caveats."""
     snapshot = details.snapshot
-    texts = list(map(describe_paused, details.pauses))
-    texts += (describe_unhandled(item) for item in snapshot.unhandled if item.topic == details.name)
-    yield from (f"{capfirst(text)}." for text in texts)
-    if details.pauses and (warning := describe_older_workers(snapshot)):
-        yield warning
+    for pause in details.pauses:
+        yield f"{capfirst(describe_paused(pause))}."
+    for unhandled in snapshot.unhandled:
+        if unhandled.topic == details.name:
+            yield f"{capfirst(describe_unhandled(unhandled))}."
+    if details.pauses:
+        warning = describe_older_workers(snapshot)
+        if warning:
+            yield warning
     if details.name in TASK_TOPICS:
         yield _("Each task has its own statistics. These cover only tasks without a recorded name.")
 
@@ -183,5 +184,28 @@ def describe_unfinished(unfinished: Unfinished) -> str:
     return text % {"delayed": delayed, "backlog": backlog}
 
 
+def _read_minutes(queue: PartialQueue, name: str) -> Flow[Mapping[int, str]]:
+    if 0 in queue.skipped:  # Shard 0 has the statistics of the whole queue.
+        return {}
+    count = PERIODS["day"] + DAY_STEP_MINUTES  # One more interval, because the last is incomplete.
+    return (yield from queue.shards.at(0, lambda prefix: read_topic_minutes(prefix, name, count)))
+
+
+def _read_running_calls(
+    queue: PartialQueue, snapshot: Snapshot, name: str
+) -> Flow[list[tuple[WorkerView, CallReport]]]:
+    """Return the responsive workers that are running a topic, each with only that topic's calls."""
+    live_workers = tuple(worker for worker in snapshot.workers if not is_unresponsive(worker))
+    live_snapshot = replace(snapshot, workers=live_workers, lost_workers=())
+    reports = yield from read_reports(queue.shards, live_snapshot)
+    matches = []
+    for worker, report in reports:
+        calls = tuple(call for call in report.calls if name in (call.topic, call.name))
+        if calls:
+            matches.append((worker, CallReport(calls=calls, call_count=len(calls))))
+    return matches
+
+
 def _sum(minutes: Iterable[str]) -> TopicStats:
+    """Add up encoded statistics. Decoding sums the counters that have the same name."""
     return decode_stats(" ".join(minutes))

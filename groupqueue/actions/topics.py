@@ -50,9 +50,7 @@ def submit_job(
 
 def is_known(queue: Queue, topic: str) -> bool:
     """Return whether a name belongs to a handler, a task or a recently handled message."""
-    module, _dot, name = topic.rpartition(".")
-    task = getattr(sys.modules.get(module), name, None)
-    if get_handler(topic) or getattr(task, "module_path", None) == topic:
+    if get_handler(topic) or _is_imported_task(topic):
         return True
     trend = queue.trend()
     return any(summary.name == topic for summary in (*trend.topics, *trend.names))
@@ -60,11 +58,20 @@ def is_known(queue: Queue, topic: str) -> bool:
 
 def describe_older_workers(snapshot: Snapshot) -> str:
     """Return a warning if any running workers ignore the pauses of topics, or else ""."""
-    count = sum(
-        WORKER_FIELD not in worker.fields and not is_unresponsive(worker)
-        for worker in snapshot.workers
-    )
-    return _("Workers that are too old to honour a topic's pause: %s.") % count if count else ""
+    live_workers = [worker for worker in snapshot.workers if not is_unresponsive(worker)]
+    # A worker that honours pauses includes this field in its heartbeats.
+    older_workers = [worker for worker in live_workers if WORKER_FIELD not in worker.fields]
+    if not older_workers:
+        return ""
+    return _("Workers that are too old to honour a topic's pause: %s.") % len(older_workers)
+
+
+def _is_imported_task(path: str) -> bool:
+    """Return whether a dotted path names a task. The path is user input, so nothing is imported."""
+    module_name, _dot, name = path.rpartition(".")
+    module = sys.modules.get(module_name)
+    task = getattr(module, name, None)
+    return getattr(task, "module_path", None) == path
 
 
 def _check_spelling(queue: Queue, topic: str) -> str:
