@@ -31,7 +31,12 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from groupqueue.common import fork_safety
 from groupqueue.common.service_threads import mark_progress, try_start
-from groupqueue.database.connection_patches import Connect, get_connect_wrappers
+from groupqueue.database.connection_patches import (
+    Connect,
+    add_temporary_wrapper,
+    get_connect_wrappers,
+    remove_temporary_wrapper,
+)
 from groupqueue.transport import deadlines
 
 log = logging.getLogger("groupqueue")
@@ -144,7 +149,7 @@ class _Timeout:
             self.watch(session)
         is_outermost = not self.limits
         if is_outermost and self._tag and self._connection:
-            self._connection.execute_wrappers.append(self._add_tag)
+            add_temporary_wrapper(self._connection, self._add_tag)
         self.limits.append(limit)
         _Monitor.add(self)
 
@@ -155,7 +160,7 @@ class _Timeout:
         if is_outermost:
             _Monitor.timeouts.discard(self)
             if self._tag and self._connection:
-                self._connection.execute_wrappers.remove(self._add_tag)
+                remove_temporary_wrapper(self._connection, self._add_tag)
         if not was_aborted:
             return
         if error is not None and not isinstance(error, Exception):
@@ -425,11 +430,11 @@ def _limit_sqlite(connection: BaseDatabaseWrapper) -> Iterator[None]:
     lock_timeout = _SQLiteLockTimeout(session)
     lock_timeout.shorten()
     session.set_progress_handler(deadlines.is_past_deadline, SQLITE_INSTRUCTIONS_PER_CHECK)
-    wrappers.append(lock_timeout)
+    add_temporary_wrapper(connection, lock_timeout)
     try:
         yield
     finally:
-        wrappers.remove(lock_timeout)
+        remove_temporary_wrapper(connection, lock_timeout)
         is_open = connection.connection is session and not connection.closed_in_transaction
         if is_open:
             session.set_progress_handler(None, 0)

@@ -12,6 +12,7 @@ from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from groupqueue.database.connection_patches import replace_transaction_methods
 from groupqueue.database.query_timeouts import query_timeout
 
 _STATEMENT = re.compile(
@@ -47,8 +48,11 @@ class TransactionTracker:
         # Django has no signal for the end of a transaction.
         self._commit, self._rollback = connection.commit, connection.rollback
         self._close = connection.close
-        vars(connection).update(
-            commit=self._track_commit, rollback=self._track_rollback, close=self._track_close
+        replace_transaction_methods(
+            connection,
+            commit=self._track_commit,
+            rollback=self._track_rollback,
+            close=self._track_close,
         )
 
     @classmethod
