@@ -306,8 +306,8 @@ def test_waiting_groups_do_not_crowd_out_failing_ones(
         fail(helper, f"halted-{number}", TOPIC, halt=True)
     queue.pause_topic("paused")
     # Otherwise the first groups could become due again before the last ones are parked.
-    monkeypatch.setattr("groupqueue.worker.execution.failures.MIN_PARK_SECONDS", 3600)
-    monkeypatch.setattr("groupqueue.worker.execution.failures.MAX_PARK_SECONDS", 3600)
+    monkeypatch.setattr("groupqueue.worker.execution.unknown_topics.MIN_PARK_SECONDS", 3600)
+    monkeypatch.setattr("groupqueue.worker.execution.unknown_topics.MAX_PARK_SECONDS", 3600)
     publish_many(
         Outgoing(topic, 1, group=f"{topic}-{n}") for topic in ("paused", "new") for n in range(300)
     )

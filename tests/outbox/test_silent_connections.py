@@ -21,7 +21,7 @@ from groupqueue.outbox.listing import OutboxUnavailable, list_rows
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.execution import database_connections, executor
+from groupqueue.worker.execution import database_connections
 from support.proxy import Proxy
 from support.servers import wait_until
 from tests.outbox.test_durations import unsent
@@ -257,7 +257,7 @@ def test_postgresql_ends_the_transaction_of_a_dead_host(
     dead = claim(batch)
     dead.source.visibility_seconds = 0.1
     with monkeypatch.context() as patch:
-        patch.setattr(executor, "MIN_IDLE_SECONDS", 0)
+        patch.setattr("groupqueue.worker.execution.inbox.MIN_IDLE_SECONDS", 0)
         patch.setattr(inbox_queries, "record", record_and_vanish)
         assert work(dead) == "retry"
     get_queue().release("group")

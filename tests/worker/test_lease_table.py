@@ -31,7 +31,7 @@ from groupqueue.transport.scripts import Script
 from groupqueue.worker import lease_renewal
 from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
 from groupqueue.worker.dispatch.planner import Planner
-from groupqueue.worker.execution import failures
+from groupqueue.worker.execution import failures, unknown_topics
 from groupqueue.worker.lease_table import Claims, LeaseTable
 from groupqueue.worker.leases import TRANSITIONS, OwnedLease, Source, State
 from support.servers import Server
@@ -108,6 +108,7 @@ def simulate(
         }
         simulation = Simulation(seed, default_client, clock, shards)
         monkeypatch.setattr(failures, "random", rng)
+        monkeypatch.setattr(unknown_topics, "random", rng)
         monkeypatch.setattr(handlers.registry, "_handlers", {})
         for topic, options in HANDLER_OPTIONS.items():
             on_error: dict[Any, Any] = {Broken: {"max_attempts": 2}}

@@ -29,6 +29,7 @@ class CallPermits:
     def __init__(self) -> None:
         self._available = CONNECTIONS_PER_CALL
         self._acquired_at = 0.0
+        """The monotonic time at which a permit was last acquired."""
         self._released = threading.Condition()
 
     def acquire(self) -> None:
@@ -39,7 +40,7 @@ class CallPermits:
                 if remaining_seconds > 0:
                     self._released.wait(remaining_seconds)
                 else:
-                    self._available += 1
+                    self._available += 1  # The holders may be waiting for this thread.
             self._available -= 1
             self._acquired_at = time.monotonic()
 
@@ -62,6 +63,7 @@ class ConnectionLimit(threading.local):
         self._persistent_permits = persistent_permits
         self._has_persistent_permit = False
         self._call_permits: CallPermits | None = None
+        """The permits of the call whose function this thread is running, if any."""
         self._has_call_permit = False
 
     def run(self, call_permits: CallPermits, function: Callable[[], T]) -> T:
@@ -84,7 +86,9 @@ class ConnectionLimit(threading.local):
                     get_connect_wrappers(connection).limit = self._connect
 
     def _connect(self, connect: Connect, params: dict[str, Any]) -> Any:
+        """Open a driver's connection, first acquiring a permit if this thread needs one."""
         has_permit = self._has_persistent_permit or self._has_call_permit
+        # Inside `time_limit()`, waiting for a permit could overrun the deadline.
         can_wait = deadlines.current_deadline.get() is None
         if self._call_permits and can_wait and not has_permit:
             if self._persistent_permits.acquire(blocking=False):

@@ -24,11 +24,12 @@ _startup_context: Context | None = None
 def fresh_context(origin: Context | None = None) -> Context:
     """Return a new context for one delivery, copied from `origin` or from the current context."""
     context = copy_context() if origin is None else origin.copy()
+    # The copy is shallow, so a value that is changed in place would leak to other deliveries.
     for variable, value in context.items():
+        if not isinstance(value, _MUTABLE_TYPES):
+            continue
         # Until 3.9.1, asgiref stored Django's language, time zone and caches in a shared dict.
-        if isinstance(value, _MUTABLE_TYPES) and (
-            variable.name == "asgiref.local" or isinstance(value, decimal.Context)
-        ):
+        if variable.name == "asgiref.local" or isinstance(value, decimal.Context):
             context.run(variable.set, value.copy())
     return context
 

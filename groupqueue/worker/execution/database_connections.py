@@ -1,13 +1,17 @@
-"""Keep database connections usable between messages, and detect transactions left open."""
+"""Keep one message's use of a database connection from affecting the next message.
+
+After a handler, `check_transactions()` fails the attempt if a transaction is still open. Between
+calls, `clean_connections()` rolls such a transaction back, and closes broken connections.
+
+A database with AUTOCOMMIT = False has *manual commits*. Even a read opens a transaction there, so a
+`TransactionTracker` tells whether the transaction has any work that a rollback would lose.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import logging
-import math
-import select
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from functools import partial
@@ -30,13 +34,16 @@ from groupqueue.middleware import Call
 from groupqueue.worker.board import Board
 from groupqueue.worker.execution.database_sessions import SessionRecorder
 from groupqueue.worker.execution.forks import detach_transactions
+from groupqueue.worker.execution.health_checks import (
+    POSTGRESQL_IDLE,
+    FastHealthCheck,
+    install_health_check,
+)
 
 log = logging.getLogger("groupqueue.worker")
 
-# For this long after a successful PostgreSQL query, a health check only polls the socket.
-HEALTH_CHECK_INTERVAL_SECONDS = 0.1
-_CAN_POLL = hasattr(select, "poll")  # not on Windows
 _middleware_may_commit = ContextVar("middleware_may_commit", default=False)
+"""Whether the call has a `_CommitCheck`, which looks for uncommitted work after the middleware."""
 
 
 def check_pooled_connections() -> None:
@@ -51,15 +58,15 @@ def check_pooled_connections() -> None:
 
 def watch_connections(board: Board) -> None:
     """Record this process's sessions, and watch for read-only errors and uncommitted writes."""
-    install = partial(_install_wrappers, SessionRecorder(*board.sessions))
     _Usage.has_manual_commits = not all(
         settings["AUTOCOMMIT"] for settings in connections.settings.values()
     )
     fork_safety.after_fork(detach_transactions)
-    connection_created.connect(install, weak=False)
+    sessions = SessionRecorder(*board.sessions)
+    connection_created.connect(partial(_install_wrappers, sessions), weak=False)
     for connection in connections.all(initialized_only=True):
-        if connection.connection is not None:
-            install(connection, is_new=False)
+        if connection.connection is not None:  # It was opened during Django setup.
+            _install_wrappers(sessions, connection, is_new=False)
 
 
 def has_manual_commits() -> bool:
@@ -67,7 +74,9 @@ def has_manual_commits() -> bool:
     return _Usage.has_manual_commits
 
 
-def watch_query(execute: Callable[..., Any], *arguments: Any) -> Any:
+def watch_query(
+    execute: Callable[..., Any], sql: Any, params: Any, many: object, context: Any
+) -> Any:
     """Run a query unless its call has ended. Record any error, even if the handler catches it.
 
     This function is installed as a database execute wrapper.
@@ -75,12 +84,13 @@ def watch_query(execute: Callable[..., Any], *arguments: Any) -> Any:
     check_scope()
     _thread.has_queried = True
     try:
-        result = execute(*arguments)
+        result = execute(sql, params, many, context)
     except Exception as error:
         failover.record_error(error)
         raise
-    if isinstance(check := arguments[-1]["connection"].is_usable, _FastHealthCheck):
-        check.answered_at = time.monotonic()
+    health_check = context["connection"].is_usable
+    if isinstance(health_check, FastHealthCheck):
+        health_check.record_answer()
     return result
 
 
@@ -92,7 +102,8 @@ def clean_connections() -> None:
     """
     if not _Usage.has_connected:
         return
-    should_reconnect, _thread.has_queried = failover.should_reconnect(), False
+    should_reconnect = failover.should_reconnect()
+    _thread.has_queried = False
     for connection in connections.all(initialized_only=True):
         connection.queries_log.clear()
         try:
@@ -112,14 +123,6 @@ def clean_used_connections() -> None:
         clean_connections()
 
 
-def install_health_check(connection: BaseDatabaseWrapper) -> None:
-    """Replace a connection's `is_usable` with a check that has a timeout."""
-    if connection.vendor == "postgresql" and not isinstance(connection.is_usable, _FastHealthCheck):
-        connection.is_usable = _FastHealthCheck(connection)  # type: ignore[method-assign]
-    elif connection.vendor == "mysql":
-        vars(connection)["is_usable"] = partial(query_timeouts.is_usable, connection)
-
-
 def check_transactions() -> None:
     """Raise TransactionManagementError when the handler left a transaction open.
 
@@ -135,12 +138,15 @@ def check_transactions() -> None:
                 "the handler or a middleware left a transaction open on database"
                 f" {connection.alias!r}; its writes will be rolled back"
             )
-        if tracker := _get_tracker(connection):
-            tracker.awaits_commit = tracker.has_uncommitted_work()
-            if not tracker.awaits_commit:
-                tracker.run_commit_hooks()
-            elif not _middleware_may_commit.get():
-                raise _uncommitted_error(connection)
+        tracker = _get_tracker(connection)
+        if tracker is None:
+            continue
+        # A commit by a middleware clears this flag before `_CommitCheck` reads it.
+        tracker.awaits_commit = tracker.has_uncommitted_work()
+        if not tracker.awaits_commit:
+            tracker.run_commit_hooks()
+        elif not _middleware_may_commit.get():
+            raise _uncommitted_error(connection)
 
 
 def with_commit_check(middleware: Sequence[Any]) -> Sequence[Any]:
@@ -172,11 +178,16 @@ class _CommitCheck:
 
     @contextlib.contextmanager
     def handling(self, call: Call) -> Iterator[None]:
-        _middleware_may_commit.set(True)  # Each call has its own context.
+        _middleware_may_commit.set(True)  # Each call has its own context, so no reset is needed.
         yield
+        if not call.done:
+            return  # No message is about to be acknowledged, so a rollback loses nothing.
         for connection in connections.all(initialized_only=True):
-            if call.done and (tracker := _get_tracker(connection)) and tracker.awaits_commit:
-                raise _uncommitted_error(connection) if call.error is None else call.error
+            tracker = _get_tracker(connection)
+            if tracker and tracker.awaits_commit:
+                if call.error is not None:  # A batch failed after acknowledging some messages.
+                    raise call.error
+                raise _uncommitted_error(connection)
 
 
 def _uncommitted_error(connection: BaseDatabaseWrapper) -> TransactionManagementError:
@@ -198,13 +209,15 @@ class _Usage:
 
 class _ThreadUsage(threading.local):
     has_queried = False
+    """Whether this thread has used a database since it last called `clean_connections()`."""
 
 
 _thread = _ThreadUsage()
 
 
 def _record_connection(**_: object) -> None:
-    _Usage.has_connected = _thread.has_queried = True
+    _Usage.has_connected = True
+    _thread.has_queried = True
 
 
 connection_created.connect(_record_connection)
@@ -213,8 +226,9 @@ connection_created.connect(_record_connection)
 def _install_wrappers(
     sessions: SessionRecorder, connection: BaseDatabaseWrapper, *, is_new: bool = True, **_: object
 ) -> None:
+    """Watch a connection that has just connected. `connection_patches` explains the order."""
     query_timeouts.limit_pool_checks(connection)
-    if watch_query not in connection.execute_wrappers:
+    if watch_query not in connection.execute_wrappers:  # The wrappers survive a reconnect.
         install_execute_wrapper(connection, watch_query)
         if not connection.settings_dict["AUTOCOMMIT"]:
             install_execute_wrapper(connection, TransactionTracker(connection))
@@ -224,24 +238,26 @@ def _install_wrappers(
 
 
 def _get_tracker(connection: BaseDatabaseWrapper) -> TransactionTracker | None:
-    return (
-        None
-        if connection.settings_dict["AUTOCOMMIT"]
-        else TransactionTracker.for_connection(connection)
-    )
+    if connection.settings_dict["AUTOCOMMIT"]:
+        return None
+    return TransactionTracker.for_connection(connection)
 
 
 def _is_left_open(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether an `atomic()` block is open, or `set_autocommit(False)` wasn't undone."""
     if connection.in_atomic_block:
         return True
-    is_manual = connection.connection is not None and not connection.autocommit
-    return is_manual and bool(connection.settings_dict["AUTOCOMMIT"])
+    is_autocommit_off = connection.connection is not None and not connection.autocommit
+    return is_autocommit_off and bool(connection.settings_dict["AUTOCOMMIT"])
 
 
 def _clean(connection: BaseDatabaseWrapper, *, should_reconnect: bool) -> None:
+    # Decide this first, because discarding the connection erases the evidence.
     is_left_open = _is_left_open(connection)
-    if tracker := _get_tracker(connection):
-        is_left_open |= tracker.has_written or bool(connection.run_on_commit)
+    tracker = _get_tracker(connection)
+    if tracker and (tracker.has_written or connection.run_on_commit):
+        is_left_open = True
+
     if should_reconnect:
         failover.discard(connection)
     if is_left_open:
@@ -250,16 +266,8 @@ def _clean(connection: BaseDatabaseWrapper, *, should_reconnect: bool) -> None:
     if connection.connection is None:
         return
     if not connection.autocommit:
-        if connection.vendor == "postgresql" and connection.connection.info.transaction_status:
-            # A rollback would also undo SET and RESET, and could restore the previous tenant.
-            connection.close()
-            closed_in_transaction.send(None, connection=connection)
-            return
-        try:
-            with query_timeouts.query_timeout(connection):
-                connection.rollback()  # Release the snapshot and locks of a handler that only read.
-        except Error:
-            connection.close()
+        is_still_open = _end_read_transaction(connection)
+        if not is_still_open:
             return
     # A worker can be idle for hours, so check a persistent connection before its next use
     # regardless of CONN_HEALTH_CHECKS.
@@ -268,44 +276,21 @@ def _clean(connection: BaseDatabaseWrapper, *, should_reconnect: bool) -> None:
     connection.close_if_unusable_or_obsolete()
 
 
-class _FastHealthCheck:
-    """A cheaper `is_usable` for PostgreSQL connections.
-
-    Django's health check runs a query, which makes a short transaction about one-sixth more
-    expensive. This class usually polls the socket instead, which becomes readable when the server
-    closes the session.
-    """
-
-    def __init__(self, connection: BaseDatabaseWrapper) -> None:
-        self._connection = connection
-        self.answered_at = -math.inf
-        """The monotonic time of the last successful query."""
-        self._may_trust = _CAN_POLL and not connection.settings_dict["CONN_HEALTH_CHECKS"]
-
-    def __call__(self) -> bool:
-        now = time.monotonic()
-        is_recent = now < self.answered_at + HEALTH_CHECK_INTERVAL_SECONDS
-        if self._may_trust and is_recent and self._is_idle():
-            return True
-        session = self._connection.connection
-        # Without autocommit the query would open a transaction, in which set_autocommit() fails.
-        is_manual = session and not (session.autocommit or session.info.transaction_status)
-        if is_manual:
-            session.autocommit = True
-        is_usable = query_timeouts.is_usable(self._connection)
-        if is_manual and not session.closed:
-            session.autocommit = False
-        self.answered_at = now if is_usable else -math.inf
-        return is_usable
-
-    def _is_idle(self) -> bool:
-        """Return whether the session is idle, with no errors and no data to read."""
-        session = self._connection.connection
-        if session is None or self._connection.errors_occurred or session.info.transaction_status:
-            return False
-        events = select.poll()
-        events.register(session, select.POLLIN)
-        return not events.poll(0)
+def _end_read_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Release the snapshot and locks that reads have taken. Return False if that disconnects."""
+    session = connection.connection
+    if connection.vendor == "postgresql" and session.info.transaction_status != POSTGRESQL_IDLE:
+        # A rollback would also undo SET and RESET, and could restore the previous tenant.
+        connection.close()
+        closed_in_transaction.send(None, connection=connection)
+        return False
+    try:
+        with query_timeouts.query_timeout(connection):
+            connection.rollback()
+    except Error:
+        connection.close()
+        return False
+    return True
 
 
 def _close_pool(connection: BaseDatabaseWrapper) -> None:

@@ -4,6 +4,10 @@ A server only notices a dead client once its statement has finished. An id alone
 session: a proxy invents ids, and another server reuses them. So the id is recorded together with
 the session's start time on PostgreSQL, or the client's port on MySQL. If the server doesn't see
 the same values as the driver, statements carry a comment instead.
+
+Each record is a `Session` as JSON, padded with spaces to `RECORD_BYTES`, in the process's board.
+`session_termination` reads the records. Here, `connection` is Django's connection, and `driver` is
+the database driver's.
 """
 
 from __future__ import annotations
@@ -37,7 +41,11 @@ _STATEMENT_START = re.compile(r"(?:\s*/\*\+.*?\*/)?(?:\s*[A-Za-z]+\b(?:\s*/\*\+.
 
 
 class Identity(NamedTuple):
-    """A session's id, and the range that contains its monotonic start time or client port."""
+    """A session's id, and a range of values that tells it from other sessions with that id.
+
+    On PostgreSQL, the range contains the monotonic time at which the session started. On MySQL,
+    both ends are the client's port.
+    """
 
     id: int
     low: float
@@ -57,6 +65,7 @@ class Session(NamedTuple):
     tag: str
     """Identifies the process in statement comments."""
     identity: Identity | None
+    """None if the session can only be found by the tag in its statements."""
 
 
 def read_sessions(memory: mmap.mmap, offsets: range) -> list[Session]:
@@ -81,7 +90,9 @@ class SessionRecorder:
         self._pid = os.getpid()
         self._tag = secrets.token_hex(8)
         self._free_offsets = list(reversed(offsets[::RECORD_BYTES]))
+        """A stack with the lowest offset on top, since readers stop at the first unused record."""
         self._offsets: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+        """The offset of each Django connection's record."""
         self._reused: weakref.WeakKeyDictionary[Any, Identity | None] = weakref.WeakKeyDictionary()
         """The identities of the driver's connections that outlast a message."""
         self._is_direct: dict[tuple[str, ...], bool] = {}
@@ -90,7 +101,7 @@ class SessionRecorder:
     def record(self, connection: Any, *, is_new: bool) -> bool:
         """Record a connection's session. Return False if its statements need `add_comment`."""
         if connection.vendor not in _IDENTIFY:
-            return True
+            return True  # Sessions are only ended on PostgreSQL and MySQL.
         if os.getpid() != self._pid:  # A forked child must not overwrite its parent's records.
             return False
         address = tuple(str(connection.settings_dict[name] or "") for name in ADDRESS_SETTINGS)
@@ -111,11 +122,13 @@ class SessionRecorder:
             sql = sql.as_string(context["cursor"].cursor)
         start = _STATEMENT_START.match(sql) if isinstance(sql, str) else None
         if start:
-            # Servers only show the start of a long statement.
-            sql = f"{start[0]} /* groupqueue {self._tag} */{sql[start.end() :]}"
+            # Put the comment after the first keyword: servers only show a long statement's start.
+            rest = sql[start.end() :]
+            sql = f"{start.group()} /* groupqueue {self._tag} */{rest}"
         return execute(sql, params, many, context)
 
     def _reserve_offset(self, connection: Any) -> int:
+        """Return the offset of a connection's record, which is freed with the connection."""
         if connection not in self._offsets:
             offset = self._free_offsets.pop()
             self._offsets[connection] = offset
@@ -125,18 +138,31 @@ class SessionRecorder:
     def _identify(
         self, connection: Any, address: tuple[str, ...], *, is_new: bool
     ) -> Identity | None:
-        """Ask the server once for each reused session, and once per address for the others."""
+        """Return a session's identity, or None if the server wouldn't recognise it."""
         session = connection.connection
         settings = connection.settings_dict
         driver = getattr(session, "driver_connection", session)  # From a SQLAlchemy pool.
         is_pooled = driver is not session or settings["OPTIONS"].get("pool")
         is_persistent = settings["CONN_MAX_AGE"] != 0
+        # `_ask_driver` only knows the start time of a session that was opened for one message.
+        if is_pooled or is_persistent or not is_new:
+            return self._identify_reused(connection, driver)
+        return self._identify_short_lived(connection, driver, address)
+
+    def _identify_reused(self, connection: Any, driver: Any) -> Identity | None:
+        """Ask the server, once for each session."""
         try:
-            # `_ask_driver` only knows the start time of a session that has just been opened.
-            if is_pooled or is_persistent or not is_new:
-                if driver not in self._reused:
-                    self._reused[driver] = _ask_server(connection, driver)
-                return self._reused[driver]
+            if driver not in self._reused:
+                self._reused[driver] = _ask_server(connection, driver)
+            return self._reused[driver]
+        except Exception:  # For example, the driver's connection doesn't allow weak references.
+            return None
+
+    def _identify_short_lived(
+        self, connection: Any, driver: Any, address: tuple[str, ...]
+    ) -> Identity | None:
+        """Ask the driver, to save a query per message. The server confirms it once per address."""
+        try:
             expected = _ask_driver(connection, driver)
         except Exception:  # For example, a Unix socket has no port.
             return None
@@ -153,6 +179,7 @@ def _get_id(connection: Any, driver: Any) -> int:
 
 
 def _ask_driver(connection: Any, driver: Any) -> Identity:
+    """Return the identity of a session that has just been opened, without a query."""
     if connection.vendor == "postgresql":
         # With CONN_MAX_AGE = 0, `close_at` is the time at which Django began to connect.
         return Identity(_get_id(connection, driver), connection.close_at, time.monotonic())
@@ -163,22 +190,31 @@ def _ask_driver(connection: Any, driver: Any) -> Identity:
 
 
 def _ask_server(connection: Any, driver: Any) -> Identity | None:
-    """Return the identity that the server sees, unless the driver is connected to a proxy."""
-    is_postgresql = connection.vendor == "postgresql"
-    with contextlib.suppress(Exception), contextlib.ExitStack() as stack:
-        if is_postgresql and not driver.autocommit:
-            # This fails in a transaction, which an error in the query would abort.
-            driver.autocommit = True
-            stack.callback(setattr, driver, "autocommit", False)
-        with query_timeout(connection), driver.cursor() as cursor:
-            sent_at = time.monotonic()
-            cursor.execute(_IDENTIFY[connection.vendor])
-            session_id, age_or_port = cursor.fetchone()
-        if session_id != _get_id(connection, driver):
-            return None
-        if is_postgresql:
-            age_seconds = float(age_or_port)
-            return Identity(session_id, sent_at - age_seconds, time.monotonic() - age_seconds)
-        port = int(age_or_port)
-        return Identity(session_id, port, port)
-    return None
+    """Return the identity that the server sees, or None behind a proxy or after an error."""
+    try:
+        if connection.vendor == "mysql" or driver.autocommit:
+            return _query_identity(connection, driver)
+        # The query must not begin a transaction. If a transaction is already open, this assignment
+        # raises, which is intended: an error in the query would abort that transaction.
+        driver.autocommit = True
+        try:
+            return _query_identity(connection, driver)
+        finally:
+            driver.autocommit = False
+    except Exception:
+        return None
+
+
+def _query_identity(connection: Any, driver: Any) -> Identity | None:
+    with query_timeout(connection), driver.cursor() as cursor:
+        sent_at = time.monotonic()
+        cursor.execute(_IDENTIFY[connection.vendor])
+        session_id, age_or_port = cursor.fetchone()
+    if session_id != _get_id(connection, driver):
+        return None  # A proxy has invented the id that the driver knows.
+    if connection.vendor == "postgresql":
+        # The server measured the age at some point between `sent_at` and now.
+        age_seconds = float(age_or_port)
+        return Identity(session_id, sent_at - age_seconds, time.monotonic() - age_seconds)
+    port = int(age_or_port)
+    return Identity(session_id, port, port)

@@ -1,4 +1,10 @@
-"""Run async handlers on an event loop in a dedicated thread."""
+"""Run async handlers on an event loop in a dedicated thread.
+
+One task that blocks the loop delays all others. To notice this, the watchdog's thread sends
+*probes*: callbacks that the loop runs as soon as it can. `poll()` probes for the loop as a whole.
+`measure_lag()` probes for one overdue call, whose *lag* is the time that its probes have waited
+because of other tasks. The watchdog postpones cancelling the call by that much.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +18,7 @@ from collections.abc import Callable
 from contextvars import Context, copy_context
 from functools import partial
 from traceback import FrameSummary
-from typing import Any
+from typing import Any, NamedTuple
 
 from groupqueue.core.exception_chains import get_exc_info
 from groupqueue.worker.call import CallResult, HandlerCall
@@ -28,9 +34,16 @@ from groupqueue.worker.timeouts import get_thread_stack, summarize_frames
 
 log = logging.getLogger("groupqueue.worker")
 
-# The most that an overdue call's grace period is extended for other tasks that block the loop. It
-# must be cancelled before the process restarts, but then isn't known to have caused its timeout.
+# The most that lag postpones cancelling a call, which must happen before the process restarts. A
+# call with more lag is marked as delayed, because it may not have caused its own timeout.
 MAX_LAG_SECONDS = 5.0
+# A longer interval between two polls means that the whole process was suspended.
+MAX_POLL_INTERVAL_SECONDS = 1.0
+
+
+class _RunningCall(NamedTuple):
+    call: HandlerCall
+    executor: CallExecutor
 
 
 class EventLoop:
@@ -57,7 +70,9 @@ class EventLoop:
         """
         self.blocked_seconds = 0.0
         """How long the loop has been blocked by code outside the tasks that run calls."""
-        self._has_responded, self._polled_at = True, 0.0
+        self._has_responded = True
+        """Whether the loop has run the last probe that `poll` sent."""
+        self._polled_at = 0.0
         self._concurrency = concurrency
         self._on_begin = on_begin
         self._on_result = on_result
@@ -68,14 +83,17 @@ class EventLoop:
         self._pending: deque[HandlerCall] = deque()
         """Calls submitted by other threads, to be started when the loop next wakes up."""
         self._is_notified = False
-        self._tasks: dict[asyncio.Task[CallResult], tuple[HandlerCall, CallExecutor]] = {}
-        """The loop only keeps weak references to its tasks."""
+        """Whether `_start_pending` is already scheduled, so that the loop needn't be woken."""
+        self._tasks: dict[asyncio.Task[CallResult], _RunningCall] = {}
+        """Also keeps the tasks alive, since the loop only has weak references to them."""
         self._timed: dict[HandlerCall, _TimedCall] = {}
+        """The running calls that have a timeout."""
         self._sync_threads = SyncThreads()
 
     def start(self, call: HandlerCall) -> None:
         """Start a call. Thread-safe."""
-        if threading.get_ident() == self._thread_id and not self._pending:
+        is_in_loop = threading.get_ident() == self._thread_id
+        if is_in_loop and not self._pending:  # Don't overtake calls that were submitted earlier.
             self._start_call(call)
             return
         self._pending.append(call)
@@ -87,72 +105,90 @@ class EventLoop:
     def cancel(self, call: HandlerCall) -> None:
         """Cancel the handler of a call that has timed out. Thread-safe and idempotent."""
         if timed := self._timed.get(call):
-            timed.is_due = True
+            timed.is_cancel_requested = True
             self._loop.call_soon_threadsafe(timed.cancel)
 
     def poll(self, now: float) -> None:
         """Update `blocked_seconds`. The watchdog's thread calls this several times a second."""
-        # A longer interval means that the whole process was suspended.
-        seconds, self._polled_at = min(now - self._polled_at, 1.0), now
+        elapsed_seconds = min(now - self._polled_at, MAX_POLL_INTERVAL_SECONDS)
+        self._polled_at = now
         if not self._is_started:
             return
         if self._has_responded:
-            self._has_responded, self.blocked_seconds = False, 0.0
-            self._loop.call_soon_threadsafe(setattr, self, "_has_responded", True)
+            self._has_responded = False
+            self.blocked_seconds = 0.0
+            self._loop.call_soon_threadsafe(self._answer_poll)
         elif asyncio.current_task(self._loop) not in self._tasks:
-            self.blocked_seconds += seconds
+            # If a call's task were blocking the loop, that call's own timeout would apply.
+            self.blocked_seconds += elapsed_seconds
 
     def get_stack(self) -> list[FrameSummary]:
         """Return the stack of the loop's thread. Thread-safe."""
         return get_thread_stack(self._thread_id or 0)
 
     def measure_lag(self, call: HandlerCall) -> float:
-        """Return how long other tasks have blocked the loop since this was first asked for a call.
+        """Return an overdue call's lag so far, and send the next probe. For the watchdog's thread.
 
-        The result is at most `MAX_LAG_SECONDS`, but infinite while the loop isn't responding. For
-        the watchdog's thread.
+        The result is at most `MAX_LAG_SECONDS`. While the lag is unknown, because the loop has yet
+        to answer a probe, the result is infinite so that the call isn't cancelled.
         """
-        if (timed := self._timed.get(call)) is None:
+        timed = self._timed.get(call)
+        if timed is None:
             return 0.0
         is_running = asyncio.current_task(self._loop) is timed.task
-        if timed.asked_at is not None:
-            timed.is_late = True
-            timed.is_blocking |= is_running
+
+        if timed.probe_sent_at is not None:  # The last probe is still waiting.
+            timed.is_lag_unknown = True
+            if is_running:
+                timed.has_delayed_probe = True
             return math.inf
-        if timed.lag is None:
-            timed.is_late = True
-        lag = math.inf if timed.lag is None else min(timed.lag, MAX_LAG_SECONDS)
-        timed.asked_at, timed.is_blocking = time.monotonic(), is_running
-        self._loop.call_soon_threadsafe(timed.respond)
-        return lag
+
+        if timed.lag_seconds is None:  # This is the first probe.
+            timed.is_lag_unknown = True
+            lag_seconds = math.inf
+        else:
+            lag_seconds = min(timed.lag_seconds, MAX_LAG_SECONDS)
+        timed.probe_sent_at = time.monotonic()
+        timed.has_delayed_probe = is_running
+        self._loop.call_soon_threadsafe(timed.answer_probe)
+        return lag_seconds
 
     def get_stack_reader(self) -> Callable[[HandlerCall], list[FrameSummary]]:
         """Return a function that returns a call's stack, including its threads. Thread-safe."""
-        tasks = {call: (task, executor) for task, (call, executor) in self._tasks.copy().items()}
-        return lambda call: self._get_stack(call, *tasks[call]) if call in tasks else []
+        snapshot = self._tasks.copy()  # The loop's thread keeps changing the original.
+        tasks_by_call = {running.call: task for task, running in snapshot.items()}
+
+        def read_stack(call: HandlerCall) -> list[FrameSummary]:
+            task = tasks_by_call.get(call)
+            if task is None:
+                return []
+            return self._get_stack(call, task, snapshot[task].executor)
+
+        return read_stack
 
     def is_blocked_for(self, call: HandlerCall) -> bool:
         """Return whether another task is keeping the loop from running a call. Thread-safe."""
         timed = self._timed.get(call)
         if timed is None or asyncio.current_task(self._loop) is timed.task:
             return False
-        return (timed.is_late or timed.is_due) and not timed.is_cancelled
+        if timed.is_cancelled:
+            return False
+        # The loop has yet to run a probe or the cancellation.
+        return timed.is_lag_unknown or timed.is_cancel_requested
+
+    def _answer_poll(self) -> None:
+        self._has_responded = True
 
     def _get_stack(
         self, call: HandlerCall, task: asyncio.Task[CallResult], executor: CallExecutor
     ) -> list[FrameSummary]:
-        if timed := self._timed.get(call):  # Only these calls track all of their threads.
-            in_thread = next(map(get_thread_stack, list(timed.work.threads)), [])
-        else:
-            in_thread = executor.get_stack()
+        """Return the stack of a call's task, followed by that of a thread that works for it."""
+        # Only calls with a timeout track their threads in the default executor too.
+        timed = self._timed.get(call)
+        thread_stack = timed.work.get_stack() if timed else executor.get_stack()
         if asyncio.current_task(self._loop) is task:
-            return get_thread_stack(call.thread) + in_thread
-        frames = []
-        awaited: Any = task.get_coro()
-        while frame := getattr(awaited, "cr_frame", None):
-            frames.append((frame, frame.f_lineno))
-            awaited = getattr(awaited, "cr_await", None)
-        return summarize_frames(frames) + in_thread
+            return get_thread_stack(call.thread) + thread_stack
+        return _get_suspended_stack(task) + thread_stack
 
     def _ensure_thread(self) -> None:
         with self._start_lock:
@@ -168,7 +204,7 @@ class EventLoop:
                 self._is_started = True
 
     def _start_pending(self) -> None:
-        self._is_notified = False
+        self._is_notified = False  # Reset it first, or a call that is added meanwhile could wait.
         while self._pending:
             self._start_call(self._pending.popleft())
 
@@ -180,15 +216,16 @@ class EventLoop:
         except Exception as error:  # For example, from a task factory that a handler installed.
             self._loop.call_soon(self._on_result, call, get_internal_error_result(call, error))
             return
-        self._tasks[task] = call, executor
+        self._tasks[task] = _RunningCall(call, executor)
         task.add_done_callback(self._release_thread, context=self._context)
 
     async def _run(self, call: HandlerCall, executor: CallExecutor) -> CallResult:
-        # Begin only now, so that a call isn't charged while an earlier one blocks the loop.
+        # Start the call's clock inside its task, since another task may have blocked the loop.
         self._on_begin(call)
         if call.deadline == math.inf:
             return await arun(call, executor.check_transactions)
-        timed = self._timed[call] = _TimedCall(call)
+        timed = _TimedCall(call)
+        self._timed[call] = timed
         return await arun(call, executor.check_transactions, timed.wrap)
 
     def _release_thread(self, task: asyncio.Task[CallResult]) -> None:
@@ -197,14 +234,15 @@ class EventLoop:
         This runs outside the task, so that it also runs if the task is cancelled.
         """
         call, executor = self._tasks[task]
-        if cleanup := executor.release():
-            cleanup.add_done_callback(
-                lambda _: self._loop.call_soon_threadsafe(
-                    self._end_call, call, task, context=self._context
-                )
-            )
-        else:
+        cleanup = executor.release()
+        if cleanup is None:
             self._end_call(call, task)
+            return
+
+        def end_call_in_loop(_cleanup: object) -> None:
+            self._loop.call_soon_threadsafe(self._end_call, call, task, context=self._context)
+
+        cleanup.add_done_callback(end_call_in_loop)
 
     def _end_call(self, call: HandlerCall, task: asyncio.Task[CallResult]) -> None:
         del self._tasks[task]
@@ -233,36 +271,54 @@ class EventLoop:
 
 
 class _TimedCall:
-    """Lets a call's handler be cancelled, but not its commit or its middleware."""
+    """A call with a timeout. Its handler can be cancelled, but its commit and middleware can't.
+
+    Create it inside the call's task. All methods run in the loop's thread.
+    """
 
     def __init__(self, call: HandlerCall) -> None:
         self.task = asyncio.current_task()
         self.work = ThreadWork()
         self._call = call
-        self._is_in_handler = self.is_due = self.is_cancelled = False
-        self.lag: float | None = None
-        self.asked_at: float | None = None
-        """The monotonic time at which the loop was asked to respond, until it does."""
-        self.is_late = False
-        self.is_blocking = False
-        """Whether the call itself is delaying the response."""
+        self._is_in_handler = False
+        self.is_cancel_requested = False
+        """Whether the watchdog has asked the loop to run `cancel`."""
+        self.is_cancelled = False
+        """Whether the loop has run `cancel`."""
+        self.lag_seconds: float | None = None
+        """The lag so far, or None until the loop has answered the first probe."""
+        self.is_lag_unknown = False
+        """Whether the first probe is waiting, or the watchdog has found a later one waiting."""
+        self.probe_sent_at: float | None = None
+        """The monotonic time at which the waiting probe was sent, if there is one."""
+        self.has_delayed_probe = False
+        """Whether this call's own task was seen running while the probe waited."""
 
-    def respond(self) -> None:
-        seconds = time.monotonic() - self.asked_at if self.asked_at and not self.is_blocking else 0
-        self.lag, self.is_late, self.asked_at = (self.lag or 0.0) + seconds, False, None
-        self._call.is_delayed |= self.lag > MAX_LAG_SECONDS
+    def answer_probe(self) -> None:
+        """Add the probe's wait to the lag, unless this call caused the wait."""
+        lag_seconds = self.lag_seconds or 0.0
+        if self.probe_sent_at and not self.has_delayed_probe:
+            lag_seconds += time.monotonic() - self.probe_sent_at
+        self.lag_seconds = lag_seconds
+        self.is_lag_unknown = False
+        self.probe_sent_at = None  # Set it last: the watchdog may then send another probe.
+        if lag_seconds > MAX_LAG_SECONDS:
+            self._call.is_delayed = True
 
     def cancel(self) -> None:
+        """Cancel the handler if it is running, and keep it from starting if it hasn't yet."""
         if self.task and self._is_in_handler and not self.is_cancelled:
             self.task.cancel()
         self.is_cancelled = True
 
     def wrap(self, function: Function) -> Function:
+        """Return a version of the handler that `cancel` can interrupt."""
         return partial(self._run, function)
 
     async def _run(self, function: Function, argument: Any) -> Any:
+        """Await the handler. After `cancel`, raise the call's HandlerTimeout for any error."""
         if self.is_cancelled and self._call.timeout:
-            raise self._call.timeout
+            raise self._call.timeout  # The time ran out before the handler, as in a middleware.
         self._is_in_handler = True
         try:
             return await function(argument)
@@ -273,14 +329,28 @@ class _TimedCall:
         finally:
             self._is_in_handler = False
             if self.is_cancelled and self.task:
-                self.task.uncancel()
-                # The group's next delivery must not overlap with the handler's threads or tasks.
-                # Functions that have already been submitted may still query, so as to clean up.
-                await self._wait_for_threads()
-                self._call.close_scope()
-                while self.work.futures:
-                    await self._wait_for_threads()
+                self.task.uncancel()  # The task must still end the transaction and the middleware.
+                await self._end_leftover_work()
+
+    async def _end_leftover_work(self) -> None:
+        """Keep the handler's threads and tasks from overlapping with the group's next delivery."""
+        # Functions that have already been submitted may still query, so that they can clean up.
+        await self._wait_for_threads()
+        self._call.close_scope()
+        while self.work.futures:  # The handler's tasks may have submitted more functions.
+            await self._wait_for_threads()
 
     async def _wait_for_threads(self) -> None:
-        futures = map(asyncio.wrap_future, list(self.work.futures))
+        # Copy the set, because other threads remove their futures from it.
+        futures = [asyncio.wrap_future(future) for future in list(self.work.futures)]
         await asyncio.gather(*futures, return_exceptions=True)
+
+
+def _get_suspended_stack(task: asyncio.Task[CallResult]) -> list[FrameSummary]:
+    """Follow a task's chain of awaits. `Task.get_stack()` only returns the outermost frame."""
+    frames = []
+    awaited: Any = task.get_coro()
+    while frame := getattr(awaited, "cr_frame", None):
+        frames.append((frame, frame.f_lineno))
+        awaited = getattr(awaited, "cr_await", None)
+    return summarize_frames(frames)

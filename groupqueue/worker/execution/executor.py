@@ -1,9 +1,23 @@
-"""Run a handler call, with its signals, transaction and middleware, and return its result."""
+"""Run a handler call, with its signals, transaction and middleware, and return its result.
+
+A call has these layers, outermost first:
+
+1. `run` enters the middleware.
+2. `invoke` sends the signals, and turns the handler's outcome into a `CallResult`.
+3. With `once`, `inbox.run_once` opens a transaction that records the messages in the inbox.
+4. `_in_scope` gives the handler a `Scope`, which the threads and tasks that it starts inherit.
+   Closing the scope stops them from querying after the transaction or middleware has ended.
+
+A handler may call `os.fork()`, and then returns in both processes. The child is recognised by its
+process id, and must exit before the outer layers commit or settle anything.
+
+A failure's result is passed on without being stored in a local variable. Its traceback refers to
+these functions' frames, so that would create a reference cycle.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 import sys
@@ -11,6 +25,7 @@ import time
 import weakref
 from collections.abc import Awaitable, Callable, Iterator
 from functools import cache, partial
+from types import ModuleType
 from typing import Any
 
 from asgiref.sync import sync_to_async
@@ -33,12 +48,11 @@ from groupqueue.worker.execution.middleware import CallMiddleware, get_middlewar
 log = logging.getLogger("groupqueue.worker")
 
 Function = Callable[[Any], Any]
+"""A handler or a wrapper around one. It takes a delivery, or a list of them for a batch."""
 Catch = tuple[type[BaseException], ...]
 
 HANDLER_ERRORS: Catch = (Exception, SystemExit, asyncio.CancelledError)
 """What `run_until_empty` treats as a failure. A worker catches everything."""
-MIN_IDLE_SECONDS = 5.0
-"""The least time that `once` allows between the inbox write and the commit."""
 
 
 def _unchanged(function: Function) -> Function:
@@ -50,7 +64,7 @@ def run(call: HandlerCall) -> CallResult:
     if call.is_lost:
         return _release(call)
     for delivery in call.deliveries:
-        delivery.get_call = weakref.ref(call)
+        delivery.get_call = weakref.ref(call)  # Lets `lease_lost` check whether a lease expired.
     middleware = get_middleware(call)
     if middleware is None:  # Avoid nullcontext(), which costs as much as a fast handler.
         return invoke(call, None, check_transactions)
@@ -64,7 +78,11 @@ async def arun(
     check: Callable[[], Awaitable[None]],
     wrap: Callable[[Function], Function] = _unchanged,
 ) -> CallResult:
-    """Run an async call. `wrap` is applied to the handler itself, inside any transaction."""
+    """Async version of `run`.
+
+    `check` raises if a transaction was left open. `wrap` is applied to the handler itself, inside
+    any transaction.
+    """
     if call.is_lost:
         return _release(call)
     for delivery in call.deliveries:
@@ -85,34 +103,41 @@ def invoke(
 ) -> CallResult:
     """Run the part of a sync call that is inside its middleware.
 
-    `check` runs after the handler. If it raises, the attempt fails and nothing is acknowledged.
+    `check` runs after the handler, and raises if a transaction was left open. Then the attempt
+    fails and nothing is acknowledged. Errors that aren't in `catch` propagate.
     """
     handler = call.handler
     try:
         if middleware is not None and middleware.entry_error is not None:
+            # The handler can't run, but it doesn't need to if an earlier delivery has committed.
             if handler.once and _recover_commit(call):
-                return _send(call, _succeed(call))
+                return _send_signals(call, _succeed(call))
             raise middleware.entry_error
         if signals.message_started.receivers:
             for delivery in call.deliveries:
                 signals.send(signals.message_started, handler, delivery=delivery)
+
         function: Function = handler
-        if handler.once or (middleware is not None and middleware.has_required):
-            function = _bind(call, partial(_in_scope, call))
+        if handler.once:
+            function = _with_once(call, partial(_in_scope, call))
+        elif middleware is not None and middleware.has_required:
+            function = _in_scope(call, handler)
+        argument = call.deliveries[0] if handler.batch is None else list(call.deliveries)
         try:
-            function(call.deliveries[0] if handler.batch is None else list(call.deliveries))
+            function(argument)
         finally:
             if os.getpid() != call.leases[0].source.pid:
                 exit_fork(sys.exception())
         check()
     except catch as error:
-        is_clean = False
-        with contextlib.suppress(Exception):
+        try:
             check()
-            is_clean = True
-        return _send(call, _fail(call, error, is_clean=is_clean))
+            is_left_open = False
+        except Exception:
+            is_left_open = True
+        return _send_signals(call, _fail(call, error, is_left_open=is_left_open))
     result = _succeed(call)
-    return _send(call, result) if signals.message_succeeded.receivers else result
+    return _send_signals(call, result) if signals.message_succeeded.receivers else result
 
 
 async def ainvoke(
@@ -123,39 +148,46 @@ async def ainvoke(
     *,
     wrap: Callable[[Function], Function] = _unchanged,
 ) -> CallResult:
-    """Async version of `invoke`."""
+    """Async version of `invoke`. `wrap` is applied to the handler, inside any transaction."""
     handler = call.handler
     try:
         if middleware is not None and middleware.entry_error is not None:
+            # The handler can't run, but it doesn't need to if an earlier delivery has committed.
             if handler.once and await sync_to_async(_recover_commit)(call):
-                return await _asend(call, _succeed(call))
+                return await _asend_signals(call, _succeed(call))
             raise middleware.entry_error
         if signals.message_started.receivers:
             for delivery in call.deliveries:
                 await signals.asend(signals.message_started, handler, delivery=delivery)
+
         argument = call.deliveries[0] if handler.batch is None else list(call.deliveries)
         if handler.once:
-            once = _bind(call, lambda inner: partial(_await_in_scope, call, wrap(inner)))
-            await once(argument)
+            function = _with_once(call, partial(_in_async_scope, call, wrap))
+            await function(argument)
         else:
             await _await_in_scope(call, wrap(handler), argument)
         await check()
     except catch as error:
-        is_clean = False
-        with contextlib.suppress(Exception):
+        try:
             await check()
-            is_clean = True
+            is_left_open = False
+        except Exception:
+            is_left_open = True
+        # `_fail` asks whether a pending migration explains the error, and mustn't block the loop.
         await pending_migrations.refresh(error)
-        return await _asend(call, _fail(call, error, is_clean=is_clean))
+        return await _asend_signals(call, _fail(call, error, is_left_open=is_left_open))
     result = _succeed(call)
-    return await _asend(call, result) if signals.message_succeeded.receivers else result
+    if signals.message_succeeded.receivers:
+        await _asend_signals(call, result)
+    return result
 
 
 def get_internal_error_result(call: HandlerCall, error: BaseException) -> CallResult:
     """Log an exception that didn't come from a handler, and return a result that retries."""
     log_internal_error(error)
     text = "internal error while handling the message"
-    return CallResult((), 0.0, Settlement.retry(call.leases[0].lease, 1.0, text))
+    retry = Settlement.retry(call.leases[0].lease, delay_seconds=1.0, error=text)
+    return CallResult(finished=(), seconds=0.0, settlement=retry)
 
 
 def log_internal_error(error: BaseException) -> None:
@@ -167,40 +199,31 @@ def log_internal_error(error: BaseException) -> None:
     )
 
 
-def _bind(call: HandlerCall, guard: Callable[[Function], Function]) -> Function:
-    """Return the function to call, with `guard` applied inside the transaction of `once`."""
-    handler = call.handler
-    if not handler.once:
-        return guard(handler)
-    call_once, acall_once, read_inbox = _import_inbox()
+def _with_once(call: HandlerCall, add_scope: Callable[[Function], Function]) -> Function:
+    """Return a function that runs the call's handler in the transaction of `once`.
 
-    def once(function: Function, argument: Any) -> Any:
-        return (acall_once if handler.is_async else call_once)(
-            guard(function),
-            argument,
-            handler.once,
-            has_lease=lambda: call.expires_at > time.monotonic(),
-            first_read=partial(read_inbox, call),
-            on_commit=call.record_commit,
-            on_error=call.record_error,
-            idle_seconds=max(call.leases[0].source.visibility_seconds, MIN_IDLE_SECONDS),
-            # After a loss, a resent copy may have superseded changes that this call hasn't seen.
-            # Without DURABLE, rolling the call back would usually lose it.
-            verifies_lease=handler.coalesce and call.queue.durable,
-        )
+    `add_scope` wraps the code that runs inside the transaction.
+    """
+    handler = call.handler
+    inbox = _import_inbox()
+
+    def run_once(function: Function, argument: Any) -> Any:
+        return inbox.run_once(call, add_scope(function), argument)
 
     if handler.defers_once:
-        variant: Callable[..., Any] = handler.function
-        return lambda argument: variant(argument, once)
-    return partial(once, handler)
+        # A task's handler records its status outside the transaction, so it calls `run_once`
+        # itself, for the task's function alone.
+        run_task: Callable[..., Any] = handler.function
+        return lambda argument: run_task(argument, run_once)
+    return partial(run_once, handler)
 
 
 @cache
-def _import_inbox() -> tuple[Callable[..., Any], ...]:
-    from groupqueue.outbox.inbox.exactly_once import acall_once, call_once  # noqa: PLC0415 - optional app with models
-    from groupqueue.worker.execution.inbox import read_inbox  # noqa: PLC0415 - likewise
+def _import_inbox() -> ModuleType:
+    """Import `inbox` on first use. The cache is faster than an import statement in every call."""
+    from groupqueue.worker.execution import inbox  # noqa: PLC0415 - needs the optional outbox app
 
-    return call_once, acall_once, read_inbox
+    return inbox
 
 
 def _recover_commit(call: HandlerCall) -> bool:
@@ -210,6 +233,8 @@ def _recover_commit(call: HandlerCall) -> bool:
 
 
 def _in_scope(call: HandlerCall, function: Function) -> Function:
+    """Return a version of a sync function that runs in a new scope."""
+
     def run_in_scope(argument: Any) -> Any:
         call.scope = Scope()
         token = current_scope.set(call.scope)
@@ -221,6 +246,13 @@ def _in_scope(call: HandlerCall, function: Function) -> Function:
             current_scope.reset(token)
 
     return run_in_scope
+
+
+def _in_async_scope(
+    call: HandlerCall, wrap: Callable[[Function], Function], function: Function
+) -> Function:
+    """Async version of `_in_scope`, which also applies `wrap` to the function."""
+    return partial(_await_in_scope, call, wrap(function))
 
 
 async def _await_in_scope(call: HandlerCall, function: Function, argument: Any) -> Any:
@@ -241,9 +273,11 @@ def _release(call: HandlerCall) -> CallResult:
 
 
 def _succeed(call: HandlerCall) -> CallResult:
+    """Return the result of a call whose handler has returned without an error."""
     seconds = time.monotonic() - call.started_at
     if not call.is_lost:
-        return tuple.__new__(CallResult, (call.deliveries, seconds, None, None))  # The hot path.
+        # A faster CallResult(call.deliveries, seconds), because this runs for every message.
+        return tuple.__new__(CallResult, (call.deliveries, seconds, None, None))
     # The handler may have stopped early on `lease_lost`. Redis can still hold the lease, for
     # example if only the reply to a renewal was lost, and would then accept an ack.
     finished = call.get_acknowledged()
@@ -252,20 +286,27 @@ def _succeed(call: HandlerCall) -> CallResult:
     return CallResult(finished, seconds, Settlement.release(call.leases[0].lease))
 
 
-def _fail(call: HandlerCall, error: BaseException, *, is_clean: bool) -> CallResult:
-    if not is_clean or has_manual_commits():  # The worker is about to roll back.
+def _fail(call: HandlerCall, error: BaseException, *, is_left_open: bool) -> CallResult:
+    """Return the result of a call that raised an error, and may have left a transaction open."""
+    if is_left_open or has_manual_commits():  # The worker is about to roll back.
         call.close_scope()
-    return get_failure_result(call, unmask(error), call.get_acknowledged() if is_clean else ())
+    # An open transaction may contain the writes of messages that a batch has acknowledged.
+    finished = () if is_left_open else call.get_acknowledged()
+    return get_failure_result(call, unmask(error), finished)
 
 
 def _get_signals(call: HandlerCall, result: CallResult) -> Iterator[tuple[Signal, dict[str, Any]]]:
-    for delivery in result.finished if signals.message_succeeded.receivers else ():
-        yield signals.message_succeeded, {"delivery": delivery, "duration_seconds": result.seconds}
+    """Yield each signal that announces a result, with its arguments."""
+    if signals.message_succeeded.receivers:
+        for delivery in result.finished:
+            arguments = {"delivery": delivery, "duration_seconds": result.seconds}
+            yield signals.message_succeeded, arguments
     if result.is_failure:
         yield signals.message_failed, get_failure_signal(call, result)
 
 
-def _send(call: HandlerCall, result: CallResult) -> CallResult:
+def _send_signals(call: HandlerCall, result: CallResult) -> CallResult:
+    """Send the signals for a result, and return the result unchanged."""
     try:
         for signal, arguments in _get_signals(call, result):
             signals.send(signal, call.handler, **arguments)
@@ -274,7 +315,8 @@ def _send(call: HandlerCall, result: CallResult) -> CallResult:
     return result
 
 
-async def _asend(call: HandlerCall, result: CallResult) -> CallResult:
+async def _asend_signals(call: HandlerCall, result: CallResult) -> CallResult:
+    """Async version of `_send_signals`."""
     try:
         for signal, arguments in _get_signals(call, result):
             await signals.asend(signal, call.handler, **arguments)

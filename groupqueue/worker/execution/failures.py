@@ -1,4 +1,11 @@
-"""Decide how to settle a message that failed or has no handler."""
+"""Decide how to settle a message whose handler has failed.
+
+The error is blamed on the call's first unfinished message. The retry policy then says whether that
+message is retried, or is *exhausted*: it halts its group or becomes a dead letter. If another
+message of a batch could be the cause, the batch is *split* and runs again in smaller calls.
+
+An *outage* is a transient error, such as a lost database connection, which uses up no attempts.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +13,8 @@ import logging
 import random
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from typing import Any
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 from groupqueue import periodic
 from groupqueue.conf import QueueConfig
@@ -37,71 +44,67 @@ log = logging.getLogger("groupqueue.worker")
 
 MAX_TRACEBACK_FRAMES = 20  # The innermost frames are kept, since they include the handler's.
 MIGRATION_BACKOFF_CAP_SECONDS = 15.0
-# Longer than the poll interval, so that an idle worker learns when the group is due.
-NEW_TASK_SECONDS = 2.0, 4.0
+# The range of delays for a task that only other workers have. They are longer than the poll
+# interval, so that an idle worker learns when the group is due.
+NEW_TASK_SECONDS = (2.0, 4.0)
 _EXHAUSTED = ("halt", "dead", "dead_group")
 
-MIN_PARK_SECONDS, MAX_PARK_SECONDS = 5.0, 300.0
-LOG_INTERVAL_SECONDS = 60.0
-MAX_UNKNOWN_TOPICS = 1000
+
+class _RetryDecision(NamedTuple):
+    delay_seconds: float | None = None
+    """The delay before the next attempt, or None if the message is exhausted."""
+    exhausted_reason: str = ""
 
 
 def get_failure_result(
     call: HandlerCall, error: BaseException, finished: Sequence[Delivery]
 ) -> CallResult:
     """Return the result of a call that raised `error` after acknowledging `finished`."""
-    failover.record_error(error)  # COMMIT and COPY bypass execute wrappers.
-    seconds, unfinished = time.monotonic() - call.started_at, call.get_unfinished(finished)
+    failover.record_error(error)  # COMMIT and COPY bypass the execute wrapper that does this.
+    seconds = time.monotonic() - call.started_at
     if call.is_abandoned:  # The error may be due to the worker killing the handler's subprocesses.
         return CallResult((), seconds, Settlement.release(call.leases[0].lease))
-    if isinstance(error, TaskCancelled) and call.handler.get_result and not call.is_committed:
+
+    is_task = call.handler.get_result is not None
+    # After `once` has committed, it is too late to cancel.
+    if is_task and isinstance(error, TaskCancelled) and not call.is_committed:
         cancel = Settlement.release(call.deliveries[0].lease)._replace(note="cancel")
         return CallResult((), seconds, cancel, error)
-    if unfinished and isinstance(error, UnknownTask):
-        first = unfinished[0]
-        if known_tasks.is_known_elsewhere(first):
+
+    unfinished = call.get_unfinished(finished)
+    if not unfinished:
+        return _ignore_error(call, error, seconds)
+    blamed = unfinished[0]
+
+    if isinstance(error, UnknownTask):
+        if known_tasks.is_known_elsewhere(blamed):  # Leave it to another worker, as in a deploy.
             delay_seconds = random.uniform(*NEW_TASK_SECONDS)  # noqa: S311 - jitter
-            release = Settlement.release(first.lease, delay_seconds, format_error(error))
+            release = Settlement.release(blamed.lease, delay_seconds, format_error(error))
             return CallResult(finished, seconds, release, error)
-        if error._absent_path == first.name and known_tasks.is_obsolete_tick(first):
-            log.warning(
-                "Dropped a tick of %r, because no worker has that task any more",
-                first.name,
-                extra={"action": "tick_dropped", "topic": first.name, "queue": first.queue},
-            )
+        is_deleted = error._absent_path == blamed.name  # As opposed to failing on import.
+        if is_deleted and known_tasks.is_obsolete_tick(blamed):
+            _log_dropped_tick(blamed)
             return CallResult(call.deliveries, seconds)
-    if unfinished:
-        settlement = _decide(call, unfinished[0].lease, error, seconds)
-        is_cause = _is_cause_known(call, error, finished)
-        is_exhausted = settlement.outcome in _EXHAUSTED
-        if not (call.is_committed and (is_exhausted or settlement.outcome == "crash")):
-            if (is_exhausted and not is_cause) or (
-                len(call.leases) > 1 and not _affects_all(error, settlement)
-            ):
-                settlement = _split(call, error, settlement)
-            return CallResult(finished, seconds, settlement, error)
-    first = call.deliveries[0]
-    log.error(
-        "Ignoring an error raised after the message was handled",
-        exc_info=get_exc_info(error),
-        extra={"action": "failed_when_done", "group": first.group, "topic": first.topic},
-    )
-    return CallResult(call.deliveries, seconds)
+    return _apply_retry_policy(call, error, finished, blamed.lease, seconds)
 
 
 def get_failure_signal(call: HandlerCall, result: CallResult) -> dict[str, Any]:
     """Return the arguments of `message_failed` for a failed call."""
+    settlement = result.settlement
     return {
         "delivery": call.get_unfinished(result.finished)[0],
         "error": result.error,
         "duration_seconds": result.seconds,
-        "retry_seconds": result.settlement and get_retry_seconds(result.settlement),
+        "retry_seconds": get_retry_seconds(settlement) if settlement else None,
     }
 
 
 def get_retry_seconds(settlement: Settlement) -> float | None:
     """Return the delay before the next delivery, or None if the message is exhausted."""
-    return None if settlement.outcome in _EXHAUSTED else int(settlement.value) / 1000
+    if settlement.outcome in _EXHAUSTED:
+        return None
+    delay_ms = int(settlement.value)
+    return delay_ms / 1000
 
 
 def exhausted_settlement(
@@ -121,16 +124,62 @@ def timeout_settlement(
     lease: Lease, handler: Handler[Any], queue: QueueConfig, crashes: int, error: HandlerTimeout
 ) -> Settlement:
     """Return the settlement for a message that timed out. `crashes` includes this timeout."""
-    policy, text = handler.policy_after(error, queue.policy), format_error(error)
-    has_own_limit = policy.max_attempts != UNLIMITED_ATTEMPTS
-    if crashes >= (policy.max_attempts if has_own_limit else policy.max_crashes):
-        reason = "timeout" if has_own_limit else "poison"
+    policy = handler.policy_after(error, queue.policy)
+    text = format_error(error)
+    if policy.max_attempts == UNLIMITED_ATTEMPTS:  # By default, a timeout counts as a crash.
+        limit = policy.max_crashes
+        reason = "poison"
+    else:  # `on_error` sets a limit for HandlerTimeout.
+        limit = policy.max_attempts
+        reason = "timeout"
+    if crashes >= limit:
         settlement = exhausted_settlement(
             lease, policy, reason, text, queue=queue.name, label=handler.label
         )
     else:
         settlement = Settlement.crash(lease, _get_backoff_seconds(policy, crashes), text)
     return settlement.with_details(handler.label, format_traceback(error, -MAX_TRACEBACK_FRAMES))
+
+
+def _apply_retry_policy(
+    call: HandlerCall,
+    error: BaseException,
+    finished: Sequence[Delivery],
+    blamed: Lease,
+    seconds: float,
+) -> CallResult:
+    """Return the result of a call that failed after `seconds`, at the message `blamed`."""
+    settlement = _decide(call, blamed, error, seconds)
+    is_exhausted = settlement.outcome in _EXHAUSTED
+    # `once` has committed, so the error came later, for example from a commit hook. A retry is
+    # harmless, because the inbox skips the handler, but the message must not end up as failed.
+    if call.is_committed and (is_exhausted or settlement.outcome == "crash"):
+        return _ignore_error(call, error, seconds)
+
+    may_exhaust_wrong_message = is_exhausted and not _is_cause_known(call, error, finished)
+    may_blame_wrong_group = len(call.leases) > 1 and not _affects_all(error, settlement)
+    if may_exhaust_wrong_message or may_blame_wrong_group:
+        settlement = _split(call, error, settlement)
+    return CallResult(finished, seconds, settlement, error)
+
+
+def _ignore_error(call: HandlerCall, error: BaseException, seconds: float) -> CallResult:
+    """Log an error, and return a result that acknowledges all messages anyway."""
+    first = call.deliveries[0]
+    log.error(
+        "Ignoring an error raised after the message was handled",
+        exc_info=get_exc_info(error),
+        extra={"action": "failed_when_done", "group": first.group, "topic": first.topic},
+    )
+    return CallResult(call.deliveries, seconds)
+
+
+def _log_dropped_tick(tick: Delivery) -> None:
+    log.warning(
+        "Dropped a tick of %r, because no worker has that task any more",
+        tick.name,
+        extra={"action": "tick_dropped", "topic": tick.name, "queue": tick.queue},
+    )
 
 
 def _is_independent(lease: Lease, queue: str, label: str) -> bool:
@@ -146,24 +195,40 @@ def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: floa
         return Settlement.snooze(lease, error.delay_seconds)
     if isinstance(error, HandlerTimeout):
         return timeout_settlement(lease, call.handler, call.queue, lease.crashes + 1, error)
-    policy, text = call.handler.policy_after(error, call.queue.policy), format_error(error)
+
+    policy = call.handler.policy_after(error, call.queue.policy)
+    text = format_error(error)
     is_migrating = pending_migrations.may_fix(error, call.started_at)
     is_outage = policy.is_outage(error, is_migrating=is_migrating)
-    if is_migrating and is_outage:  # Continue soon after a long migration.
-        cap_seconds = max(policy.backoff_base_seconds, MIGRATION_BACKOFF_CAP_SECONDS)
-        policy = replace(policy, backoff_cap_seconds=min(policy.backoff_cap_seconds, cap_seconds))
-    reason, retry_seconds = _decide_retry(lease, error, policy, seconds, is_outage=is_outage)
-    if retry_seconds is None:
+    if is_migrating and is_outage:
+        policy = _limit_backoff_for_migration(policy)
+
+    decision = _decide_retry(lease, error, policy, seconds, is_outage=is_outage)
+    label = call.handler.label
+    if decision.delay_seconds is None:
         settlement = exhausted_settlement(
-            lease, policy, reason, text, queue=call.queue.name, label=call.handler.label
+            lease, policy, decision.exhausted_reason, text, queue=call.queue.name, label=label
         )
     else:
+        counts_as_outage = _counts_as_outage(error, is_outage=is_outage)
         settlement = Settlement.retry(
-            lease, retry_seconds, text, is_outage=is_outage or isinstance(error, UnknownTask)
+            lease, decision.delay_seconds, text, is_outage=counts_as_outage
         )
-    return settlement.with_details(
-        call.handler.label, format_traceback(error, -MAX_TRACEBACK_FRAMES)
-    )
+    return settlement.with_details(label, format_traceback(error, -MAX_TRACEBACK_FRAMES))
+
+
+def _limit_backoff_for_migration(policy: RetryPolicy) -> RetryPolicy:
+    """Keep the delays short, so that the group continues soon after a long migration."""
+    cap_seconds = max(policy.backoff_base_seconds, MIGRATION_BACKOFF_CAP_SECONDS)
+    return replace(policy, backoff_cap_seconds=min(policy.backoff_cap_seconds, cap_seconds))
+
+
+def _counts_as_outage(error: BaseException, *, is_outage: bool) -> bool:
+    """Return whether a failure is counted in `Lease.outages`, apart from the handler's attempts.
+
+    A missing task hasn't run, so it is counted there too, although it has an attempt limit.
+    """
+    return is_outage or isinstance(error, UnknownTask)
 
 
 def _is_cause_known(call: HandlerCall, error: BaseException, finished: Sequence[Delivery]) -> bool:
@@ -174,9 +239,15 @@ def _is_cause_known(call: HandlerCall, error: BaseException, finished: Sequence[
             is_delayed=call.is_delayed,
             is_isolated=call.leases[0].source.is_isolated,
         )
-    # A handler that acknowledges messages as it goes has failed on the next one. With `once`, only
-    # the inbox's acknowledgements survive the rollback, and they say nothing about that.
-    return len(call.deliveries) - len(finished) == 1 or bool(finished and not call.handler.once)
+    unfinished_count = len(call.deliveries) - len(finished)
+    if unfinished_count == 1:
+        return True
+    if call.handler.once:
+        # The rollback has undone the handler's acknowledgements. `finished` only has the messages
+        # that the inbox skipped, so it doesn't show how far the handler got.
+        return False
+    # A handler that acknowledges messages as it goes has failed on the next message.
+    return bool(finished)
 
 
 def _affects_all(error: BaseException, settlement: Settlement) -> bool:
@@ -185,11 +256,12 @@ def _affects_all(error: BaseException, settlement: Settlement) -> bool:
     Transient errors don't use up attempts, and a timeout is too slow to repeat in smaller batches.
     """
     if isinstance(error, Retry | Snooze | Reject | StaleLease):
-        return False
+        return False  # These concern a single message or lease.
     return settlement.note == "outage" or settlement.outcome == "crash"
 
 
 def _split(call: HandlerCall, error: BaseException, settlement: Settlement) -> Settlement:
+    """Replace a settlement with one that runs the batch again in smaller calls."""
     if isinstance(error, HandlerTimeout):  # A crash also makes the messages run one at a time.
         crash = Settlement.crash(settlement.lease, 0, settlement.error)
         return crash._replace(details=settlement.details)
@@ -204,28 +276,36 @@ def _split(call: HandlerCall, error: BaseException, settlement: Settlement) -> S
 
 
 def _decide_retry(
-    lease: Lease, error: BaseException, policy: RetryPolicy, seconds: float, *, is_outage: bool
-) -> tuple[str, float | None]:
-    """Return `("", delay_seconds)` to retry the message, or `(reason, None)` to stop retrying."""
+    lease: Lease, error: BaseException, policy: RetryPolicy, call_seconds: float, *, is_outage: bool
+) -> _RetryDecision:
+    """Apply the policy's limits on the number of attempts and on their total time."""
     if isinstance(error, Reject):
-        return str(error.reason), None
-    # Transient errors are counted separately from other failures. So is a missing task, although
-    # it has an attempt limit of its own.
-    is_separate = is_outage or isinstance(error, UnknownTask)
-    failures = 1 + (lease.outages if is_separate else lease.failures - lease.outages)
+        return _RetryDecision(exhausted_reason=str(error.reason))
+
+    # Count the failures of the same kind, including this failure.
+    if _counts_as_outage(error, is_outage=is_outage):
+        failures = lease.outages + 1
+    else:
+        failures = lease.failures - lease.outages + 1
     if not is_outage and policy.is_exhausted(failures):
-        return "max_attempts", None
-    remaining = policy.block_left_seconds(_seconds_since(lease.failing_since_ms, lease, seconds))
-    if remaining <= 0:
-        return policy.time_limit_reason, None
+        return _RetryDecision(exhausted_reason="max_attempts")
+
+    failing_seconds = _seconds_since(lease.failing_since_ms, lease, call_seconds)
+    seconds_left = policy.block_left_seconds(failing_seconds)
+    if seconds_left <= 0:
+        return _RetryDecision(exhausted_reason=policy.time_limit_reason)
     if is_outage:
-        elapsed = _seconds_since(lease.outage_since_ms, lease, seconds)
-        remaining = min(remaining, policy.outage_left_seconds(elapsed))
-        if remaining <= 0:
-            return "outage", None
+        outage_seconds = _seconds_since(lease.outage_since_ms, lease, call_seconds)
+        seconds_left = min(seconds_left, policy.outage_left_seconds(outage_seconds))
+        if seconds_left <= 0:
+            return _RetryDecision(exhausted_reason="outage")
+
     if isinstance(error, Retry) and error.delay_seconds is not None:
-        return "", min(error.delay_seconds, remaining)
-    return "", min(_get_backoff_seconds(policy, failures), remaining)
+        delay_seconds = error.delay_seconds
+    else:
+        delay_seconds = _get_backoff_seconds(policy, failures)
+    # The last attempt runs when the time limit is reached.
+    return _RetryDecision(delay_seconds=min(delay_seconds, seconds_left))
 
 
 def _get_backoff_seconds(policy: RetryPolicy, failures: int) -> float:
@@ -237,48 +317,5 @@ def _seconds_since(failed_ms: int, lease: Lease, call_seconds: float) -> float:
     if not failed_ms:
         return 0.0
     # A token is the server time of the claim in microseconds, or slightly later.
-    return max(0.0, lease.token / 1_000_000 - failed_ms / 1000) + call_seconds
-
-
-# Topics without a handler -----------------------------------------------------------------
-#
-# A worker that has the handler unparks the group at startup and on each heartbeat (see
-# `HeartbeatSender`). The delay can therefore grow: it only limits how often other workers retry.
-
-
-@dataclass(slots=True)
-class _UnknownTopic:
-    since: float
-    next_log_at: float = 0.0
-    unlogged: int = 0
-    """The number of deliveries since the last log record."""
-
-
-_unknown_topics: dict[str, _UnknownTopic] = {}
-
-
-def record_unknown_topic(topic: str, group: str, queue: str) -> float:
-    """Return the number of seconds to park a group whose topic has no handler.
-
-    The longer the topic has been unknown, the longer the delay. An error about the missing handler
-    is also logged periodically.
-    """
-    now = time.monotonic()
-    # Bound memory use in case topics contain ids by mistake. Extra topics share one entry.
-    name = topic if topic in _unknown_topics or len(_unknown_topics) < MAX_UNKNOWN_TOPICS else ""
-    state = _unknown_topics.setdefault(name, _UnknownTopic(since=now))
-    state.unlogged += 1
-    delay = min(max(now - state.since, MIN_PARK_SECONDS), MAX_PARK_SECONDS)
-    if now >= state.next_log_at:
-        log.error(
-            "This worker has no handler for topic %r; group %r of queue %r is waiting for a worker"
-            " that has one (occurrences since this error was last logged: %d)",
-            topic,
-            group,
-            queue,
-            state.unlogged,
-            extra={"action": "unknown_topic", "topic": topic, "group": group, "queue": queue},
-        )
-        state.next_log_at, state.unlogged = now + LOG_INTERVAL_SECONDS, 0
-    # Add jitter so that groups parked together don't all become due together.
-    return delay * (0.5 + random.random() / 2)  # noqa: S311 - jitter
+    claimed_at = lease.token / 1_000_000
+    return max(0.0, claimed_at - failed_ms / 1000) + call_seconds

@@ -21,6 +21,7 @@ def exit_fork(error: BaseException | None) -> NoReturn:
     Otherwise, a forked process that returned from the handler would end the parent's transaction,
     and settle and claim messages under the worker's id.
     """
+    # Choose the exit code as Python does. For example, sys.exit("text") prints the text.
     code: object = 0
     if isinstance(error, SystemExit):
         code = 0 if error.code is None else error.code
@@ -41,4 +42,5 @@ def detach_transactions() -> None:
     for connection in connections.all(initialized_only=True):
         if connection.in_atomic_block:
             _inherited.append(connection.connection)
-            connection.connection, connection.closed_in_transaction = None, True
+            connection.connection = None
+            connection.closed_in_transaction = True

@@ -1,4 +1,4 @@
-"""Read the inbox for `once` handlers. Requires the outbox app.
+"""Connect the calls of `once` handlers to the inbox. Requires the outbox app.
 
 The inbox can safely be read at any time after the claim. If another worker commits after the read,
 recording the message fails and the call is rolled back.
@@ -7,7 +7,10 @@ recording the message fails and the call is rolled back.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
 
 from django.db import connections, transaction
 
@@ -15,63 +18,96 @@ from groupqueue import signals
 from groupqueue.core.delivery import Delivery
 from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.outbox.inbox import queries as inbox_queries
+from groupqueue.outbox.inbox.exactly_once import acall_once, call_once
 from groupqueue.outbox.inbox.transaction import autocommit
 from groupqueue.worker.call import HandlerCall
+
+MIN_IDLE_SECONDS = 5.0
+"""The least time that `once` allows between the inbox write and the commit."""
+
+
+def run_once(call: HandlerCall, function: Callable[[Any], Any], argument: Any) -> Any:
+    """Call a function in the transaction of `once`. For an async handler, return a coroutine."""
+    handler = call.handler
+    run = acall_once if handler.is_async else call_once
+    return run(
+        function,
+        argument,
+        using=handler.once,
+        has_lease=lambda: call.expires_at > time.monotonic(),
+        first_read=partial(read_inbox, call),
+        on_commit=call.record_commit,
+        on_error=call.record_error,
+        idle_seconds=max(call.leases[0].source.visibility_seconds, MIN_IDLE_SECONDS),
+        # If Redis loses this message, its restored copy may supersede messages whose changes this
+        # call hasn't seen. A commit would make the inbox skip that copy, so ask Redis first.
+        # Without DURABLE there is usually no copy, and rolling back would lose the message.
+        verifies_lease=handler.coalesce and call.queue.durable,
+    )
 
 
 def read_inbox(
     call: HandlerCall, using: str, deliveries: Sequence[Delivery]
 ) -> inbox_queries.State:
-    """Return the inbox state of the deliveries.
+    """Return the inbox state of the deliveries, and record the messages that they superseded.
 
     If possible, the same query also reads and caches the state of prefetched messages.
     """
     for owned in call.leases:
         if owned.superseded_ids:
             inbox_queries.record_superseded(using, owned.deliveries[0], owned.superseded_ids)
+    is_batch = len(call.deliveries) > 1
     # A middleware or receiver may point the alias at a different database for each message.
-    if len(call.deliveries) > 1 or call.queue.middleware or signals.message_started.receivers:
+    may_switch_database = call.queue.middleware or signals.message_started.receivers
+    if is_batch or may_switch_database:
         return inbox_queries.read(using, deliveries)
-    if call.inbox:
+    if call.inbox:  # Another call has read it in advance.
         return call.inbox
-    others = [
-        other
-        for other in list(call.queued)
-        if other.handler.once == using and other.queue is call.queue
-        if len(other.deliveries) == 1 and not other.is_inbox_requested
-    ]
-    # Without this flag, every handler that starts while the query is running would repeat it.
-    for other in others:
-        other.is_inbox_requested = True
-    state = inbox_queries.read(using, [*deliveries, *(other.deliveries[0] for other in others)])
+
+    others = _reserve_queued_calls(call, using)
+    prefetched = [other.deliveries[0] for other in others]
+    state = inbox_queries.read(using, [*deliveries, *prefetched])
     for other in others:
         other.inbox = state.of(other.deliveries[0])
     return state.of(deliveries[0])
 
 
 def recover_commit(call: HandlerCall) -> bool:
-    """Return whether earlier deliveries committed all messages of a call that can't start."""
-    handler, deliveries = call.handler, call.deliveries
+    """Mark a call as committed if the inbox has all of its messages, and return whether it is.
+
+    For a call whose handler can't start, because a required middleware has failed.
+    """
+    handler = call.handler
+    deliveries = call.deliveries
+    using = handler.once
     with contextlib.suppress(Exception):  # The inbox may depend on the middleware that failed.
-        with (
-            autocommit(handler.once),
-            query_timeout(connections[handler.once]),
-            transaction.atomic(using=handler.once),
-        ):
-            handled_ids = inbox_queries.read(handler.once, deliveries).handled_ids
+        with autocommit(using), query_timeout(connections[using]), transaction.atomic(using=using):
+            handled_ids = inbox_queries.read(using, deliveries).handled_ids
         if all(delivery.id in handled_ids for delivery in deliveries):
             call.record_commit()
-            if handler.get_result:
+            if handler.get_result:  # It is a task, whose settlement must store a result.
                 deliveries[0].task_result = handler.get_result(deliveries[0])
     return call.is_committed
 
 
 def is_committed(using: str, delivery: Delivery) -> bool | None:
-    """Return whether an earlier delivery of a message committed, or None if it still may.
+    """Return whether an earlier delivery of a message committed, or None if it still may commit.
 
-    For the dispatcher, which closes or keeps the connection as CONN_MAX_AGE says.
+    The connection stays open. The dispatcher, which calls this, applies CONN_MAX_AGE to it.
     """
     with autocommit(using):
         if delivery.id in inbox_queries.read(using, [delivery]).handled_ids:
             return True
         return inbox_queries.probe(using, delivery)
+
+
+def _reserve_queued_calls(call: HandlerCall, using: str) -> list[HandlerCall]:
+    """Return the queued calls whose inbox state this call will read together with its own."""
+    others = []
+    for other in list(call.queued):  # Other threads change the original.
+        has_same_inbox = other.handler.once == using and other.queue is call.queue
+        if has_same_inbox and len(other.deliveries) == 1 and not other.is_inbox_requested:
+            # Without this flag, every handler that starts during the query would repeat it.
+            other.is_inbox_requested = True
+            others.append(other)
+    return others

@@ -13,7 +13,11 @@ from groupqueue.handlers.call import CallOutcome
 from groupqueue.middleware import Call, MiddlewareStack, installed
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.execution.database_connections import with_commit_check
-from groupqueue.worker.execution.failures import get_failure_result, get_failure_signal
+from groupqueue.worker.execution.failures import (
+    get_failure_result,
+    get_failure_signal,
+    get_retry_seconds,
+)
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -34,7 +38,11 @@ def get_middleware(call: HandlerCall) -> CallMiddleware | None:
 
 
 class CallMiddleware(MiddlewareStack):
-    """Shows the result to middleware. If a required one fails on exit, so does the call."""
+    """The middleware of one call, as a context manager.
+
+    Call `record()` inside the block, so that middleware sees the outcome when it exits. Call
+    `take_result()` afterwards: if a required middleware fails on exit, the call fails too.
+    """
 
     entry_error: BaseException | None = None
     """The error of a required middleware on entry. If set, the handler must not be called."""
@@ -44,10 +52,13 @@ class CallMiddleware(MiddlewareStack):
     def __init__(self, middleware: Sequence[Any], call: HandlerCall) -> None:
         self._handler_call = call
         self._view = Call(handler=call.handler, deliveries=tuple(call.deliveries))
+        """The public description of the call, which each middleware receives."""
         self.has_required = False
+        """Whether any middleware has `required = True`, so that its errors fail the call."""
         for instance in middleware:
             if getattr(instance, "required", False) and getattr(instance, "handling", None):
-                self.has_required = call.awaits_commit = True
+                self.has_required = True
+                call.awaits_commit = True  # The middleware may roll back the handler's writes.
         super().__init__(with_commit_check(middleware), self._view)
 
     def __enter__(self) -> None:
@@ -68,32 +79,45 @@ class CallMiddleware(MiddlewareStack):
 
     def record(self, result: CallResult) -> None:
         """Record the result so far, before the middleware exits."""
-        call, view, settlement = self._handler_call, self._view, result.settlement
+        call = self._handler_call
         if self.has_required:
+            # Threads that the handler left running must not query without the middleware's setup.
             call.close_scope()
-        self._result, view.done, view.error = result, len(result.finished), result.error
-        view.reason, view.retry_seconds = "", None
+        self._result = result
+
+        # Reset every field, because a failure on exit records a second result.
+        view = self._view
+        view.done = len(result.finished)
+        view.error = result.error
+        view.reason = ""
+        view.retry_seconds = None
+        settlement = result.settlement
         if settlement is None:
             view.outcome = "handled"
             return
+
+        # `Call.delivery` expects the finished messages first, also in a batch of several groups.
         view.deliveries = (*result.finished, *call.get_unfinished(result.finished))
         if result.error is None:  # The lease was lost.
             view.outcome = None
-            return
-        view.outcome = "retried" if result.is_split else _CALL_OUTCOMES[settlement.outcome]
-        if settlement.is_cancel:
+        elif settlement.is_cancel:
             view.outcome = "cancelled"
-        elif view.outcome == "exhausted":
-            view.reason = settlement.value
         else:
-            view.retry_seconds = int(settlement.value) / 1000
+            view.outcome = "retried" if result.is_split else _CALL_OUTCOMES[settlement.outcome]
+            view.retry_seconds = get_retry_seconds(settlement)
+            if view.outcome == "exhausted":
+                view.reason = settlement.value
 
     def take_result(self) -> CallResult:
         """Return the final result, after the middleware has exited."""
-        result, self._result, self.entry_error = cast(CallResult, self._result), None, None
+        result = cast(CallResult, self._result)
+        # Drop the errors, whose tracebacks refer back to this object.
+        self._result = None
+        self.entry_error = None
         return result
 
     def _exit_failed(self, error: BaseException) -> None:
+        """Fail all messages, since the middleware that raised may not have committed their work."""
         if not self._view.done:
             log.error(
                 "A required middleware raised an error after the attempt had already failed",
@@ -102,11 +126,12 @@ class CallMiddleware(MiddlewareStack):
             )
             return
         for delivery in self._view.deliveries:
-            delivery.take_back()
+            delivery.take_back()  # Undo its acknowledgement.
         self._has_failed_on_exit = True
-        self.record(get_failure_result(self._handler_call, error, ()))
+        self.record(get_failure_result(self._handler_call, error, finished=()))
 
     def _get_exit_failure(self) -> dict[str, Any] | None:
+        """Return the arguments of `message_failed` if a middleware failed the call on exit."""
         if self._has_failed_on_exit and self._result and self._result.is_failure:
             return get_failure_signal(self._handler_call, self._result)
         return None

@@ -1,4 +1,11 @@
-"""Decode the messages of a lease, find their handler and validate their payloads."""
+"""Decode the messages of a lease, find their handler and validate their payloads.
+
+A lease covers its group's first message, the *head*, and may cover later ones in `lease.rest`.
+A message's *index* is its position in the lease, so the head has index 0.
+
+Only the head is settled as invalid or unhandled. A later message with such a problem just ends the
+batch. It is released with the lease, and reported once it has become the head.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +23,16 @@ from groupqueue.handlers import Handler, get_handler
 from groupqueue.middleware import partition_key
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.execution import task_progress
-from groupqueue.worker.execution.failures import exhausted_settlement, record_unknown_topic
+from groupqueue.worker.execution.failures import exhausted_settlement
+from groupqueue.worker.execution.unknown_topics import record_unknown_topic
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import OwnedLease
 
 # A multi-message lease is settled after this long and its remaining messages are released. This
 # limits how much work a crash repeats.
 MAX_RUN_SECONDS = 1.0
-# Resuming a topic unparks its groups. This delay only matters after a downgrade.
+# How long to park a group whose topic is paused. Resuming the topic unparks its groups, so this
+# delay only matters after a downgrade.
 PAUSE_SECONDS = 600.0
 
 
@@ -38,22 +47,25 @@ def decode(table: LeaseTable, owned: OwnedLease) -> Handler[Any] | None:
 
     If there is no handler to call, finish the lease and return None.
     """
-    lease, config = owned.lease, owned.source.queue
+    lease = owned.lease
+    config = owned.source.queue
     table.prepare(owned, config.handler_timeout)
     owned.deliveries = []
     try:
         content = config.codec.decode(lease.payload)
     except Exception as error:  # A custom codec can raise anything.
-        is_corrupt = isinstance(error, CorruptMessage)
-        cause = ("corrupt", str(error)) if is_corrupt else ("codec", format_error(error))
-        settlement = exhausted_settlement(lease, config.policy, *cause, queue=config.name)
-        table.resolve(owned, settlement, error)
+        table.resolve(owned, _get_undecodable_settlement(owned, error), error)
         return None
-    owned.deliveries.append(Delivery(lease, content, config.name))
-    if owned.source.paused_topics and (paused := _get_paused_topic(owned, owned.deliveries[0])):
-        label = to_label(content.topic, owned.deliveries[0].name)
-        table.resolve(owned, Settlement.paused(lease, PAUSE_SECONDS, label, paused))
-        return None
+    head = Delivery(lease, content, config.name)
+    owned.deliveries.append(head)
+
+    if owned.source.paused_topics:
+        paused_topic = _get_paused_topic(owned, head)
+        if paused_topic:
+            label = to_label(content.topic, head.name)
+            table.resolve(owned, Settlement.paused(lease, PAUSE_SECONDS, label, paused_topic))
+            return None
+
     owned.handler = get_handler(content.topic)
     if owned.handler is None:
         delay_seconds = record_unknown_topic(content.topic, lease.group, config.name)
@@ -66,21 +78,25 @@ def load(table: LeaseTable, owned: OwnedLease, handler: Handler[Any]) -> bool:
 
     Return False if the lease was finished because the payload is invalid.
     """
-    config, first = owned.source.queue, owned.deliveries[0]
-    if handler.resolve:
-        handler = owned.handler = handler.resolve(first)
+    config = owned.source.queue
+    head = owned.deliveries[0]
+    if handler.resolve:  # Tasks share a topic, but each has a handler with its own options.
+        handler = handler.resolve(head)
+        owned.handler = handler
     if handler.read_payload:
+        # Validation may run the project's code, so the handler's own timeout applies.
         table.prepare(owned, handler.timeout_for(config), handler.label)
-        if text := validate_payload(handler, first):
+        error_text = validate_payload(handler, head)
+        if error_text:
             policy = handler.policy_for(config.policy)
             settlement = exhausted_settlement(
-                owned.lease, policy, "payload", text, queue=config.name, label=handler.label
+                owned.lease, policy, "payload", error_text, queue=config.name, label=handler.label
             )
             table.resolve(owned, settlement.with_details(handler.label))
             return False
     if handler.batch is not None and not _exhausts_on_first_crash(owned, handler):
         owned.batch_size = handler.batch
-        owned.deliveries += _decode_batch(owned, handler, first, 0)
+        owned.deliveries += _decode_batch(owned, handler, head, first_index=0)
     table.mark_waiting(owned)
     return True
 
@@ -93,24 +109,35 @@ def finish_call(
     Messages that aren't handled are released with the lease, as if they had never been delivered.
     """
     owned = call.leases[0]
-    if (
+    is_last_call = (
+        # Without --batch, a lease has a single call.
         owned.source.max_batch is None
         or is_stopping
+        # A message is unfinished, and later messages must not overtake it.
         or result.settlement is not None
+        # A batch of several groups has no single lease to continue with.
         or len(call.leases) > 1
-        or len(owned.deliveries) > len(owned.lease.rest)
+        # The head and all later messages have been delivered.
+        or len(owned.deliveries) >= 1 + len(owned.lease.rest)
+        # The lease has expired, or has run for long enough.
         or time.monotonic() >= min(owned.expires_at, call.admitted_at + MAX_RUN_SECONDS)
+        # This was the head's call, and a crash in a later call would exhaust the head.
         or (not owned.done and _exhausts_on_first_crash(owned, call.handler))
-    ):
+    )
+    if is_last_call:
         table.finish(call, result)
         return None
+
     table.advance(call, result)
-    following = None
+    prepared = None
     try:
-        following = _prepare_following(call, owned)
-    finally:
-        following = table.proceed(call, following)
-    if following and (call.handler.get_result or following.handler.get_result):
+        prepared = _prepare_following(call, owned)
+    finally:  # Even after an error: without a next call, `proceed` finishes the lease.
+        following = table.proceed(call, prepared)
+    if following is None:
+        return None
+    involves_task = call.handler.get_result or following.handler.get_result
+    if involves_task:  # Its status must not wait for the lease's settlement.
         task_progress.unsettled.add(owned)
     return following
 
@@ -130,63 +157,91 @@ def validate_payload(handler: Handler[Any], delivery: Delivery) -> str:
 
 def is_within_window(handler: Handler[Any], lease: Lease) -> bool:
     """Return whether a message was claimed before its batching window ended."""
-    # A token is the server time of the claim in microseconds.
-    return handler.window_ms > max(0, lease.token // 1000 - lease.published_ms)
+    claimed_ms = lease.token // 1000  # A token is the server time of the claim in microseconds.
+    age_ms = max(0, claimed_ms - lease.published_ms)
+    return age_ms < handler.window_ms
+
+
+def _get_undecodable_settlement(owned: OwnedLease, error: Exception) -> Settlement:
+    if isinstance(error, CorruptMessage):
+        reason = "corrupt"
+        error_text = str(error)
+    else:
+        reason = "codec"
+        error_text = format_error(error)
+    config = owned.source.queue
+    return exhausted_settlement(owned.lease, config.policy, reason, error_text, queue=config.name)
 
 
 def _exhausts_on_first_crash(owned: OwnedLease, handler: Handler[Any]) -> bool:
-    """If so, the head must be the lease's only message to run, since a crash is blamed on it."""
+    """Return whether a single crash exhausts a message of this handler.
+
+    If so, the head must run alone in its lease, because any crash is blamed on the head.
+    """
     return handler.policy_for(owned.source.queue.policy).is_poison(1)
 
 
 def _get_paused_topic(owned: OwnedLease, delivery: Delivery) -> str | None:
-    names = (delivery.name, delivery.topic)
-    return next((name for name in names if name in owned.source.paused_topics), None)
+    """Return the message's display name or topic, whichever an operator has paused."""
+    for name in (delivery.name, delivery.topic):
+        if name in owned.source.paused_topics:
+            return name
+    return None
 
 
 def _prepare_following(call: HandlerCall, owned: OwnedLease) -> HandlerCall | None:
-    """Return the next call, unless its message needs the planner or another kind of thread."""
+    """Return the call for a lease's next message, or None if that message needs its own claim."""
     index = len(owned.deliveries)
     delivery = _decode_later(owned, index)
-    handler = get_handler(delivery.topic) if delivery else None
-    if (
-        delivery is None
-        or handler is None
-        or (owned.source.paused_topics and _get_paused_topic(owned, delivery))
+    if delivery is None:
+        return None
+    handler = get_handler(delivery.topic)
+    if handler is None:
+        return None
+    needs_own_claim = (
+        # Its group must be parked.
+        (owned.source.paused_topics and _get_paused_topic(owned, delivery))
+        # Sync and async handlers run in different threads.
         or handler.is_async != call.handler.is_async
+        # Only the planner can wait for a batching window.
         or (handler.window_ms and is_within_window(handler, delivery.lease))
+        # Validation returns an error message.
         or (handler.read_payload and validate_payload(handler, delivery))
-    ):
+    )
+    if needs_own_claim:
         return None
     if handler.resolve:
         handler = handler.resolve(delivery)
-    if handler.coalesce:
+    if handler.coalesce:  # Only the planner can merge messages.
         return None
     batch = _decode_batch(owned, handler, delivery, index) if handler.batch else ()
     return HandlerCall(handler, call.leases, [delivery, *batch])
 
 
 def _decode_batch(
-    owned: OwnedLease, handler: Handler[Any], first: Delivery, index: int
+    owned: OwnedLease, handler: Handler[Any], first: Delivery, first_index: int
 ) -> list[Delivery]:
-    """Return the messages after `first` that have its topic and partition and fit in its batch."""
+    """Return the consecutive messages after `first` that can share its call."""
     middleware = owned.source.queue.middleware
-    partition, batch = partition_key(middleware, first.headers), []
-    for later in range(index + 1, index + (handler.batch or 1)):
-        delivery = _decode_later(owned, later)
-        if (
-            delivery is None
-            or delivery.topic != handler.topic
-            or (partition and partition_key(middleware, delivery.headers) != partition)
-            or (handler.read_payload and validate_payload(handler, delivery))
-        ):
+    # Middleware runs once per call, so it may keep messages apart, such as those of two tenants.
+    partition = partition_key(middleware, first.headers)
+    batch_size = handler.batch or 1
+    batch = []
+    for index in range(first_index + 1, first_index + batch_size):
+        delivery = _decode_later(owned, index)
+        if delivery is None or delivery.topic != handler.topic:
+            break
+        if partition and partition_key(middleware, delivery.headers) != partition:
+            break
+        is_invalid = handler.read_payload and validate_payload(handler, delivery)
+        if is_invalid:
             break
         batch.append(delivery)
     return batch
 
 
 def _decode_later(owned: OwnedLease, index: int) -> Delivery | None:
-    """Decode a message after the first. Errors are only reported once it is first in its group."""
+    """Decode a message after the head. Return None if that fails, or the lease has no more."""
     config = owned.source.queue
     try:
         leased = owned.lease.rest[index - 1]

@@ -16,7 +16,7 @@ from asgiref.sync import SyncToAsync
 from django.db import Error, connections
 
 from groupqueue.database import failover
-from groupqueue.worker.execution.database_connections import install_health_check
+from groupqueue.worker.execution.health_checks import install_health_check
 
 T = TypeVar("T")
 

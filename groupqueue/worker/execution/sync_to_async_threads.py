@@ -1,4 +1,15 @@
-"""Give each async handler its own thread for sync calls, and track the threads that it uses."""
+"""Give each async handler its own thread for sync calls, and track the threads that it uses.
+
+An async handler reaches a thread in two ways:
+
+- `sync_to_async()`, which Django's async ORM uses, goes to the call's `CallExecutor`. It reserves
+  one `SyncThread` for the call, so that concurrent calls never share a connection or transaction.
+- `asyncio.to_thread()` and `run_in_executor(None, …)` go to the loop's `DefaultExecutor`, in which
+  each call has a limited share of threads and database connections.
+
+If the call has a timeout, both record their work in its `ThreadWork`, so that a cancelled call can
+wait for its threads.
+"""
 
 from __future__ import annotations
 
@@ -34,14 +45,17 @@ class ThreadWork:
     def __init__(self) -> None:
         """Track the work that is submitted from the current context."""
         self.futures: set[Future[Any]] = set()
+        """The functions that are waiting or running."""
         self.threads: set[int] = set()
+        """The identifiers of the threads that are running one of the functions."""
         _thread_work.set(self)
 
     def submit(self, submit: Callable[..., Future[T]], function: Callable[[], T]) -> Future[T]:
         """Pass a function to an executor's `submit`, and track it until it has ended."""
 
         def run() -> T:
-            self.threads.add(thread := threading.get_ident())
+            thread = threading.get_ident()
+            self.threads.add(thread)
             try:
                 return function()
             finally:
@@ -51,6 +65,11 @@ class ThreadWork:
         self.futures.add(future)
         future.add_done_callback(self.futures.discard)
         return future
+
+    def get_stack(self) -> list[FrameSummary]:
+        """Return the stack of any one thread that is working for the call. Thread-safe."""
+        threads = list(self.threads)
+        return get_thread_stack(threads[0]) if threads else []
 
 
 _thread_work: ContextVar[ThreadWork | None] = ContextVar("groupqueue_thread_work", default=None)
@@ -62,7 +81,8 @@ class TrackingExecutor(ThreadPoolExecutor):
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Schedule a function."""
         function = partial(_call_in_this_process, function, *args, **kwargs)
-        if (work := _thread_work.get()) is None:
+        work = _thread_work.get()
+        if work is None:  # The call has no timeout.
             return self._schedule(function)
         return work.submit(self._schedule, function)
 
@@ -78,28 +98,29 @@ class DefaultExecutor(TrackingExecutor):
     """
 
     def __init__(self, concurrency: int) -> None:
-        super().__init__((concurrency + 1) * THREADS_PER_CALL, "asyncio")
+        max_shares = concurrency + 1  # One for each call, and one for the tasks without a call.
+        super().__init__(max_workers=max_shares * THREADS_PER_CALL, thread_name_prefix="asyncio")
         self._lock = threading.Lock()
-        self._limit = ConnectionLimit(threading.Semaphore(concurrency))
-        self._shares: defaultdict[object, _Share] = defaultdict(_Share)
+        """Guards `_shares` and their fields."""
+        self._limit = ConnectionLimit(persistent_permits=threading.Semaphore(concurrency))
+        self._shares: defaultdict[CallExecutor | None, _Share] = defaultdict(_Share)
+        """The shares in use, by owner: a running call's executor, or None for all other tasks."""
 
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        """Schedule a function."""
-        run = ThreadState().run
-        if isinstance(function, partial) and isinstance(
-            getattr(function.func, "__self__", None), Context
-        ):
-            # `asyncio.to_thread()` passes `Context.run`. Activate the state inside that context.
-            function = partial(function.func, run, *function.args, **function.keywords)
-            return super().submit(_call_isolated, function, *args, **kwargs)
-        return super().submit(_call_isolated, run, function, *args, **kwargs)
+        """Schedule a function, to run with the caller's `ThreadState` and clean connections."""
+        state = ThreadState()
+        if isinstance(function, partial) and _is_context_method(function.func):
+            # `asyncio.to_thread(f)` passes `partial(context.run, f)`. The state must be activated
+            # inside that context, so turn it into `partial(context.run, state.run, f)`.
+            with_state = partial(function.func, state.run, *function.args, **function.keywords)
+        else:
+            with_state = partial(state.run, function)
+        return super().submit(_call_isolated, with_state, *args, **kwargs)
 
     def _schedule(self, function: Callable[[], T]) -> Future[T]:
+        """Queue a function in its call's share, and add a thread unless the share is full."""
         future: Future[T] = Future()
-        key = SyncToAsync.thread_sensitive_context.get(None)
-        owner = key and SyncToAsync.context_to_thread_executor.get(key)
-        if not isinstance(owner, CallExecutor) or owner.is_released:
-            owner = None
+        owner = _get_running_call_executor()
         with self._lock:
             share = self._shares[owner]
             share.waiting.append((future, function))
@@ -109,7 +130,8 @@ class DefaultExecutor(TrackingExecutor):
         super()._schedule(partial(self._serve, owner, share))
         return future
 
-    def _serve(self, owner: object, share: _Share) -> None:
+    def _serve(self, owner: CallExecutor | None, share: _Share) -> None:
+        """Run a share's functions until none is waiting. Its last thread removes the share."""
         while True:
             with self._lock:
                 if not share.waiting:
@@ -120,10 +142,10 @@ class DefaultExecutor(TrackingExecutor):
                 future, function = share.waiting.popleft()
             if future.set_running_or_notify_cancel():
                 try:
-                    future.set_result(self._limit.run(share.connections, function))
+                    future.set_result(self._limit.run(share.connection_permits, function))
                 except BaseException as error:
                     future.set_exception(error)
-            del future, function  # An error's traceback refers to this frame.
+            del future, function  # Avoid a cycle: an error's traceback refers to this frame.
 
 
 class _Share:
@@ -131,7 +153,8 @@ class _Share:
 
     def __init__(self) -> None:
         self.threads = 0
-        self.connections = CallPermits()
+        """The number of threads that are serving this share."""
+        self.connection_permits = CallPermits()
         self.waiting: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
 
 
@@ -139,7 +162,9 @@ class SyncThread(TrackingExecutor):
     """A thread for the sync calls of one async handler at a time."""
 
     def __init__(self) -> None:
-        super().__init__(1, "groupqueue-sync", initializer=self._record_ident)
+        super().__init__(
+            max_workers=1, thread_name_prefix="groupqueue-sync", initializer=self._record_ident
+        )
         self.ident = 0
 
     def _record_ident(self) -> None:
@@ -176,8 +201,10 @@ class CallExecutor(Executor):
         self._threads = threads
         self._thread: SyncThread | None = None
         self.is_released = False
-        # Older versions of asgiref have no `executor` argument, and newer ones reject calls from
-        # tasks that outlive it. The key is weak, so the entry lasts as long as the context.
+        # asgiref reads a key from a context variable, and looks its executor up in a weak mapping.
+        # Set both directly, so that the entry lasts as long as the context. Passing `executor` to
+        # ThreadSensitiveContext won't do: older versions lack that argument, and newer versions
+        # reject calls from tasks that outlive the block.
         key = ThreadSensitiveContext()
         SyncToAsync.context_to_thread_executor[key] = cast("ThreadPoolExecutor", self)
         context.run(SyncToAsync.thread_sensitive_context.set, key)
@@ -193,9 +220,13 @@ class CallExecutor(Executor):
 
     def get_stack(self) -> list[FrameSummary]:
         """Return the stack of the sync call that is running, if any. Thread-safe."""
-        frames = get_thread_stack(self._thread.ident) if self._thread else []
-        is_idle = frames and frames[-1].filename == inspect.getfile(ThreadPoolExecutor)
-        return [] if is_idle else frames
+        if self._thread is None:
+            return []
+        frames = get_thread_stack(self._thread.ident)
+        # An idle thread waits for work in ThreadPoolExecutor's own module.
+        if frames and frames[-1].filename == inspect.getfile(ThreadPoolExecutor):
+            return []
+        return frames
 
     async def check_transactions(self) -> None:
         """Raise TransactionManagementError if a sync call left a transaction open."""
@@ -209,14 +240,32 @@ class CallExecutor(Executor):
         """
         with self._threads.lock:
             self.is_released = True
-        return self._thread.submit(self._return_thread, self._thread) if self._thread else None
+        if self._thread is None:
+            return None
+        return self._thread.submit(self._return_thread, self._thread)
 
     def _return_thread(self, thread: SyncThread) -> None:
         clean_connections()
         self._threads.idle.append(thread)
 
 
+def _get_running_call_executor() -> CallExecutor | None:
+    """Return the executor that is registered for this context, unless its call has ended."""
+    key = SyncToAsync.thread_sensitive_context.get(None)
+    if key is None:
+        return None
+    executor = SyncToAsync.context_to_thread_executor.get(key)
+    if isinstance(executor, CallExecutor) and not executor.is_released:
+        return executor
+    return None
+
+
+def _is_context_method(function: Callable[..., Any]) -> bool:
+    return isinstance(getattr(function, "__self__", None), Context)
+
+
 def _call_isolated(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+    """Call a function in a shared thread, without inheriting or leaving a transaction."""
     clean_connections()
     try:
         return function(*args, **kwargs)
@@ -225,7 +274,7 @@ def _call_isolated(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> 
 
 
 def _call_in_this_process(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-    """Exit a child that the function forks, which has no event loop to return to."""
+    """Call a function. If it forks, exit the child, which has no event loop to return to."""
     pid = os.getpid()
     try:
         return function(*args, **kwargs)

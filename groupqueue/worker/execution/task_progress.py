@@ -6,7 +6,6 @@ their statuses would be out of date for as long as a later message runs.
 
 from __future__ import annotations
 
-import contextlib
 import time
 from typing import TYPE_CHECKING
 
@@ -20,27 +19,49 @@ if TYPE_CHECKING:
     from groupqueue.worker.leases import OwnedLease
 
 
+_STILL_RUNNING = b""
+"""In place of an encoded return value, this makes the script record that a task has started."""
+
+
 def _record(owned: OwnedLease) -> None:
+    """Store the results of a lease's finished tasks, and the start of its running task."""
     if owned.settlement is not None or owned.is_lost:
         unsettled.items.discard(owned)
         return
+
+    # Read each field once, because the handler's thread or another flush may change it.
     done = owned.done
-    finished, running = owned.deliveries[:done], owned.deliveries[done : done + 1]
-    finished = [delivery for delivery in finished if not delivery.result_stored_at]
-    results = [result for delivery in finished if (result := delivery.task_result)]
-    # Read once, because another thread may be flushing too.
-    starts = {delivery: ttl_ms for delivery in running if (ttl_ms := delivery.task_start_ms)}
-    results += [TaskSuccess(delivery.lease, b"", ttl_ms) for delivery, ttl_ms in starts.items()]
-    if not results:
-        return
-    call = calls.tasks.progress(owned.source.prefix, owned.lease, results)
+    finished = [delivery for delivery in owned.deliveries[:done] if not delivery.result_stored_at]
+    results = []
+    for delivery in finished:
+        result = delivery.task_result
+        if result:
+            results.append(result)
+
+    started = None
+    if done < len(owned.deliveries):
+        running = owned.deliveries[done]
+        retention_ms = running.task_start_ms  # 0 unless the task's start has yet to be recorded.
+        if retention_ms:
+            started = running
+            results.append(TaskSuccess(running.lease, _STILL_RUNNING, retention_ms))
+
     now = time.monotonic()
-    with contextlib.suppress(GroupQueueError):  # The settlement still carries the results.
-        if get_transport(owned.source.queue.name).perform(call):
-            for delivery in finished:
-                delivery.result_stored_at = now
-            for delivery in starts:
-                delivery.task_start_ms = 0
+    if results and _store(owned, results):
+        for delivery in finished:
+            delivery.result_stored_at = now
+        if started is not None:
+            started.task_start_ms = 0
 
 
-unsettled = Flusher("groupqueue-task-progress", 0.05, _record)
+def _store(owned: OwnedLease, results: list[TaskSuccess]) -> bool:
+    """Send results to Redis, and return whether they were stored."""
+    call = calls.tasks.progress(owned.source.prefix, owned.lease, results)
+    try:
+        return get_transport(owned.source.queue.name).perform(call)
+    except GroupQueueError:  # The settlement still carries the results.
+        return False
+
+
+unsettled = Flusher("groupqueue-task-progress", interval_seconds=0.05, send=_record)
+"""The leases whose tasks a background thread records, until each lease is settled."""

@@ -36,8 +36,8 @@ def live_harness(shared_harness: WorkerHarness) -> WorkerHarness:
     """A harness with one default worker and one started with --batch 10."""
     shared_harness.config.apps.append(APP)
     shared_harness.config.constants |= {
-        "groupqueue.worker.execution.failures.MIN_PARK_SECONDS": 3600,
-        "groupqueue.worker.execution.failures.MAX_PARK_SECONDS": 3600,
+        "groupqueue.worker.execution.unknown_topics.MIN_PARK_SECONDS": 3600,
+        "groupqueue.worker.execution.unknown_topics.MAX_PARK_SECONDS": 3600,
         "groupqueue.worker.execution.preparation.MAX_RUN_SECONDS": 3600,
     }
     shared_harness.add_queue(batch_queue(shared_harness), ON_EXHAUSTED="dead_letter")

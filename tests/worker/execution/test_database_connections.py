@@ -131,7 +131,7 @@ def test_fast_health_check_skips_query_and_detects_broken_connection(
 ) -> None:
     for trusted_seconds, always, queries in ((3600, False, 1), (0, False, 3), (3600, True, 3)):
         monkeypatch.setattr(
-            "groupqueue.worker.execution.database_connections.HEALTH_CHECK_INTERVAL_SECONDS",
+            "groupqueue.worker.execution.health_checks.HEALTH_CHECK_INTERVAL_SECONDS",
             trusted_seconds,
         )
         with django_db_blocker.unblock(), as_default(postgresql):
@@ -156,7 +156,7 @@ def test_health_check_only_queries_a_connection_that_has_been_idle(
 ) -> None:
     clock = mock.Mock()
     clock.monotonic.return_value = 0.0
-    monkeypatch.setattr("groupqueue.worker.execution.database_connections.time", clock)
+    monkeypatch.setattr("groupqueue.worker.execution.health_checks.time", clock)
 
     def count_checks(seconds: float, handler: Callable[[], object]) -> int:
         with mock.patch("django.db.backends.postgresql.base.DatabaseWrapper.is_usable") as query:

@@ -302,8 +302,8 @@ def test_message_with_unknown_topic_waits_for_a_worker_that_can_handle_it(
 ) -> None:
     # Long enough that only the new worker's startup can unpark the group.
     harness.config.constants |= {
-        "groupqueue.worker.execution.failures.MIN_PARK_SECONDS": 3600,
-        "groupqueue.worker.execution.failures.MAX_PARK_SECONDS": 3600,
+        "groupqueue.worker.execution.unknown_topics.MIN_PARK_SECONDS": 3600,
+        "groupqueue.worker.execution.unknown_topics.MAX_PARK_SECONDS": 3600,
     }
     harness.publish("unknown_topic", n=0)
     harness.publish("note", n=1)
