@@ -68,14 +68,17 @@ class BulkJobService:
         self._threads.start(job_id, partial(self._run, queue, job_id), name=name)
 
     def _run(self, queue: str, job_id: str) -> None:
+        """Run a job until it ends or is handed over, restarting it after any error."""
         fields = {"action": "job_interrupted", "queue": queue, "job": job_id}
-        transport, config = new_transport(queue), conf.get_config(queue)
+        transport = new_transport(queue)
+        config = conf.get_config(queue)
 
         def perform(call: calls.ScriptCall[Any]) -> Any:
             mark_busy()
             return perform_call(queue, transport.perform, call)
 
         def wait(seconds: float) -> bool:
+            """Sleep, and return whether the service has been stopped."""
             mark_idle()
             return self._stopped.wait(seconds)
 
@@ -109,6 +112,7 @@ class BulkJobService:
             connections.close_all()  # The actions of a durable queue use the database.
 
     def _new_handover_check(self) -> Callable[[], bool]:
+        """Return a function that tells one run of a job when to stop. See `hand_over`."""
         started_at = time.monotonic()
         earliest_at: float | None = None
 
@@ -116,7 +120,8 @@ class BulkJobService:
             nonlocal earliest_at
             now = time.monotonic()
             if earliest_at is None:  # The first call comes right after the job is planned.
-                earliest_at = now + (now - started_at)
+                planning_seconds = now - started_at
+                earliest_at = now + planning_seconds
             return self._stopped.is_set() or (self._is_handing_over and now >= earliest_at)
 
         return should_hand_over

@@ -22,6 +22,7 @@ from groupqueue.worker.timeouts import get_thread_stack
 T = TypeVar("T")
 
 _PACKAGE_PATH = os.path.dirname(groupqueue.__file__) + os.sep
+_SECONDS = itemgetter(1)
 
 
 def build_report(table: LeaseTable, loop: EventLoop, queue: str) -> tuple[int, str]:
@@ -36,41 +37,52 @@ def select_running(messages: Sequence[tuple[T, float]]) -> list[tuple[T, float]]
 
     Calls contribute a message each in turn, so that a large batch doesn't hide the other calls.
     """
-    by_call = [list(items) for _seconds, items in itertools.groupby(messages, itemgetter(1))]
-    in_turn = filter(None, itertools.chain.from_iterable(itertools.zip_longest(*by_call)))
-    selected = itertools.islice(in_turn, running_calls.MAX_RUNNING_IN_STATUS)
-    return sorted(selected, key=itemgetter(1), reverse=True)
+    # The messages of one call are adjacent, and have the same number of seconds.
+    by_call = [list(items) for _seconds, items in itertools.groupby(messages, key=_SECONDS)]
+    limit = running_calls.MAX_RUNNING_IN_STATUS
+    selected: list[tuple[T, float]] = []
+    for one_per_call in itertools.zip_longest(*by_call):
+        selected += [item for item in one_per_call if item is not None]
+        if len(selected) >= limit:
+            break
+    return sorted(selected[:limit], key=_SECONDS, reverse=True)
 
 
 def _describe_calls(
     running: Sequence[HandlerCall], table: LeaseTable, loop: EventLoop
 ) -> Iterator[RunningCall]:
-    now, get_task_stack = time.monotonic(), loop.get_stack_reader()
+    now = time.monotonic()
+    get_task_stack = loop.get_stack_reader()
     for call in running:
+        seconds = now - call.started_at
         frames: Sequence[FrameSummary] = ()
-        if now - call.started_at > running_calls.STACK_AFTER_SECONDS:
+        if seconds > running_calls.STACK_AFTER_SECONDS:
             frames = (
                 get_task_stack(call) if call.handler.is_async else get_thread_stack(call.thread)
             )
         groups = tuple(dict.fromkeys(delivery.group for delivery in call.deliveries))
-        reporter = call.deliveries[0].reporter
-        progress = reporter and reporter.latest[1]
+        first = call.deliveries[0]
+        progress = None
+        if reporter := first.reporter:
+            _report_number, progress = reporter.latest
         yield RunningCall(
-            topic=call.deliveries[0].topic,
-            name=call.deliveries[0].name,
+            topic=first.topic,
+            name=first.name,
             groups=groups,
             group_count=len(groups),
             messages=len(call.deliveries),
-            seconds=now - call.started_at,
-            # If the call has just ended, its thread may already be running another.
+            seconds=seconds,
+            # If the call has just ended, its thread may already be running another call.
             stack=_trim_stack(frames) if frames and call in table.running else (),
-            done=progress and progress.done,
-            total=progress and progress.total,
+            done=progress.done if progress else None,
+            total=progress.total if progress else None,
         )
 
 
 def _trim_stack(frames: Sequence[FrameSummary]) -> tuple[StackFrame, ...]:
     """Remove the worker's own outer frames, which are the same for every call."""
+    # Skip to the executor, and from there to the first frame outside groupqueue.
     inner = itertools.dropwhile(lambda frame: frame.filename != executor.__file__, frames)
     inner = itertools.dropwhile(lambda frame: frame.filename.startswith(_PACKAGE_PATH), inner)
-    return tuple(StackFrame(at.filename, at.lineno or 0, at.name) for at in list(inner) or frames)
+    kept = list(inner) or frames  # If there is no such frame, keep the whole stack.
+    return tuple(StackFrame(frame.filename, frame.lineno or 0, frame.name) for frame in kept)

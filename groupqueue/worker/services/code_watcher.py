@@ -45,5 +45,6 @@ class CodeWatcher(PeriodicThread):
         if path in self._modified_at:
             return modified_at != self._modified_at[path]
         self._modified_at[path] = modified_at
-        # A timestamp in the future would otherwise restart the worker repeatedly.
+        # The module was imported after the last check, and its file may have changed since. Ignore
+        # a timestamp in the future, which would restart the worker repeatedly.
         return self._checked_at < modified_at <= time.time()

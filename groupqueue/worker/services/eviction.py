@@ -2,6 +2,9 @@
 
 Results have no index. Each round therefore samples their ages, chooses a cutoff, and scans for the
 results that are older. All queues and shards on the server get the same cutoff.
+
+Only one worker evicts from a server at a time. It holds the *role*, a lock in Redis that expires
+unless the worker renews it.
 """
 
 from __future__ import annotations
@@ -65,7 +68,7 @@ class Deleted:
 
 
 class ServerEviction:
-    """Evicts from the given shards, which share a server. The first one stores the role."""
+    """Evicts from the given shards, which share a server. The first shard stores the role."""
 
     def __init__(self, shards: Sequence[Shard], worker_id: str, stopped: threading.Event) -> None:
         self.deleted: defaultdict[str, Deleted] = defaultdict(Deleted)
@@ -80,7 +83,9 @@ class ServerEviction:
         self._worker_id = worker_id
         self._stopped = stopped
         self._renew_at = 0.0
+        """The monotonic time at which to renew the role."""
         self._critical_since = math.inf
+        """The monotonic time at which memory became critical, or infinity if it isn't critical."""
 
     def make_room(self) -> bool:
         """Evict if the server is nearly full, and return whether it has room now."""
@@ -95,6 +100,7 @@ class ServerEviction:
         if not memory.is_critical:
             self._critical_since = math.inf
             return not memory.is_nearly_full
+        # Deleting results wasn't enough. If that lasts, delete metrics and more of the history.
         self._critical_since = min(self._critical_since, time.monotonic())
         if time.monotonic() - self._critical_since >= LAST_RESORT_SECONDS:
             self._drop_metrics()
@@ -112,16 +118,21 @@ class ServerEviction:
         return election
 
     def _make_room_unmeasured(self, now_ms: int) -> bool:
-        if not has_rejected_calls(self._first):
+        """Like `make_room`, for a server that only shows that it is full by rejecting calls."""
+        first = self._first
+        if not has_rejected_calls(first):
             return True
-        if not self._drop_oldest(UNMEASURED_SHARE, now_ms, min_age_ms=0):
+        had_results = self._drop_oldest(UNMEASURED_SHARE, now_ms, min_age_ms=0)
+        if not had_results:
             self._drop_metrics()
         history_bytes = sum(self._measure_history()) * (1 - UNMEASURED_SHARE)
         self._limit_history(max(history_bytes, MIN_UNMEASURED_HISTORY_BYTES))
-        self._first.transport.full_nodes.discard(self._first.transport.node_of(self._first.prefix))
-        return not has_rejected_calls(self._first)
+        # Forget the earlier rejections, and probe the server again.
+        first.transport.full_nodes.discard(first.transport.node_of(first.prefix))
+        return not has_rejected_calls(first)
 
     def _evict_results(self, *, is_critical: bool) -> None:
+        """Delete a growing share of the results, until memory use is close to its target."""
         min_age_ms = 0 if is_critical else MIN_RESULT_AGE_MS
         # The first round assumes that results use all of the memory, the second half, and so on.
         for round_number in itertools.count():
@@ -160,6 +171,7 @@ class ServerEviction:
         return sorted(times_ms)
 
     def _measure_history(self) -> list[int]:
+        """Return the size of each shard's history in bytes. Without a limit, nothing is deleted."""
         return [
             shard.perform(eviction.shrink_history(shard.prefix, None)).size_bytes
             for shard in self._shards
@@ -198,6 +210,7 @@ class ServerEviction:
         return self.hold_role().memory or Memory(used_bytes=0, limit_bytes=0)
 
     def _perform(self, transport: RedisTransport, call: ScriptCall[T]) -> T:
+        """Perform a call, first renewing the role if that is due."""
         if self._stopped.is_set():
             raise EvictionInterrupted
         if time.monotonic() >= self._renew_at:

@@ -50,6 +50,7 @@ class Evictor:
         self._threads = ThreadGroup()
         self._stopped = threading.Event()
         self._first_attempts: dict[Hashable, threading.Event] = {}
+        """For each server that was nearly full, an event that is set after the first eviction."""
 
     def check(self, queue: str, prefix: str, memory: Memory | None) -> None:
         """Start evicting if necessary. `memory` is None if the server doesn't report it."""
@@ -108,21 +109,24 @@ class Evictor:
                     _log_deleted(eviction.deleted)
                     next_log_at = now + LOG_INTERVAL_SECONDS
 
-                if has_evicted or not has_room:
+                has_needed_room = has_evicted or not has_room
+                if has_needed_room:
                     deadline = now + WATCH_SECONDS
-                if has_evicted or has_room:
-                    interval_seconds = MIN_INTERVAL_SECONDS
-                else:
+                is_full_of_live_work = not has_room and not has_evicted
+                if is_full_of_live_work:
                     interval_seconds = min(2 * interval_seconds, MAX_INTERVAL_SECONDS)
+                else:
+                    interval_seconds = MIN_INTERVAL_SECONDS
                 pause_seconds = interval_seconds
                 if not has_room:
                     pause_seconds += min((now - started_at) * PAUSE_FACTOR, MAX_PAUSE_SECONDS)
+                    # Keep the role during the pause, or another worker would repeat the scan.
                     eviction.hold_role(pause_seconds + ROLE_TTL_SECONDS)
                 if now >= deadline or self._stopped.wait(pause_seconds):
                     return
         finally:
             _log_deleted(eviction.deleted)
-            eviction.hold_role(seconds=0)
+            eviction.hold_role(seconds=0)  # Give up the role.
 
     def _find_shards(self, full_shard: Shard) -> list[Shard]:
         """Return the shards on the same server, even of queues that this worker doesn't serve."""
@@ -145,6 +149,7 @@ class Evictor:
 
 
 def _identify_server(shard: Shard) -> Hashable:
+    """Return a value that is equal for shards on the same server or cluster node."""
     if shard.transport.node_of(shard.prefix) is None:
         shard.transport.client_of(shard.prefix)  # Loads a cluster's slot map.
     return get_server_name(shard.queue), shard.transport.node_of(shard.prefix)

@@ -38,13 +38,19 @@ class LivenessReporter(PeriodicThread):
             (delivery.queue, to_label(delivery.topic, delivery.name), round(seconds, 3))
             for delivery, seconds in self._dispatcher.table.get_running()[:1]
         ]
-        trouble, hindrance = self._liveness_error(), self._readiness_error()
-        self._report({"trouble": trouble, "hindrance": hindrance, "longest": longest})
+        self._report(
+            {
+                "trouble": self._liveness_error(),
+                "hindrance": self._readiness_error(),
+                "longest": longest,
+            }
+        )
 
     def _liveness_error(self) -> str:
         """Describe the background threads that have died or stalled, or return an empty string."""
         failures = describe_failures(MAX_STALL_SECONDS * len(self._dispatcher.rotations))
-        if (seconds := self._dispatcher.pool.loop.blocked_seconds) > MAX_STALL_SECONDS:
+        seconds = self._dispatcher.pool.loop.blocked_seconds
+        if seconds > MAX_STALL_SECONDS:
             failures.insert(0, f"the event loop has been blocked for {seconds:.0f} seconds")
         return "; ".join(failures[:MAX_REPORTED_THREADS])
 
@@ -52,13 +58,12 @@ class LivenessReporter(PeriodicThread):
         """Return why this process can't claim messages, or an empty string."""
         if self._dispatcher.stop_reason:
             return f"stopping: {describe_stop_reason(self._dispatcher.stop_reason)}"
-        unavailable = [
-            f"{name} (shard {client.shard})" if len(rotation.active) > 1 else name
-            for name, rotation in self._dispatcher.rotations.items()
-            for client in rotation.active
-            if client.is_unavailable
-            or not client.is_connected
-            # A busy worker doesn't fetch, so only its renewals and heartbeats notice an outage.
-            or self._outages[name, client.shard].is_unreachable
-        ]
+        unavailable = []
+        for name, rotation in self._dispatcher.rotations.items():
+            for client in rotation.active:
+                can_fetch = not client.is_unavailable and client.is_connected
+                # A busy worker doesn't fetch, so only its renewals and heartbeats notice an outage.
+                if not can_fetch or self._outages[name, client.shard].is_unreachable:
+                    is_sharded = len(rotation.active) > 1
+                    unavailable.append(f"{name} (shard {client.shard})" if is_sharded else name)
         return f"no response from the server for {', '.join(unavailable)}" if unavailable else ""

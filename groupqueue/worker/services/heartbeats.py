@@ -1,7 +1,8 @@
 """Send heartbeats with a worker's status, running messages and metrics.
 
 Shard 0 and any shard where the worker holds leases get every heartbeat. The other shards get
-heartbeats in round-robin order; see `worker.dispatch.shard_assignment`.
+heartbeats in round-robin order; see `worker.dispatch.shard_assignment`. Whatever concerns the
+queue as a whole, such as metrics and the report of running calls, is only sent to shard 0.
 """
 
 from __future__ import annotations
@@ -40,7 +41,11 @@ REGISTRY_TTL_MS = 60_000
 
 
 class HeartbeatSender:
-    """Keeps this worker registered with each queue. Runs in the maintenance thread."""
+    """Keeps this worker registered with each queue.
+
+    Runs in the maintenance thread. If a queue has several shards, each heartbeat is sent and
+    processed in a thread of its own; see `ShardThreads`.
+    """
 
     def __init__(
         self,
@@ -108,45 +113,41 @@ class HeartbeatSender:
         self._next_heartbeat_at = time.monotonic() + HEARTBEAT_SECONDS
         leased = {(owned.source.queue.name, owned.source.shard) for owned in self._table.all()}
         for name, rotation in self._dispatcher.rotations.items():
-            previous, self._shard_counts[name] = self._shard_counts[name], len(rotation.active)
+            previous_count = self._shard_counts[name]
+            count = len(rotation.active)
+            self._shard_counts[name] = count
             self._report_added_shards(name)
             selected = rotation.assignment.next_heartbeat_shards()
-            for shard in range(max(previous, self._shard_counts[name])):
-                if shard >= self._shard_counts[name]:
-                    self._threads.run(name, shard, partial(self._deregister_from, name, shard))
-                elif not shard or shard in selected or (name, shard) in leased:
+            for shard in range(count):
+                if shard == 0 or shard in selected or (name, shard) in leased:
                     self._threads.run(name, shard, partial(self._send_heartbeat, name, shard))
+            for shard in range(count, previous_count):  # Resharding has retired these shards.
+                self._threads.run(name, shard, partial(self._deregister_from, name, shard))
 
     def _send_heartbeat(self, name: str, shard: int) -> None:
-        transport, shards = self._transports[name], self._dispatcher.rotations[name].config.shards
-        if shard >= shards.layout.in_use:
+        """Send a heartbeat to one shard of a queue, and act on the reply."""
+        transport = self._transports[name]
+        shards = self._dispatcher.rotations[name].config.shards
+        if shard >= shards.layout.in_use:  # The shard has just been retired.
             return
-        loop = self._dispatcher.pool.loop
         shares_tasks = shard == 0 and has_variants()
-        heartbeat = partial(
-            calls.worker.heartbeat,
-            worker_id=self._worker_id,
-            fields=self._fields(name, shard),
-            report=calls.worker.NO_REPORT if shard else build_report(self._table, loop, name),
-            retention_ms=REGISTRY_TTL_MS,
-            evidence=self._data_loss.get_evidence(name, shard),
-            tasks=known_tasks.encode_own() if shares_tasks else "",
-            with_memory=self._dispatcher.rotations[name].config.evict_results,
-        )
+        build_call = self._prepare_heartbeat(name, shard, shares_tasks=shares_tasks)
         try:
-            reply = perform_flow(shards.at(shard, heartbeat), transport.perform)
+            reply = perform_flow(shards.at(shard, build_call), transport.perform)
             self._data_loss.record_heartbeat(name, shard, reply)
             if shares_tasks and reply.other_tasks is not None:
                 known_tasks.record_others(name, reply.other_tasks)
-            if not shard:
+            if shard == 0:
                 self._send_metrics(name, transport)
             if reply.unhandled:
                 self._maintenance.adopt(transport, shards.prefix(shard))
         except WrongShards as error:
             self._on_wrong_shards(name, error)
-            if len(self._table):  # A draining worker must not appear dead.
+            # A worker that still has leases must not appear dead, so send the heartbeat again
+            # without checking the shard layout.
+            if len(self._table):
                 with contextlib.suppress(GroupQueueError):
-                    reply = transport.perform(heartbeat(shards.prefix(shard)))
+                    reply = transport.perform(build_call(shards.prefix(shard)))
                     self._data_loss.record_heartbeat(name, shard, reply)
         except GroupQueueError as error:
             self._outages[name, shard].record_failure(error)
@@ -154,35 +155,64 @@ class HeartbeatSender:
             self._outages[name, shard].record_success()
             self._process_reply(reply, name, shard)
 
-    def _fields(self, name: str, shard: int) -> dict[str, str | int]:
-        """Return the fields of a heartbeat.
+    def _prepare_heartbeat(
+        self, name: str, shard: int, *, shares_tasks: bool
+    ) -> Callable[[str], calls.ScriptCall[calls.worker.Heartbeat]]:
+        """Return a function that takes the shard's prefix and builds the heartbeat's call."""
+        loop = self._dispatcher.pool.loop
+        return partial(
+            calls.worker.heartbeat,
+            worker_id=self._worker_id,
+            fields=self._fields(name, shard),
+            report=build_report(self._table, loop, name) if shard == 0 else calls.worker.NO_REPORT,
+            retention_ms=REGISTRY_TTL_MS,
+            evidence=self._data_loss.get_evidence(name, shard),
+            tasks=known_tasks.encode_own() if shares_tasks else "",
+            with_memory=self._dispatcher.rotations[name].config.evict_results,
+        )
 
-        The heartbeat for shard 0 lists the running messages of all shards.
-        """
-        rotation = self._dispatcher.rotations[name]
-        source = rotation.clients[shard].source if shard else None
-        longest = [item for item in self._table.get_running(source) if item[0].queue == name]
+    def _fields(self, name: str, shard: int) -> dict[str, str | int]:
+        """Return the fields of a heartbeat."""
+        running = self._list_running(name, shard)
         fields = self._describe()
         fields["shards"] = self._shard_counts[name]
-        fields[topic_pauses.WORKER_FIELD] = 1
+        fields[topic_pauses.WORKER_FIELD] = 1  # This worker honours paused topics.
         if differing := self._compare_schedules(name):
             fields[DIFFERING_FIELD] = ", ".join(differing)
-        fields["running"] = encode_running(
-            (to_label(delivery.topic, delivery.name), delivery.group, seconds)
-            for delivery, seconds in select_running(longest)
-        )
-        running = (call.handler for call in list(self._table.running) if call.queue.name == name)
-        timed = {split_label(handler.label)[1] for handler in running if handler.timeout_seconds}
-        fields[TIMED_FIELD] = "\n".join(sorted(timed))
-        if not shard:
+        fields["running"] = running
+        fields[TIMED_FIELD] = self._list_own_timeouts(name)
+        if shard == 0:
+            rotation = self._dispatcher.rotations[name]
             fields |= rotation.get_peer_fields(is_idle=self._dispatcher.has_free_thread)
         return fields
+
+    def _list_running(self, name: str, shard: int) -> str:
+        """Encode a shard's longest-running messages. Shard 0 lists the messages of all shards."""
+        source = None if shard == 0 else self._dispatcher.rotations[name].clients[shard].source
+        running = [
+            (delivery, seconds)
+            for delivery, seconds in self._table.get_running(source)
+            if delivery.queue == name
+        ]
+        return encode_running(
+            (to_label(delivery.topic, delivery.name), delivery.group, seconds)
+            for delivery, seconds in select_running(running)
+        )
+
+    def _list_own_timeouts(self, name: str) -> str:
+        """Return a queue's running topics and tasks that set their own timeout, one per line."""
+        display_names = set()
+        for call in list(self._table.running):
+            if call.queue.name == name and call.handler.timeout_seconds:
+                _topic, display_name = split_label(call.handler.label)
+                display_names.add(display_name)
+        return "\n".join(sorted(display_names))
 
     def _compare_schedules(self, name: str) -> list[str]:
         """Report and return a queue's schedules that differ from the supervisor's."""
         differing = []
         for topic, text in describe_schedules([name]).items():
-            if text != self._supervisor_schedules.get(topic, text):
+            if topic in self._supervisor_schedules and text != self._supervisor_schedules[topic]:
                 differing.append(topic)
                 self._report({"schedule": (topic, text)})
         return differing
@@ -190,15 +220,17 @@ class HeartbeatSender:
     def _process_reply(self, reply: calls.worker.Heartbeat, name: str, shard: int) -> None:
         rotation = self._dispatcher.rotations[name]
         self._maintenance.log_warnings(reply, name, shard)
+        # The schema version is a string if the stored value isn't a number.
         if isinstance(reply.schema, str) or reply.schema > calls.worker.SCHEMA_VERSION:
             self._on_unknown_schema(name, reply.schema)
             return
-        if not shard:
+        if shard == 0:
             self._report_added_shards(name)
-            for client in rotation.update_from_heartbeat(reply):
+            clients_with_backlog = rotation.update_from_heartbeat(reply)
+            for client in clients_with_backlog:
                 self._dispatcher.wake(client)
             if rotation.config.shards.layout.in_use != len(rotation.active):
-                self._dispatcher.wake()
+                self._dispatcher.wake()  # Its next step adds or retires shards.
         self._maintenance.run(reply, name, shard)
 
     def _report_added_shards(self, name: str) -> None:
@@ -209,13 +241,15 @@ class HeartbeatSender:
             self._report({"shards": dict(self._peak_shard_counts)})
 
     def _deregister_from(self, name: str, shard: int) -> None:
-        transport, shards = self._transports[name], self._dispatcher.rotations[name].config.shards
+        transport = self._transports[name]
+        shards = self._dispatcher.rotations[name].config.shards
         evidence = self._data_loss.pop_evidence(name, shard)
         try:
-            if not shard:
+            if shard == 0:
                 self._send_metrics(name, transport)
             call = calls.worker.unregister(shards.prefix(shard), self._worker_id, evidence=evidence)
-            self._data_loss.report(name, shard, transport.perform(call))
+            data_lost_ms = transport.perform(call)
+            self._data_loss.report(name, shard, data_lost_ms)
         except GroupQueueError as error:
             self._outages[name, shard].record_failure(error)
 

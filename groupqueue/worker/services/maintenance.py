@@ -41,9 +41,10 @@ class Maintenance:
     def run(self, reply: calls.worker.Heartbeat, name: str, shard: int) -> None:
         """Start unclaimed bulk jobs, and apply DEAD_RETENTION and EVICT_RESULTS."""
         config = conf.get_config(name)
-        for job_id in () if shard else reply.jobs:
-            self._start_job(name, job_id)
-        if config.dead_retention != Retention():
+        if shard == 0:
+            for job_id in reply.jobs:
+                self._start_job(name, job_id)
+        if config.dead_retention != Retention():  # An empty Retention has no limits.
             self._trim(name, shard)
         if config.evict_results:
             self._evictor.check(name, config.shards.prefix(shard), reply.memory)
@@ -68,9 +69,14 @@ class Maintenance:
 
     def adopt(self, transport: RedisTransport, prefix: str) -> None:
         """Unpark the groups that are waiting for a handler, if this worker has that handler."""
-        topics, cursor = list(registered()), ""
-        while topics and cursor != "0":
-            cursor = transport.perform(calls.worker.adopt(prefix, topics, cursor or "0")).cursor
+        topics = list(registered())
+        if not topics:
+            return
+        cursor = "0"  # As with SCAN, this is both the first cursor and the last.
+        while True:
+            cursor = transport.perform(calls.worker.adopt(prefix, topics, cursor)).cursor
+            if cursor == "0":
+                return
 
     def _check_clock(self, name: str, shard: int, rollback_ms: int) -> None:
         """Log one warning each time a server's clock moves backwards."""
@@ -90,21 +96,13 @@ class Maintenance:
 
     def _trim(self, name: str, shard: int) -> None:
         """Delete the dead letters that exceed DEAD_RETENTION, and log how many."""
-        config = conf.get_config(name)
-        retention, layout = config.dead_retention, config.shards.layout
-        # During resharding, allow each shard the larger of its old and new shares.
-        shard_count = min(layout.shards, layout.former) if layout.is_changing else layout.shards
-        max_count = retention.max_count
-        transport, age, trimmed = self._transports[name], retention.max_age_seconds, 0
-        call = calls.dead_letters.trim(
-            config.shards.prefix(shard),
-            max_age_ms=None if age is None else to_milliseconds(age, "age"),
-            max_count=None if max_count is None else math.ceil(max_count / shard_count),
-        )
+        call = _build_trim_call(conf.get_config(name), shard)
         fields = {"action": "dead_letters_trimmed", "queue": name, "shard": shard}
+        trimmed = 0
         try:
             for _ in range(MAX_TRIMS_PER_HEARTBEAT):
-                if not (deleted := transport.perform(call)):
+                deleted = self._transports[name].perform(call)
+                if not deleted:
                     break
                 trimmed += deleted
         except GroupQueueError as error:
@@ -116,3 +114,19 @@ class Maintenance:
                 describe_shard(name, shard),
                 extra=fields | {"letters": trimmed},
             )
+
+
+def _build_trim_call(config: conf.QueueConfig, shard: int) -> calls.ScriptCall[int]:
+    """Return the call that applies DEAD_RETENTION to a shard, with its share of the count."""
+    retention = config.dead_retention
+    max_age_ms = None
+    if retention.max_age_seconds is not None:
+        max_age_ms = to_milliseconds(retention.max_age_seconds, "age")
+    max_count = None
+    if retention.max_count is not None:
+        layout = config.shards.layout
+        # During resharding, allow each shard the larger of its old and new shares.
+        shard_count = min(layout.shards, layout.former) if layout.is_changing else layout.shards
+        max_count = math.ceil(retention.max_count / shard_count)
+    prefix = config.shards.prefix(shard)
+    return calls.dead_letters.trim(prefix, max_age_ms=max_age_ms, max_count=max_count)

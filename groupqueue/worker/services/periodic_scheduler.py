@@ -73,7 +73,9 @@ class Scheduler:
         self._shards = conf.get_config(queue).shards
         self._started_at = time.monotonic()
         self._cursors: dict[str, _Cursor] = {}
+        """By topic."""
         self._clocks: defaultdict[int, _ServerClock] = defaultdict(_ServerClock)
+        """By shard."""
         self._outages: dict[int, OutageLogger] = {}
         self._threads = ShardThreads("scheduler")
         self._lock = threading.Lock()
@@ -93,10 +95,11 @@ class Scheduler:
             self._threads.join()
 
     def _due_by_shard(self) -> dict[int, list[_Cursor]]:
+        """Return the cursors of the schedules that may have a tick to submit, by shard."""
         due = defaultdict(list)
         for schedule in get_schedules(self._queue).values():
             cursor = self._cursors.get(schedule.topic)
-            if cursor is None or cursor.schedule is not schedule:
+            if cursor is None or cursor.schedule is not schedule:  # New or redefined.
                 cursor = self._cursors[schedule.topic] = _Cursor(schedule)
             shard = self._shards.layout.shard_of(schedule.group)
             clock = self._clocks[shard]
@@ -108,6 +111,10 @@ class Scheduler:
     def _publish_to_shard(
         self, shard: int, cursors: Sequence[_Cursor], caller: threading.Thread
     ) -> None:
+        """Submit the due ticks of one shard's schedules, and delay the schedules that fail.
+
+        This runs in `caller`, the thread that called `publish_due`, or in a temporary thread.
+        """
         outage = self._outages.setdefault(
             shard, OutageLogger(self._queue, shard, component="the scheduler")
         )
@@ -118,8 +125,10 @@ class Scheduler:
                 self._catch_up(shard, cursor)
             except ServerUnavailable as error:
                 outage.record_failure(error)
-                # During resharding the other groups may already be on a different node.
-                for affected in [cursor] if self._shards.layout.is_changing else cursors:
+                # The shard's other schedules would fail too, except during resharding, when their
+                # groups may already be on a different node.
+                affected_cursors = [cursor] if self._shards.layout.is_changing else cursors
+                for affected in affected_cursors:
                     affected.retry_at = time.monotonic() + RETRY_SECONDS
             except Exception as error:  # A custom codec can raise anything.
                 cursor.retry_at = time.monotonic() + RETRY_SECONDS
@@ -136,14 +145,14 @@ class Scheduler:
             connections.close_all()  # Close any connections that middleware opened in this thread.
 
     def _catch_up(self, shard: int, cursor: _Cursor) -> None:
+        """Submit a schedule's due ticks, oldest first."""
         clock = self._clocks[shard]
         if clock.is_stale:
-            clock.sync(
-                self._transport.perform(
-                    calls.scheduling.ticks(self._shards.prefix(shard), [])
-                ).now_ms
-            )
-        cursor.since_ms = cursor.since_ms or round(clock.ms_at(self._started_at))
+            # Without any schedules, this call only reads the server's time.
+            reply = self._transport.perform(calls.scheduling.ticks(self._shards.prefix(shard), []))
+            clock.sync(reply.now_ms)
+        if not cursor.since_ms:
+            cursor.since_ms = round(clock.ms_at(self._started_at))
         for _ in range(MAX_TICKS_PER_PASS):
             if not cursor.is_due(clock.now_ms):
                 return
@@ -156,15 +165,17 @@ class Scheduler:
                 cursor.due_ms = now_ms
                 return
             cursor.advance(tick, now_ms)
-            if outcome != "known":
+            if outcome != "known":  # Only the first worker to submit a tick warns.
                 self._warn_if_halted(cursor)
 
     def _submit(self, cursor: _Cursor, tick: datetime.datetime) -> calls.scheduling.TickResult:
+        """Submit a tick to Redis. Send the signals if it was published, or log why it wasn't."""
         schedule = cursor.schedule
         envelope = _build_message(schedule, tick)
         tick_ms = round(tick.timestamp() * 1000)
         # A tick is resubmitted daily to keep the schedule's key. If Redis has lost that key, don't
-        # publish the tick again, since its inbox record may have expired.
+        # publish the tick again, since its inbox record may have expired. Without the key, the
+        # script skips ticks from before `since_ms`.
         since_ms = tick_ms + 1 if tick == cursor.last_tick else cursor.since_ms
         result = self._run(tick_flow(schedule, envelope, tick_ms=tick_ms, since_ms=since_ms))
         if result.word == "published":
@@ -209,16 +220,20 @@ class _Cursor:
 
     schedule: Schedule
     since_ms: int = 0
-    """When the worker started."""
+    """When the worker started, or 0 until the server's time is known."""
     last_tick: datetime.datetime | None = None
+    """The last tick that this worker submitted."""
     due_ms: float = 0
+    """When to submit the next tick."""
     retry_at: float = -math.inf
+    """When the delay after an error ends."""
     halt_check_at: float = -math.inf
 
     def is_due(self, now_ms: float) -> bool:
         """Return whether the next tick is due or the server's clock has been set back."""
         last_ms = self.last_tick.timestamp() * 1000 if self.last_tick else 0
-        return now_ms >= self.due_ms or now_ms < last_ms - ON_TIME_SECONDS * 1000
+        was_clock_set_back = now_ms < last_ms - ON_TIME_SECONDS * 1000
+        return now_ms >= self.due_ms or was_clock_set_back
 
     def next_tick(self, now: datetime.datetime) -> datetime.datetime | None:
         """Return the oldest tick that has not been submitted.
@@ -230,8 +245,11 @@ class _Cursor:
             pending_since: datetime.datetime | None = from_epoch_ms(self.since_ms)
         else:
             pending_since = times.following(self.last_tick)
-        if pending_since and 0 <= (now - pending_since).total_seconds() <= ON_TIME_SECONDS:
-            return times.latest(pending_since)
+        if pending_since is not None:
+            # This is negative for a daily resubmission, or if the clock has been set back.
+            late_seconds = (now - pending_since).total_seconds()
+            if 0 <= late_seconds <= ON_TIME_SECONDS:
+                return times.latest(pending_since)  # The last tick at or before that time.
         return times.latest(now)
 
     def advance(self, tick: datetime.datetime, now_ms: int) -> None:
