@@ -46,7 +46,9 @@ class HandlerCall:
     stalled_seconds = 0.0
     """How long the process was unable to run during the call."""
     _has_expired = False
+    """Whether `check_leases` has found an expired lease."""
     _valid_until = 0.0
+    """The monotonic time before which `check_leases` can't find another expired lease."""
 
     def __init__(
         self, handler: Handler[Any], leases: Sequence[OwnedLease], deliveries: Sequence[Delivery]
@@ -62,6 +64,7 @@ class HandlerCall:
         self.started_at = 0.0
         """The monotonic time at which the call began, or 0."""
         self.deadline = math.inf
+        """The monotonic time at which the call times out."""
         self.thread = 0
         """The identifier of the thread that runs the handler."""
         self.timeout: HandlerTimeout | None = None
@@ -81,6 +84,7 @@ class HandlerCall:
         self.inbox: State | None = None
         """The inbox state, if another call has read it in advance."""
         self.is_inbox_requested = False
+        """Whether another call has begun to read the inbox state for this call."""
 
     @classmethod
     def of(cls, leases: Sequence[OwnedLease]) -> HandlerCall:
@@ -104,25 +108,30 @@ class HandlerCall:
         return min(owned.expires_at for owned in self.leases)
 
     def check_leases(self) -> None:
-        """Mark the messages of expired leases as lost. After a freeze, no other thread has yet."""
+        """Mark the messages of expired leases as lost.
+
+        The pulse thread normally does this. But if the process was suspended, the handler may
+        resume and read `lease_lost` before that thread runs.
+        """
         now = time.monotonic()
-        # A forked child doesn't see renewals.
-        if now < self._valid_until or os.getpid() != self.leases[0].source.pid:
+        if now < self._valid_until:
+            return
+        if os.getpid() != self.leases[0].source.pid:  # A forked child doesn't see renewals.
             return
         for owned in self.leases:
             if now >= owned.expires_at and owned.state is RUNNING:
                 self._has_expired = True  # Even if a renewal is about to succeed.
                 for delivery in owned.deliveries:
                     delivery.mark_lost()
-        self._valid_until = min(
-            (owned.expires_at for owned in self.leases if owned.expires_at > now), default=math.inf
-        )
+        future_expiries = [owned.expires_at for owned in self.leases if owned.expires_at > now]
+        self._valid_until = min(future_expiries, default=math.inf)
 
     def may_start(self, *, is_stopping: bool) -> bool:
         """Return whether the leases were valid when the call was admitted, and it should run."""
         for owned in self.leases:
             if owned.is_lost or self.admitted_at >= owned.expires_at:
                 return False
+        # If the parts of a failed batch were given back, they would form the same batch again.
         return self.is_split or not is_stopping
 
     def record_commit(self) -> None:
@@ -130,19 +139,21 @@ class HandlerCall:
         self.is_committed = True
 
     def record_error(self) -> None:
-        """Record that `once` raised an error. Unless it came after the commit, it rolled back."""
+        """Record that `once` raised an error. Before the commit, that means a rollback."""
         if not self.is_committed:
             self.close_scope()
 
     def close_scope(self) -> None:
-        """Stop the tasks that the handler has left running from querying and publishing."""
+        """Forbid queries and publishing in any asyncio tasks that the handler has left running."""
         if self.scope is not None:
             self.scope.is_closed = True
 
     def get_acknowledged(self) -> list[Delivery]:
         """Return the messages that a batch handler acknowledged, up to each group's first gap."""
+        if self.handler.batch is None:
+            return []
         acknowledged: list[Delivery] = []
-        for owned in self.leases if self.handler.batch is not None else ():
+        for owned in self.leases:
             for delivery in owned.deliveries[owned.done :]:
                 if not delivery.is_acknowledged:
                     break

@@ -44,7 +44,9 @@ class LeaseRenewer(PeriodicThread):
         send_signal: Callable[..., None],
         defer: Callable[[Callable[[], None]], object],
     ) -> None:
-        seconds = max(min(source.visibility_seconds for source in sources) / 6, MIN_TICK_SECONDS)
+        shortest_lease_seconds = min(source.visibility_seconds for source in sources)
+        # Check at least twice in each third of a lease.
+        seconds = max(shortest_lease_seconds / 6, MIN_TICK_SECONDS)
         super().__init__(
             "lease-renewer",
             self._renew_due,
@@ -56,6 +58,7 @@ class LeaseRenewer(PeriodicThread):
         self._transports = new_transports(queues, fail_fast=True)
         self._outages = outages
         self._failing: set[OutageLogger] = set()
+        """The loggers of the shards whose last renewal failed."""
         self._send_signal = send_signal
         self._defer = defer
         self._renewals = ShardThreads("renewal")
@@ -64,17 +67,18 @@ class LeaseRenewer(PeriodicThread):
         now = time.monotonic()
         due: dict[Source, list[OwnedLease]] = {}
         for owned in self._table.all():
-            if (
-                not owned.is_lost
-                and owned.expires_at - now <= owned.source.visibility_seconds * 2 / 3
-            ):
+            seconds_left = owned.expires_at - now
+            if not owned.is_lost and seconds_left <= owned.source.visibility_seconds * 2 / 3:
                 due.setdefault(owned.source, []).append(owned)
         for source, leases in due.items():
             self._renewals.run(source.queue.name, source.shard, partial(self._renew, leases))
 
     def _renew(self, due: list[OwnedLease]) -> None:
-        source, requested_at = due[0].source, time.monotonic()
-        transport, leases = self._transports[source.queue.name], [owned.lease for owned in due]
+        """Renew leases of one shard, and mark the leases that have ended in Redis as lost."""
+        requested_at = time.monotonic()
+        source = due[0].source
+        transport = self._transports[source.queue.name]
+        leases = [owned.lease for owned in due]
         outage = self._outages[source.queue.name, source.shard]
         try:
             ended = transport.renew(leases, source.visibility_seconds, prefix=source.prefix)
@@ -85,10 +89,13 @@ class LeaseRenewer(PeriodicThread):
         if outage in self._failing:
             self._failing.discard(outage)
             self._defer(outage.record_success)
-        tokens = {lease.token for lease in ended}
-        self._table.renew((h for h in due if h.lease.token not in tokens), requested_at)
+        ended_tokens = {lease.token for lease in ended}
+        renewed = [owned for owned in due if owned.lease.token not in ended_tokens]
+        self._table.renew(renewed, requested_at)
         # A finished lease may just have been settled. The fetch reply shows if it was lost.
-        lost = [owned for owned in due if owned.lease.token in tokens and owned.state < FINISHED]
+        lost = [
+            owned for owned in due if owned.lease.token in ended_tokens and owned.state < FINISHED
+        ]
         mark_lost(self._table, lost, self._send_signal)
 
 
@@ -97,7 +104,8 @@ def expire_leases(table: LeaseTable, send_signal: Callable[..., None]) -> float:
 
     The renewer can't do this, because it may be waiting for Redis when a lease expires.
     """
-    now, leases = time.monotonic(), [owned for owned in table.all() if not owned.is_lost]
+    now = time.monotonic()
+    leases = [owned for owned in table.all() if not owned.is_lost]
     mark_lost(table, (owned for owned in leases if now >= owned.expires_at), send_signal)
     return min((owned.expires_at for owned in leases if not owned.is_lost), default=math.inf)
 
@@ -120,41 +128,56 @@ def release_all(
 ) -> None:
     """Send a process's last settlements.
 
-    The leases of a fetch that has had no reply yet are released too. `records` store the timeouts
-    of the leases that are left to the supervisor.
+    The leases of a fetch that has had no reply yet are released too. `records` are script calls
+    that store the timeouts of the leases that are left to the supervisor.
     """
-
-    def release(source: Source) -> None:
-        config, transport = source.queue, transports[source.queue.name]
-        leases = [owned for owned in settlements if owned.source is source]
-        for chunk in calls.common.chunked(leases, calls.worker.MAX_LEASES_PER_CALL):
-            last = [settlements[owned] for owned in chunk]
-            history = encode_history(config.history, chunk, last)
-            call = calls.worker.fetch(
-                source.prefix,
-                worker_id,
-                last,
-                0,
-                visibility_ms=1,
-                rates=config.rates,
-                history=history,
-            )
-            with _log_release_errors(source, has_leases=True):
-                transport.perform(call)
-        own_records = [call for target, call in records if target is source]
-        with _log_release_errors(source, has_leases=bool(leases or own_records)):
-            for record in own_records:
-                transport.perform(record)
-            # This also stops fetches that are still in transit from claiming messages.
-            token, prefix = source.last_token, source.prefix
-            transport.recover(
-                worker_id, token, calls.worker.ALL_FETCHES, prefix=prefix, rates=config.rates
-            )
-
     threads = ShardThreads("release")
     for source in sources:
-        threads.run(source.queue.name, source.shard, partial(release, source))
+        release = partial(
+            _release_shard,
+            worker_id,
+            transports[source.queue.name],
+            source,
+            {owned: settlements[owned] for owned in settlements if owned.source is source},
+            [record for target, record in records if target is source],
+        )
+        threads.run(source.queue.name, source.shard, release)
     threads.join()
+
+
+def _release_shard(
+    worker_id: str,
+    transport: RedisTransport,
+    source: Source,
+    settlements: Mapping[OwnedLease, Settlement],
+    records: Sequence[calls.ScriptCall[calls.worker.Blame]],
+) -> None:
+    """Do the work of `release_all` on one shard."""
+    config = source.queue
+    for chunk in calls.common.chunked(list(settlements), calls.worker.MAX_LEASES_PER_CALL):
+        chunk_settlements = [settlements[owned] for owned in chunk]
+        call = calls.worker.fetch(
+            source.prefix,
+            worker_id,
+            chunk_settlements,
+            max_groups=0,
+            visibility_ms=1,  # Unused, because nothing is claimed.
+            rates=config.rates,
+            history=encode_history(config.history, chunk, chunk_settlements),
+        )
+        with _log_release_errors(source, has_leases=True):
+            transport.perform(call)
+    with _log_release_errors(source, has_leases=bool(settlements or records)):
+        for record in records:
+            transport.perform(record)
+        # This also stops fetches that are still in transit from claiming messages.
+        transport.recover(
+            worker_id,
+            source.last_token,
+            calls.worker.ALL_FETCHES,
+            prefix=source.prefix,
+            rates=config.rates,
+        )
 
 
 @contextlib.contextmanager

@@ -1,7 +1,19 @@
 """The table of the leases that a worker process holds, from claim to settlement.
 
 Every change of state goes through `LeaseTable`, which mirrors it on the board. The worker's counts
-are derived from the table.
+are derived from the table. A lease normally passes through these methods:
+
+    add                     A fetch has claimed the lease.
+    take_claimed            The planner takes the lease,
+    prepare, mark_waiting   decodes its messages
+    enqueue                 and builds its call.
+    start_next              The call is admitted: it now counts towards --concurrency.
+    begin                   A handler thread or the event loop runs the call.
+    advance, proceed        With --batch, the next call of the same lease follows.
+    finish                  The lease gets its settlement and joins `Source.finished`.
+    remove                  A later fetch has delivered the settlement to Redis.
+
+`resolve` and `give_back` finish a lease without a call.
 """
 
 from __future__ import annotations
@@ -14,8 +26,11 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from groupqueue.core.calls.worker import (
-    MAX_BATCH,
+from groupqueue.core.calls.worker import MAX_BATCH
+from groupqueue.core.calls.worker.lease_rows import (
+    FAILURES_INDEX,
+    FIXED_FIELDS,
+    NO_FAILURES,
     LeaseRow,
     decode_lease,
     decode_token,
@@ -38,7 +53,11 @@ from groupqueue.worker.leases import (
 )
 
 # Looking up an enum member is too slow for the hot path.
-_UNSTARTED, _PREPARING, _RUNNING, _RUNNING_OTHERS, _RAN = map(int, Activity)
+_UNSTARTED = int(Activity.UNSTARTED)
+_PREPARING = int(Activity.PREPARING)
+_RUNNING = int(Activity.RUNNING)
+_RUNNING_OTHERS = int(Activity.RUNNING_OTHERS)
+_RAN = int(Activity.RAN)
 
 IDLE_AFTER_SECONDS = 1.0
 MAX_IDLE_WAIT_SECONDS = 5.0
@@ -60,7 +79,11 @@ class Claims(NamedTuple):
 class LeaseTable:
     """Owns a process's leases and calls.
 
-    Any thread may use the methods for calls and renewals. The others belong to the dispatcher.
+    Any thread may use the methods for counts, calls, renewal and exit. The methods for claiming and
+    planning belong to the thread that acts as the dispatcher.
+
+    `_lock` keeps the collections and counters consistent with each other. `queued` and `running`
+    may be read without the lock, but must be copied with `list()`, which is atomic, to be iterated.
     """
 
     def __init__(
@@ -74,28 +97,39 @@ class LeaseTable:
         self.claimed_from: Source | None = None
         """The source of those leases, if there are any."""
         self.queued: deque[HandlerCall] = deque()
+        """The calls that are waiting to be admitted, oldest first."""
         self.running: dict[HandlerCall, None] = {}
+        """The admitted calls. The dict serves as an ordered set."""
         self.splits: deque[list[OwnedLease]] = deque()
         """The leases of failed cross-group batches, for the planner to divide."""
         self.last_started_at = 0.0
-        self.processed = self.failed = 0
+        """The monotonic time at which a call was last admitted."""
+        self.processed = 0
+        """The number of acknowledged messages."""
+        self.failed = 0
+        """The number of leases whose outcome was neither an ack nor a release."""
         self.attempted = 0
         """The number of messages that were finished or that raised an error."""
         self.charged = 0
         """The number of messages in finished leases that count towards --max-messages."""
         self._leases: dict[int, OwnedLease] = {}
+        """All decoded leases, by their offset on the board."""
         self._claimed: list[OwnedLease] = []
+        """The unplanned leases that have been decoded."""
         self._undecoded: list[Claims] = []
+        """The other unplanned leases, as Redis returned them."""
         self._max_messages = max_messages
         self._is_closed = False
         self._lock = threading.RLock()
         self._is_active = threading.Event()
+        """Cleared by `wait_if_idle`, and set by the next claim."""
 
     # Counts ---------------------------------------------------------------------------------
 
     def __len__(self) -> int:
         with self._lock:
-            return len(self._leases) - len(self._claimed) + self.unplanned
+            planned = len(self._leases) - len(self._claimed)
+            return planned + self.unplanned
 
     def all(self) -> list[OwnedLease]:
         """Return the leases in claim order."""
@@ -123,14 +157,16 @@ class LeaseTable:
             return None
         with self._lock:
             unfinished = (owned for owned in self.all() if owned.state < FINISHED)
-            return (
-                self._max_messages - self.charged - sum(1 + len(h.lease.rest) for h in unfinished)
-            )
+            leased = sum(1 + len(owned.lease.rest) for owned in unfinished)
+            return self._max_messages - self.charged - leased
 
     def clamp(self, groups: int) -> int:
-        """Limit the number of groups to claim to what the table can take."""
-        groups, left = min(groups, self.board.capacity - len(self)), self.messages_left
-        return max(0, groups if left is None else min(groups, left))
+        """Limit the number of groups to claim to what the board and --max-messages allow."""
+        groups = min(groups, self.board.capacity - len(self))
+        messages_left = self.messages_left
+        if messages_left is not None:
+            groups = min(groups, messages_left)
+        return max(0, groups)
 
     def wait_if_idle(self, seconds: float = MAX_IDLE_WAIT_SECONDS) -> bool:
         """If the process is idle, wait up to `seconds` for a lease and return True. Thread-safe."""
@@ -145,44 +181,56 @@ class LeaseTable:
         return True
 
     def get_running(self, source: Source | None = None) -> list[tuple[Delivery, float]]:
-        """Return `(delivery, seconds)` for each running message, longest first."""
-        now, messages = time.monotonic(), []
+        """Return `(delivery, seconds)` for each running message, longest first.
+
+        If `source` is given, only that shard's messages are included.
+        """
+        now = time.monotonic()
+        messages = []
         for call in list(self.running):
+            if not call.started_at:
+                continue
             acknowledged = set(call.get_acknowledged())
-            messages += [
-                (delivery, now - call.started_at)
-                for owned in call.leases
-                if call.started_at and source in (None, owned.source)
-                for delivery in owned.deliveries[owned.done :]
-                if delivery not in acknowledged
-            ]
+            for owned in call.leases:
+                if source is not None and owned.source is not source:
+                    continue
+                for delivery in owned.deliveries[owned.done :]:
+                    if delivery not in acknowledged:
+                        messages.append((delivery, now - call.started_at))
         return sorted(messages, key=lambda item: item[1], reverse=True)
 
     # Claiming and planning ------------------------------------------------------------------
 
     def add(self, claims: Claims) -> None:
         """Add newly claimed leases. They are decoded on first use, while Redis runs a fetch."""
-        if claims.rows:
-            with self._lock:
-                self._undecoded.append(claims)
-                self.unplanned += len(claims.rows)
-            if not self._is_active.is_set():
-                self.board.pulse()  # A handler may take the GIL before the pulse thread resumes.
-                self._is_active.set()
-            source = self.claimed_from = claims.source
-            source.last_token = max(source.last_token, decode_token(claims.rows[-1]))
+        if not claims.rows:
+            return
+        with self._lock:
+            self._undecoded.append(claims)
+            self.unplanned += len(claims.rows)
+        if not self._is_active.is_set():
+            self.board.pulse()  # A handler may take the GIL before the pulse thread resumes.
+            self._is_active.set()
+        source = claims.source
+        self.claimed_from = source
+        source.last_token = max(source.last_token, decode_token(claims.rows[-1]))
 
     def take_claimed(self) -> list[OwnedLease]:
         """Return the new leases, for the planner."""
         with self._lock:
             self._decode()
-            claimed, self._claimed, self.unplanned, self.claimed_from = self._claimed, [], 0, None
+            claimed = self._claimed
+            self._claimed = []
+            self.unplanned = 0
+            self.claimed_from = None
         return claimed
 
     def prepare(self, owned: OwnedLease, timeout_seconds: float | None, label: str = "") -> None:
         """Record that code which may crash or hang is about to run for a lease."""
         owned.move(PREPARING)
-        source, lease = owned.source, owned.lease
+        source = owned.source
+        lease = owned.lease
+        # This always equals `lease.key`, but is faster for a group that isn't concurrent.
         key = lease.key if lease.lane else lease.group.encode("utf-8", "surrogateescape")
         started_at, deadline = 0.0, math.inf
         if timeout_seconds:
@@ -231,7 +279,7 @@ class LeaseTable:
                 self._finish(owned, Settlement.unclaim(owned.lease, owned.place), is_charged=False)
 
     def give_back_queued(self, *, keep_splits: bool) -> None:
-        """Give back the leases of the queued calls."""
+        """Give back the leases of queued calls, optionally except for parts of a failed batch."""
         with self._lock:
             calls = [call for call in self.queued if not (keep_splits and call.is_split)]
             for call in calls:
@@ -270,36 +318,40 @@ class LeaseTable:
 
     def begin(self, call: HandlerCall) -> None:
         """Record that the current thread is about to run a call, and start its timeout."""
-        thread = call.thread = threading.get_ident()
-        now = call.started_at = time.monotonic()
-        handler, leases = call.handler, call.leases
+        thread = threading.get_ident()
+        now = time.monotonic()
+        call.thread = thread
+        call.started_at = now
+        handler = call.handler
         if seconds := handler.timeout_for(call.queue):
             call.deadline = now + seconds
-        for owned in leases:
+        for owned in call.leases:
             owned.started = len(owned.deliveries)
-            activity = _RUNNING if owned.started == len(leases) == 1 else _RUNNING_OTHERS
+            is_head_only = owned.started == 1 and len(call.leases) == 1
+            activity = _RUNNING if is_head_only else _RUNNING_OTHERS
             self.board.write_status(
                 owned.offset, now, call.deadline, thread, handler.label, activity
             )
 
     def finish(self, call: HandlerCall, result: CallResult) -> None:
         """Apply the result of a call to its leases, and stop counting it as running."""
-        finished, _, settlement, error = result
         with self._lock:
             del self.running[call]
             if len(call.leases) > 1:
                 self._finish_shared(call, result)
                 return
             owned = call.leases[0]
-            _record_progress(owned, call, result, len(finished), settlement)
-            if settlement is None:
+            _record_progress(owned, call, result, len(result.finished))
+            if result.settlement is None:  # All of the call's messages are finished.
                 settlement = Settlement.ack(owned.lease, owned.done)
             else:
-                settlement = settlement._replace(lease=owned.lease, done=owned.done)
+                settlement = result.settlement._replace(lease=owned.lease, done=owned.done)
+                if call.queue.history:  # It also lists the message that didn't finish.
+                    _record_timings(owned, call, result, 1)
                 _record_failure(call, result)
             if call.deliveries[0].task_result is not None:
                 settlement = _add_task_result(settlement, call)
-            self._finish(owned, settlement, error)
+            self._finish(owned, settlement, result.error)
 
     def advance(self, call: HandlerCall, result: CallResult) -> None:
         """Apply a successful result, but count the call as running while preparing the next one.
@@ -308,11 +360,13 @@ class LeaseTable:
         """
         owned = call.leases[0]
         with self._lock:
-            _record_progress(owned, call, result, len(result.finished), None)
-            call.deadline, call.timeout = math.inf, None
+            _record_progress(owned, call, result, len(result.finished))
+            # The call has ended, so the watchdog must not treat it as overdue.
+            call.deadline = math.inf
+            call.timeout = None
             owned.move(PREPARING)
         if seconds := call.handler.timeout_for(call.queue):
-            self.prepare(owned, seconds)
+            self.prepare(owned, seconds)  # This also replaces the call's deadline on the board.
         else:
             self.board.write_activity(owned.offset, _PREPARING)
 
@@ -326,7 +380,8 @@ class LeaseTable:
                 return None
             owned.move(RUNNING)
             self.board.write_activity(owned.offset, _RAN)
-            owned.handler, following.admitted_at = following.handler, call.admitted_at
+            following.admitted_at = call.admitted_at
+            owned.handler = following.handler
             owned.deliveries += following.deliveries
             self.running[following] = None
             return following
@@ -353,14 +408,17 @@ class LeaseTable:
     ) -> Iterator[dict[OwnedLease, Settlement]]:
         """Abandon all calls and lose all leases, because the process is about to exit.
 
-        Yield a settlement for each lease that was still valid. No call ends within the block.
+        Yield a settlement for each lease that was still valid. The lock is held throughout the
+        block, so no call ends within it. Pass `has_manual_commits` if a database has autocommit
+        turned off: the exit may then roll back work that a handler has acknowledged.
         """
         with self._lock:
             self._is_closed = True
             calls = {owned: call for call in self.running for owned in call.leases}
             for call in self.running:
                 call.is_abandoned = True
-                call.awaits_commit |= has_manual_commits
+                if has_manual_commits:
+                    call.awaits_commit = True
             settlements = {
                 owned: owned.settlement or _release_unfinished(owned, calls.get(owned))
                 for owned in self.all()
@@ -370,30 +428,38 @@ class LeaseTable:
                 self.lose(owned)
             yield settlements
 
+    # With the lock held ---------------------------------------------------------------------
+
     def _decode(self) -> None:
+        """Turn the rows that fetches have returned into leases, each with an entry on the board."""
         while self._undecoded:
             source, rows, places, expires_at, lease_size, preferred = self._undecoded.pop(0)
             for index, (row, place) in enumerate(zip(rows, places, strict=True)):
-                size = MAX_BATCH if len(row) > 6 and is_last_message(row) else lease_size
-                lease, offset = decode_lease(row), self.board.allocate()
-                owned = self._leases[offset] = OwnedLease(
-                    source, lease, place, expires_at, size, offset, [], index < preferred
-                )
-                if row[3] != b"0":
-                    owned.was_interrupted = was_interrupted(row)
+                lease = decode_lease(row)
+                offset = self.board.allocate()
+                owned = OwnedLease(source, lease, place, expires_at, lease_size, offset, [])
+                owned.was_preferred = index < preferred
+                # In both conditions, the first clause only saves a call for an ordinary row.
+                if len(row) > FIXED_FIELDS and is_last_message(row):
+                    owned.claim_size = MAX_BATCH  # There is nothing to extend the lease with.
+                if row[FAILURES_INDEX] != NO_FAILURES and was_interrupted(row):
+                    owned.was_interrupted = True
+                self._leases[offset] = owned
                 self._claimed.append(owned)
 
     def _finish_shared(self, call: HandlerCall, result: CallResult) -> None:
+        """Apply the result of a cross-group batch to each of its leases."""
         _record_failure(call, result)
-        finished, split = set(result.finished), []
+        finished = set(result.finished)
+        split = []
         for owned in call.leases:
             count = len(finished.intersection(owned.deliveries))
             if count or result.settlement is None:
-                _record_progress(owned, call, result, count, None)
+                _record_progress(owned, call, result, count)
                 self._finish(owned, Settlement.ack(owned.lease, count))  # The rest is released.
             elif owned.is_lost:
                 self._finish(owned, Settlement.release(owned.lease))
-            elif result.is_split:
+            elif result.is_split:  # Keep the lease, to run it again in a smaller batch.
                 self.mark_waiting(owned)
                 split.append(owned)
             else:
@@ -409,23 +475,34 @@ class LeaseTable:
         *,
         is_charged: bool = True,
     ) -> None:
+        """Queue a lease's settlement for the next fetch, and update the counters.
+
+        `is_charged` says whether an unacknowledged message counts towards --max-messages.
+        """
         owned.move(FINISHED)
         self.board.write_activity(owned.offset, _RAN if owned.started else _UNSTARTED)
+        # The usual lease, whose only message has run, needs neither addition.
         if owned.lease.rest or not owned.started:
-            settlement = _add_finished_results(_add_unused(settlement, owned), owned)
-        owned.settlement, owned.error = settlement, error
+            settlement = _add_unused(settlement, owned)
+            settlement = _add_finished_results(settlement, owned)
+        owned.settlement = settlement
+        owned.error = error
         owned.source.finished.append(owned)
-        outcome, done = settlement.outcome, settlement.done
+
+        done = settlement.done
         self.processed += done
-        if outcome == "ack":
+        if settlement.outcome == "ack":
             self.charged += done
             self.attempted += done
             return
+        # Any other outcome applies to one more message, which follows the acknowledged messages.
         messages = done + 1
-        self.failed += outcome != "release"
+        if settlement.outcome != "release":
+            self.failed += 1
         if is_charged:  # A batch that is split counts when its messages run again.
             self.charged += done if settlement.is_split else messages
-        self.attempted += messages if done or error is not None else 0
+        if done or error is not None:
+            self.attempted += messages
 
 
 def _record_failure(call: HandlerCall, result: CallResult) -> None:
@@ -433,20 +510,29 @@ def _record_failure(call: HandlerCall, result: CallResult) -> None:
         call.leases[0].source.metrics.failed[call.handler.label].append(result.seconds)
 
 
-def _record_progress(
-    owned: OwnedLease, call: HandlerCall, result: CallResult, count: int, rest: Settlement | None
-) -> None:
+def _record_progress(owned: OwnedLease, call: HandlerCall, result: CallResult, count: int) -> None:
+    """Record that a call has finished `count` more messages of a lease."""
     if count:
         owned.done += count
         owned.source.metrics.handled[call.handler.label].extend([result.seconds] * count)
     if call.queue.history:
-        owned.timings = owned.timings or []
-        owned.timings += [(call.handler.label, result.seconds)] * (count + (rest is not None))
+        _record_timings(owned, call, result, count)
+
+
+def _record_timings(owned: OwnedLease, call: HandlerCall, result: CallResult, count: int) -> None:
+    if owned.timings is None:
+        owned.timings = []
+    owned.timings += [(call.handler.label, result.seconds)] * count
 
 
 def _get_result(delivery: Delivery) -> TaskSuccess | None:
-    """Return a task's result. A failover can lose a stored one, so it is sent until it expires."""
-    result, stored_at = delivery.task_result, delivery.result_stored_at
+    """Return the task result to send with a message's settlement, if any.
+
+    A result that has already been stored is sent again, because a failover may have lost it. That
+    stops when its retention ends, so that an expired result doesn't reappear.
+    """
+    result = delivery.task_result
+    stored_at = delivery.result_stored_at
     if result and stored_at and time.monotonic() - stored_at >= result.retention_ms / 1000:
         return None
     return result
@@ -456,6 +542,7 @@ def _add_task_result(settlement: Settlement, call: HandlerCall) -> Settlement:
     """Add a task's result, unless the task's work was rolled back."""
     result = _get_result(call.deliveries[0])
     if result is not None and (settlement.outcome == "ack" or call.is_committed):
+        # A faster `settlement._replace(result=result)`: the result is the last field.
         return Settlement._make((*settlement[:-1], result))
     return settlement
 
@@ -466,32 +553,51 @@ def _add_finished_results(settlement: Settlement, owned: OwnedLease) -> Settleme
     others = [result for result in results if result and result is not settlement.result]
     if not others:
         return settlement
+    # A settlement has a single result, which carries the others.
     result = settlement.result or others.pop()
     return settlement._replace(result=result._replace(others=tuple(others)))
 
 
 def _add_unused(settlement: Settlement, owned: OwnedLease) -> Settlement:
-    """Return the rate allowance of the messages that never ran."""
+    """Add the number of messages that never ran, which Redis refunds to the rate limits."""
     if not settlement.lease.id:  # It isn't known which messages the lease still covers.
         return settlement
-    ran = max(owned.started, settlement.outcome != "release")
-    unused = 1 + len(owned.lease.rest) - ran
+    used = owned.started
+    if not used and settlement.outcome != "release":
+        used = 1  # The head got an outcome without a call, for example for an invalid payload.
+    unused = 1 + len(owned.lease.rest) - used
     return settlement._replace(unused=unused) if unused > 0 else settlement
 
 
 def _release_unfinished(owned: OwnedLease, call: HandlerCall | None) -> Settlement:
-    done = owned.done
-    if call and call.is_committed and call.timeout:  # Running it again would only hang again.
-        done = owned.started
-    elif call and not call.awaits_commit:
-        done += len(set(call.get_acknowledged()).intersection(owned.deliveries))
+    """Return the settlement for a lease that is unfinished when the process exits.
+
+    `call` is the lease's running call, if it has one.
+    """
+    done = _count_done_at_exit(owned, call)
     lease = owned.lease
-    settlement = Settlement.ack(lease, done) if done else Settlement.release(lease)
     if not owned.started:
         settlement = Settlement.unclaim(lease, owned.place)
+    elif done:
+        settlement = Settlement.ack(lease, done)
+    else:
+        settlement = Settlement.release(lease)
     settlement = _add_unused(settlement, owned)
     if call and call.is_committed:
         settlement = _add_task_result(settlement, call)
-    elif not done:  # The planner may be waiting for the reply to a call that replaced the head.
+    elif not done:
+        # Coalescing may just have replaced the head in Redis. An empty id matches any head.
         settlement = settlement._replace(lease=lease._replace(id=""))
     return _add_finished_results(settlement, owned)
+
+
+def _count_done_at_exit(owned: OwnedLease, call: HandlerCall | None) -> int:
+    """Return how many of a lease's messages to acknowledge if its call never ends."""
+    if call is None:
+        return owned.done
+    if call.is_committed and call.timeout:  # Running the call again would only hang again.
+        return owned.started
+    if call.awaits_commit:  # What the handler has acknowledged may be rolled back.
+        return owned.done
+    acknowledged = set(call.get_acknowledged()).intersection(owned.deliveries)
+    return owned.done + len(acknowledged)

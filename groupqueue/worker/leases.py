@@ -99,7 +99,10 @@ class OwnedLease:
     expires_at: float
     """The monotonic time at which the lease expires unless it is renewed."""
     claim_size: int
-    """The number of messages requested, or the maximum if the group had no more."""
+    """The number of messages requested, or MAX_BATCH if Redis said that the group had no more.
+
+    Either way, a lease with fewer messages than this can't be extended.
+    """
     offset: int
     """The offset of the lease's entry on the board."""
     deliveries: list[Delivery]
@@ -108,9 +111,12 @@ class OwnedLease:
     """Whether the group was claimed for its priority, rather than for its waiting time."""
     state: State = CLAIMED
     was_interrupted: bool = False
+    """Whether a shutdown or another call's timeout ended an earlier run of the first message."""
     is_lost: bool = False
+    """Whether the lease may have ended in Redis, so that another worker may hold the group."""
     handler: Handler[Any] | None = None
     batch_size: int = 1
+    """The maximum number of messages to pass to the handler in one call."""
     superseded_ids: tuple[str, ...] = ()
     """The messages that coalescing has removed, if `once` has to record them."""
     started: int = 0
@@ -120,13 +126,17 @@ class OwnedLease:
     timings: list[tuple[str, float]] | None = None
     """With HISTORY, the handler's label and duration for each finished or failed message."""
     settlement: Settlement | None = None
+    """The outcome to send to Redis. It is set when the lease becomes FINISHED."""
     error: BaseException | None = None
+    """The exception that caused the settlement, kept until its signals have been sent."""
 
     @property
     def delivery(self) -> Delivery | None:
         """The first unfinished message or else the last one, or None if none could be decoded."""
         deliveries = self.deliveries
-        return deliveries[min(self.done, len(deliveries) - 1)] if deliveries else None
+        if not deliveries:
+            return None
+        return deliveries[min(self.done, len(deliveries) - 1)]
 
     def move(self, state: State) -> None:
         """Change the state, or raise RuntimeError if the transition isn't allowed."""

@@ -11,10 +11,10 @@ LeaseRow = list[Any]
 """A raw lease from a reply. See `decode_lease()`."""
 
 _TOKEN_INDEX = 1
-_FAILURES_INDEX = 3
-_FIXED_FIELDS = 6
+FAILURES_INDEX = 3
+FIXED_FIELDS = 6
 """After these, a row has the rest of its batch, ISOLATED, or an integer for a last message."""
-_NO_FAILURES = b"0"
+NO_FAILURES = b"0"
 _LEASE_DEFAULTS = tuple(Lease._field_defaults.values())
 ISOLATED = [b""]
 """Replaces the rest of a batch if the first message must be delivered alone."""
@@ -22,7 +22,7 @@ ISOLATED = [b""]
 
 def decode_lease(row: LeaseRow) -> Lease:
     """Decode a lease."""
-    group, token, deliveries, failures, tier, element = row[:_FIXED_FIELDS]
+    group, token, deliveries, failures, tier, element = row[:FIXED_FIELDS]
     message_id, published_ms, expires_ms, body = split_element(element)
     subgroup_id = b""
     if not group.isascii():  # Only then can it contain the separator.
@@ -31,13 +31,13 @@ def decode_lease(row: LeaseRow) -> Lease:
     # This is a hot path, so it bypasses the constructor and only sets rare fields when present.
     head = (name, int(token), message_id, body, int(tier), deliveries, 0, published_ms, expires_ms)
     lease = tuple.__new__(Lease, head + _LEASE_DEFAULTS)
-    if failures != _NO_FAILURES:
+    if failures != NO_FAILURES:
         lease = _add_failures(lease, _decode_failures(failures))
     if subgroup_id:
         lease = lease._replace(lane=subgroup_id.decode(errors="surrogateescape"))
-    if len(row) == _FIXED_FIELDS or is_last_message(row):
+    if len(row) == FIXED_FIELDS or is_last_message(row):
         return lease
-    rest = row[_FIXED_FIELDS:]
+    rest = row[FIXED_FIELDS:]
     if rest == ISOLATED:
         return lease._replace(is_alone=True)
     return lease._replace(rest=tuple(map(Leased, rest)))
@@ -55,8 +55,8 @@ def is_last_message(row: LeaseRow) -> bool:
 
 def was_interrupted(row: LeaseRow) -> bool:
     """Return whether a raw lease says that its message has been interrupted."""
-    failures = row[_FAILURES_INDEX]
-    return failures != _NO_FAILURES and bool(_decode_failures(failures).interrupted)
+    failures = row[FAILURES_INDEX]
+    return failures != NO_FAILURES and bool(_decode_failures(failures).interrupted)
 
 
 class _Failures(NamedTuple):
