@@ -211,7 +211,7 @@ class _InlineWorker:
             if not has_budget:
                 raise NotEmpty(self._config.name, self.result())
             self._run(self._planner.plan(LeaseExtender(table)))
-            while batcher.queue and batcher.has_room and table.clamp(1) and self._claim():
+            while batcher.gathering_from and batcher.has_room and table.clamp(1) and self._claim():
                 self._run(self._planner.plan(LeaseExtender(table)))
             batcher.stop_gathering()
             while len(table):

@@ -295,7 +295,7 @@ class Process:
 
     def update(self) -> None:
         table, planner = self.table, self.planner
-        if planner.batcher.queue:
+        if planner.batcher.gathering_from:
             self._gather()
         if planner.update(self._simulation.clock.now):
             for client in self._get_due_clients():
@@ -322,7 +322,11 @@ class Process:
             client.next_due = 0.0
 
     def _is_planning(self) -> bool:
-        return self._is_stopping or bool(self.planner.batcher.queue) or not self.planner.may_claim
+        return (
+            self._is_stopping
+            or bool(self.planner.batcher.gathering_from)
+            or not self.planner.may_claim
+        )
 
     def _get_groups_wanted(self) -> int:
         if self._is_stopping or not self.planner.may_claim:

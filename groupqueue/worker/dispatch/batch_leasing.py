@@ -10,6 +10,7 @@ import logging
 import math
 import time
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
@@ -25,6 +26,15 @@ log = logging.getLogger("groupqueue.worker")
 HEADS_ONLY_SECONDS = 10.0
 MIN_READ_AHEAD = 16
 MAX_REMEMBERED_GROUPS = 10_000
+
+
+class _Added(NamedTuple):
+    """What one `extend` script call has added to its leases."""
+
+    messages: int
+    size_bytes: int
+    leases_reached: int
+    """The number of leases up to and including the last lease that grew."""
 
 
 class LeaseExtender:
@@ -54,13 +64,15 @@ class LeaseExtender:
         if batches:
             self._batch_seen_at = now
         self.expects_batches = now - self._batch_seen_at < HEADS_ONLY_SECONDS
-        sizes = set(map(self._max_size, batches))
+        sizes = {self._max_size(owned) for owned in batches}
         if self.claim_size > 1:
             sizes.add(self.claim_size)
-        if len(batches) < claimed or len(sizes) > 1:
-            self.claim_size, self._heads_only_until = 1, now + HEADS_ONLY_SECONDS
+        has_other_handlers = len(batches) < claimed
+        if has_other_handlers or len(sizes) > 1:  # No one size suits all groups.
+            self.claim_size = 1
+            self._heads_only_until = now + HEADS_ONLY_SECONDS
         elif now >= self._heads_only_until:
-            self.claim_size = sizes.pop()
+            self.claim_size = sizes.pop()  # The only size.
 
     def extend(
         self,
@@ -73,42 +85,38 @@ class LeaseExtender:
         The leases must already be prepared. `max_messages` and `max_bytes` apply to the total
         across all leases. Earlier leases are filled first.
         """
-        pending = [item for item in batches if self._is_extendable(item)]
-        messages = size_bytes = 0
+        pending = [owned for owned in batches if self._is_extendable(owned)]
         while pending:
             chunk = pending[: calls.worker.MAX_LEASES_PER_CALL]
-            leases = yield from self._request(
-                chunk,
-                calls.worker.MAX_LEASED_MESSAGES
-                if max_messages is None
-                else max_messages - messages,
-                calls.worker.MAX_LEASED_BYTES if max_bytes is None else max_bytes - size_bytes,
+            leases = yield from self._request(chunk, max_messages, max_bytes)
+            added = self._apply_reply(chunk, leases)
+            if max_messages is not None:
+                max_messages -= added.messages
+            if max_bytes is not None:
+                max_bytes -= added.size_bytes
+            has_hit_call_limit = (
+                added.messages >= calls.worker.MAX_LEASED_MESSAGES
+                or added.size_bytes >= calls.worker.MAX_LEASED_BYTES
             )
-            added: list[bytes] = []
-            reached = 0
-            for number, (item, lease) in enumerate(zip(chunk, leases, strict=True), 1):
-                if lease is not item.lease:
-                    added += lease.rest[len(item.lease.rest) :]
-                    reached = number if lease.rest else reached
-                    item.lease = lease
-                    prepare(self._table, item)
-            added_bytes = sum(map(len, added))
-            messages, size_bytes = messages + len(added), size_bytes + added_bytes
-            is_truncated = (
-                len(added) >= calls.worker.MAX_LEASED_MESSAGES
-                or added_bytes >= calls.worker.MAX_LEASED_BYTES
-            )
-            del pending[: reached if is_truncated else len(chunk)]
-        self._update_read_ahead([item for item in batches if item.state is WAITING])
+            if has_hit_call_limit:  # The rest of the chunk needs another call.
+                del pending[: added.leases_reached]
+            else:
+                del pending[: len(chunk)]
+        self._update_read_ahead([owned for owned in batches if owned.state is WAITING])
 
     def _request(
-        self, items: Sequence[OwnedLease], max_messages: int, max_bytes: int
+        self, chunk: Sequence[OwnedLease], max_messages: int | None, max_bytes: int | None
     ) -> Flow[list[Lease]]:
-        source = items[0].source
+        """Ask Redis to extend leases. A lease that hasn't changed is returned as it is."""
+        if max_messages is None:
+            max_messages = calls.worker.MAX_LEASED_MESSAGES
+        if max_bytes is None:
+            max_bytes = calls.worker.MAX_LEASED_BYTES
+        source = chunk[0].source
         try:
             leases: list[Lease] = yield calls.worker.extend(
                 source.prefix,
-                [(item.lease, self._max_size(item)) for item in items],
+                [(owned.lease, self._max_size(owned)) for owned in chunk],
                 visibility_ms=source.visibility_ms,
                 rates=source.queue.rates,
                 max_messages=max_messages,
@@ -120,27 +128,47 @@ class LeaseExtender:
                 error,
                 extra={"action": "extend_failed", "queue": source.queue.name},
             )
-            # The call may have run. Settling a head as isolated also deletes its batch record,
-            # which would otherwise be mistaken for a crash.
-            return [item.lease._replace(is_alone=not item.lease.rest) for item in items]
+            # The call may have run and stored a batch record, which the next claim would mistake
+            # for a crashed batch. Settling a single message only deletes that with `is_alone`.
+            return [owned.lease._replace(is_alone=not owned.lease.rest) for owned in chunk]
         return leases
 
-    def _is_extendable(self, item: OwnedLease) -> bool:
-        lease = item.lease
-        if item.source.max_batch or lease.lane or lease.is_alone:  # --batch also limits batches.
-            return False
-        # A lease that is shorter than requested already has all the available messages.
-        return len(item.deliveries) == item.claim_size < self._max_size(item)
+    def _apply_reply(self, chunk: Sequence[OwnedLease], leases: Sequence[Lease]) -> _Added:
+        """Store the leases that `_request` has returned, and decode their new messages."""
+        added: list[bytes] = []
+        leases_reached = 0
+        for index, (owned, lease) in enumerate(zip(chunk, leases, strict=True)):
+            if lease is owned.lease:
+                continue
+            if lease.rest:  # Otherwise only `is_alone` has changed.
+                added += lease.rest[len(owned.lease.rest) :]
+                leases_reached = index + 1
+            owned.lease = lease
+            prepare(self._table, owned)
+        return _Added(len(added), sum(map(len, added)), leases_reached)
 
-    def _max_size(self, item: OwnedLease) -> int:
-        return min(item.batch_size, self._read_ahead.get(item.lease.group, calls.worker.MAX_BATCH))
+    def _is_extendable(self, owned: OwnedLease) -> bool:
+        if owned.source.max_batch:  # --batch also limits batches.
+            return False
+        if owned.lease.lane or owned.lease.is_alone:  # Subgroups and suspects have one message.
+            return False
+        # A batch that is shorter than requested already has all the available messages.
+        may_have_more = len(owned.deliveries) == owned.claim_size
+        return may_have_more and owned.claim_size < self._max_size(owned)
+
+    def _max_size(self, owned: OwnedLease) -> int:
+        """Return the number of messages that a lease should cover at most."""
+        read_ahead = self._read_ahead.get(owned.lease.group, calls.worker.MAX_BATCH)
+        return min(owned.batch_size, read_ahead)
 
     def _update_read_ahead(self, batches: Sequence[OwnedLease]) -> None:
+        """Lease fewer messages next time for the groups whose batch couldn't use them all."""
         if len(self._read_ahead) > MAX_REMEMBERED_GROUPS:
             self._read_ahead.clear()
-        for item in batches:
-            used = len(item.deliveries)
-            if used <= len(item.lease.rest):
-                self._read_ahead[item.lease.group] = max(MIN_READ_AHEAD, 2 * used)
+        for owned in batches:
+            used = len(owned.deliveries)
+            leased = 1 + len(owned.lease.rest)
+            if used < leased:
+                self._read_ahead[owned.lease.group] = max(MIN_READ_AHEAD, 2 * used)
             elif self._read_ahead:
-                self._read_ahead.pop(item.lease.group, None)
+                self._read_ahead.pop(owned.lease.group, None)

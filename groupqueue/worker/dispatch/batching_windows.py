@@ -36,7 +36,7 @@ _task_windows: dict[str, Window] = {}
 
 
 def declare_task_window(label: str, duration_ms: int) -> None:
-    """Register the window of a task. Tasks share their topics, so its label takes that role."""
+    """Register a task's window under the task's label, because many tasks share one topic."""
     _task_windows[label] = Window(label, duration_ms)
 
 
@@ -47,6 +47,7 @@ def open_windows(
     by_handler: dict[Handler[Any], list[OwnedLease]] = {}
     for owned in leases:
         lease = owned.lease
+        # Redelivered messages, suspects and subgroups don't wait for more messages.
         if lease.deliveries > 1 or lease.is_alone or lease.lane:
             continue
         if owned.handler and is_within_window(owned.handler, lease):
@@ -60,16 +61,21 @@ def open_windows(
             [owned.lease for owned in waiting],
             rates=source.queue.rates,
         )
-        table.remove(list(itertools.compress(waiting, are_parked)))
+        parked = list(itertools.compress(waiting, are_parked))
+        table.remove(parked)
+        # The sweeper always checks the windows of handlers, but those of tasks only on request.
         is_task = handler.label != handler.topic
-        if watch and is_task and any(are_parked):
+        if watch and is_task and parked:
             watch(source.prefix, window)
 
 
 def skip_windows(transport: RedisTransport, prefix: str) -> None:
     """Close the batching windows that other workers have opened in a shard."""
-    for label in [*(handler.label for handler in _get_handlers()), *_task_windows]:
-        while transport.perform(calls.worker.sweep_windows(prefix, Window(label, 0))):
+    labels = [handler.label for handler in _get_handlers()] + list(_task_windows)
+    for label in labels:
+        # Each call closes one page of windows, and returns the number that are still open.
+        call = calls.worker.sweep_windows(prefix, Window(label, duration_ms=0))
+        while transport.perform(call):
             continue
 
 
@@ -77,8 +83,8 @@ class WindowSweeper:
     """Closes batching windows early.
 
     A window is closed when its batch is full, or when a new message would expire before the window
-    ends. A project may have many tasks, so theirs are only checked at startup and while some are
-    open.
+    ends. A project may have many tasks, so a task's windows are only checked at startup and while
+    any of them is open.
     """
 
     def __init__(self, options: WorkerOptions) -> None:
@@ -86,9 +92,11 @@ class WindowSweeper:
         self._handlers: list[Handler[Any]] = []
         self._threads = ShardThreads("sweep")
         self._transports: dict[str, RedisTransport] = {}
+        """By queue. Empty until sweeping has started."""
         self._watched: dict[str, set[Window]] = {}
         """The windows of tasks that may be open, by the shard's prefix."""
         self._lock = threading.Lock()
+        """Guards `_watched`, which the dispatcher and the sweeping threads both change."""
 
     def start(self) -> None:
         """Start checking batching windows in the background, if any handler or task uses them.
@@ -107,6 +115,7 @@ class WindowSweeper:
                 self._start_sweeping()
 
     def _get_watched(self, prefix: str) -> set[Window]:
+        """Return a shard's watched windows, initially those of all tasks. Requires the lock."""
         if prefix not in self._watched:
             self._watched[prefix] = set(_task_windows.values())
         return self._watched[prefix]
@@ -143,6 +152,7 @@ class WindowSweeper:
             )
 
     def _sweep_tasks(self, transport: RedisTransport, prefix: str) -> None:
+        """Check a shard's watched task windows, and stop watching those that have closed."""
         # Take the set, so that a window that is opened during the sweep stays watched.
         with self._lock:
             windows = self._get_watched(prefix)
@@ -150,7 +160,8 @@ class WindowSweeper:
         try:
             for window in list(windows):
                 call = calls.worker.sweep_windows(prefix, window, interval_ms=MIN_SWEEP_INTERVAL_MS)
-                if transport.perform(call) == 0:
+                still_open = transport.perform(call)
+                if still_open == 0:
                     windows.remove(window)
         finally:
             with self._lock:
@@ -162,7 +173,8 @@ def _get_handlers() -> list[Handler[Any]]:
 
 
 def _get_window(handler: Handler[Any], max_batch: int | None) -> Window:
-    size = handler.batch or 0
+    """Return a handler's window. `max_batch` is --batch, which limits a single group's batch."""
+    size = handler.batch or 0  # With 0, no number of messages closes the window early.
     if max_batch and not handler.across_groups:
         size = min(size, max_batch)
     return Window(handler.label, handler.window_ms, size, handler.across_groups)

@@ -1,7 +1,12 @@
 """Gather the evidence against messages that have crashed, and act on the verdicts of `blame`.
 
-A suspect is quarantined: its group is parked, and listed in Redis for the isolation process. If no
-such process has taken it when the group is due again, the next claim quarantines it again.
+A *suspect* is a message that may have caused a crash. An ordinary process quarantines it: its group
+is parked, and listed in Redis for the isolation process. If no such process has taken the suspect
+when the group is due again, the next claim quarantines it again.
+
+The isolation process takes the suspect through the *stages* DECODE, LOAD, COALESCE and CALL, and
+stores each stage in Redis before entering it. After a crash, the stored stage is the *evidence* of
+what the process was doing. Settling the lease deletes the evidence.
 """
 
 from __future__ import annotations
@@ -11,7 +16,7 @@ import math
 import time
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any
+from typing import Any, Literal
 
 from groupqueue import signals
 from groupqueue.core import calls
@@ -35,7 +40,10 @@ log = logging.getLogger("groupqueue.worker")
 PARKED_SECONDS = 10.0
 
 Reserve = Callable[[float], float]
-"""Reserves the whole worker for some seconds, and returns the monotonic time when that ends."""
+"""Reserves the whole worker for some seconds, so that no other message can cause a crash.
+
+Returns the monotonic time at which the reservation ends, or 0 if none was made.
+"""
 
 
 class Quarantine:
@@ -50,75 +58,105 @@ class Quarantine:
         self._reserve = reserve
         self._reserved_until = math.inf
         self._unconfirmed: list[OwnedLease] = []
+        """The quarantined leases that `take_confirmed` hasn't counted yet."""
 
     def take_confirmed(self) -> int:
-        """Return how many more quarantined messages Redis has listed."""
-        if count := self._unconfirmed and sum(h.state is SETTLED for h in self._unconfirmed):
-            self._unconfirmed = [owned for owned in self._unconfirmed if owned.state is not SETTLED]
-        return count or 0
+        """Return how many quarantined messages Redis has listed since the last call."""
+        if not self._unconfirmed:
+            return 0
+        count_before = len(self._unconfirmed)
+        self._unconfirmed = [owned for owned in self._unconfirmed if owned.state is not SETTLED]
+        return count_before - len(self._unconfirmed)
 
     def review(self, owned: OwnedLease) -> Flow[bool]:
-        """Prepare a lease. Return False if it was finished or its call was made ready instead."""
+        """Prepare a lease, checking the evidence before each step that could crash again.
+
+        Return True if the planner should continue with the lease as usual. Otherwise the lease has
+        been finished, or its call has been added to `ready`.
+        """
         stored = yield from self._blame(owned)
-        policy = owned.source.queue.policy
-        policies = [policy, *(handler.policy_for(policy) for handler in registered().values())]
         evidence = Evidence(
             stored.stage,
             is_proven=stored.ending == blame.PROVEN,
             crashes=owned.lease.crashes,
             has_timed_out=timeouts.is_recorded(stored),
         )
-        highest = max(other.max_crashes for other in policies)
-        verdict = blame.judge_undecoded(evidence, policy.max_crashes, highest)
+        handler = yield from self._decode(owned, evidence)
+        if handler is None:
+            return False
+        limit = handler.policy_for(owned.source.queue.policy).max_crashes
+        verdict = blame.judge(evidence, limit, is_async=handler.is_async)
+        if verdict is Verdict.POISON and stored.stage == LOAD:  # Loading would crash again.
+            self._exhaust(owned, handler)
+            return False
+        may_load = yield from self._enter(owned, verdict, LOAD)
+        if not may_load or not load(self._table, owned, handler):
+            return False
+        handler = owned.handler or handler  # Loading a task selects its own options.
+        return (yield from self._apply_verdict(owned, handler, verdict, stored))
+
+    def _decode(self, owned: OwnedLease, evidence: Evidence) -> Flow[Handler[Any] | None]:
+        """Decode a message if that is safe, and return its handler. Otherwise finish the lease."""
+        # The handler isn't known yet, so any handler's crash limit could apply.
+        policy = owned.source.queue.policy
+        policies = [policy, *(handler.policy_for(policy) for handler in registered().values())]
+        highest_limit = max(other.max_crashes for other in policies)
+        verdict = blame.judge_undecoded(evidence, policy.max_crashes, highest_limit)
         if verdict is Verdict.POISON:
             self._exhaust(owned, None)
+            return None
+        if self._reserve:
+            seconds = blame.get_reservation_seconds(evidence, highest_limit)
+            self._reserved_until = self._reserve(seconds)
+            if seconds and not self._reserved_until:  # This process was stopped while it waited.
+                self._table.resolve(owned, _release_with_evidence(owned))
+                return None
+        may_decode = yield from self._enter(owned, verdict, DECODE)
+        return decode(self._table, owned) if may_decode else None
+
+    def _apply_verdict(
+        self, owned: OwnedLease, handler: Handler[Any], verdict: Verdict, stored: Blame
+    ) -> Flow[bool]:
+        """Act on the verdict for a prepared lease. Return whether it continues as usual."""
+        if verdict in (Verdict.POISON, Verdict.TIMED_OUT):
+            self._convict(owned, stored)
             return False
-        seconds = blame.get_reservation_seconds(evidence, highest)
-        self._reserved_until = self._reserve(seconds) if self._reserve else math.inf
-        if seconds and not self._reserved_until:  # This process was stopped while it waited.
-            self._table.resolve(owned, _release_with_evidence(owned))
+        runs_alone = verdict is Verdict.ISOLATE or owned.source.is_isolated
+        if runs_alone and self._ready is not None:
+            call = yield from self._prepare_call(owned, handler, stored)
+            if call is not None:
+                self._ready.append(call)
             return False
-        if not (yield from self._enter(owned, verdict, DECODE)):
-            return False
-        if not (handler := decode(self._table, owned)):
-            return False
-        limit = handler.policy_for(policy).max_crashes
-        verdict = blame.judge(evidence, limit, is_async=handler.is_async)
-        if verdict is Verdict.POISON and stored.stage == LOAD:
-            self._exhaust(owned, handler)
-        elif (yield from self._enter(owned, verdict, LOAD)) and load(self._table, owned, handler):
-            handler = owned.handler or handler  # Loading a task selects its own options.
-            if verdict in (Verdict.POISON, Verdict.TIMED_OUT):
-                self._convict(owned, stored)
-            elif self._ready is not None and (
-                verdict is Verdict.ISOLATE or owned.source.is_isolated
-            ):
-                self._ready += yield from self._prepare_call(owned, handler, stored)
-            else:
-                if handler.coalesce and owned.was_interrupted:  # The survivor inherits the count.
-                    yield from coalesce(self._table, [owned])
-                    if owned.state is WAITING:
-                        yield from self._blame(owned, interruptions=stored.interruptions)
-                return owned.state is WAITING
-        return False
+        if handler.coalesce and owned.was_interrupted:
+            # Coalesce here, so that the new head inherits the number of interruptions.
+            yield from coalesce(self._table, [owned])
+            if owned.state is WAITING:
+                yield from self._blame(owned, interruptions=stored.interruptions)
+        return owned.state is WAITING
 
     def _prepare_call(
         self, owned: OwnedLease, handler: Handler[Any], stored: Blame
-    ) -> Flow[list[HandlerCall]]:
+    ) -> Flow[HandlerCall | None]:
         """Return the call of a suspect, unless coalescing has finished its lease."""
-        # Coalescing decodes later messages, so a crash in that stage isn't this message's.
+        # Coalescing decodes later messages. If that crashed last time, this message isn't the
+        # cause, and runs without coalescing.
         if handler.coalesce and stored.stage != COALESCE:
             yield from self._blame(owned, COALESCE)
             yield from coalesce(self._table, [owned])
         if owned.state is not WAITING:
-            return []
+            return None
         yield from self._blame(owned, CALL, stored.interruptions)
-        return [HandlerCall.of([owned])]
+        return HandlerCall.of([owned])
 
     def _enter(self, owned: OwnedLease, verdict: Verdict, stage: str) -> Flow[bool]:
-        """Return whether a lease may enter a stage, and record that if it is running alone."""
-        if self._ready is None and verdict is Verdict.ISOLATE:
-            lease, parked = owned.lease, _release_with_evidence(owned, PARKED_SECONDS)
+        """Return whether a lease may enter a stage in this process, and quarantine it if not.
+
+        If the message is running alone, store the stage as evidence in case the process crashes.
+        """
+        runs_suspects = self._ready is not None
+        if verdict is Verdict.ISOLATE and not runs_suspects:
+            lease = owned.lease
+            parked = _release_with_evidence(owned, PARKED_SECONDS)
             self._table.resolve(owned, parked._replace(note="quarantine"))
             self._unconfirmed.append(owned)
             _log_quarantined(owned.source.queue.name, lease.group, lease.id, lease.crashes)
@@ -132,10 +170,19 @@ class Quarantine:
         self, owned: OwnedLease, stage: str = "", interruptions: int | None = None
     ) -> Flow[Blame]:
         """Return the evidence against a message, and replace the parts that are given."""
-        lease, is_reserved = owned.lease, time.monotonic() < self._reserved_until
+        ending: Literal["", "proven", "unknown"] = ""  # An empty string keeps the stored value.
+        if stage:
+            # While nothing else runs in the worker, any crash proves that this stage is the cause.
+            is_reserved = time.monotonic() < self._reserved_until
+            ending = blame.PROVEN if is_reserved else blame.UNKNOWN
+        lease = owned.lease
         stored: Blame = yield calls.worker.blame(
-            *(owned.source.prefix, lease.key, lease.token, lease.id, stage),
-            ending="" if not stage else blame.PROVEN if is_reserved else blame.UNKNOWN,
+            owned.source.prefix,
+            lease.key,
+            lease.token,
+            lease.id,
+            stage,
+            ending=ending,
             interruptions=interruptions,
         )
         if not stored.has_lease:
@@ -144,17 +191,9 @@ class Quarantine:
 
     def _convict(self, owned: OwnedLease, stored: Blame) -> None:
         """Apply the policy to a prepared message that crashed or timed out, unless it committed."""
-        call, config = HandlerCall.of([owned]), owned.source.queue
+        call = HandlerCall.of([owned])
         handler = call.handler
-        try:
-            is_committed = _is_committed(call) if handler.once else False
-        except Exception as error:
-            log.warning(
-                "Could not check whether a message that crashed had committed: %s",
-                error,
-                extra={"action": "recount_failed", "group": owned.lease.group},
-            )
-            is_committed = None if config.policy.is_outage(error) else False
+        is_committed = _is_committed(call)
         if is_committed is None:
             log.warning(
                 "Group %r is waiting until the database shows whether its message committed",
@@ -174,10 +213,14 @@ class Quarantine:
     def _report_timeout(self, owned: OwnedLease, handler: Handler[Any], stored: Blame) -> None:
         """Fail the earlier delivery, whose process had to exit before the call ended."""
         _clear_evidence_when_settled(owned)
-        lease, config, error = owned.lease, owned.source.queue, timeouts.restore(stored)
+        lease = owned.lease
+        config = owned.source.queue
+        error = timeouts.restore(stored)
         settlement = failures.timeout_settlement(lease, handler, config, lease.crashes, error)
-        seconds, retry_seconds = handler.timeout_for(config) or 0.0, None
-        if settlement.outcome == "crash":  # It has already been counted.
+        seconds = handler.timeout_for(config) or 0.0
+        retry_seconds = None
+        if settlement.outcome == "crash":
+            # The earlier delivery already counts as a crash, so only apply the delay.
             retry_seconds = failures.get_retry_seconds(settlement)
             settlement = Settlement.release(lease, retry_seconds or 0)
         owned.source.metrics.failed[handler.label].append(seconds)
@@ -192,25 +235,33 @@ class Quarantine:
         self._table.resolve(owned, settlement, error)
 
     def _exhaust(self, owned: OwnedLease, handler: Handler[Any] | None) -> None:
+        """Finish a message as poison. `handler` is None if decoding the message crashes."""
         _clear_evidence_when_settled(owned)
-        lease, policy = owned.lease, owned.source.queue.policy
+        lease = owned.lease
+        config = owned.source.queue
         text = (
             f"{lease.crashes} workers crashed, stopped responding or timed out while"
             f" {'handling' if handler else 'decoding'} this message"
         )
-        policy = handler.policy_for(policy) if handler else policy
-        queue, label = owned.source.queue.name, handler.label if handler else ""
+        policy = handler.policy_for(config.policy) if handler else config.policy
+        label = handler.label if handler else ""
         settlement = failures.exhausted_settlement(
-            lease, policy, "poison", text, queue=queue, label=label
+            lease, policy, "poison", text, queue=config.name, label=label
         )
-        self._table.resolve(owned, settlement.with_details(label) if handler else settlement)
+        if handler:
+            settlement = settlement.with_details(label)
+        self._table.resolve(owned, settlement)
 
 
-@lru_cache(maxsize=10_000)  # A message that is still waiting is quarantined again and again.
+# The cache suppresses duplicates: a message that is still waiting is quarantined again and again.
+@lru_cache(maxsize=10_000)
 def _log_quarantined(queue: str, group: str, message_id: str, crashes: int) -> None:
     log.warning(
         "Message %s of group %r in queue %r will run alone in the isolation process (crashes: %s)",
-        *(message_id, group, queue, crashes),
+        message_id,
+        group,
+        queue,
+        crashes,
         extra=get_log_fields(
             "message_quarantined", None, message_id=message_id, group=group, queue=queue
         ),
@@ -218,14 +269,28 @@ def _log_quarantined(queue: str, group: str, message_id: str, crashes: int) -> N
 
 
 def _release_with_evidence(owned: OwnedLease, delay_seconds: float = 0) -> Settlement:
+    """Return a release that keeps the evidence. See `_clear_evidence_when_settled`."""
     return Settlement.release(owned.lease._replace(is_alone=False), delay_seconds)
 
 
 def _clear_evidence_when_settled(owned: OwnedLease) -> None:
+    """Set the lease's `is_alone` flag, which makes its settlement delete the evidence in Redis."""
     owned.lease = owned.lease._replace(is_alone=True)
 
 
 def _is_committed(call: HandlerCall) -> bool | None:
-    from groupqueue.worker.execution.inbox import is_committed  # noqa: PLC0415 - optional app
+    """Return whether `once` has committed a call's message, or None if that isn't known yet."""
+    if not call.handler.once:
+        return False
+    try:
+        from groupqueue.worker.execution.inbox import is_committed  # noqa: PLC0415 - optional app
 
-    return is_committed(call.handler.once, call.deliveries[0])
+        return is_committed(call.handler.once, call.deliveries[0])
+    except Exception as error:
+        log.warning(
+            "Could not check whether a message that crashed had committed: %s",
+            error,
+            extra={"action": "recount_failed", "group": call.leases[0].lease.group},
+        )
+        # Waiting only helps if the error is transient.
+        return None if call.queue.policy.is_outage(error) else False

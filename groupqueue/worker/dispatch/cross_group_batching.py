@@ -1,5 +1,9 @@
 """Build batches for `across_groups` handlers, and split the batches that fail.
 
+The first lease for such a handler opens a batch and starts *gathering*: the dispatcher claims as
+many groups as `next_claim` asks for, the planner passes their leases to `add`, and this repeats
+until the batch is full or nothing is due. After `stop_gathering`, the planner takes the calls.
+
 Claims cannot filter by topic, so filling a batch also claims leases for other handlers. Those
 leases are queued in claim order until a thread is free.
 """
@@ -25,12 +29,18 @@ CLAIM_GROWTH = 8
 # Leases that haven't started after this long are released for other workers.
 MAX_WAIT_SECONDS = 1.0
 
+_RELEASE_NOW = 0.0
+
 
 @dataclass(slots=True)
 class _Call:
+    """The leases of a handler call that is being filled or is waiting for a thread."""
+
     leases: list[OwnedLease]
     release_at: float = math.inf
+    """The monotonic time at which to give the leases back if they are still waiting."""
     is_split: bool = False
+    """Whether this is a part of a failed batch."""
     messages: int = 0
     size_bytes: int = 0
 
@@ -39,6 +49,7 @@ def is_mixable(owned: OwnedLease) -> bool:
     """Return whether a prepared lease may share a handler call with those of other groups."""
     if owned.batch_size == 1 or owned.handler is None or not owned.handler.across_groups:
         return False
+    # A message that has failed or crashed before must not make other groups fail with it.
     return owned.lease.deliveries == 1 and not owned.lease.is_alone
 
 
@@ -47,21 +58,29 @@ class CrossGroupBatcher:
 
     def __init__(self) -> None:
         self.waiting: deque[_Call] = deque()
-        self.queue = ""
-        """The queue to gather more leases from, or an empty string when not gathering."""
-        self.room = self.remaining_bytes = 0
-        """The remaining capacity of the batch, in messages and in bytes."""
+        self.gathering_from = ""
+        """The name of the queue to claim more leases from, or an empty string if not gathering."""
+        self.room = 0
+        """The number of messages that may still be gathered."""
+        self.remaining_bytes = 0
         self._open: dict[Hashable, _Call] = {}
+        """The batch that is being filled for each queue, handler and partition."""
         self._gathered: dict[tuple[Source, bytes], tuple[_Call, OwnedLease]] = {}
+        """The batch and the lease of each gathered group, by its shard and key."""
         self._added_count = 0
+        """The number of leases that have joined a batch since the last claim."""
 
     def take_replaced(self, owned: OwnedLease) -> list[OwnedLease]:
         """Remove and return the group's earlier lease, if it is in a batch that is being filled.
 
-        That lease has ended, for example by `Queue.release()`, so the batch would repeat messages.
+        A group can only be claimed twice if its first lease has ended, for example through
+        `Queue.release()`. With both leases, the batch would repeat messages.
         """
-        call, earlier = self._gathered.pop((owned.source, owned.lease.key), (None, owned))
-        if call is None or earlier not in call.leases:
+        gathered = self._gathered.pop((owned.source, owned.lease.key), None)
+        if gathered is None:
+            return []
+        call, earlier = gathered
+        if earlier not in call.leases:
             return []
         call.leases.remove(earlier)
         call.messages -= len(earlier.deliveries)
@@ -72,32 +91,23 @@ class CrossGroupBatcher:
 
     def add(self, owned: OwnedLease) -> None:
         """Queue a prepared lease, adding it to a cross-group batch if possible."""
-        config, lease, messages = owned.source.queue, owned.lease, len(owned.deliveries)
         if not is_mixable(owned):
-            single = self._new_call()
-            single.leases.append(owned)
-            if owned.handler and owned.handler.policy_for(config.policy).is_poison(1):
-                # Release it now, because losing the host would make it reach its crash limit.
-                single.release_at = 0.0
+            self._add_alone(owned)
             return
-        if not self.queue:
-            self.queue = config.name
-            self.room, self.remaining_bytes = owned.batch_size, MAX_LEASED_BYTES
+        if not self.gathering_from:
+            self.gathering_from = owned.source.queue.name
+            self.room = owned.batch_size
+            self.remaining_bytes = MAX_LEASED_BYTES
+        lease = owned.lease
+        messages = len(owned.deliveries)
         size_bytes = len(lease.payload) + sum(map(len, lease.rest))
-        headers = owned.deliveries[0].headers
-        partition = partition_key(config.middleware, headers) if config.middleware else ()
-        key = config.name, owned.handler, partition
-        call = self._open.get(key)
-        if (
-            call is None
-            or call.messages + messages > owned.batch_size
-            or call.size_bytes >= MAX_LEASED_BYTES
-        ):
-            call = self._open[key] = self._new_call()
+
+        call = self._find_batch(owned)
         call.leases.append(owned)
-        self._gathered[owned.source, lease.key] = call, owned
         call.messages += messages
         call.size_bytes += size_bytes
+
+        self._gathered[owned.source, lease.key] = call, owned
         self.room -= messages
         self.remaining_bytes -= size_bytes
         self._added_count += 1
@@ -113,27 +123,40 @@ class CrossGroupBatcher:
         `claimed` are the leases that haven't been planned yet. If the result is 0, plan them and
         ask again, or stop if there are none.
         """
-        if not self.has_room or (claimed and not self._may_claim_ahead(claimed)):
+        if not self.has_room:
             return 0
-        added_count, self._added_count = self._added_count or len(claimed), 0
+        if claimed and not self._may_claim_ahead(claimed):
+            return 0
+        # If no lease has joined since the last claim, assume that the unplanned leases will.
+        added_count = self._added_count or len(claimed)
+        self._added_count = 0
         return min(self.room - len(claimed), CLAIM_GROWTH * added_count, MAX_WAITING_CALLS)
 
     def _may_claim_ahead(self, claimed: Sequence[OwnedLease]) -> bool:
-        """Return whether the unplanned leases can't fill the batch, and are likely to join it."""
-        if any(owned.lease.rest or owned.claim_size == 1 for owned in claimed):  # They may grow.
+        """Return whether to claim more groups before the `claimed` leases have been planned.
+
+        That is worthwhile if these leases can't fill the batch, and are likely to join it.
+        """
+        if not self.gathering_from:
+            return False
+        # Each lease must be certain to add just one message. If only its head was requested, the
+        # lease may still be extended.
+        if any(owned.lease.rest or owned.claim_size == 1 for owned in claimed):
             return False
         size_bytes = sum(len(owned.lease.payload) for owned in claimed)
-        if not self.queue or len(claimed) >= self.room or size_bytes >= self.remaining_bytes:
+        if len(claimed) >= self.room or size_bytes >= self.remaining_bytes:
             return False
+        # All leases so far have joined the same batch, and they are enough to be a fair sample.
         return len(self.waiting) == 1 and len(self.waiting[0].leases) >= len(claimed) // 2
 
     def stop_gathering(self) -> None:
         """Stop adding leases to the waiting batches."""
-        self.queue, self._added_count = "", 0
+        self.gathering_from = ""
+        self._added_count = 0
         if self._open:
             # Restart the timeout, so that slow fetches don't cause the batch to be released.
             for call in self.waiting:
-                if call.release_at:
+                if call.release_at != _RELEASE_NOW:
                     call.release_at = max(call.release_at, time.monotonic() + MAX_WAIT_SECONDS)
         self._open.clear()
         self._gathered.clear()
@@ -167,8 +190,9 @@ class CrossGroupBatcher:
         These never time out. If released, their leases would form the same failing batch again.
         """
         middle = len(leases) // 2
-        halves = list(leases[middle:]), list(leases[:middle])
-        self.waiting.extendleft(_Call(half, is_split=True) for half in halves if half)
+        for half in (leases[middle:], leases[:middle]):  # The first half ends up in front.
+            if half:
+                self.waiting.appendleft(_Call(list(half), is_split=True))
 
     def _take_leases(self, is_taken: Callable[[_Call], bool]) -> list[OwnedLease]:
         leases = [owned for call in self.waiting if is_taken(call) for owned in call.leases]
@@ -176,6 +200,31 @@ class CrossGroupBatcher:
             self.waiting = deque(call for call in self.waiting if not is_taken(call))
         return leases
 
+    def _add_alone(self, owned: OwnedLease) -> None:
+        """Queue a lease that needs a call of its own."""
+        call = self._new_call()
+        call.leases.append(owned)
+        # With a crash limit of one, losing the host would exhaust a message that was only waiting.
+        if owned.handler and owned.handler.policy_for(owned.source.queue.policy).is_poison(1):
+            call.release_at = _RELEASE_NOW
+
+    def _find_batch(self, owned: OwnedLease) -> _Call:
+        """Return the open batch that a lease can join, or open a new batch."""
+        config = owned.source.queue
+        headers = owned.deliveries[0].headers
+        partition = partition_key(config.middleware, headers) if config.middleware else ()
+        key = config.name, owned.handler, partition
+        call = self._open.get(key)
+        if (
+            call is None
+            or call.messages + len(owned.deliveries) > owned.batch_size
+            or call.size_bytes >= MAX_LEASED_BYTES
+        ):
+            call = self._open[key] = self._new_call()
+        return call
+
     def _new_call(self) -> _Call:
-        self.waiting.append(_Call([], time.monotonic() + MAX_WAIT_SECONDS))
-        return self.waiting[-1]
+        """Add an empty call to the end of the queue, and return it."""
+        call = _Call([], release_at=time.monotonic() + MAX_WAIT_SECONDS)
+        self.waiting.append(call)
+        return call

@@ -1,4 +1,23 @@
-"""The main loop of a worker process: claim messages, dispatch them and settle the results."""
+"""The main loop of a worker process: claim messages, dispatch them and settle the results.
+
+A fetch settles a shard's finished leases and claims new leases, in one round trip. The planner
+turns the new leases into calls, and the handler pool runs the calls. Fetches are normally
+pipelined: the leases from one fetch are planned while Redis runs the next fetch.
+
+Threads and locks:
+
+- Only the thread that holds `_role_lock` may fetch, plan or process events, so the planner and the
+  shard clients need no locks of their own. That is the dispatcher thread, which calls `run`.
+- The exception is `_lend`, in which the dispatcher thread releases `_role_lock` while it waits. A
+  handler thread may then take the lock in `_on_finished`, to make one fetch.
+- Handler threads and the event loop take calls from the `LeaseTable` and leave their results there.
+  The table has its own lock.
+- Any thread may call `wake` and `stop`, which add an event to `_events`.
+- `_fetch_lock` is held from sending a fetch until its reply is in the table. Its only purpose is to
+  let a forced exit wait for that reply; see `close`.
+
+Locks are taken in this order: `_role_lock`, `_fetch_lock`, the table's lock.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +27,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextvars import Context, copy_context
-from functools import partial
 from queue import Empty, SimpleQueue
 
 from groupqueue.common.thread_state import activate_startup_state
@@ -22,6 +40,7 @@ from groupqueue.worker.dispatch.planner import Planner
 from groupqueue.worker.dispatch.prefetch import Prefetch
 from groupqueue.worker.dispatch.shard_client import (
     ERROR_DELAY_SECONDS,
+    POLL_NOW,
     PendingFetch,
     ShardClient,
     WakeupListener,
@@ -38,6 +57,9 @@ from groupqueue.worker.process_limits import RecyclingLimits
 MAX_FETCH_DELAY_SECONDS = 0.01
 # How often to check whether queued calls are stuck behind slow handlers.
 STALL_CHECK_SECONDS = 0.05
+# The bounds of a wait for an event.
+MIN_WAIT_SECONDS = 0.001
+MAX_WAIT_SECONDS = 1.0
 # With at most this many leases, there is too little work to overlap with a fetch.
 MAX_LEASES_TO_LEND = 8
 # Processes stop for these reasons again and again. If such a stop interrupted the splitting of a
@@ -60,35 +82,47 @@ class Dispatcher:
         on_quarantined: Callable[[int], None] | None = None,
         reserve: Reserve | None = None,
     ) -> None:
-        """Initialise the dispatcher with a client for the first shard of each queue.
+        """Initialise the dispatcher.
 
-        If --max-messages is set, `on_claimed` is called with the number of messages that may still
-        be claimed. `on_quarantined` is called with the number of messages that have been left to
-        the isolation process. Without it, suspects run in this process.
+        Args:
+            table: Holds the process's leases and calls.
+            clients: A client for the first shard of each queue.
+            options: The worker's options.
+            on_stopping: Called once, with the reason, when the dispatcher has stopped claiming.
+            on_claimed: With --max-messages, called with the number of messages left to claim.
+            on_loop_ended: Called if the event loop stops unexpectedly.
+            on_quarantined: Called with the number of messages that have been left to the isolation
+                process. If None, messages that are suspected of crashes run in this process.
+            reserve: In the isolation process, reserves the whole worker for a suspect.
         """
         self.table = table
         self.rotations = {client.config.name: ShardRotation(client) for client in clients}
-        self.stop_reason = ""
-        """Why the dispatcher stopped claiming. Empty while it is running."""
         self.last_active_at = math.inf
-        """The monotonic time of the last loop iteration."""
-        self.deadline = time.monotonic() + (options.max_seconds or math.inf)
-        """The monotonic time at which the --max-seconds limit is reached."""
-        self._is_burst, self._is_isolated = options.burst, options.is_isolated
+        """The monotonic time of the last loop iteration, or infinity if the loop isn't running."""
+        self._is_burst = options.burst
+        self._is_isolated = options.is_isolated
+        self._on_stopping = on_stopping
+        self._on_claimed = on_claimed
         self._on_quarantined = None if options.is_isolated else on_quarantined
         self._events: SimpleQueue[ShardClient | None] = SimpleQueue()
         """Shards that may have a due group. None only wakes the dispatcher."""
-        # With a crash limit of one, losing the host would also exhaust the prefetched messages.
-        is_prefetching = not any(exhausts_on_first_crash(client.config) for client in clients)
-        is_prefetching &= not options.is_isolated
+        self._listeners: dict[ShardClient, WakeupListener] = {}
+
+        # Fetching. With a crash limit of one, losing the host would exhaust prefetched messages.
+        has_limit_of_one = any(exhausts_on_first_crash(client.config) for client in clients)
+        is_prefetching = not has_limit_of_one and not options.is_isolated
         self._prefetch = Prefetch(table, is_enabled=is_prefetching)
         # With --max-messages, each fetch must be counted before the next one starts.
         self._is_pipelined = is_prefetching and options.max_messages is None
+        self._fetcher = Fetcher(list(self.rotations.values()), self._events.put)
+        self._fetch_lock = threading.Lock()
+        self._fetched_at = 0.0
+        self._last_fetch: PendingFetch | None = None
+        """Never read. It delays freeing the settled messages until Redis runs the next fetch."""
+
+        # Planning and running calls.
         self.pool = HandlerPool(
-            table,
-            self._prefetch,
-            on_finished=self._on_finished,
-            on_loop_ended=on_loop_ended,
+            table, self._prefetch, on_finished=self._on_finished, on_loop_ended=on_loop_ended
         )
         self.window_sweeper = WindowSweeper(options)
         self._planner = Planner(
@@ -98,24 +132,29 @@ class Dispatcher:
             reserve=reserve,
             watch_window=self.window_sweeper.watch,
         )
-        self._fetcher = Fetcher(list(self.rotations.values()), self._events.put)
-        self._fetch_lock = threading.Lock()
-        self._fetched_at = 0.0
-        self._last_fetch: PendingFetch | None = None
-        """Delays freeing the settled messages until Redis is running the next fetch."""
+
+        # Lending the dispatcher's role to handler threads.
         self._role_lock = threading.Lock()
-        """Held by the thread that acts as the dispatcher. See `_on_finished`."""
+        """Held by the thread that acts as the dispatcher."""
         self._is_lent = False
         self._context = Context()
+        """The dispatcher thread's context variables, which `run` captures."""
         self._thread_contexts: dict[int, Context] = {}
-        self._error: BaseException | None = None
-        self._listeners: dict[ShardClient, WakeupListener] = {}
-        self._on_stopping: Callable[[str], None] | None = on_stopping
-        self._on_claimed = on_claimed
-        self._reported_left = options.max_messages
-        self._polled_after = 0
-        """The value of `table.charged` when a --burst worker last polled its shards."""
+        self._borrower_error: BaseException | None = None
+        """An exception from a handler thread's fetch, for the dispatcher thread to raise."""
+
+        # Stopping.
+        self.stop_reason = ""
+        """Why the dispatcher stopped claiming. Empty while it is running."""
+        self.deadline = time.monotonic() + (options.max_seconds or math.inf)
+        """The monotonic time at which the --max-seconds limit is reached."""
+        self._has_reported_stop = False
         self._finishes_splits = True
+        """Whether the parts of a failed batch still run. See ROUTINE_STOP_REASONS."""
+        self._reported_left = options.max_messages
+        """The value of `table.messages_left` that was last passed to `on_claimed`."""
+        self._charged_at_last_poll = 0
+        """The value of `table.charged` when a --burst worker last polled its shards."""
         self._recycling: RecyclingLimits | None = None
         self._refill: Callable[[], bool] | None = None
 
@@ -160,11 +199,12 @@ class Dispatcher:
         Another thread must call `pool.serve` in the meantime. `refill` runs before a --burst worker
         exits, and returns True if it added work.
         """
-        self._recycling, self._refill = recycling, refill
-        self._role_lock.acquire()
+        self._recycling = recycling
+        self._refill = refill
+        self._role_lock.acquire()  # Only `_lend` releases it.
         self._context = copy_context()
         try:
-            while not (self.stop_reason and not self._on_stopping and not len(self.table)):
+            while not self._has_reported_stop or len(self.table):
                 is_busy = self._step()
                 clean_used_connections()  # Receivers, codecs and validators run in this thread.
                 if not is_busy:
@@ -185,7 +225,10 @@ class Dispatcher:
         self._update_plan(now)
         if now >= self._next_fetch_at() and self._fetch_due():
             return True
-        return self._plan() or bool(self.stop_reason and not len(self.table))
+        if self._plan():
+            return True
+        # After a stop, there is nothing to wait for once the last lease has been settled.
+        return bool(self.stop_reason) and not len(self.table)
 
     # Stopping -------------------------------------------------------------------------------
 
@@ -205,89 +248,113 @@ class Dispatcher:
 
         If it can't exit yet, schedule an immediate poll of the shards that may have more messages.
         """
-        if self._polled_after != (charged := self.table.charged):
-            self._polled_after = charged  # A handler may have published to any queue or shard.
+        charged = self.table.charged  # Read it once, because handler threads increase it.
+        if charged != self._charged_at_last_poll:
+            # A handler has finished, and may have published to any queue or shard.
+            self._charged_at_last_poll = charged
             for rotation in self.rotations.values():
                 for client in rotation.active:
                     client.is_drained = False
                 if len(rotation.active) == 1:  # Multiple shards are polled once the worker is idle.
-                    rotation.active[0].next_due = 0.0
+                    rotation.active[0].next_due = POLL_NOW
         if not is_idle:
             return False
-        pending = [client for client in self.clients if not client.is_drained]
-        if not pending and self._refill and self._refill():
-            pending = self.clients
-        for client in pending:
-            client.is_drained, client.next_due = False, 0.0
-        return not pending
+        to_poll = [client for client in self.clients if not client.is_drained]
+        if not to_poll and self._refill and self._refill():
+            to_poll = self.clients
+        for client in to_poll:
+            client.is_drained = False
+            client.next_due = POLL_NOW
+        return not to_poll
 
     # Planning -------------------------------------------------------------------------------
 
     def _plan(self) -> bool:
         """Plan the leases from the last fetch and start their calls. Return whether it had any."""
-        if not (source := self.table.claimed_from):
+        source = self.table.claimed_from
+        if source is None:
             return False
-        leases, client = self.table.claimed, self._get_client(source)
-        if client.run(self._planner.plan(client.extender)):
+        leases = self.table.claimed
+        client = self._get_client(source)
+        has_returned_messages = client.run(self._planner.plan(client.extender))
+        if has_returned_messages:
             self.wake(client)  # The due times and rate limits of the last fetch are outdated.
         for owned in leases:
+            # For prefetching, a lease that finished without a call counts as an instant handler.
             if owned.settlement and not owned.started:
-                self._prefetch.record_duration(0.0)  # It took as long as an instant handler.
+                self._prefetch.record_duration(0.0)
         self._start_ready()
         return True
 
     def _update_plan(self, now: float) -> None:
         """Start the calls that were waiting, and give back those that can't start."""
-        table, planner = self.table, self._planner
-        if planner.batcher.queue:
+        planner = self._planner
+        if planner.batcher.gathering_from:
             self._gather()
-        if planner.update(now):
-            self._fetch_due()  # This only settles, because a batch is waiting.
+        must_settle_first = planner.update(now)
+        if must_settle_first:
+            self._fetch_due()  # This claims nothing, because a batch is waiting.
         if self.stop_reason:
-            if self._on_stopping:
-                on_stopping, self._on_stopping = self._on_stopping, None
-                on_stopping(self.stop_reason)
+            if not self._has_reported_stop:
+                self._has_reported_stop = True
+                self._on_stopping(self.stop_reason)
             planner.give_back(keep_splits=self._finishes_splits)
-        if table.queued and (self.stop_reason or self._prefetch.is_stalled):
-            table.give_back_queued(keep_splits=self._finishes_splits)
+        if self.table.queued and (self.stop_reason or self._prefetch.is_stalled):
+            self.table.give_back_queued(keep_splits=self._finishes_splits)
         self._start_ready()
 
     def _start_ready(self) -> None:
+        """Pass the calls that the planner has ready to the handler pool."""
         self._report_claims()
+        # `spare` only limits the batcher's calls, so don't compute it if there are none.
         spare = self._prefetch.spare if self._planner.batcher.waiting else 0
         if ready := self._planner.take_ready(spare):
             self.pool.start(ready)
 
     def _report_claims(self) -> None:
+        """With --max-messages, report any change in the number of messages left to claim."""
         if self._reported_left is not None and self._reported_left != self.table.messages_left:
             self._reported_left = self.table.messages_left or 0
             self._on_claimed(self._reported_left)
 
     def _gather(self) -> None:
         """Claim due groups until the current cross-group batch is full."""
-        table, batcher = self.table, self._planner.batcher
+        batcher = self._planner.batcher
         while not self.stop_reason:
-            # Claim again before decoding the last fetch, if its size is already known.
-            if groups := table.clamp(batcher.next_claim(table.claimed)):
-                if not self._claim_more(self.rotations[batcher.queue], groups):
-                    break
-            elif not self._plan():
+            groups = self.table.clamp(batcher.next_claim(self.table.claimed))
+            if groups:
+                has_progressed = self._claim_more(self.rotations[batcher.gathering_from], groups)
+            else:
+                # Planning the claimed leases shows whether the batch still has room.
+                has_progressed = self._plan()
+            if not has_progressed:
                 break
         self._plan()
         batcher.stop_gathering()
 
     def _claim_more(self, rotation: ShardRotation, groups: int) -> bool:
-        """Claim leases from one of a queue's shards. Return whether any shard had work."""
+        """Claim leases for a cross-group batch. Return whether a shard of the queue had work."""
         room = self.table.clamp(self._planner.batcher.room - self.table.unplanned)
         for client in sorted(rotation.active, key=lambda client: client.requested_at):
             now = time.monotonic()
-            if client.next_due <= now and client.is_ready(now):
-                claimed = self._fetch(client, lambda: (groups, groups, room))
-                if client.is_unavailable:
-                    self._fetcher.recover(rotation, client, now)
-                if claimed:
-                    return True
+            if client.next_due > now or not client.is_ready(now):
+                continue
+            self._plan_other_shard(client)
+            # The groups will share one call, so all of them count as having a free thread.
+            has_claimed = self._fetch(client, groups, free_threads=groups, max_messages=room)
+            if client.is_unavailable:
+                self._fetcher.recover(rotation, client, now)
+            if has_claimed:
+                return True
         return False
+
+    def _plan_other_shard(self, client: ShardClient) -> None:
+        """Before a fetch with `client`, plan any leases that came from another shard.
+
+        The planner takes one shard's leases at a time, and this server may be slow to respond.
+        """
+        if self.table.claimed_from is not client.source:
+            self._plan()
 
     # Fetching -------------------------------------------------------------------------------
 
@@ -296,51 +363,62 @@ class Dispatcher:
         has_fetched = has_claimed = False
         for client, may_claim in self._fetcher.iterate_due(self._groups_to_claim):
             has_fetched = True
-            has_claimed |= self._fetch(client, partial(self._get_limits, may_claim=may_claim))
+            if self._fetch_to_capacity(client, may_claim=may_claim):
+                has_claimed = True
         if has_claimed:
             self._fetcher.rotate()
         return has_fetched
 
-    def _fetch(
-        self, client: ShardClient, get_limits: Callable[[], tuple[int, int, int | None]]
-    ) -> bool:
-        """Settle and claim on one shard. Return whether anything was claimed.
-
-        While Redis runs the call, the leases from the previous fetch are planned and handled.
-        """
+    def _fetch_to_capacity(self, client: ShardClient, *, may_claim: bool = True) -> bool:
+        """Fetch as many groups as the process has room for. Return whether any were claimed."""
         table = self.table
-        if table.claimed_from is not client.source:
-            self._plan()  # The next server may be slow to respond.
+        self._plan_other_shard(client)  # This comes first, because it can change the load.
+        groups = self._groups_to_claim() if may_claim else 0
+        free_threads = max(0, table.concurrency - table.load)
+        return self._fetch(client, groups, free_threads, table.messages_left)
+
+    def _fetch(
+        self, client: ShardClient, groups: int, free_threads: int, max_messages: int | None
+    ) -> bool:
+        """Settle and claim on one shard. Return whether anything was claimed."""
         with self._fetch_lock:
-            fetch = self._last_fetch = client.start_fetch(*get_limits())
+            fetch = client.start_fetch(groups, free_threads, max_messages)
+            self._last_fetch = fetch
             if self._is_pipelined:
+                # While Redis runs this fetch, plan the leases from the previous fetch. The reply
+                # isn't needed until the handlers have run out of queued calls.
                 self._plan()
                 self._prefetch.wait_until_at_most(0, MAX_FETCH_DELAY_SECONDS)
             client.finish_fetch(fetch)
         self._fetched_at = time.monotonic()
-        if self._on_quarantined and (count := self._planner.quarantine.take_confirmed()):
-            self._on_quarantined(count)
+        if self._on_quarantined:
+            quarantined = self._planner.quarantine.take_confirmed()
+            if quarantined:
+                self._on_quarantined(quarantined)
         self._report_claims()
-        return bool(table.unplanned) if self._is_pipelined else self._plan()
-
-    def _get_limits(self, *, may_claim: bool = True) -> tuple[int, int, int | None]:
-        table = self.table
-        groups = self._groups_to_claim() if may_claim else 0
-        return groups, max(0, table.concurrency - table.load), table.messages_left
+        if self._is_pipelined:
+            return self.table.unplanned > 0  # The next fetch or step plans these leases.
+        return self._plan()
 
     def _groups_to_claim(self) -> int:
+        """Return how many groups the next fetch may claim."""
         if self.stop_reason or not self._planner.may_claim:
             return 0
-        # A suspect must be settled first, or the next one's crash would leave evidence against it.
-        if self._is_isolated and any(c.source.finished for c in self.clients if c.is_connected):
-            return 0
+        # Settle each suspect before claiming another. If the second suspect crashed the process,
+        # the evidence against the first would otherwise remain in Redis.
+        if self._is_isolated:
+            # An outage of one shard must not hold up the suspects of the other shards.
+            connected = [client for client in self.clients if client.is_connected]
+            if any(client.source.finished for client in connected):
+                return 0
         table = self.table
         capacity = table.concurrency + self._prefetch.spare
         if self._recycling:
             capacity = self._recycling.limit_capacity(capacity)
         # Claim half the capacity at a time, so that one half is fetched while the other is handled.
         limit = max(table.concurrency, (capacity + 1) // 2)
-        return table.clamp(min(capacity - table.load, limit, calls.worker.MAX_LEASES_PER_CALL))
+        room = capacity - table.load
+        return table.clamp(min(room, limit, calls.worker.MAX_LEASES_PER_CALL))
 
     def _next_fetch_at(self) -> float:
         """Return the time of the next fetch.
@@ -348,9 +426,9 @@ class Dispatcher:
         The fetch is delayed while many calls are queued, so that it can settle more at once.
         """
         queued = len(self.table.queued)
-        if not queued or not self._prefetch.is_enabled or queued <= self._prefetch.spare // 2:
-            return 0.0
-        return self._fetched_at + MAX_FETCH_DELAY_SECONDS
+        if queued and self._prefetch.is_enabled and queued > self._prefetch.spare // 2:
+            return self._fetched_at + MAX_FETCH_DELAY_SECONDS
+        return POLL_NOW
 
     def _get_client(self, source: Source) -> ShardClient:
         return self.rotations[source.queue.name].clients[source.shard]
@@ -360,101 +438,66 @@ class Dispatcher:
     def _collect(self, timeout: float = 0) -> None:
         """Process all pending events, waiting up to `timeout` seconds for the first.
 
-        This never runs during a fetch. Its reply doesn't reflect messages published meanwhile, so
-        it would cancel the effect of a wake-up signal.
+        This must not run during a fetch. The fetch's reply doesn't reflect messages that were
+        published meanwhile, so it would cancel the effect of their wake-up signal.
         """
-        try:
-            while timeout or not self._events.empty():
-                if client := self._events.get(timeout=timeout or None):
-                    client.next_due, client.has_wakeup = 0.0, True
-                timeout = 0
-        except Empty:
-            return
+        if timeout:
+            try:
+                client = self._events.get(timeout=timeout)
+            except Empty:
+                return
+            if client:
+                client.record_wakeup()
+        while not self._events.empty():
+            client = self._events.get()
+            if client:
+                client.record_wakeup()
 
     def _wait(self) -> None:
-        """Block until the next event, listening for wake-up signals if there is spare capacity."""
-        now, table = time.monotonic(), self.table
-        if (fetch_at := self._next_fetch_at()) > now:
+        """Block until the next step may have something to do."""
+        now = time.monotonic()
+        fetch_at = self._next_fetch_at()
+        if fetch_at > now:  # The fetch is delayed until enough queued calls have started.
             self._prefetch.wait_until_at_most(self._prefetch.spare // 2, fetch_at - now)
-            return
-        deadlines = [now + (STALL_CHECK_SECONDS if table.queued else 1.0)]
+        else:
+            self._wait_for_shards(now)
+
+    def _wait_for_shards(self, now: float) -> None:
+        """Wait for an event or a due poll. With spare capacity, listen for wake-up signals too."""
         stop_at = math.inf if self.stop_reason else self.deadline
-        clients, has_capacity = self.clients, self._groups_to_claim()
+        max_seconds = STALL_CHECK_SECONDS if self.table.queued else MAX_WAIT_SECONDS
+        deadlines = [stop_at, now + max_seconds]
+        clients = self.clients
+        has_capacity = self._groups_to_claim() > 0
         for client in clients:
             if client.is_unavailable:
-                continue
+                continue  # Its recovery thread sends an event when the shard is back.
             if client.paused_until > now:
                 deadlines.append(client.paused_until)
-            elif client.source.finished or client.has_wakeup:
+                continue
+            if client.source.finished or client.has_wakeup:
+                return  # The shard needs a fetch right away.
+            if not has_capacity:
+                continue
+            deadlines.append(client.next_due)
+            if not client.should_listen(now):
+                continue
+            is_idle_on_one_shard = not len(self.table) and len(clients) == 1
+            # `breaks_off` means that a stop request can end the transport's wait early.
+            if is_idle_on_one_shard and client.transport.breaks_off:
+                self._listen(client, min(client.next_due, stop_at) - now)
                 return
-            elif has_capacity:
-                deadlines.append(client.next_due)
-                if not client.should_listen(now):
-                    continue
-                if not len(table) and len(clients) == 1 and client.transport.breaks_off:
-                    self._listen(client, min(client.next_due, stop_at) - now)
-                    return
-                self._get_listener(client).listen(client.next_due - now)
-        seconds = max(min(stop_at, *deadlines) - now, 0.001)
-        if (
-            0 < len(table) <= MAX_LEASES_TO_LEND
-            and self._is_pipelined
-            and self._prefetch.is_cycling
-        ):
+            self._get_listener(client).listen(client.next_due - now)
+        self._wait_for_event(max(min(deadlines) - now, MIN_WAIT_SECONDS))
+
+    def _wait_for_event(self, seconds: float) -> None:
+        """Wait up to `seconds`, lending the dispatcher's role if a few fast calls are running."""
+        has_few_leases = 0 < len(self.table) <= MAX_LEASES_TO_LEND
+        if has_few_leases and self._is_pipelined and self._prefetch.is_cycling:
+            # Wait only briefly, because finished calls may not send an event meanwhile.
             self._lend(min(seconds, MAX_FETCH_DELAY_SECONDS))
         else:
             self._collect(seconds)
-
-    def _lend(self, seconds: float) -> None:
-        """Wait for an event while handler threads may fetch for themselves."""
-        self._is_lent = True
-        self._role_lock.release()
-        with contextlib.suppress(Empty):
-            self._events.put(self._events.get(timeout=seconds))
-        self._is_lent = False
-        self._role_lock.acquire()
-        if self._error:
-            raise self._error
-
-    def _on_finished(self, source: Source | None) -> None:
-        """Have a finished lease settled. Called by the pool, with its source if it may block.
-
-        A busy group needs a fetch for every message, and waking the dispatcher for it costs more
-        than the fetch. The thread that ran the last call therefore fetches if it can.
-        """
-        table = self.table
-        if source and self._is_lent:
-            if table.queued:
-                return
-            if not table.running and self._role_lock.acquire(blocking=False):
-                try:
-                    context = self._get_thread_context()
-                    if context.run(self._fetch_in_handler_thread, self._get_client(source)):
-                        return
-                except BaseException as error:
-                    self._error = error
-                finally:
-                    self._role_lock.release()
-        if self._events.empty():
-            self._events.put(None)
-
-    def _get_thread_context(self) -> Context:
-        """Return this thread's copy of the dispatcher's context, in which payloads are decoded."""
-        if (context := self._thread_contexts.get(thread := threading.get_ident())) is None:
-            context = self._thread_contexts[thread] = self._context.copy()
-            context.run(activate_startup_state)
-        return context
-
-    def _fetch_in_handler_thread(self, client: ShardClient) -> bool:
-        """Fetch and queue the next calls. Return whether the dispatcher can keep waiting."""
-        now, rotation = time.monotonic(), self.rotations[client.config.name]
-        if client.shard < len(rotation.active) and client.is_ready(now):
-            self._fetch(client, self._get_limits)
-            self._plan()
-            clean_used_connections()
-            if client.is_unavailable:
-                self._fetcher.recover(rotation, client, now)
-        return bool(self.table.queued) and not client.has_backlog
 
     def _get_listener(self, client: ShardClient) -> WakeupListener:
         if client not in self._listeners:
@@ -473,4 +516,76 @@ class Dispatcher:
             self._collect(ERROR_DELAY_SECONDS)  # The next fetch reports the error.
             return
         if has_wakeup:
-            client.next_due, client.has_wakeup = 0.0, True
+            client.record_wakeup()
+
+    # Lending the role -----------------------------------------------------------------------
+
+    def _lend(self, seconds: float) -> None:
+        """Wait for an event while handler threads may fetch for themselves.
+
+        A busy group needs a fetch for every message, and waking the dispatcher thread costs more
+        than that fetch.
+        """
+        self._is_lent = True
+        self._role_lock.release()
+        with contextlib.suppress(Empty):
+            event = self._events.get(timeout=seconds)
+            self._events.put(event)  # Leave it for the next step: a fetch may be in progress.
+        self._is_lent = False
+        self._role_lock.acquire()
+        if self._borrower_error:
+            raise self._borrower_error
+
+    def _on_finished(self, source: Source | None) -> None:
+        """Get a finished lease settled, by fetching in this thread or by waking the dispatcher.
+
+        The pool calls this from any thread. A handler thread passes the lease's source. A caller
+        that must not block, such as the event loop, passes None.
+        """
+        if source and self._is_lent:
+            if self.table.queued:
+                return  # One fetch after the last call will settle all the leases.
+            if not self.table.running:
+                needs_dispatcher = self._borrow_role(source)
+                if not needs_dispatcher:
+                    return
+        if self._events.empty():  # Otherwise the dispatcher is about to wake up anyway.
+            self._events.put(None)
+
+    def _borrow_role(self, source: Source) -> bool:
+        """Fetch in this thread if the role is free. Return whether to wake the dispatcher."""
+        if not self._role_lock.acquire(blocking=False):
+            return True
+        try:
+            client = self._get_client(source)
+            self._get_thread_context().run(self._fetch_in_handler_thread, client)
+            # Only the dispatcher thread waits for new work, or pipelines fetches for a backlog.
+            return not self.table.queued or client.has_backlog
+        except BaseException as error:
+            self._borrower_error = error
+            return True
+        finally:
+            self._role_lock.release()
+
+    def _get_thread_context(self) -> Context:
+        """Return this thread's copy of the dispatcher's context, in which payloads are decoded."""
+        thread = threading.get_ident()
+        context = self._thread_contexts.get(thread)
+        if context is None:
+            context = self._context.copy()
+            self._thread_contexts[thread] = context
+            context.run(activate_startup_state)
+        return context
+
+    def _fetch_in_handler_thread(self, client: ShardClient) -> None:
+        """Fetch from a shard and queue the next calls. The caller holds `_role_lock`."""
+        now = time.monotonic()
+        rotation = self.rotations[client.config.name]
+        is_retired = client.shard >= len(rotation.active)
+        if is_retired or not client.is_ready(now):
+            return
+        self._fetch_to_capacity(client)
+        self._plan()
+        clean_used_connections()  # Receivers, codecs and validators have run in this thread.
+        if client.is_unavailable:
+            self._fetcher.recover(rotation, client, now)

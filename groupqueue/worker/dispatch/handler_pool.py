@@ -1,4 +1,10 @@
-"""Pass queued calls to handler threads or the event loop, up to the concurrency limit."""
+"""Pass queued calls to handler threads or the event loop, up to the concurrency limit.
+
+A call waits in `LeaseTable.queued` until it is admitted, after which it counts towards
+--concurrency. Normally a handler thread admits its own next call, either after finishing a call or
+after being woken by `_notify`. With async handlers, the dispatcher and the event loop admit calls
+too. They can't run a sync call, so they pass it to a handler thread through `_CallQueue`.
+"""
 
 from __future__ import annotations
 
@@ -69,10 +75,15 @@ class HandlerPool:
         """Sync calls that have been admitted. A None entry just wakes a thread."""
         self._is_notified = False
         """Whether a thread has been notified but hasn't woken up yet."""
-        self._returning = 0
-        """A thread that is about to look for a call, and so needn't wake another to do so."""
+        self._returning_thread: int | None = None
+        """The identifier of the handler thread that is in `on_finished`.
+
+        If that thread fetches and calls `start`, it needn't wake another thread, because it looks
+        for a call next. Threads may overwrite each other's value, which only costs a wake-up.
+        """
         self._is_closed = False
         self._lock = threading.Lock()
+        """Guards the two thread counts."""
         self._threads = self._idle_threads = 1  # The thread that calls `serve`.
         self._has_hit_thread_limit = False
 
@@ -91,10 +102,11 @@ class HandlerPool:
         if any(call.handler.is_async for call in calls):
             # Admit calls in this thread, so that a blocked event loop is detected as a stall.
             self._start_calls()
-        elif self._returning != threading.get_ident():
+        elif self._returning_thread != threading.get_ident():
             self._notify()
 
     def _start_calls(self) -> None:
+        """Admit as many calls as possible, without running a sync call in this thread."""
         while (call := self._next_sync_call()) is not None:
             self._queue.put(call)
 
@@ -103,7 +115,7 @@ class HandlerPool:
         while self._table.queued:
             call = self._table.start_next()
             self._prefetch.wake_if_low()
-            if call is None:
+            if call is None:  # Usually because the concurrency limit has been reached.
                 break
             if not call.may_start(is_stopping=self.is_stopping):
                 self._table.withdraw(call)
@@ -126,18 +138,21 @@ class HandlerPool:
         result = None
         try:
             self._table.begin(call)
-            if not call.leases[0].done:  # Otherwise the last call has done it.
+            # With --batch, the lease's previous call has just cleaned the connections.
+            if not call.leases[0].done:
                 clean_connections()
             result = fresh_context().run(executor.run, call)
             restore_signal_handlers()
             clean_connections()
         except BaseException as error:
-            fallback = executor.get_internal_error_result(call, error)
-            result = result or fallback
+            fallback = executor.get_internal_error_result(call, error)  # This logs the error.
+            if result is None:  # An error in the cleanup doesn't change the handler's result.
+                result = fallback
         try:
             return result
         finally:
-            del result  # An error's traceback refers to this frame.
+            # Break a reference cycle: the traceback of `result.error` refers to this frame.
+            del result
 
     def _finish(self, call: HandlerCall, result: CallResult) -> HandlerCall | None:
         """Apply a result, and return the next call of the same lease, if any."""
@@ -150,6 +165,7 @@ class HandlerPool:
         return None
 
     def _finish_async(self, call: HandlerCall, result: CallResult) -> None:
+        """Apply an async call's result and start the next calls. Runs on the event loop."""
         if following := self._finish(call, result):
             self.loop.start(following)
         else:
@@ -166,10 +182,12 @@ class HandlerPool:
             self._is_notified = True
             self._queue.put(None)
 
-    def _run_thread(self, timeout_seconds: float | None = None) -> None:
+    def _run_thread(self, signal_check_seconds: float | None = None) -> None:
+        """Wait for sync calls and run them in this thread, until the pool is closed."""
         mailbox = _Mailbox()
         while True:
-            if (call := self._queue.get(mailbox, timeout_seconds)) is None:
+            call = self._queue.get(mailbox, signal_check_seconds)
+            if call is None:  # Woken by `close` or `_notify`.
                 if self._is_closed:
                     self._queue.put(None)  # Stop the next thread.
                     return
@@ -182,19 +200,26 @@ class HandlerPool:
                     self._idle_threads += 1
 
     def _run_calls(self, call: HandlerCall | None) -> None:
-        table, thread = self._table, threading.get_ident()
+        """Run a call in this thread, and then further calls until none can be admitted."""
+        table = self._table
+        thread = threading.get_ident()
         while call is not None:
+            # If another call could run alongside this call, wake a thread for it.
             if not self._is_notified and table.queued and len(table.running) < table.concurrency:
                 self._notify()
-            source, call = call.leases[0].source, self._finish(call, self._run_sync(call))
-            if call is None:
-                self._returning = thread
-                self._on_finished(source)
-                self._returning = 0
-                if self._has_hit_thread_limit:  # Calls in `_queue` may have no other thread.
-                    self._notify()
-                    return
-                call = self._next_sync_call()
+            source = call.leases[0].source
+            # A variable for the result would keep a failed handler's locals alive.
+            call = self._finish(call, self._run_sync(call))
+            if call is not None:  # With --batch, the lease has more messages.
+                continue
+            self._returning_thread = thread
+            self._on_finished(source)
+            self._returning_thread = None
+            if self._has_hit_thread_limit:
+                # Admitted calls may be waiting in `_queue` with no other thread to run them.
+                self._notify()
+                return
+            call = self._next_sync_call()
 
     def _mark_busy(self) -> None:
         """Mark this thread as busy. If no idle thread remains, start one, up to the limit."""
@@ -232,6 +257,7 @@ class _CallQueue:
     def __init__(self) -> None:
         self._calls: deque[HandlerCall | None] = deque()
         self._waiting: list[_Mailbox] = []
+        """The mailboxes of the idle threads, with the most recently used thread last."""
         self._lock = threading.Lock()
 
     def put(self, call: HandlerCall | None) -> None:
@@ -242,6 +268,7 @@ class _CallQueue:
                 self._calls.append(call)
 
     def get(self, mailbox: _Mailbox, signal_check_seconds: float | None) -> HandlerCall | None:
+        """Return the next entry, waiting for it in this thread's own mailbox if necessary."""
         with self._lock:
             if self._calls:
                 return self._calls.popleft()
@@ -249,5 +276,5 @@ class _CallQueue:
         while True:
             try:
                 return mailbox.get(timeout=signal_check_seconds)
-            except Empty:
+            except Empty:  # The timeout only lets signal handlers run. See SIGNAL_CHECK_SECONDS.
                 continue

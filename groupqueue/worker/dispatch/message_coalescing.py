@@ -1,12 +1,19 @@
 """Skip to the newest of several consecutive messages for handlers and tasks that use `coalesce`.
 
+Scripts can't decode messages, so this takes several rounds of the `supersede` script. Each request
+names a *survivor*. The script removes the messages before the survivor, which becomes the head, and
+returns the *candidates* that follow it. For a group with the matching messages A, B and C:
+
+1. The survivor is A, at position 0. Nothing is removed, and the candidates are B and C.
+2. The survivor is C, at position 2. A and B are removed, and the handler is called with C.
+
 The older messages are removed before the handler is called, so a crash cannot bring them back.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from groupqueue import conf
 from groupqueue.core import calls
@@ -20,12 +27,21 @@ from groupqueue.handlers import Handler
 from groupqueue.middleware import partition_key
 from groupqueue.worker.execution.preparation import prepare, validate_payload
 from groupqueue.worker.lease_table import LeaseTable
-from groupqueue.worker.leases import WAITING, OwnedLease
+from groupqueue.worker.leases import WAITING, OwnedLease, Source
 
 # The first read is small, because the next message may already have another topic.
-FIRST_READ_SIZE, READ_GROWTH = 16, 8
+FIRST_READ_SIZE = 16
+READ_GROWTH = 8
 # Limits how long the dispatcher is occupied. An unfinished group continues at its next claim.
 MAX_ROUNDS = 100
+
+
+class _Request(NamedTuple):
+    """One lease's part of a round."""
+
+    survivor: Survivor
+    ids_to_record: tuple[str, ...] = ()
+    """The ids of the messages that the request removes, if `once` has to record them."""
 
 
 def coalesce(table: LeaseTable, leases: Sequence[OwnedLease]) -> Flow[None]:
@@ -34,103 +50,140 @@ def coalesce(table: LeaseTable, leases: Sequence[OwnedLease]) -> Flow[None]:
     Leases are ignored if the handler doesn't coalesce or the group is concurrent. If a call fails,
     the heads of the groups are unknown, and the caller must release the leases.
     """
-    pending = {
-        owned: _build_first_request(owned, owned.handler)
-        for owned in leases
-        if owned.handler
-        and owned.handler.coalesce
-        and not owned.lease.lane
-        and owned.state is WAITING
-    }
-    replaced: dict[OwnedLease, tuple[str, ...]] = {}
+    pending: dict[OwnedLease, _Request] = {}
+    for owned in leases:
+        if owned.state is not WAITING or owned.lease.lane:
+            continue
+        if owned.handler and owned.handler.coalesce:
+            pending[owned] = _build_first_request(owned, owned.handler)
     for _ in range(MAX_ROUNDS):
         if not pending:
             return
-        source = leases[0].source
-        replies = yield calls.worker.supersede(
-            source.prefix, list(pending.values()), rates=source.queue.rates
-        )
-        pending = {
-            owned: next_survivor
-            for (owned, survivor), reply in zip(pending.items(), replies, strict=True)
-            if (next_survivor := _apply_reply(table, owned, survivor, reply, replaced))
-        }
+        pending = yield from _run_round(table, leases[0].source, pending)
     for owned in pending:
         table.resolve(owned, Settlement.release(owned.lease))
 
 
-def _build_first_request(owned: OwnedLease, handler: Handler[Any]) -> Survivor:
-    request = Survivor(owned.lease._replace(rest=()), 0, FIRST_READ_SIZE, handler.window_ms)
+def _run_round(
+    table: LeaseTable, source: Source, requests: dict[OwnedLease, _Request]
+) -> Flow[dict[OwnedLease, _Request]]:
+    """Send the requests in one script call, and return the requests for the next round."""
+    survivors = [request.survivor for request in requests.values()]
+    replies = yield calls.worker.supersede(source.prefix, survivors, rates=source.queue.rates)
+    next_requests = {}
+    for (owned, request), reply in zip(requests.items(), replies, strict=True):
+        next_request = _apply_reply(table, owned, request, reply)
+        if next_request is not None:
+            next_requests[owned] = next_request
+    return next_requests
+
+
+def _build_first_request(owned: OwnedLease, handler: Handler[Any]) -> _Request:
+    """Return a request that keeps the head and reads the first candidates."""
+    survivor = Survivor(
+        owned.lease._replace(rest=()),
+        position=0,
+        read_limit=FIRST_READ_SIZE,
+        window_ms=handler.window_ms,
+    )
     head = owned.deliveries[0]
     retention_ms = conf.get_result_ms(head.topic, head.payload)
     if retention_ms is None:  # Not a task.
-        return request
-    # The calls in a generated group are equal. But an older one may have been restored after it
-    # ran, and `once` would then skip it.
+        return _Request(survivor)
+    # The tasks in a generated group are equal, so an older task may replace a newer task. Not so
+    # with `once`: the older task may have been restored after it ran, and would then be skipped.
     any_order = is_generated(head.group) and not handler.once
-    return request._replace(kind="result" if retention_ms else "task", any_order=any_order)
+    survivor = survivor._replace(kind="result" if retention_ms else "task", any_order=any_order)
+    return _Request(survivor)
 
 
 def _apply_reply(
-    table: LeaseTable,
-    owned: OwnedLease,
-    survivor: Survivor,
-    reply: Candidates,
-    replaced: dict[OwnedLease, tuple[str, ...]],
-) -> Survivor | None:
-    """Update a lease from a script's reply, and return the next request to send, if any.
-
-    `replaced` holds the ids of the messages that each lease's last request was to remove.
-    """
-    removed_ids = replaced.pop(owned, ())
-    if reply.status == "moved" and survivor.position:
-        return survivor._replace(lease=owned.lease, position=0, read_limit=FIRST_READ_SIZE)
-    if reply.status in ("moved", "stale"):
+    table: LeaseTable, owned: OwnedLease, request: _Request, reply: Candidates
+) -> _Request | None:
+    """Update a lease from a script's reply, and return the next request to send, if any."""
+    survivor = request.survivor
+    if reply.status == "moved" and survivor.position > 0:
+        # The survivor has moved or expired, so nothing was removed. Start again from the head.
+        head = survivor._replace(lease=owned.lease, position=0, read_limit=FIRST_READ_SIZE)
+        return _Request(head)
+    if reply.status in ("moved", "stale"):  # The head itself has moved, or the lease has ended.
         table.resolve(owned, Settlement.release(owned.lease._replace(rest=())))
         return None
-    owned.superseded_ids += removed_ids
+
+    # The survivor is now the head, and the lease covers no other message.
+    owned.superseded_ids += request.ids_to_record
     if owned.lease != survivor.lease:
         owned.lease = survivor.lease
         prepare(table, owned)
-    if owned.state is not WAITING or owned.handler is None:
+    handler = owned.handler
+    if owned.state is not WAITING or handler is None:  # Preparing has finished the lease.
         return None
-    lease, config = owned.lease, owned.source.queue
-    table.prepare(owned, owned.handler.timeout_for(config), owned.handler.label)
-    count = _count_matching(owned, owned.handler, reply.messages)
+
+    # Codecs and validators are project code, which may crash or hang.
+    table.prepare(owned, handler.timeout_for(owned.source.queue), handler.label)
+    count = _count_matching(owned, handler, reply.messages)
     table.mark_waiting(owned)
     has_more = reply.status == "more" and count == len(reply.messages)
-    if not count:
-        return survivor._replace(position=0) if has_more else None
-    newest = lease.of(reply.messages[count - 1])
-    once_database = owned.handler.once
-    if once_database and config.outbox and _may_have_committed(config, once_database, newest):
+    if count:
+        matching = reply.messages[:count]
+        return _build_next_request(owned, handler, survivor, matching, has_more=has_more)
+    if has_more:  # The script reached its limit before reading any of this group's candidates.
+        return _Request(survivor._replace(position=0))
+    return None
+
+
+def _build_next_request(
+    owned: OwnedLease,
+    handler: Handler[Any],
+    previous: Survivor,
+    matching: Sequence[Leased],
+    *,
+    has_more: bool,
+) -> _Request | None:
+    """Return a request that makes the last matching message the head, or None if that is unsafe."""
+    head = owned.lease
+    config = owned.source.queue
+    newest = head.of(matching[-1])
+    if handler.once and config.outbox and _may_have_committed(config, handler.once, newest):
         return None
-    # The newer message probably crashes for the same reason, but it always gets one delivery.
-    crashes = max(0, min(lease.crashes, owned.handler.policy_for(config.policy).max_crashes - 1))
-    # A failover could bring them back after the survivor, which only matters if they differ.
-    # Without DURABLE, it could also lose the survivor for good, and then they must run.
-    if once_database and config.durable and not is_generated(lease.group):
-        replaced[owned] = (lease.id, *(message.id for message in reply.messages[: count - 1]))
-    return survivor._replace(
-        lease=newest._replace(deliveries=1 + crashes, is_alone=lease.is_alone),
-        position=count,
-        read_limit=min(survivor.read_limit * READ_GROWTH, calls.worker.MAX_BATCH)
-        if has_more
-        else 0,
+
+    # The newest message inherits the head's crashes, because it probably crashes for the same
+    # reason. It stays below the limit, so that it always gets one delivery.
+    max_crashes = handler.policy_for(config.policy).max_crashes
+    crashes = max(0, min(head.crashes, max_crashes - 1))
+    next_read_size = min(previous.read_limit * READ_GROWTH, calls.worker.MAX_BATCH)
+    survivor = previous._replace(
+        lease=newest._replace(deliveries=1 + crashes, is_alone=head.is_alone),
+        position=len(matching),
+        read_limit=next_read_size if has_more else 0,
     )
+
+    # A failover could bring the removed messages back after the survivor has run. If `once` has
+    # recorded their ids, it skips them.
+    should_record = (
+        handler.once
+        # Otherwise the failover could lose the survivor for good, and the older messages must run.
+        and config.durable
+        # The tasks in a generated group are equal, so their order doesn't matter.
+        and not is_generated(head.group)
+    )
+    if not should_record:
+        return _Request(survivor)
+    return _Request(survivor, (head.id, *(message.id for message in matching[:-1])))
 
 
 def _may_have_committed(config: conf.QueueConfig, using: str, lease: Lease) -> bool:
-    """Return whether `once` may skip a call, which then must not replace others.
+    """Return whether `once` may skip a message. If so, it must not replace other messages.
 
-    After a loss, the outbox can resend a call that has run behind one that was committed later.
-    If that call is still running, `verifies_lease` in `call_once` keeps it from committing.
+    For example, A has run, B is published, and after a data loss the outbox resends A behind B. If
+    A replaced B and was then skipped, no call would see B's changes. If A's first call is still
+    running, `verifies_lease` in `call_once` keeps that call from committing.
     """
     from groupqueue.worker.execution import inbox  # noqa: PLC0415 - needs the outbox app
 
     delivery = Delivery(lease, config.codec.decode(lease.payload), config.name)
     try:
-        return inbox.is_committed(using, delivery) is not False
+        return inbox.is_committed(using, delivery) is not False  # None means unknown.
     except Exception:  # The head's own call reports that the database is unavailable.
         return True
 
@@ -140,8 +193,10 @@ def _count_matching(owned: OwnedLease, handler: Handler[Any], messages: Sequence
 
     Each must be valid, and have the same topic, task and `partition_headers` values as the head.
     """
-    config, head = owned.source.queue, owned.deliveries[0]
+    config = owned.source.queue
+    head = owned.deliveries[0]
     partition = partition_key(config.middleware, head.headers)
+    # For tasks, `signal_sender` is the topic's handler, which finds each task's own handler.
     resolve = handler.signal_sender.resolve
     for count, message in enumerate(messages):
         try:
@@ -156,6 +211,7 @@ def _count_matching(owned: OwnedLease, handler: Handler[Any], messages: Sequence
         # Compare the names first, because resolving another task would import it.
         if resolve and (delivery.name != head.name or resolve(delivery) is not handler):
             return count
-        if validate_payload(handler, delivery):
+        validation_error = validate_payload(handler, delivery)
+        if validation_error:
             return count
     return len(messages)

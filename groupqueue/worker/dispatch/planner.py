@@ -39,10 +39,20 @@ class Planner:
         reserve: Reserve | None = None,
         watch_window: WatchWindow | None = None,
     ) -> None:
+        """Initialise the planner.
+
+        Args:
+            table: Holds the leases.
+            use_windows: Whether groups wait for their batching windows.
+            runs_suspects: Whether to run messages suspected of crashes, or else quarantine them.
+            reserve: In the isolation process, reserves the whole worker for a suspect.
+            watch_window: Called when a task's group has been parked for its window.
+        """
         self._table = table
         self._use_windows = use_windows
         self._watch_window = watch_window
         self._ready: list[HandlerCall] = []
+        """Calls that bypass the batcher. The quarantine shares this list, so never replace it."""
         self.batcher = CrossGroupBatcher()
         self.quarantine = Quarantine(table, self._ready if runs_suspects else None, reserve)
 
@@ -56,102 +66,137 @@ class Planner:
 
         Return whether any messages were returned to the shard, which changes what is due there.
         """
-        table, now = self._table, time.monotonic()
-        claimed, prepared, is_plain = table.take_claimed(), [], True
+        table = self._table
+        now = time.monotonic()
+        claimed = table.take_claimed()
+        prepared = []
+        combines_messages = False
         for owned in claimed:
             if now >= owned.expires_at:  # The reply came late, so the group may have a new holder.
                 table.give_back([owned])
-            elif (
-                (yield from self._guard(self.quarantine.review(owned), [owned]))
-                if (owned.lease.deliveries > 1 and owned.lease.crashes > 0)
-                or owned.was_interrupted
-                or owned.source.is_isolated
-                else prepare(table, owned)
-            ):
+                continue
+            # `crashes` is computed, so skip it for a first delivery.
+            has_crashed = owned.lease.deliveries > 1 and owned.lease.crashes > 0
+            if has_crashed or owned.was_interrupted or owned.source.is_isolated:
+                is_prepared = yield from self._guard(self.quarantine.review(owned), [owned])
+            else:
+                is_prepared = prepare(table, owned)
+            if is_prepared:
                 prepared.append(owned)
                 if owned.batch_size > 1 or (owned.handler and owned.handler.coalesce):
-                    is_plain = False
+                    combines_messages = True
+
         has_returned = False
-        if is_plain:
-            extender.record_fetch(len(claimed), ())
+        if combines_messages:
+            has_returned = yield from self._combine_messages(extender, prepared, len(claimed))
         else:
-            leased = _count_messages(prepared)
-            yield from self._coalesce_or_park(prepared)
-            prepared = [owned for owned in prepared if owned.state is WAITING]
-            has_returned = _count_messages(prepared) < leased
-            batches = [owned for owned in prepared if owned.batch_size > 1]
-            yield from self._extend(extender, batches)
-            extender.record_fetch(len(claimed), batches)
-        for owned in prepared:
-            if owned.state is not WAITING:
-                continue
-            if self.batcher.waiting or (not is_plain and is_mixable(owned)):
-                if replaced := self.batcher.take_replaced(owned):
-                    table.give_back(replaced)
-                self.batcher.add(owned)
-            elif owned.handler:
-                self._ready.append(HandlerCall(owned.handler, (owned,), owned.deliveries[:]))
+            extender.record_fetch(len(claimed), ())
+        self._build_calls(prepared)
         return has_returned
 
     def take_ready(self, spare: int = 0) -> list[HandlerCall]:
         """Return the calls to queue now. `spare` is the number that may be prefetched."""
-        table, batcher = self._table, self.batcher
+        table = self._table
+        batcher = self.batcher
         calls = self._ready[:]
         self._ready.clear()
-        if batcher.queue or not batcher.waiting:  # A batch is still being filled.
-            return calls
-        # Prefetching behind a batch, which is usually slow, would only give the lease back.
-        others = [*calls, *list(table.queued), *list(table.running)]
-        used, has_batch = len(others), any(len(call.leases) > 1 for call in others)
+        if batcher.gathering_from or not batcher.waiting:
+            return calls  # The batcher is still filling a batch, or has no calls.
+        calls_ahead = calls + list(table.queued) + list(table.running)
+        load = len(calls_ahead)
+        is_behind_batch = any(len(call.leases) > 1 for call in calls_ahead)
         while batcher.waiting:
-            if used >= table.concurrency + (0 if has_batch or batcher.is_next_mixable else spare):
+            # A cross-group batch is usually slow, so a call that was prefetched behind it would
+            # only be given back. The batch itself isn't prefetched either.
+            may_prefetch = not is_behind_batch and not batcher.is_next_mixable
+            capacity = table.concurrency + spare if may_prefetch else table.concurrency
+            if load >= capacity:
                 break
-            calls.append(batcher.take())
-            used, has_batch = used + 1, has_batch or len(calls[-1].leases) > 1
+            call = batcher.take()
+            calls.append(call)
+            load += 1
+            if len(call.leases) > 1:
+                is_behind_batch = True
         return calls
 
     def update(self, now: float) -> bool:
-        """Divide the batches that have failed, and release the leases that have waited too long.
+        """Divide the batches that have failed, and give back the leases that have waited too long.
 
-        Return whether leases were given back that must not be held while the next batch runs.
+        Return whether leases were given back while other calls are still waiting. The caller must
+        then settle first, so that those leases aren't held while the next batch runs.
         """
         table = self._table
         while table.splits:
+            failed = table.splits.popleft()
             # Decode again, because the failed call may have modified or acknowledged deliveries.
-            self.batcher.split([owned for owned in table.splits.popleft() if prepare(table, owned)])
-        if overdue := self.batcher.take_overdue(now) if self.batcher.waiting else ():
-            table.give_back(overdue)
-        return bool(overdue and self.batcher.waiting)
+            prepared = [owned for owned in failed if prepare(table, owned)]
+            self.batcher.split(prepared)
+        if not self.batcher.waiting:
+            return False
+        overdue = self.batcher.take_overdue(now)
+        if not overdue:
+            return False
+        table.give_back(overdue)
+        return bool(self.batcher.waiting)
 
     def give_back(self, *, keep_splits: bool) -> None:
         """Give back the waiting leases, optionally except for the parts of a failed batch."""
         self._table.give_back(self.batcher.take_all(keep_splits=keep_splits))
 
+    def _build_calls(self, prepared: Sequence[OwnedLease]) -> None:
+        """Give each lease a call of its own, or pass it to the cross-group batcher."""
+        batcher = self.batcher
+        for owned in prepared:
+            if owned.state is not WAITING:  # It has been parked or finished since it was prepared.
+                continue
+            # While the batcher has calls, every lease goes there to keep the claim order.
+            if batcher.waiting or (owned.batch_size > 1 and is_mixable(owned)):
+                if replaced := batcher.take_replaced(owned):
+                    self._table.give_back(replaced)
+                batcher.add(owned)
+            elif owned.handler:
+                self._ready.append(HandlerCall(owned.handler, (owned,), owned.deliveries[:]))
+
+    def _combine_messages(
+        self, extender: LeaseExtender, prepared: Sequence[OwnedLease], claimed_count: int
+    ) -> Flow[bool]:
+        """Apply windows, coalescing and batching. Return whether the shard got messages back."""
+        leased_before = _count_messages(prepared)
+        yield from self._coalesce_or_park(prepared)
+        waiting = [owned for owned in prepared if owned.state is WAITING]
+        has_returned = _count_messages(waiting) < leased_before
+        batches = [owned for owned in waiting if owned.batch_size > 1]
+        yield from self._extend(extender, batches)
+        extender.record_fetch(claimed_count, batches)
+        return has_returned
+
     def _coalesce_or_park(self, prepared: Sequence[OwnedLease]) -> Flow[None]:
-        leases = [
-            owned
-            for owned in prepared
-            if owned.handler and (owned.handler.coalesce or owned.batch_size > 1)
-            if owned.handler.coalesce or owned.handler.window_ms
-        ]
+        leases = [owned for owned in prepared if _may_coalesce_or_park(owned)]
         if self._use_windows:
             yield from self._guard(open_windows(self._table, leases, self._watch_window), leases)
         yield from self._guard(coalesce(self._table, leases), leases)
 
     def _extend(self, extender: LeaseExtender, batches: list[OwnedLease]) -> Flow[None]:
-        table, batcher = self._table, self.batcher
-        if batches and batcher.queue == batches[0].source.queue.name and batcher.room > 0:
-            # These leases share the remaining capacity of the cross-group batch.
+        """Add more of their groups' messages to the leases of batch handlers."""
+        table = self._table
+        batcher = self.batcher
+        is_gathering = bool(batches) and batcher.gathering_from == batches[0].source.queue.name
+        if is_gathering and batcher.room > 0:
+            # The leases that will join the cross-group batch share its remaining capacity.
             joining = [owned for owned in batches if is_mixable(owned)]
-            batches = [owned for owned in batches if not is_mixable(owned)]
-            room = table.clamp(batcher.room - sum(len(owned.deliveries) for owned in joining))
+            separate = [owned for owned in batches if not is_mixable(owned)]
+            already_leased = sum(len(owned.deliveries) for owned in joining)
+            room = table.clamp(batcher.room - already_leased)
             yield from extender.extend(joining, room, batcher.remaining_bytes)
-        yield from extender.extend(batches, table.messages_left)
+        else:
+            separate = batches
+        yield from extender.extend(separate, table.messages_left)
 
     def _guard(self, flow: Flow[bool] | Flow[None], leases: Sequence[OwnedLease]) -> Flow[bool]:
-        """Run a flow. If a call to Redis fails, release the leases whatever their heads now are."""
+        """Return a flow's result. If a call to Redis fails, release the leases and return False."""
         try:
-            return bool((yield from flow))
+            result = yield from flow
+            return bool(result)
         except GroupQueueError as error:
             log.warning(
                 "Could not prepare messages for their handlers; releasing the groups: %s",
@@ -160,9 +205,18 @@ class Planner:
             )
         for owned in leases:
             if owned.state < FINISHED:
+                # The failed call may have replaced the head. An empty id matches any head.
                 any_head = owned.lease._replace(id="")
                 self._table.resolve(owned, Settlement.release(any_head, ERROR_DELAY_SECONDS))
         return False
+
+
+def _may_coalesce_or_park(owned: OwnedLease) -> bool:
+    handler = owned.handler
+    if handler is None:
+        return False
+    has_batching_window = owned.batch_size > 1 and handler.window_ms > 0
+    return handler.coalesce or has_batching_window
 
 
 def _count_messages(leases: Sequence[OwnedLease]) -> int:

@@ -19,6 +19,9 @@ MAX_PREFETCH = 63
 # Queued leases are given back once the process has been at capacity for this long.
 PREFETCH_TIMEOUT_SECONDS = 0.05
 
+# No queue is ever this short.
+_NOT_WAITING = -1
+
 
 class Prefetch:
     """Decides how many calls may be queued behind the running ones."""
@@ -27,8 +30,8 @@ class Prefetch:
         self.is_enabled = is_enabled
         self._table = table
         self._is_low = threading.Event()
-        self._low_count = -1
-        """The number of queued calls at which to set `_is_low`, or -1 if nobody is waiting."""
+        self._low_count = _NOT_WAITING
+        """The number of queued calls at which to set `_is_low`."""
         self._average_seconds = float("inf")
         """A moving average of the time per lease. A slow lease raises it immediately."""
 
@@ -67,7 +70,7 @@ class Prefetch:
         self._low_count = count
         if len(queued) > count:  # A call may have started after the first check.
             self._is_low.wait(seconds)
-        self._low_count = -1
+        self._low_count = _NOT_WAITING
 
     def wake_if_low(self) -> None:
         """End `wait_until_at_most` if few enough calls are queued.
@@ -75,9 +78,13 @@ class Prefetch:
         An empty queue only counts once a call can start. Until then, the dispatcher would usually
         wake up just to wait for the last handler to release the GIL.
         """
-        table, queued = self._table, len(self._table.queued)
-        is_low = queued <= self._low_count and (queued or len(table.running) < table.concurrency)
-        if is_low and not self._is_low.is_set():
+        table = self._table
+        queued = len(table.queued)
+        if queued > self._low_count:
+            return
+        if queued == 0 and len(table.running) >= table.concurrency:
+            return
+        if not self._is_low.is_set():  # Checking is cheaper than setting, which takes a lock.
             self._is_low.set()
 
     def record_duration(self, seconds: float) -> None:
@@ -86,7 +93,11 @@ class Prefetch:
         No lock is needed, because losing a sample to a race condition is harmless.
         """
         average = self._average_seconds
+        # Cap the old average, so that prefetching resumes soon after a very slow lease.
         if average > PREFETCH_WINDOW_SECONDS:  # noqa: PLR1730 - faster than min()
             average = PREFETCH_WINDOW_SECONDS
-        average += (seconds - average) / 5
-        self._average_seconds = average if average * 2 > seconds else seconds / 2
+        average += (seconds - average) / 5  # The new sample has a weight of one fifth.
+        # A single slow lease must reduce prefetching at once.
+        if average < seconds / 2:  # noqa: PLR1730 - faster than max()
+            average = seconds / 2
+        self._average_seconds = average

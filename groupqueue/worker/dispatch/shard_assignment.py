@@ -30,9 +30,8 @@ class ShardAssignment:
 
         `peers` is the number of workers that share the shards, including this one.
         """
-        self.watched = frozenset(
-            self.order[: math.ceil(WATCHERS_PER_SHARD * self.shards / max(peers, 1))]
-        )
+        count = math.ceil(WATCHERS_PER_SHARD * self.shards / max(peers, 1))
+        self.watched = frozenset(self.order[:count])
 
     def poll_seconds(self, shard: int, base_seconds: float) -> float:
         """Return how many seconds to wait before polling an empty shard again.
@@ -50,5 +49,6 @@ class ShardAssignment:
 
         The number of shards returned equals the number that the worker watches.
         """
-        first, self._cursor = self._cursor, self._cursor + len(self.watched)
+        first = self._cursor
+        self._cursor += len(self.watched)
         return {self.order[index % self.shards] for index in range(first, self._cursor)}

@@ -16,7 +16,7 @@ from groupqueue.common.service_threads import ServiceThread, mark_busy, mark_idl
 from groupqueue.core import calls
 from groupqueue.core.calls import FetchResult, Flow
 from groupqueue.core.calls.worker import Preference
-from groupqueue.core.settlements import Settled
+from groupqueue.core.settlements import Settled, Settlement
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport.flows import perform_flow
 from groupqueue.transport.redis import RedisTransport
@@ -43,6 +43,8 @@ BASE_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 5.0
 ERROR_DELAY_SECONDS = 0.5
 # How long the isolation process waits for the queue's rate limit, rather than exiting.
 MAX_RATE_WAIT_MS = 10_000
+# A monotonic time that has always passed.
+POLL_NOW = 0.0
 
 
 class PendingFetch(NamedTuple):
@@ -58,7 +60,13 @@ class PendingFetch(NamedTuple):
 
 
 class ShardClient:
-    """Settles and claims leases on one shard of a queue. Used by the dispatcher thread."""
+    """Settles and claims leases on one shard of a queue.
+
+    The thread that acts as the dispatcher owns the client, with two exceptions. While
+    `is_unavailable` is set, a ShardRecovery thread uses the client and nothing is fetched. While
+    `is_listening` is set, a WakeupListener thread is in `wait_for_wakeup`. Each of these threads
+    clears its flag when it is done.
+    """
 
     def __init__(
         self,
@@ -70,7 +78,8 @@ class ShardClient:
         shares: ClaimShares,
     ) -> None:
         self.source = source
-        self.config, self.shard = source.queue, source.shard
+        self.config = source.queue
+        self.shard = source.shard
         self.assignment = ShardAssignment(1)
         """Shared by all shards of the queue, and set by their ShardRotation."""
         self.requested_at = 0.0
@@ -80,10 +89,10 @@ class ShardClient:
         self.is_listening = False
         """Whether a WakeupListener is waiting on this shard."""
         self.transport = transport
-        self.next_due = 0.0
-        """The monotonic time of the next poll. 0 means immediately."""
+        self.next_due = POLL_NOW
+        """The monotonic time of the next poll."""
         self.paused_until = 0.0
-        """The monotonic time at which the backoff after an error ends."""
+        """The monotonic time before which nothing is fetched, for example after an error."""
         self.is_unavailable = False
         """Whether a fetch got no reply. Only ShardRecovery clears this flag."""
         self.is_connected = False
@@ -97,11 +106,13 @@ class ShardClient:
         self.extender = LeaseExtender(table)
         self._table = table
         self._worker_id = worker_id
-        self._prefix, self._visibility_ms = source.prefix, source.visibility_ms
+        self._prefix = source.prefix
+        self._visibility_ms = source.visibility_ms
         self._shares = shares
         self._uncertain: set[OwnedLease] = set()
         """Leases whose settlement was sent, but whose reply was lost."""
         self._fetch_number = 0
+        """The sequence number of the last fetch, with which `recover` invalidates that fetch."""
         self._consecutive_errors = 0
         self._outage = OutageLogger(self.config.name, self.shard)
 
@@ -119,19 +130,31 @@ class ShardClient:
 
     def should_listen(self, now: float) -> bool:
         """Return whether to listen for a wake-up signal, assuming that a handler thread is free."""
-        if self.is_listening or self.min_priority or self.source.is_isolated:
+        if self.is_listening:
+            return False
+        # A signal wakes only one worker, which must be able to claim whichever group is due.
+        if self.min_priority or self.source.is_isolated:
             return False
         return self.next_due > now and self.shard in self.assignment.watched
+
+    def record_wakeup(self) -> None:
+        """Request a fetch from this shard, even if the process has no room for more leases."""
+        self.next_due = POLL_NOW
+        self.has_wakeup = True
 
     def start_fetch(
         self, groups: int, free_threads: int = 0, max_messages: int | None = None
     ) -> PendingFetch:
         """Send a request that settles finished leases and claims up to `groups` new ones.
 
-        `free_threads` groups could start immediately. Further ones are shared with idle workers.
+        `free_threads` is the number of groups that could start immediately. Redis leaves some of
+        the other due groups to idle workers. `max_messages` limits the total over all new leases.
         """
-        source, preference = self.source, self._shares.preference(groups)
-        lease_size = 1 if source.is_isolated else source.max_batch or self.extender.claim_size
+        source = self.source
+        preference = self._shares.preference(groups)
+        lease_size = source.max_batch or self.extender.claim_size
+        if source.is_isolated:
+            lease_size = 1  # A suspect runs alone.
         if max_messages is not None and groups:
             lease_size = min(lease_size, max_messages // groups)
         finished = source.finished[: calls.worker.MAX_LEASES_PER_CALL]
@@ -139,7 +162,7 @@ class ShardClient:
         if groups:
             self.requested_at = requested_at
         self._fetch_number += 1
-        settlements = [settlement for owned in finished if (settlement := owned.settlement)]
+        settlements = [owned.settlement for owned in finished if owned.settlement]
         get_reply = self.transport.begin(
             calls.worker.fetch(
                 self._prefix,
@@ -174,16 +197,9 @@ class ShardClient:
             return
         self._consecutive_errors = 0
         self._outage.record_success()
-        self.is_connected, self.has_wakeup = True, False
-        self._table.remove(fetch.finished)
-        for owned, settled in zip(fetch.finished, reply.settled, strict=True):
-            if owned.error is not None or settled.word != "ok" or not owned.started:
-                report_settlement(
-                    self._table, owned, settled, is_uncertain=owned in self._uncertain
-                )
-                if not owned.started:
-                    self._shares.refund(was_preferred=owned.was_preferred)
-        self._uncertain.difference_update(fetch.finished)
+        self.is_connected = True
+        self.has_wakeup = False
+        self._remove_settled(fetch, reply)
         add_leases(
             self._table,
             self.source,
@@ -193,17 +209,39 @@ class ShardClient:
             preferred=fetch.preference.preferred,
         )
         self._shares.charge(fetch.preference, len(reply.rows))
-        self.is_drained = len(reply.rows) < fetch.groups and reply.wait_ms != 0
-        if self.source.is_isolated and self.is_drained and 0 < reply.wait_ms <= MAX_RATE_WAIT_MS:
-            self.is_drained, self.paused_until = False, time.monotonic() + reply.wait_ms / 1000
-        self.has_backlog = reply.wait_ms == 0
-        self.next_due = (
-            0.0 if self.has_backlog else time.monotonic() + self._poll_delay_seconds(reply.wait_ms)
-        )
+        self._schedule_poll(fetch, reply)
 
     def run(self, flow: Flow[T]) -> T:
         """Run a flow of the planner, without retrying its calls or waiting for a failover."""
-        return perform_flow(flow, lambda call: self.transport.begin(call)())
+        return perform_flow(flow, self._perform_once)
+
+    def _perform_once(self, call: calls.ScriptCall[T]) -> T:
+        get_reply = self.transport.begin(call)
+        return get_reply()
+
+    def _remove_settled(self, fetch: PendingFetch, reply: FetchResult) -> None:
+        """Remove the leases that a fetch has settled, and report any unusual results."""
+        self._table.remove(fetch.finished)
+        for owned, settled in zip(fetch.finished, reply.settled, strict=True):
+            if owned.started and owned.error is None and settled.word == "ok":
+                continue  # An ordinary success.
+            report_settlement(self._table, owned, settled, is_uncertain=owned in self._uncertain)
+            if not owned.started:
+                self._shares.refund(was_preferred=owned.was_preferred)
+        self._uncertain.difference_update(fetch.finished)
+
+    def _schedule_poll(self, fetch: PendingFetch, reply: FetchResult) -> None:
+        """Decide when to poll again. `reply.wait_ms` is the time until the next group is due."""
+        self.has_backlog = reply.wait_ms == 0
+        self.is_drained = len(reply.rows) < fetch.groups and not self.has_backlog
+        # The isolation process exits once it is drained, but waits out a short rate limit.
+        if self.source.is_isolated and self.is_drained and 0 < reply.wait_ms <= MAX_RATE_WAIT_MS:
+            self.is_drained = False
+            self.paused_until = time.monotonic() + reply.wait_ms / 1000
+        if self.has_backlog:
+            self.next_due = POLL_NOW
+        else:
+            self.next_due = time.monotonic() + self._poll_delay_seconds(reply.wait_ms)
 
     def _poll_delay_seconds(self, wait_ms: int) -> float:
         """Return how many seconds to wait before the next poll. `wait_ms` is the server's hint."""
@@ -211,7 +249,9 @@ class ShardClient:
         if self.min_priority:
             base_seconds = POLL_SECONDS * max(1, len(self.assignment.watched) / MAX_POLLED_SHARDS)
         seconds = self.assignment.poll_seconds(self.shard, base_seconds)
-        return seconds if wait_ms < 0 else min(wait_ms / 1000, seconds)
+        if wait_ms < 0:  # No group has a due time.
+            return seconds
+        return min(wait_ms / 1000, seconds)
 
     def _process_error(self, fetch: PendingFetch, error: GroupQueueError) -> None:
         self.is_connected = self.has_backlog = False
@@ -221,7 +261,9 @@ class ShardClient:
             self.is_unavailable = True
             self.is_drained = False
             self._uncertain.update(fetch.finished)
-        self.paused_until = time.monotonic() + self.record_error(error)
+        failed_at = time.monotonic()
+        backoff_seconds = self.record_error(error)
+        self.paused_until = failed_at + backoff_seconds
 
     def wait_for_wakeup(
         self, seconds: float, *, should_continue: Callable[[], bool] | None = None
@@ -258,9 +300,8 @@ class ShardClient:
     def record_error(self, error: GroupQueueError) -> float:
         """Log an error and return the backoff delay in seconds."""
         self._consecutive_errors += 1
-        ceiling = min(
-            BASE_BACKOFF_SECONDS * 2.0 ** min(self._consecutive_errors, 60), MAX_BACKOFF_SECONDS
-        )
+        exponent = min(self._consecutive_errors, 60)  # A long outage must not overflow the float.
+        ceiling = min(BASE_BACKOFF_SECONDS * 2.0**exponent, MAX_BACKOFF_SECONDS)
         delay_seconds = ceiling * (0.5 + random.random() / 2)  # noqa: S311 - jitter
         self._outage.record_failure(error)
         return delay_seconds
@@ -277,7 +318,7 @@ def add_leases(
 ) -> None:
     """Add a fetch's leases to the table, and send the signals for the messages that it removed."""
     expires_at = requested_at + source.visibility_seconds
-    if reply.rows:
+    if reply.rows:  # A reply without leases doesn't list the paused topics.
         source.paused_topics = reply.paused_topics
     table.add(Claims(source, reply.rows, reply.places, expires_at, lease_size, preferred))
     signals.send_expired(source.queue.name, reply.expired)
@@ -287,26 +328,22 @@ def add_leases(
 def report_settlement(
     table: LeaseTable, owned: OwnedLease, settled: Settled, *, is_uncertain: bool = False
 ) -> None:
-    """Log the result of a settlement and send the matching signals."""
-    # Drop the reference, because the traceback keeps the handler's local variables alive.
-    settlement, exception, owned.error = owned.settlement, owned.error, None
+    """Log the result of a settlement and send the matching signals.
+
+    `is_uncertain` means that the settlement was sent before, and that the reply was lost. If Redis
+    rejects the settlement now, the first attempt may be what ended the lease.
+    """
+    settlement = owned.settlement
+    exception = owned.error
+    owned.error = None  # Its traceback keeps the handler's local variables alive.
     if settlement is None or (settlement.outcome == "release" and not owned.started):
         return  # No work was done, so it doesn't matter if the lease had already ended.
-    fields = {"group": owned.lease.group, "message_id": owned.lease.id, "word": settled.word}
     if settled.word == "ok":
         if settlement.outcome in ("dead", "dead_group", "halt"):
-            signals.send(
-                signals.group_halted if settlement.outcome == "halt" else signals.message_dead,
-                owned.handler,
-                delivery=owned.delivery,
-                message_id=owned.lease.id if owned.delivery is None else owned.delivery.id,
-                group=owned.lease.group,
-                queue=owned.source.queue.name,
-                reason=settlement.value,
-                error=settlement.error,
-                exception=exception,
-            )
-    elif is_uncertain:
+            _send_exhausted_signal(owned, settlement, exception)
+        return
+    fields = {"group": owned.lease.group, "message_id": owned.lease.id, "word": settled.word}
+    if is_uncertain:
         log.info(
             "Could not confirm that the message's outcome was recorded, because the server's"
             " reply was lost. If it was not recorded, the message will be delivered again",
@@ -321,6 +358,22 @@ def report_settlement(
         mark_lost(table, [owned])
 
 
+def _send_exhausted_signal(
+    owned: OwnedLease, settlement: Settlement, exception: BaseException | None
+) -> None:
+    signals.send(
+        signals.group_halted if settlement.outcome == "halt" else signals.message_dead,
+        owned.handler,
+        delivery=owned.delivery,
+        message_id=owned.lease.id if owned.delivery is None else owned.delivery.id,
+        group=owned.lease.group,
+        queue=owned.source.queue.name,
+        reason=settlement.value,
+        error=settlement.error,
+        exception=exception,
+    )
+
+
 class WakeupListener(ServiceThread):
     """Waits for wake-up signals on one shard, using a dedicated connection."""
 
@@ -333,7 +386,7 @@ class WakeupListener(ServiceThread):
     def listen(self, seconds: float) -> None:
         """Start waiting up to `seconds` for a wake-up signal in the background.
 
-        The wait ends with a call to either `on_wakeup` or `on_timeout`.
+        The wait ends with a call to `wake`, which gets the client if a signal arrived, or None.
         """
         self._client.is_listening = True
         self._requests.put(seconds)

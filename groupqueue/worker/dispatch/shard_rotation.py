@@ -8,12 +8,12 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
 
 from groupqueue.core.calls.worker import Heartbeat
 from groupqueue.worker.dispatch.shard_assignment import ShardAssignment
-from groupqueue.worker.dispatch.shard_client import ShardClient, ShardRecovery
+from groupqueue.worker.dispatch.shard_client import POLL_NOW, ShardClient, ShardRecovery
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -23,10 +23,10 @@ SHARD_AFFINITY_SECONDS = 0.05
 BUSY_POLL_SECONDS = 0.25
 # How long a worker advertises a backlog to its peers: two heartbeats.
 BACKLOG_REPORT_SECONDS = 11.0
-
-_REQUESTED_AT = attrgetter("requested_at")
 # If a fetch takes this long to fail, the server is considered unresponsive.
 HUNG_SERVER_SECONDS = 1.0
+
+_REQUESTED_AT = attrgetter("requested_at")
 
 
 class Fetcher:
@@ -52,19 +52,23 @@ class Fetcher:
         """
         now = time.monotonic()
         for rotation in self._rotations:
-            candidates = (
-                ((rotation.clients[0], True),)
-                if len(rotation.clients) == 1
-                else rotation.candidates(now, has_capacity=count_claimable() > 0)
-            )
+            candidates: Iterable[tuple[ShardClient, bool]]
+            if len(rotation.clients) == 1:
+                candidates = [(rotation.clients[0], True)]
+            else:
+                candidates = rotation.candidates(now, has_capacity=count_claimable() > 0)
             for client, may_claim in candidates:
-                # If all threads are busy, a fetch that claims nothing passes the wake-up signal on.
-                is_needed = client.source.finished or client.has_wakeup
-                if (
-                    is_needed or (client.next_due <= now and count_claimable())
-                ) and client.is_ready(now):
+                needs_fetch = (
+                    # There are leases to settle.
+                    client.source.finished
+                    # If all threads are busy, the fetch passes the signal on to another worker.
+                    or client.has_wakeup
+                    # A poll is due, and the process has room for what it finds.
+                    or (client.next_due <= now and count_claimable() > 0)
+                )
+                if needs_fetch and client.is_ready(now):
                     yield client, may_claim
-                    if client.is_unavailable:
+                    if client.is_unavailable:  # The caller's fetch got no reply.
                         self.recover(rotation, client, now)
 
     def recover(self, rotation: ShardRotation, client: ShardClient, sent_at: float) -> None:
@@ -92,12 +96,15 @@ class ShardRotation:
         """The clients of the shards that are in use."""
         self.assignment = first.assignment
         self._watched = self.assignment.watched
+        """The watched shards at the last `sync_layout`. Heartbeats replace the assignment's set."""
         self._affinity_until = 0.0
+        """Until this monotonic time, a fetch that settles also claims, whatever else is due."""
         self._resize(self.config.shards.layout.in_use)
 
     def sync_layout(self) -> None:
         """Add or retire shards to match the shard layout, and poll newly watched shards."""
-        if (shards := self.config.shards.layout.in_use) != len(self.active):
+        shards = self.config.shards.layout.in_use
+        if shards != len(self.active):
             self._resize(shards)
             log.info(
                 "Queue %r now uses %s",
@@ -105,9 +112,10 @@ class ShardRotation:
                 "1 shard" if shards == 1 else f"{shards} shards",
                 extra={"action": "shards_changed", "queue": self.config.name, "shards": shards},
             )
-        if (watched := self.assignment.watched) is not self._watched:
+        watched = self.assignment.watched  # Read it once, because a heartbeat may replace it.
+        if watched is not self._watched:
             for shard in watched - self._watched:
-                self.clients[shard].next_due = 0.0
+                self.clients[shard].next_due = POLL_NOW
             self._watched = watched
 
     def candidates(self, now: float, *, has_capacity: bool) -> Iterator[tuple[ShardClient, bool]]:
@@ -117,21 +125,26 @@ class ShardRotation:
         before those leases were settled, their finished messages would be delivered again.
         """
         settling = [client for client in self.clients if client.source.finished]
+        # A fetch that settles normally claims too, so a busy shard could keep all the capacity.
+        # From time to time, only settle, and let the shard that has waited longest claim first.
         should_switch = False
         if settling and has_capacity and now >= self._affinity_until:
             self._affinity_until = now + SHARD_AFFINITY_SECONDS
             self._schedule_polls(now)
             should_switch = any(not client.source.finished for client in self._due_clients(now))
         for client in sorted(settling, key=_REQUESTED_AT):
-            yield client, not should_switch and client.shard < len(self.active)
+            is_active = client.shard < len(self.active)
+            yield client, is_active and not should_switch
         for client in sorted(self._due_clients(now), key=_REQUESTED_AT):
-            if should_switch or client not in settling:
+            has_had_turn = not should_switch and client in settling
+            if not has_had_turn:
                 yield client, True
 
     def get_peer_fields(self, *, is_idle: bool) -> dict[str, str | int]:
         """Return the fields that the heartbeat on shard 0 shares with other workers.
 
-        See sample_peers in lua/worker/_registry.lua.
+        Workers with the same "peer" value divide the shards between them. "behind" names a shard
+        with a backlog, for other workers to poll. See sample_peers in lua/worker/_registry.lua.
         """
         if len(self.active) == 1:
             return {}
@@ -162,21 +175,27 @@ class ShardRotation:
         return [client for client in self.active if client.next_due <= now and client.is_ready(now)]
 
     def _schedule_polls(self, now: float) -> None:
+        """Poll the watched shards that have no listener and haven't been claimed from lately."""
         for shard in self._watched:
             client = self.clients[shard]
             if not client.is_listening and now - client.requested_at >= BUSY_POLL_SECONDS:
-                client.next_due = 0.0
+                client.next_due = POLL_NOW
 
     def _resize(self, shards: int) -> None:
+        """Make the first `shards` shards active, creating any clients that are missing."""
         if shards == len(self.active):
             return
-        self.clients += map(self.clients[0].for_shard, range(len(self.clients), shards))
+        for shard in range(len(self.clients), shards):
+            self.clients.append(self.clients[0].for_shard(shard))
         self.assignment = ShardAssignment(shards)
         self._watched = self.assignment.watched
         for position, shard in enumerate(self.assignment.order):
             client = self.clients[shard]
-            # Make workers that start at the same time begin on different shards.
-            client.assignment, client.requested_at = self.assignment, position - shards
+            client.assignment = self.assignment
+            # These negative times sort the shards in the assignment's random order, so workers that
+            # start together begin on different shards.
+            client.requested_at = position - shards
             # Fetch from every shard even if all threads are busy: readiness probes depend on it.
-            client.next_due, client.has_wakeup, client.is_drained = 0.0, True, False
+            client.record_wakeup()
+            client.is_drained = False
         self.active = self.clients[:shards]
