@@ -1,4 +1,14 @@
-"""Record the status of a task's attempts, and send Django's signals."""
+"""Record the status of a task's attempts, and send Django's signals.
+
+A task's *record* in Redis is a list of *entries*, one for each change of status. `_record` appends
+an entry at the cost of a round trip, so a first attempt that succeeds usually avoids it:
+
+1. `start` only adds a *local* entry, in memory. Readers infer the start from the group's lease.
+2. `keep` attaches the return value to the delivery, and the settlement stores both entries.
+
+Entries are written at once if the task fails or is redelivered, or if the project's code may read
+them before the settlement: through `takes_context`, or in a receiver of Django's signals.
+"""
 
 from __future__ import annotations
 
@@ -26,28 +36,31 @@ from groupqueue.tasks.compat import (
     task_finished,
     task_started,
 )
-from groupqueue.tasks.serialization import (
-    build_result,
-    deserialize_task,
-    encode_return_value,
-    serialize_error,
-)
+from groupqueue.tasks.serialization import deserialize_task
+from groupqueue.tasks.stored_results import build_result, encode_return_value, serialize_error
 
 MAX_SHARED_RESULT_BYTES = 4096
+"""The largest return value that a settlement carries if its lease has several messages."""
+_NO_TOKEN = 0
+"""The fencing token of a local entry."""
 
 
 class Attempt:
     """One delivery of a task."""
 
     worker_id: ClassVar[bytes] = b"run_until_empty"
+    """A worker replaces this with its own id when it starts."""
 
     def __init__(self, delivery: Delivery) -> None:
         self._delivery = delivery
         self._config = conf.get_config(delivery.queue)
         self._options = conf.get_backend_options(delivery.payload)
         self._entries: tuple[TaskEvent, ...] = ()
+        """The task's history, as read from Redis or built locally."""
         self._result: TaskResult[..., Any] | None = None
-        self._detail = b""
+        """The result that was sent with `task_started`, or None if nothing would have read it."""
+        self._encoded_value = b""
+        """The task's return value, once `keep` has been called."""
         self.has_finish_receivers = False
         """Whether `task_finished` had receivers when the task started."""
         self.stores_result = self._options.result_retention > 0
@@ -60,20 +73,27 @@ class Attempt:
         tell from the group's lease that it has started. When it ends, its start is stored together
         with its outcome. For the later tasks of a lease, see `task_progress`.
         """
-        return self.stores_result and (needs_history or self._delivery.deliveries != 1)
+        is_first_delivery = self._delivery.deliveries == 1
+        return self.stores_result and (needs_history or not is_first_delivery)
 
     def start(self, task: Task[..., Any], sender: type, *, needs_history: bool) -> None:
-        """Mark the task as running and send `task_started`."""
+        """Mark the task as running and send `task_started`.
+
+        `needs_history` says whether the task's context or a receiver will see the earlier attempts.
+        """
         self.has_finish_receivers = has_custom_receivers(task_finished)
         if self.must_record_start(needs_history=needs_history):
-            has_crashed = self._delivery.crashes > 0 and not needs_history
+            # Without `needs_history`, a first attempt that crashed has left no entry.
+            may_lack_first_attempt = self._delivery.crashes > 0 and not needs_history
             try:
-                self._record("RUNNING", b"", "crash" if has_crashed else "")
+                self._record("RUNNING", unrecorded="crash" if may_lack_first_attempt else "")
             except ServerUnavailable:  # Raising would use up an attempt without running the task.
                 self._start_locally()
         else:
             self._start_locally()
             if self.stores_result and not self._delivery.is_head:
+                # A lease only shows that its head has started. Setting the record's retention here
+                # asks `task_progress` to record this task's start.
                 self._delivery.task_start_ms = self._options.get_retention_ms(is_finished=False)
         # Building a result costs more than a fast task, so only do it if something will read it.
         if needs_history or self.has_finish_receivers or is_logged():
@@ -82,35 +102,29 @@ class Attempt:
 
     def get_arguments(self) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and keyword arguments for the task function."""
-        if (result := self._result) is None:
+        result = self._result
+        if result is None:  # `start` always builds it for a task that takes a context.
             return self._delivery.payload["args"], self._delivery.payload["kwargs"]
         context = [TaskContext(task_result=result)] if result.task.takes_context else []
         return [*context, *result.args], result.kwargs
 
-    def keep(self, returned: tuple[Any] | None) -> None:
-        """Give the return value to the worker, which stores it with the message's settlement.
-
-        `returned` is None if the task didn't run because `once` detected a redelivery.
-        """
+    def keep(self, return_value: Any) -> None:
+        """Give the return value to the worker, which stores it with the message's settlement."""
         if self.stores_result or self.has_finish_receivers:
-            self._detail = self._encode(returned)
-        if self.stores_result:
-            retention_ms = self._options.get_retention_ms(is_finished=True)
-            self._delivery.task_result = TaskSuccess(
-                self._delivery.lease, self._detail, retention_ms
-            )
+            self._keep_encoded(encode_return_value(self._delivery, self._config, return_value))
 
     def skip(self) -> None:
-        """Keep the return value of an earlier delivery, which `once` has found in the inbox."""
+        """Use instead of `keep` if `once` skipped the task, since an earlier delivery committed."""
         if self.stores_result:
             with contextlib.suppress(ServerUnavailable):
-                self._record("RUNNING", b"", "")  # This also reads the earlier entries.
-        self.keep(None)
+                self._record("RUNNING")  # This also reads the earlier entries.
+        self._keep_earlier_value()
 
     def must_record_success(self) -> bool:
         """Return whether the result has to be stored before the message is settled.
 
-        Receivers may look it up, and the results of a longer lease must fit in one call.
+        A receiver of `task_finished` may look the result up. A large result would make the
+        settlement of a lease with many tasks too big for one script call.
         """
         return self.stores_result and (self.has_finish_receivers or self._is_large())
 
@@ -118,19 +132,16 @@ class Attempt:
         """Store the result that was passed to `keep` if necessary, and send `task_finished`."""
         if self.must_record_success():
             try:
-                now = time.monotonic()
-                self._record("SUCCESSFUL", self._detail, "start")
-                self._delivery.result_stored_at = now
-                if self._is_large():  # If a failover loses the value, keep at least the status.
-                    self.keep((None,))
+                self._record_success()
             except StaleLease:
                 return  # Another worker has taken over.
             except GroupQueueError:  # The settlement still carries the result.
-                self._record_locally("SUCCESSFUL", self._detail)
+                self._record_locally("SUCCESSFUL", self._encoded_value)
         elif self.has_finish_receivers:
-            self._record_locally("SUCCESSFUL", self._detail)
+            self._record_locally("SUCCESSFUL", self._encoded_value)
+
         if self._result is None:
-            return
+            return  # Nothing receives or logs the signal.
         if self.has_finish_receivers:
             self._send(task_finished, sender, self._result.task)
         else:  # Django's own receiver only logs the status.
@@ -138,7 +149,11 @@ class Attempt:
             signals.send(task_finished, sender, task_result=self._result)
 
     def fail(self, error: BaseException, state: TaskState, unrecorded: Unrecorded) -> bool:
-        """Record the task's error. Return False if another worker has taken over the task."""
+        """Record the task's error. Return False if another worker has taken over the task.
+
+        `state` is READY if the task will be retried, otherwise FAILED. For `unrecorded`, see
+        `_record`.
+        """
         detail = self._config.codec.encode(self._delivery.topic, serialize_error(error), None)
         self._start_locally()
         try:
@@ -153,15 +168,18 @@ class Attempt:
 
     def send_failed(self, task: Task[..., Any], sender: type, error: BaseException) -> None:
         """Send `task_finished` for a failure that `fail()` has recorded."""
-        task, traceback = deserialize_task(self._delivery.payload, task), get_traceback(error)
+        task = deserialize_task(self._delivery.payload, task)
+        original_traceback = get_traceback(error)
         try:
             raise error  # Django's receiver logs the exception from sys.exc_info().
         except BaseException:
             self._send(task_finished, sender, task)
         finally:
-            BaseException.with_traceback(error, traceback)  # Assignment fails if it is frozen.
+            # Raising has added this frame. Assigning `__traceback__` fails on a frozen dataclass.
+            BaseException.with_traceback(error, original_traceback)
 
     def _shorten_errors(self) -> None:
+        """Shorten the stored tracebacks of earlier attempts, to limit the size of the record."""
         delivery = self._delivery
         entries = shorten_errors(self._entries, delivery.topic, self._config.codec)
         if not entries:
@@ -174,26 +192,54 @@ class Attempt:
             get_queue(self._config.name).run(flow)
 
     def _is_large(self) -> bool:
+        """Return whether the return value is too large to share a settlement with other tasks."""
         is_alone = self._delivery.is_head and not self._delivery.lease.rest
-        return not is_alone and len(self._detail) > MAX_SHARED_RESULT_BYTES
+        return not is_alone and len(self._encoded_value) > MAX_SHARED_RESULT_BYTES
 
-    def _encode(self, returned: tuple[Any] | None) -> bytes:
-        if returned is None:
-            for entry in reversed(self._entries):
-                if entry.state == "SUCCESSFUL":
-                    return entry.detail
-        return encode_return_value(self._delivery, self._config, returned[0] if returned else None)
+    def _keep_earlier_value(self) -> None:
+        """Keep the return value that an earlier delivery stored, or None if it stored none."""
+        for entry in reversed(self._entries):
+            if entry.state == "SUCCESSFUL":
+                self._keep_encoded(entry.detail)
+                return
+        self.keep(None)
+
+    def _keep_encoded(self, encoded_value: bytes) -> None:
+        self._encoded_value = encoded_value
+        if self.stores_result:
+            retention_ms = self._options.get_retention_ms(is_finished=True)
+            delivery = self._delivery
+            delivery.task_result = TaskSuccess(delivery.lease, encoded_value, retention_ms)
+
+    def _record_success(self) -> None:
+        sent_at = time.monotonic()
+        self._record("SUCCESSFUL", self._encoded_value, unrecorded="start")
+        self._delivery.result_stored_at = sent_at
+        if self._is_large():
+            # Leave the value out of the settlement. If a failover loses the write above, the
+            # settlement can still store the status.
+            self.keep(None)
 
     def _start_locally(self) -> None:
+        """Build the entries without Redis: one start for each delivery, which Django counts."""
         now_ms = time.time_ns() // 1_000_000
-        self._entries = (TaskEvent(0, "RUNNING", now_ms, self.worker_id),)
-        if earlier := self._delivery.deliveries - 1:
-            self._entries = (TaskEvent(0, "RUNNING", now_ms, b"unknown"),) * earlier + self._entries
+        start = TaskEvent(_NO_TOKEN, "RUNNING", now_ms, self.worker_id)
+        self._entries = (start,)
+        earlier_deliveries = self._delivery.deliveries - 1
+        if earlier_deliveries:
+            placeholders = [start._replace(detail=b"unknown")] * earlier_deliveries
+            self._entries = (*placeholders, start)
 
     def _record_locally(self, state: TaskState, detail: bytes) -> None:
-        self._entries += (TaskEvent(0, state, time.time_ns() // 1_000_000, detail),)
+        now_ms = time.time_ns() // 1_000_000
+        self._entries += (TaskEvent(_NO_TOKEN, state, now_ms, detail),)
 
-    def _record(self, state: TaskState, detail: bytes, unrecorded: Unrecorded) -> None:
+    def _record(self, state: TaskState, detail: bytes = b"", unrecorded: Unrecorded = "") -> None:
+        """Append an entry to the record in Redis, and read the record into `_entries`.
+
+        `detail` is the encoded error or return value. `unrecorded` names an entry to add first if
+        it is missing: the "start" of this attempt, or that of a first attempt lost in a "crash".
+        """
         if not self.stores_result:
             self._record_locally(state, detail)
             return
@@ -213,36 +259,43 @@ class Attempt:
                 read_back=read_back,
             ),
         )
-        if record := get_queue(self._config.name).run(flow):
+        record = get_queue(self._config.name).run(flow)
+        if record:
             self._entries = record.entries
 
     def _send(self, signal: Signal, sender: type, task: Task[..., Any]) -> TaskResult[..., Any]:
+        """Build a result from the entries, send it with a signal, and return it."""
         delivery = self._delivery
-        record = TaskRecord(self._entries[-1].state, delivery.group, b"", self._entries)
+        latest = self._entries[-1]
+        record = TaskRecord(latest.state, delivery.group, body=b"", entries=self._entries)
         result = build_result(task, delivery.payload, delivery.id, record, self._config.codec)
         # A record keeps only the latest attempts, but `context.attempt` must keep counting.
         if len(self._entries) >= MAX_ENTRIES:
-            result.worker_ids[:0] = ["unknown"] * (delivery.deliveries - result.attempts)
+            dropped_attempts = delivery.deliveries - result.attempts
+            result.worker_ids[:0] = ["unknown"] * dropped_attempts  # Django counts these ids.
         signals.send(signal, sender, task_result=result)
         return result
 
 
 def recover_result(delivery: Delivery) -> TaskSuccess | None:
     """Return the result of a task that committed under an earlier lease, with any stored value."""
-    attempt, shards = Attempt(delivery), conf.get_config(delivery.queue).shards
+    attempt = Attempt(delivery)
+    shards = conf.get_config(delivery.queue).shards
     flow = shards.run_for_group(
         delivery.group, lambda prefix: calls.tasks.result(prefix, delivery.id)
     )
-    if record := get_queue(delivery.queue).run(flow):
+    record = get_queue(delivery.queue).run(flow)
+    if record:
         attempt._entries = record.entries
-    attempt.keep(None)
+    attempt._keep_earlier_value()  # Sets `delivery.task_result`, unless results aren't stored.
     return delivery.task_result
 
 
 def store_result(delivery: Delivery) -> None:
     """Store a task's result when no worker will do so with the settlement."""
-    if (result := delivery.task_result) and not delivery.result_stored_at:
-        Attempt(delivery)._record("SUCCESSFUL", result.detail, "start")
+    result = delivery.task_result
+    if result and not delivery.result_stored_at:
+        Attempt(delivery)._record("SUCCESSFUL", result.detail, unrecorded="start")
     delivery.task_result = None
 
 

@@ -21,6 +21,7 @@ from groupqueue import conf, signals
 from groupqueue.tasks import compat
 
 _PACKAGE = compat.Task.__module__.removesuffix(".base")
+"""The framework that groupqueue uses: `django.tasks` or `django_tasks`."""
 _HAS_DJANGO_AND_BACKPORT = _PACKAGE != "django_tasks" and find_spec("django_tasks") is not None
 _framework_log = logging.getLogger(_PACKAGE)
 _SIGNAL_NAMES = {
@@ -33,12 +34,13 @@ _EXCEPTION_NAMES: dict[type[Exception], str] = {
     compat.TaskResultDoesNotExist: "TaskResultDoesNotExist",
     compat.TaskResultMismatch: "TaskResultMismatch",
 }
+"""The name of each exception in the backport."""
 
 
 def has_custom_receivers(signal: Signal) -> bool:
     """Return whether a signal has receivers other than either framework's logging receivers."""
     for entry in signal.receivers:  # This runs for every task, so avoid a generator.
-        receiver_id, _sender_id = entry[0]
+        receiver_id, _sender_id = entry[0]  # Django stores (lookup key, receiver, …).
         if receiver_id not in _BUILTIN_RECEIVERS:
             return True
     return _HAS_DJANGO_AND_BACKPORT and _has_backport_receivers(_SIGNAL_NAMES[signal])
@@ -101,22 +103,29 @@ def _combine(first: Any, second: Any) -> Any:
 
 def _get_logger_id(package: str, name: str) -> int:
     """Return the id of the receiver with which a framework logs a signal."""
-    return id(getattr(sys.modules.get(f"{package}.signals"), f"log_{name}", None))
+    module = sys.modules.get(f"{package}.signals")
+    return id(getattr(module, f"log_{name}", None))
 
 
 def _has_backport_receivers(name: str) -> bool:
+    """Return whether the backport's signal of this name has receivers other than its logger."""
     signal = getattr(sys.modules.get("django_tasks.signals"), name, None)
-    for entry in getattr(signal, "receivers", ()):
-        receiver_id, _sender_id = entry[0]
+    if signal is None:
+        return False
+    for entry in signal.receivers:
+        receiver_id, _sender_id = entry[0]  # Django stores (lookup key, receiver, …).
         if receiver_id != _get_logger_id("django_tasks", name):
             return True
     return False
 
 
 def _forward(signal: Signal, sender: object, **arguments: Any) -> None:
+    """Repeat a signal that a groupqueue backend has sent as the backport's signal."""
     name = _SIGNAL_NAMES[signal]
-    if getattr(sender, "supports_groups", False) and _has_backport_receivers(name):
-        signals.send(getattr(sys.modules["django_tasks.signals"], name), sender, **arguments)
+    is_own_backend = getattr(sender, "supports_groups", False)
+    if is_own_backend and _has_backport_receivers(name):
+        backport_signal = getattr(sys.modules["django_tasks.signals"], name)
+        signals.send(backport_signal, sender, **arguments)
 
 
 # Not a set, because a receiver's id is its dispatch_uid, which may be unhashable.

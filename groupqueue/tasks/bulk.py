@@ -51,6 +51,7 @@ def enqueue_many(
         if calls:
             backend._publish(calls)
         return [call.result for call in calls]
+    # Other backends can only enqueue one call at a time.
     validated = _prepare_each(arguments, partial(_validate, task))
     return [task.enqueue(*args, **kwargs) for args, kwargs in validated]
 
@@ -64,10 +65,9 @@ async def aenqueue_many(
 
 def _has_custom_enqueue(task: Task[..., Any], backend: GroupQueueBackend) -> bool:
     """Return whether a subclass or a mock expects to see each call."""
-    return (
-        getattr(task.enqueue, "__func__", None) is not Task.enqueue
-        or type(backend).enqueue is not GroupQueueBackend.enqueue
-    )
+    task_enqueue = getattr(task.enqueue, "__func__", None)  # A mock isn't a bound method.
+    backend_enqueue = type(backend).enqueue
+    return task_enqueue is not Task.enqueue or backend_enqueue is not GroupQueueBackend.enqueue
 
 
 def _validate(

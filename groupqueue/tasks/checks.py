@@ -41,10 +41,9 @@ def check_task_options(**_kwargs: Any) -> list[checks.CheckMessage]:
             continue  # Reported by check_tasks or by the backend.
         for pattern, options in entries.items():
             where = f"TASKS[{alias!r}]['OPTIONS']['TASK_OPTIONS'][{pattern!r}]"
+            allowed_queues = backend.get("QUEUES", ["default"])
             try:
-                _validate_queue(
-                    where, options.get("queue_name"), backend.get("QUEUES", ["default"])
-                )
+                _validate_queue(where, options.get("queue_name"), allowed_queues)
                 _validate_entry(where, alias, pattern, options)
             except (ConfigurationError, InvalidTask) as error:
                 messages.append(checks.Error(str(error), id=f"{TAG}.E008"))
@@ -63,10 +62,11 @@ def check_task_retry_limits(**_kwargs: Any) -> list[checks.CheckMessage]:
     for alias, backend in conf.task_backends(include_subclasses=True).items():
         # The other checks report invalid options.
         with contextlib.suppress(ConfigurationError, HandlerError, InvalidTask):
+            # An entry has no task to take the queue from, so assume the backend's first queue.
             queue = next(iter(backend.get("QUEUES") or ["default"]))
             for pattern, options in conf.task_options(alias).task_options.items():
                 if has_time_limit(options):
-                    merged = apply_settings(pattern, alias, {})
+                    merged = apply_settings(pattern, alias, declared={})
                     messages += _check_limits(pattern, queue, merged)
             for task in find_time_limited_tasks():
                 if task.backend == alias:
@@ -98,9 +98,10 @@ def _check_limits(name: str, queue: str, options: Mapping[str, Any]) -> list[che
 
 
 def _validate_queue(where: str, name: str | None, allowed: Collection[str]) -> None:
-    if name is not None and (
-        name not in conf.configured_queues() or name not in (allowed or [name])
-    ):
+    if name is None:
+        return
+    is_configured = name in conf.configured_queues()
+    if not is_configured or (allowed and name not in allowed):
         raise ConfigurationError(
             f"{where}: queue {name!r} must be in GROUPQUEUE, and in the backend's QUEUES unless"
             " that is empty"
@@ -108,18 +109,30 @@ def _validate_queue(where: str, name: str | None, allowed: Collection[str]) -> N
 
 
 def _validate_entry(where: str, alias: str, pattern: str, options: Mapping[str, Any]) -> None:
+    """Validate one entry of TASK_OPTIONS. `where` names it in error messages."""
     reject_unknown_keys(where, options, OPTIONS)
-    validate_options(where, options if may_import() else {**options, "on_error": None})
+    if may_import():
+        validate_options(where, options)
+    else:  # Validating `on_error` would import its exception classes.
+        validate_options(where, {**options, "on_error": None})
     validate_rules(options)
     validate_coalescing(where, options, is_merged=False)
     validate_concurrency(where, options, is_merged=False)
-    if may_import() and set("*?[").isdisjoint(pattern):
-        try:
-            task = load_task(pattern)
-        except UnknownTask as error:
-            if isinstance(error.__cause__, InvalidTask):  # The import applied this entry.
-                raise error.__cause__ from None
-            raise
-        validate_rules(options, task)
-        validate_coalescing(where, get_options(task, alias), is_merged=True)
-        validate_concurrency(where, get_options(task, alias), is_merged=True)
+    has_wildcard = any(character in pattern for character in "*?[")
+    if may_import() and not has_wildcard:
+        _validate_with_task(where, alias, pattern, options)
+
+
+def _validate_with_task(where: str, alias: str, path: str, options: Mapping[str, Any]) -> None:
+    """Check that the entry for an exact path fits that task's parameters and other options."""
+    try:
+        task = load_task(path)
+    except UnknownTask as error:
+        # Declaring the task validates it with this entry, so the entry can break the import.
+        if isinstance(error.__cause__, InvalidTask):
+            raise error.__cause__ from None
+        raise
+    validate_rules(options, task)
+    merged = get_options(task, alias)
+    validate_coalescing(where, merged, is_merged=True)
+    validate_concurrency(where, merged, is_merged=True)

@@ -29,8 +29,9 @@ def get_coalescing_group(
 ) -> str:
     """Return the group that a task's equal calls share. Every release must give the same name."""
     arguments = _name_arguments(task, args, kwargs)
-    if arguments == _name_arguments(task, (), {}):
-        # There is nothing to hide, and a schedule must keep its group if SECRET_KEY changes.
+    has_only_defaults = arguments == _name_arguments(task, args=(), kwargs={})
+    if has_only_defaults:
+        # Omit the digest, so that a schedule keeps its group if SECRET_KEY changes.
         return generate_group(COALESCE_PREFIX, task.module_path)
     digest = _sign(task.module_path, _to_canonical_json(arguments))
     return generate_group(COALESCE_PREFIX, f"{task.module_path}:{digest}")
@@ -55,23 +56,31 @@ def get_overruled_by_coalescing(
 ) -> Sequence[str]:
     """Return which options of the matching TASK_OPTIONS patterns don't apply to a task.
 
-    With a group, coalescing discards calls that have other arguments. A pattern only causes that if
-    its entry sets both options.
+    `entries` are the patterns' options, lowest precedence first. `own` are the task's own options.
+
+    With a group, coalescing discards calls that have other arguments. That must not happen by
+    accident, so a pattern only causes it if a single entry sets both `group` and `coalesce`.
+    Coalescing can't be combined with `concurrency` at all.
     """
     if own.get("coalesce"):
         return ("group", *CONCURRENCY_OPTIONS)
-    is_requested = False
-    has_unrelated_group = False
+    if "coalesce" in own:  # The task turns it off.
+        return COALESCING_OPTIONS
+
+    patterns_coalesce = False
+    has_unrelated_group = False  # Whether the group comes from an entry without `coalesce`.
     for entry in entries:
-        is_requested = entry.get("coalesce", is_requested)
+        if "coalesce" in entry:
+            patterns_coalesce = entry["coalesce"]
         if "group" in entry:
             has_unrelated_group = entry["group"] is not None and not entry.get("coalesce")
-    if not is_requested or "coalesce" in own:
-        return COALESCING_OPTIONS
+    if not patterns_coalesce:
+        return COALESCING_OPTIONS  # A pattern's `window` would be invalid on its own.
+
     has_own_group = any(own.get(name) is not None for name in ("group", *CONCURRENCY_OPTIONS))
     if has_own_group or has_unrelated_group:
         return COALESCING_OPTIONS
-    return CONCURRENCY_OPTIONS
+    return CONCURRENCY_OPTIONS  # The patterns' `coalesce` applies, so their limit can't.
 
 
 def validate_coalescing(where: str, options: Mapping[str, Any], *, is_merged: bool) -> None:
@@ -101,7 +110,7 @@ def validate_coalescing(where: str, options: Mapping[str, Any], *, is_merged: bo
 
 
 def _sign(path: str, text: str) -> str:
-    """Return a keyed digest, so that someone who sees a group's name can't test a guess."""
+    """Return a keyed digest, so that arguments can't be guessed from the name of their group."""
     sign = partial(salted_hmac, COALESCE_PREFIX + path, text, algorithm="sha256")
     try:
         signature = sign()
@@ -139,6 +148,7 @@ def _to_canonical_json(value: Any) -> str:
 
 
 def _canonicalize(value: Any) -> Any:
+    """Make equivalent JSON values identical: 1.0 becomes 1, and dict keys become strings."""
     if isinstance(value, dict):
         return {str(key): _canonicalize(item) for key, item in value.items()}
     if isinstance(value, list):

@@ -28,17 +28,23 @@ def get_limited_group(
     return generate_group(CONCURRENCY_PREFIX, key)
 
 
-def get_overruled_defaults(defaults: Mapping[str, Any], own: Mapping[str, Any]) -> Sequence[str]:
-    """Return which options from TASK_OPTIONS patterns don't apply, given a task's own options."""
+def get_overruled_by_concurrency(
+    from_patterns: Mapping[str, Any], own: Mapping[str, Any]
+) -> Sequence[str]:
+    """Return which options from TASK_OPTIONS patterns don't apply, given a task's own options.
+
+    `group` and `concurrency` exclude each other. A task's own limit overrules a pattern's group,
+    and any group overrules a pattern's limit.
+    """
     if own.get("concurrency") is not None:
-        if defaults.get("concurrency") is not None:
+        if from_patterns.get("concurrency") is not None:
             return ("group", "concurrency_key")  # That key belongs to the pattern's limit.
         return ("group",)
-    merged = {**defaults, **own}
+    merged = {**from_patterns, **own}
     if merged.get("group") is not None:
-        return CONCURRENCY_OPTIONS  # A pattern never removes a task's order.
+        return CONCURRENCY_OPTIONS  # A pattern must not make ordered calls concurrent.
     if merged.get("concurrency") is None:
-        return ("concurrency_key",)
+        return ("concurrency_key",)  # A key without a limit would be invalid.
     return ()
 
 

@@ -19,7 +19,7 @@ def copy_task(task: Task[P, R], **changes: Any) -> Task[P, R]:
     """
     task_class: Any = type(task)
     copy: Task[P, R] = object.__new__(task_class)
-    assign = object.__setattr__
+    assign = object.__setattr__  # The class's own method rejects every field.
     for name in get_field_names(task_class):
         assign(copy, name, changes[name] if name in changes else getattr(task, name))
     return copy

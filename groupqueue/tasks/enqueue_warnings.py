@@ -6,7 +6,7 @@ import functools
 import logging
 import traceback
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from groupqueue import conf
 from groupqueue.common.signatures import get_signature
@@ -19,41 +19,68 @@ log = logging.getLogger("groupqueue")
 _FRAMEWORKS = ("groupqueue", "django", "django_tasks", "asgiref", "contextlib")
 
 
+class _Frame(NamedTuple):
+    module: str
+    function: str
+    filename: str
+    line: int
+
+
 def warn_about_signature(
     task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> None:
     """Warn if the arguments don't fit the function. Newer workers may still accept them."""
-    _check_signature(task.func, task.takes_context + len(args), *kwargs)
+    positional_count = len(args)
+    if task.takes_context:
+        positional_count += 1
+    _check_signature(task.func, positional_count, tuple(kwargs))
 
 
 def warn_if_in_commit_hook(task: Task[..., Any]) -> None:
     """Warn if `on_commit()` has moved the enqueuing out of the transaction that it belongs to."""
-    frames = [
-        (frame.f_globals.get("__name__", ""), frame.f_code, line)
+    stack = [
+        _Frame(
+            module=frame.f_globals.get("__name__", ""),
+            function=frame.f_code.co_name,
+            filename=frame.f_code.co_filename,
+            line=line,
+        )
         for frame, line in traceback.walk_stack(None)
     ]
-    is_in_hook = any(code.co_name == "run_and_clear_commit_hooks" for _, code, _ in frames)
+    is_in_hook = any(frame.function == "run_and_clear_commit_hooks" for frame in stack)
     # groupqueue's own hooks call signal receivers, which cannot run any earlier.
-    is_own_hook = any(module == transactions.__name__ for module, _, _ in frames)
+    is_own_hook = any(frame.module == transactions.__name__ for frame in stack)
+    # Without the outbox, enqueuing inside the transaction would be no safer.
     if is_in_hook and not is_own_hook and conf.get_config(task.queue_name).outbox:
-        sites = (
-            f"{code.co_filename}:{line}"
-            for module, code, line in frames
-            if module.partition(".")[0] not in _FRAMEWORKS
-        )
-        _log_commit_hook(task.module_path, next(sites, "an unknown location"))
+        _log_commit_hook(task.module_path, _find_call_site(stack))
+
+
+def _find_call_site(stack: Sequence[_Frame]) -> str:
+    """Return the location of the innermost frame that belongs to the project."""
+    for frame in stack:
+        package = frame.module.partition(".")[0]
+        if package not in _FRAMEWORKS:
+            return f"{frame.filename}:{frame.line}"
+    return "an unknown location"
 
 
 @functools.lru_cache(maxsize=4096)
-def _check_signature(function: Callable[..., Any], count: int, *names: str) -> None:
-    args, kwargs = [None] * count, dict.fromkeys(names)
+def _check_signature(
+    function: Callable[..., Any], positional_count: int, keywords: tuple[str, ...]
+) -> None:
+    """Warn if a call of this shape doesn't fit. The cache makes it check each shape only once."""
+    args = [None] * positional_count
+    kwargs = dict.fromkeys(keywords)
     signature = get_signature(function, follow_wrapped=False)
     try:
-        signature.bind_partial(*args, **kwargs)  # Reports a misspelt name, not the missing one.
+        # For a misspelt keyword, bind() alone would report the parameter that is left missing.
+        signature.bind_partial(*args, **kwargs)
         signature.bind(*args, **kwargs)
         parameters = signature.parameters.values()
         if all(item.kind in (item.VAR_POSITIONAL, item.VAR_KEYWORD) for item in parameters):
-            signature = get_signature(function)  # A decorator may supply further arguments.
+            # A decorator's wrapper accepts anything, so check the function that it wraps. Allow
+            # missing arguments, which the decorator may supply.
+            signature = get_signature(function)
             signature.bind_partial(*args, **kwargs)
     except TypeError as error:
         log.warning(
@@ -67,6 +94,7 @@ def _check_signature(function: Callable[..., Any], count: int, *names: str) -> N
 
 @functools.cache
 def _log_commit_hook(path: str, site: str) -> None:
+    """Log the warning. The cache limits it to once for each task and call site."""
     log.warning(
         "Task %s was enqueued by an on_commit() callback at %s, so a crash right after the commit"
         " would lose it. Call enqueue() directly in the transaction: it waits for the commit",

@@ -37,10 +37,12 @@ def load_task(path: str) -> Task[..., Any]:
         task = import_string(path)
     except (Exception, SystemExit) as error:
         text = f"the task {path!r} cannot be imported: {get_message(error)}"
-        is_absent = module in sys.modules or (
-            isinstance(error, ModuleNotFoundError) and path.startswith(f"{error.name}.")
-        )
-        raise (_not_found(path, text) if is_absent else UnknownTask(text)) from error
+        lacks_name = module in sys.modules
+        # The missing module could also be a dependency that the task's module imports.
+        lacks_module = isinstance(error, ModuleNotFoundError) and path.startswith(f"{error.name}.")
+        if lacks_name or lacks_module:
+            raise _not_found(path, text) from error
+        raise UnknownTask(text) from error  # The module is broken, so the task may still exist.
     if not isinstance(task, Task):
         raise _not_found(path, f"{path!r} is not a task; its type is {type(task).__name__}")
     return task
@@ -48,7 +50,8 @@ def load_task(path: str) -> Task[..., Any]:
 
 def validate_importable(task: Task[..., Any]) -> None:
     """Raise InvalidTask if a worker could not import this task by its dotted path."""
-    path, module = task.module_path, task.func.__module__
+    path = task.module_path
+    module = task.func.__module__
     if module in ("__main__", "__mp_main__"):
         raise InvalidTask(
             f"workers cannot import {path!r} because it is defined in a script: {_DECLARATION_HINT}"
@@ -71,13 +74,14 @@ def _not_found(path: str, text: str) -> UnknownTask:
     if known_tasks.is_declared(path):
         return UnknownTask(f"{text}: {_DECLARATION_HINT}")
     error = UnknownTask(text)
-    error._absent_path = path
+    error._absent_path = path  # Lets the worker drop the ticks of a deleted task's schedule.
     return error
 
 
 def _get_definition(task: Task[..., Any]) -> tuple[object, ...]:
-    # An empty alias matches no backend, so TASK_OPTIONS is not applied.
-    return task.module_path, task.takes_context, select_handler_options(get_options(task, ""))
+    """Return what a worker takes from the task that it imports, for comparing two tasks."""
+    options = get_options(task, alias="")  # This matches no backend, so TASK_OPTIONS is ignored.
+    return task.module_path, task.takes_context, select_handler_options(options)
 
 
 @functools.cache
@@ -93,10 +97,14 @@ def _warn_if_outside_project(module: str) -> None:
 
 
 def _is_in_project(module: str) -> bool:
+    """Return whether a module is in an installed app or in the package of the settings."""
     # The settings package belongs to the project but is rarely an app.
     settings_package = os.environ.get("DJANGO_SETTINGS_MODULE", "").partition(".")[0]
-    configs = list(apps.get_app_configs())
-    # An app may extend another under a new name, as wagtail.search extends modelsearch.
-    extended = {getattr(base, "name", "") for config in configs for base in type(config).__mro__}
-    names = {settings_package, *(config.name for config in configs), *extended} - {""}
-    return any(f"{module}.".startswith(f"{name}.") for name in names)
+    packages = {settings_package}
+    for config in apps.get_app_configs():
+        packages.add(config.name)
+        # An app may extend another under a new name, as wagtail.search extends modelsearch.
+        for base in type(config).__mro__:
+            packages.add(getattr(base, "name", ""))
+    packages.discard("")
+    return any(module == package or module.startswith(f"{package}.") for package in packages)

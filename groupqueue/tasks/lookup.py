@@ -1,4 +1,11 @@
-"""Read a task's status from wherever its message is: in Redis, or only in the database."""
+"""Read a task's status from wherever its message is: in Redis, or only in the database.
+
+The id of a duplicate or of a superseded call is a *link* to the task that runs in its place.
+
+Redis reports an unfinished task as FAILED if it can't find the task's message. That isn't final:
+the script only searches the start of a long group, and the message may be in an outbox row that has
+yet to be sent, or to be restored after a data loss.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +30,8 @@ def find_record(queues: Sequence[str], result_id: str) -> tuple[str, TaskRecord]
         record = _verify_failure(queue, task)
         if record:
             return queue, record
-        ids_by_queue[queue] = task.id
+        ids_by_queue[queue] = task.id  # It differs from `result_id` if that is a link.
+    # Only query the database if no queue has the task in Redis.
     for queue, message_id in ids_by_queue.items():
         record = _read_from_outbox(queue, message_id)
         if record:
@@ -38,7 +46,7 @@ def read_task(queue: str, result_id: str) -> ResolvedTask:
 
 
 def _read_from_outbox(queue: str, message_id: str) -> TaskRecord | None:
-    """Build the record of a task that has none in Redis from its row."""
+    """Build a record from the outbox row of a task that Redis didn't know."""
     if not backlog.get_outbox_databases(queue):
         return None
     row = backlog.find_row(queue, message_id)
@@ -46,7 +54,7 @@ def _read_from_outbox(queue: str, message_id: str) -> TaskRecord | None:
     task = read_task(queue, message_id)
     if task.record:
         return _verify_failure(queue, task)
-    if task.id != message_id:  # It has just become a link.
+    if task.id != message_id:  # The id has just become a link, whose target has no record either.
         row = backlog.find_row(queue, task.id)
     if row is None:
         return None
@@ -82,7 +90,7 @@ def _may_be_waiting(queue: str, record: TaskRecord, message_id: str) -> bool:
     shards = conf.get_config(queue).shards
     for _ in range(MAX_SEARCHES):
         stored = sending.run(queue, shards.run_for_group(record.group, search))
-        if stored is not None:
+        if stored is not None:  # None means that the search was invalidated.
             return bool(stored)
     # Redrives kept invalidating the search. Only report a failure that was recorded.
     return not has_failed

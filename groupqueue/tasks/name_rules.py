@@ -78,6 +78,7 @@ def to_plain_string(value: Any) -> Any:
 def _get_template_values(
     task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> dict[str, Any]:
+    """Return a call's arguments by parameter name, including the defaults."""
     if task.takes_context:
         args = [None, *args]
     names = _get_plain_parameters(task.func)
@@ -92,12 +93,12 @@ def _get_template_values(
     except TypeError as error:
         raise TypeError(f"the task {task.module_path} takes different arguments: {error}") from None
     bound.apply_defaults()
-    return bound.kwargs | bound.arguments
+    return bound.kwargs | bound.arguments  # The former has the names that `**kwargs` collects.
 
 
 @functools.lru_cache(maxsize=1024)
 def _get_plain_parameters(function: Callable[..., Any]) -> tuple[str, ...]:
-    """Return the names of the parameters, or none unless all are positional or keyword."""
+    """Return the parameters' names, or () unless each can be passed by position and by name."""
     parameters = get_cached_signature(function).parameters
     is_plain = all(item.kind is item.POSITIONAL_OR_KEYWORD for item in parameters.values())
     return tuple(parameters) if is_plain else ()
@@ -105,17 +106,20 @@ def _get_plain_parameters(function: Callable[..., Any]) -> tuple[str, ...]:
 
 def _validate_template(option: str, template: str, task: Task[..., Any] | None) -> None:
     try:
-        names = [name for _, name, _, _ in string.Formatter().parse(template) if name is not None]
+        parts = list(string.Formatter().parse(template))
     except ValueError as error:
         raise InvalidTask(f"{option} {template!r} is not a valid format string: {error}") from error
     if task is None:
         return
     parameters = get_cached_signature(task.func).parameters
     has_var_kwargs = any(item.kind is item.VAR_KEYWORD for item in parameters.values())
-    for name in names:
-        root = re.split(r"[.\[]", name)[0]
-        if not root.isidentifier() or not (has_var_kwargs or root in parameters):
+    for _literal, field, _format_spec, _conversion in parts:
+        if field is None:
+            continue
+        name = re.split(r"[.\[]", field)[0]  # "order" in "{order.id}" or "{order[id]}"
+        is_accepted = has_var_kwargs or name in parameters
+        if not name.isidentifier() or not is_accepted:  # "{}" and "{0}" name no parameter.
             raise InvalidTask(
-                f"{option} {template!r} uses {root!r}, which is not a parameter of"
+                f"{option} {template!r} uses {name!r}, which is not a parameter of"
                 f" {task.module_path}"
             )

@@ -1,4 +1,15 @@
-"""Combine a task's options from its decorator, TASK_OPTIONS and `using()`."""
+"""Combine a task's options from its decorator, TASK_OPTIONS and `using()`.
+
+There are four sources, and later ones take precedence:
+
+1. The TASK_OPTIONS entries whose wildcard *pattern* matches the task, shortest pattern first.
+2. The *declared* options, which were passed to the decorator.
+3. The TASK_OPTIONS entry for the task's *exact* path.
+4. The *changes* made to a copy of the task, by `using()` or `dataclasses.replace()`.
+
+A task's fields hold both 2 and 4. To tell them apart, the declared options are also stored on the
+task's function.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +32,7 @@ from groupqueue.tasks.coalescing import COALESCING_OPTIONS, get_overruled_by_coa
 from groupqueue.tasks.compat import InvalidTask, Task
 from groupqueue.tasks.concurrency import (
     CONCURRENCY_OPTIONS,
-    get_overruled_defaults,
+    get_overruled_by_concurrency,
 )
 from groupqueue.tasks.name_rules import RULE_OPTIONS, DerivedGroup, FixedName
 from groupqueue.worker import known_tasks
@@ -44,8 +55,11 @@ INTERNAL_FIELDS = ("_chosen", "_derived_group", "_generated_group")
 """The fields of `GroupTask` that aren't options."""
 
 _DECLARED = "_groupqueue_options"
+"""The attribute of a task's function that holds `{the task's path: its declared options}`."""
 _once_databases: set[str] = set()
+"""The database aliases of the tasks that are declared with `once`."""
 _time_limited_tasks: dict[str, Task[..., Any]] = {}
+"""The tasks that are declared with `max_block`, by path."""
 
 
 def get_own_options(task: Task[..., Any]) -> dict[str, Any]:
@@ -65,9 +79,11 @@ def record_declaration(task: Task[..., Any]) -> None:
     It also works for wrapped functions, because `functools.wraps` copies attributes.
     """
     options = get_own_options(task)
-    declared = vars(task.func).setdefault(_DECLARED, {})
-    if task.module_path not in declared:
-        vars(task.func)[_DECLARED] = {task.module_path: options}
+    attributes = vars(task.func)
+    is_first_declaration = task.module_path not in attributes.get(_DECLARED, {})
+    if is_first_declaration:
+        # Assign a new dict, because a wrapper shares the old dict with the function that it wraps.
+        attributes[_DECLARED] = {task.module_path: options}
         queue = get_options(task, task.backend).get("queue_name", task.queue_name)
         known_tasks.record(task.module_path, task.func, queue)
     if has_time_limit(options):
@@ -81,51 +97,34 @@ def get_options(task: Task[..., Any], alias: str) -> dict[str, Any]:
     """Return the options that apply to a task on a backend."""
     path = task.module_path
     own = get_own_options(task)
+    # While a task is being declared, its function has no stored options yet.
     declared = getattr(task.func, _DECLARED, {}).get(path, own)
-    changes: dict[str, Any] = {}
     derived = _get_derived_group(task)
-    if derived is not None:
+    if derived is None:
+        changes = _find_changes(task, own, declared)
+    else:
+        # This is `result.task`, whose `group` is the name for one call, such as "order:7". A new
+        # call has other arguments, so go back to the rule, such as "order:{id}", if there is one.
         del own["group"]
+        changes = _find_changes(task, own, declared)
         current_rule = apply_settings(path, alias, declared).get("group")
         changes["group"] = derived.rule or current_rule or FixedName(derived.name)
-    chosen = getattr(task, "_chosen", {})
-    for name, value in own.items():
-        # Compare the values, because dataclasses.replace() may have changed the field since.
-        is_chosen = value == chosen.get(name)
-        if is_chosen and name in RULE_OPTIONS:
-            changes[name] = FixedName(value)
-        elif is_chosen or value != declared.get(name):
-            changes[name] = value
     return apply_settings(path, alias, declared, **changes)
 
 
 def apply_settings(
     path: str, alias: str, declared: Mapping[str, Any], **changes: Any
 ) -> dict[str, Any]:
-    """Merge a task's declared options with TASK_OPTIONS.
-
-    Options are applied in this order, with later ones taking precedence: TASK_OPTIONS entries whose
-    wildcard pattern matches the task (shortest pattern first), the declared options, the entry for
-    the task's exact path, and the `changes` that were made to a copy of the task.
-    """
+    """Merge a task's declared options and its changes with TASK_OPTIONS, by precedence."""
     entries = conf.task_options(alias).task_options
-    options: dict[str, Any] = {}
-    matching = []
-    for pattern in sorted(entries, key=len):
-        if pattern != path and fnmatchcase(path, pattern):
-            matching.append(entries[pattern])
-            options = merge_options(options, entries[pattern])
+    exact = entries.get(path, {})
     if declared.get("queue_name") == "default":  # Django's default, which patterns override.
         declared = {name: value for name, value in declared.items() if name != "queue_name"}
-    exact = entries.get(path, {})
-    own = {**declared, **exact, **changes}
-    for name in get_overruled_by_coalescing(matching, own):
-        options.pop(name, None)
-    for name in get_overruled_defaults(options, own):
-        options.pop(name, None)
+
+    options = _get_pattern_options(path, entries, own={**declared, **exact, **changes})
     options = merge_options(options, declared)
-    if not exact.get("coalesce", True):  # Turning it off also removes the declared window.
-        options.pop("window", None)
+    if "coalesce" in exact and not exact["coalesce"]:
+        options.pop("window", None)  # The declared window would be invalid without coalescing.
     options = merge_options(options, exact)
     options.update(changes)
     return {name: value for name, value in options.items() if value is not None}
@@ -134,7 +133,9 @@ def apply_settings(
 def has_own_concurrency(task: Task[..., Any], alias: str) -> bool:
     """Return whether a task has a limit that doesn't come from a pattern in TASK_OPTIONS."""
     exact = conf.task_options(alias).task_options.get(task.module_path, {})
-    return exact.get("concurrency", getattr(task, "concurrency", None)) is not None
+    if "concurrency" in exact:
+        return exact["concurrency"] is not None
+    return getattr(task, "concurrency", None) is not None
 
 
 def validate_options(where: str, options: Mapping[str, Any]) -> None:
@@ -181,7 +182,7 @@ def find_once_databases() -> list[str]:
     """Return the databases used by `once` tasks, for outbox and inbox maintenance."""
     if not conf.has_outbox():
         return []
-    discover()
+    discover()  # Importing the tasks fills `_once_databases`.
     configured = [
         _get_once_database(options["once"], alias)
         for alias in conf.task_backends(include_subclasses=True)
@@ -208,7 +209,41 @@ def find_time_limited_tasks() -> list[Task[..., Any]]:
     return list(_time_limited_tasks.values())
 
 
+def _find_changes(
+    task: Task[..., Any], own: Mapping[str, Any], declared: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return those of a task's own options that were passed to `using()`, or aren't as declared."""
+    chosen = getattr(task, "_chosen", {})
+    changes: dict[str, Any] = {}
+    for name, value in own.items():
+        # Compare the values, because dataclasses.replace() may have changed the field since.
+        is_from_using = value == chosen.get(name)
+        if is_from_using and name in RULE_OPTIONS:
+            changes[name] = FixedName(value)  # using() takes a literal name, not a format string.
+        elif is_from_using or value != declared.get(name):
+            changes[name] = value
+    return changes
+
+
+def _get_pattern_options(
+    path: str, entries: Mapping[str, Mapping[str, Any]], own: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Merge the patterns that match a task, leaving out what conflicts with its `own` options."""
+    options: dict[str, Any] = {}
+    matching = []
+    for pattern in sorted(entries, key=len):
+        if pattern != path and fnmatchcase(path, pattern):
+            matching.append(entries[pattern])
+            options = merge_options(options, entries[pattern])
+    for name in get_overruled_by_coalescing(matching, own):
+        options.pop(name, None)
+    for name in get_overruled_by_concurrency(options, own):
+        options.pop(name, None)
+    return options
+
+
 def _get_derived_group(task: Task[..., Any]) -> DerivedGroup | None:
+    """Return how a result's task got its group, unless `group` has been replaced since."""
     derived: DerivedGroup | None = getattr(task, "_derived_group", None)
     if derived is not None and derived.name == getattr(task, "group", None):
         return derived
@@ -216,6 +251,7 @@ def _get_derived_group(task: Task[..., Any]) -> DerivedGroup | None:
 
 
 def _validate_message_options(options: Mapping[str, Any]) -> None:
+    """Apply the checks of `publish()` to `dedup_key` and `expires_in`, using a dummy message."""
     key = options.get("dedup_key")
     if callable(key):
         key = None  # Its result is validated on each call.

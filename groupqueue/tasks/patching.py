@@ -14,14 +14,15 @@ class Patchable:
 
 
 def allow_patching(task_class: Any) -> None:
-    """Replace the guards of a frozen dataclass, which may not define them in its body."""
+    """Set `__setattr__` and `__delattr__`, which a frozen dataclass can't define in its body."""
     task_class.__setattr__ = _set_method
     task_class.__delattr__ = _restore_method
 
 
 def _set_method(task: Patchable, name: str, value: object) -> None:
-    _restore_method(task, name)
-    # monkeypatch undoes a patch by assigning the original, which would hide a patch of the class.
+    _restore_method(task, name)  # This also rejects any name that isn't a method.
+    # pytest's monkeypatch undoes a patch by assigning the original method. Storing that on the task
+    # would hide later patches of its class.
     is_original = ismethod(value) and value == getattr(task, name)
     if not is_original:
         vars(task)[name] = value

@@ -1,4 +1,8 @@
-"""Compare the values in ImmediateBackend with those in a worker, and apply STRICT."""
+"""Compare the values in ImmediateBackend with those in a worker, and apply STRICT.
+
+In production, arguments and return values pass through the queue's codec, which may convert or
+reject them. With STRICT, ImmediateBackend does the same. Otherwise, it warns about the difference.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +18,10 @@ from groupqueue.tasks.serialization import (
     TOPIC,
     add_task_name,
     describe_argument,
-    encode_value,
     normalize_arguments,
     serialize_task,
 )
+from groupqueue.tasks.stored_results import encode_value
 
 log = logging.getLogger("groupqueue")
 
@@ -27,11 +31,12 @@ _CONVERTED = "is converted: dict keys become strings, and other values become pl
 def check_arguments(
     task: Task[..., Any], args: Sequence[Any], kwargs: dict[str, Any]
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Return the arguments to call a task with."""
+    """Return the arguments to call a task with. With STRICT, they are those that a worker gets."""
     is_strict = conf.task_options(task.backend).strict
     args, kwargs = normalize_arguments(task, args, kwargs)
     try:
-        if isinstance(group := getattr(task, "group", None), str):
+        group = getattr(task, "group", None)
+        if isinstance(group, str):
             validate_group(str(group))
         stored = _round_trip(task, serialize_task(task, args, kwargs))
     except Exception as error:  # A custom codec can raise anything.
@@ -42,29 +47,36 @@ def check_arguments(
         return args, kwargs
     if is_strict:
         return stored["args"], stored["kwargs"]
-    arguments: list[tuple[int | str, Any]] = [*enumerate(args), *kwargs.items()]
-    for key, value in arguments:
-        if not _is_same(value, stored["args" if isinstance(key, int) else "kwargs"][key]):
-            _warn(task, f"{describe_argument(task, key)} {_CONVERTED}")
+    for index, value in enumerate(args):
+        if not _is_same(value, stored["args"][index]):
+            _warn(task, f"{describe_argument(task, index)} {_CONVERTED}")
+    for name, value in kwargs.items():
+        if not _is_same(value, stored["kwargs"][name]):
+            _warn(task, f"{describe_argument(task, name)} {_CONVERTED}")
     return args, kwargs
 
 
 def check_return_value(task: Task[..., Any], value: Any) -> Any:
-    """Return the value to store in a task's result."""
+    """Return the value for a task's result. With STRICT, it is the value that a worker stores."""
     try:
-        stored, difference = _round_trip(task, value), _CONVERTED
+        stored = _round_trip(task, value)
+        warning = _CONVERTED
     except Exception:  # As in a worker, the task still succeeds.
-        stored, difference = None, "cannot be stored, and is replaced with None"
+        stored = None
+        warning = "cannot be stored, and is replaced with None"
     options = conf.task_options(task.backend)
     if options.strict:
         return stored
+
     try:
-        if _is_same(normalize_json(value), stored):
-            return value
+        is_same = _is_same(normalize_json(value), stored)  # Django's backend normalises the value.
     except (TypeError, ValueError, RecursionError):
-        if options.eager:  # Django would fail a task that succeeds in a worker.
+        # Django would fail a task that succeeds in a worker. With EAGER, enqueue() would raise.
+        if options.eager:
             return stored
-    _warn(task, f"the return value of {task.module_path} {difference}")
+        is_same = False
+    if not is_same:
+        _warn(task, f"the return value of {task.module_path} {warning}")
     return value
 
 
@@ -78,7 +90,9 @@ def _is_same(first: Any, second: Any) -> bool:
     if type(first) is not type(second):
         return False
     if isinstance(first, dict):
-        first, second = [*first, *first.values()], [*second, *second.values()]
+        # Compare the keys and the values as one list.
+        first = [*first.keys(), *first.values()]
+        second = [*second.keys(), *second.values()]
     if isinstance(first, list):
         return len(first) == len(second) and all(map(_is_same, first, second))
     return bool(first == second)
@@ -91,5 +105,5 @@ def _warn(task: Task[..., Any], difference: str) -> None:
     )
     try:
         warnings.warn(text, RuntimeWarning, stacklevel=1)
-    except RuntimeWarning:  # With -W error, raising would break tests that used to pass.
+    except RuntimeWarning:  # Even with -W error, only STRICT may fail a test.
         log.warning("%s", text, extra={"action": "task_value_differs"})

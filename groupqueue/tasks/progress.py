@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from functools import partial
+from typing import NamedTuple
 
 from asgiref.sync import sync_to_async
 
@@ -23,6 +23,9 @@ from groupqueue.transport.deadlines import time_limit
 from groupqueue.transport.flows import perform_flow
 
 CHECK_SECONDS = 0.25
+"""The shortest interval between two checks for cancellation."""
+CHECK_PAUSE_FACTOR = 9
+"""After a slow check, as in an outage, the task runs this many times as long before the next."""
 TIMEOUT_SECONDS = 2.0
 MAX_TEXT_LENGTH = 200
 
@@ -47,7 +50,9 @@ def report_progress(done: float, total: float | None = None, text: str = "") -> 
     Raises:
         InvalidArgument: If `done` or `total` is not a finite, non-negative number.
     """
-    done, total = _to_number("done", done), None if total is None else _to_number("total", total)
+    done = _to_number("done", done)
+    if total is not None:
+        total = _to_number("total", total)
     if reporter := get_reporter():
         reporter.update(Progress(done, total, str(text)[:MAX_TEXT_LENGTH]))
 
@@ -76,50 +81,68 @@ async def araise_if_cancelled() -> None:
 
 def get_reporter() -> Reporter | None:
     """Return the reporter of the task that is running in this context, creating it if necessary."""
-    if (delivery := current_delivery.get()) is None:
+    delivery = current_delivery.get()
+    if delivery is None:
         return None
     reporter: Reporter = delivery.reporter or Reporter(delivery)
     delivery.reporter = reporter
     return reporter
 
 
+class Report(NamedTuple):
+    """A task's progress, numbered from 1 so that Redis can ignore a report that arrives late."""
+
+    number: int
+    progress: Progress | None
+
+
 class Reporter:
-    """Sends the reports of one attempt to Redis, and reads whether it was cancelled."""
+    """Sends the reports of one attempt to Redis, and reads whether it was cancelled.
+
+    The task calls `update`, and a background thread calls `send` while the reporter is in `unsent`.
+    """
 
     def __init__(self, delivery: Delivery) -> None:
-        self.latest: tuple[int, Progress | None] = (0, None)
-        """The number of reports so far, and the last one."""
+        self.latest = Report(number=0, progress=None)
+        """Replaced as a whole, so that other threads can read it without a lock."""
         self.next_check_at = 0.0
-        self.has_raised = self._is_cancelled = False
-        self._sent = 0
-        self._lease, self._topic = delivery.lease, delivery.topic
+        self.has_raised = False
+        """Whether `raise_if_cancelled` has raised TaskCancelled."""
+        self._is_cancelled = False
+        self._sent_number = 0
+        self._lease = delivery.lease
+        self._topic = delivery.topic
         self._config = conf.get_config(delivery.queue)
         self._transport = get_transport(delivery.queue)
         self._retention_ms = conf.get_result_ms(delivery.topic, delivery.payload) or 0
-        self._is_open = self._retention_ms > 0
+        """0 if the task stores no result, and so no progress either."""
+        self._sends_in_background = self._retention_ms > 0
 
     def update(self, progress: Progress) -> None:
         """Replace the report that is sent next."""
-        self.latest = self.latest[0] + 1, progress
-        self._track()
+        self.latest = Report(self.latest.number + 1, progress)
+        self._schedule_send()
 
     def send(self) -> None:
         """Store the latest report. After an error, it is sent again until the attempt ends."""
         number, progress = self.latest
-        if progress and number != self._sent and self._retention_ms:
+        if progress and number != self._sent_number and self._retention_ms:
             # Lone surrogates, which can occur in file names, cannot be encoded.
-            fields = [*progress[:2], progress.text.encode(errors="replace").decode()]
-            if self._perform(number, self._config.codec.encode(self._topic, fields, None)):
-                self._sent = number
+            text = progress.text.encode(errors="replace").decode()
+            fields = [progress.done, progress.total, text]
+            encoded = self._config.codec.encode(self._topic, fields, None)
+            if self._perform(number, encoded):
+                self._sent_number = number
+        # Leave `unsent` before looking for a newer report, or a concurrent update could be missed.
         unsent.items.discard(self)
-        self._track()
+        self._schedule_send()
 
     def check(self) -> None:
-        """Read whether the task was cancelled. In an outage, this takes a tenth of its time."""
+        """Read whether the task was cancelled, and set the time of the next check."""
         started_at = time.monotonic()
-        self._perform(0, b"")
+        self._perform(number=0, progress=b"")  # With the number 0, the script stores nothing.
         now = time.monotonic()
-        self.next_check_at = now + max(CHECK_SECONDS, 9 * (now - started_at))
+        self.next_check_at = now + max(CHECK_SECONDS, CHECK_PAUSE_FACTOR * (now - started_at))
 
     def raise_if_cancelled(self) -> None:
         """Raise TaskCancelled if a check or a report has found that the task was cancelled."""
@@ -129,11 +152,11 @@ class Reporter:
 
     def close(self) -> None:
         """Store the last report before the attempt's outcome."""
-        self._is_open = False
+        self._sends_in_background = False
         self.send()
 
-    def _track(self) -> None:
-        if self._is_open and self.latest[0] != self._sent:
+    def _schedule_send(self) -> None:
+        if self._sends_in_background and self.latest.number != self._sent_number:
             unsent.add(self)
 
     def _perform(self, number: int, progress: bytes) -> bool:
@@ -146,21 +169,27 @@ class Reporter:
             retention_ms=self._retention_ms,
         )
         flow = self._config.shards.run_for_group(self._lease.group, report)
-        with contextlib.suppress(GroupQueueError), time_limit(TIMEOUT_SECONDS):
-            if perform_flow(flow, self._transport.perform):
-                self._is_cancelled = True
-            return True
-        return False
+        try:
+            with time_limit(TIMEOUT_SECONDS):
+                is_cancelled = perform_flow(flow, self._transport.perform)
+        except GroupQueueError:
+            return False
+        if is_cancelled:
+            self._is_cancelled = True
+        return True
 
 
 def _to_number(name: str, value: float) -> float:
+    """Convert a number, such as a Decimal, to a 64-bit int or a float, which codecs can store."""
     try:
         if 0 <= value < math.inf:
-            return value if type(value) is int and value < 2**63 else float(value)
-    except (TypeError, ArithmeticError):
+            is_plain_int = type(value) is int and value < 2**63
+            return value if is_plain_int else float(value)
+    except (TypeError, ArithmeticError):  # It isn't a number, or is too large for a float.
         pass
     raise InvalidArgument(f"{name} must be a finite, non-negative number, got {value!r}")
 
 
-unsent = Flusher("groupqueue-task-reports", 0.25, Reporter.send)
+unsent = Flusher("groupqueue-task-reports", interval_seconds=0.25, send=Reporter.send)
+"""The reporters whose latest report has yet to be stored."""
 after_fork(unsent.items.clear)

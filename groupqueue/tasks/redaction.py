@@ -87,7 +87,7 @@ def _redact_all(payload: dict[str, Any]) -> dict[str, Any]:
 
 
 def _redact_positional(task: Task[..., Any], args: list[Any], names: tuple[str, ...]) -> list[Any]:
-    if hasattr(task.func, "__wrapped__"):
+    if hasattr(task.func, "__wrapped__"):  # A decorator could change the positions.
         return [REDACTED] * len(args)
     parameters = list(get_cached_signature(task.func).parameters.values())
     position = 1 if task.takes_context else 0
@@ -95,7 +95,7 @@ def _redact_positional(task: Task[..., Any], args: list[Any], names: tuple[str, 
     for value in args:
         parameter = parameters[position]
         redacted.append(REDACTED if parameter.name in names else value)
-        if parameter.kind != Parameter.VAR_POSITIONAL:
+        if parameter.kind != Parameter.VAR_POSITIONAL:  # `*args` takes all remaining values.
             position += 1
     return redacted
 

@@ -10,7 +10,6 @@ from groupqueue import conf, signals
 from groupqueue.core.generated_groups import COALESCE_PREFIX, CONCURRENCY_PREFIX
 from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.messages import Envelope, Outgoing
-from groupqueue.core.task_results import TaskRecord
 from groupqueue.publishing.encoding import prepare
 from groupqueue.publishing.transactions import dispatch_with_callback
 from groupqueue.tasks.compat import Task, task_enqueued
@@ -19,12 +18,8 @@ from groupqueue.tasks.loading import load_task
 from groupqueue.tasks.name_rules import FixedName
 from groupqueue.tasks.options import get_options
 from groupqueue.tasks.routing import resolve_group
-from groupqueue.tasks.serialization import (
-    build_message,
-    build_result,
-    deserialize_task,
-    get_record_ms,
-)
+from groupqueue.tasks.serialization import build_message, deserialize_task, get_record_ms
+from groupqueue.tasks.stored_results import NEW_RECORD, build_result
 
 
 def enqueue_again(queue: str, original: StoredMessage, group: str, dedup_key: str) -> str:
@@ -45,12 +40,13 @@ def enqueue_again(queue: str, original: StoredMessage, group: str, dedup_key: st
 
     def on_sent(stored_ids: Mapping[int, str]) -> None:
         nonlocal message_id
-        for message_id in stored_ids.values():
-            is_duplicate = message_id != envelope.id
-            if not is_duplicate:
-                record = TaskRecord("READY", "", b"", ())
-                result = build_result(task, message.payload, message_id, record, config.codec)
-                signals.send(task_enqueued, backend_class, task_result=result)
+        if not stored_ids:
+            return
+        (message_id,) = stored_ids.values()  # For a duplicate, this is the id of the first call.
+        is_duplicate = message_id != envelope.id
+        if not is_duplicate:
+            result = build_result(task, message.payload, message_id, NEW_RECORD, config.codec)
+            signals.send(task_enqueued, backend_class, task_result=result)
 
     settings = conf.task_options(task.backend)
     dispatch_with_callback(
@@ -62,24 +58,31 @@ def enqueue_again(queue: str, original: StoredMessage, group: str, dedup_key: st
 def _build_message(
     task: Task[..., Any], original: StoredMessage, group: str, dedup_key: str
 ) -> Outgoing:
+    """Build the new call's message with the task's current options. `group` is the original's."""
     args = original.payload["args"]
     kwargs = original.payload["kwargs"]
     options = get_options(task, task.backend) | {"dedup_key": FixedName(dedup_key)}
-    # A group or a concurrency key may have come from using(), or have depended on the request.
-    # It is kept, unless the task has since changed from one of these options to the other.
+
+    # The original group can't always be derived again: it may have come from using(), or have
+    # depended on the request. Keep it, unless the task has since switched between `group` and
+    # `concurrency`.
     keeps_named_group = original.payload["using"].get("group") and "concurrency" not in options
-    keeps_limit = group.startswith(CONCURRENCY_PREFIX) and "group" not in options
+    keeps_limited_group = group.startswith(CONCURRENCY_PREFIX) and "group" not in options
     new_group: str | None = group
-    if not (keeps_named_group or keeps_limit):
+    if not (keeps_named_group or keeps_limited_group):
         task, new_group = resolve_group(task, args, kwargs, options)
+
+    # Only in a generated coalescing group do all calls have equal arguments. In any other group,
+    # these old arguments must not supersede a waiting call that has newer ones.
     if new_group and not new_group.startswith(COALESCE_PREFIX):
-        # Old arguments must not supersede a waiting call that has newer ones.
         options.pop("coalesce", None)
-    return replace(build_message(task, args, kwargs, new_group, options), headers=original.headers)
+    message = build_message(task, args, kwargs, new_group, options)
+    return replace(message, headers=original.headers)
 
 
 def _prepare(config: conf.QueueConfig, message: Outgoing) -> Envelope:
     envelope = prepare(config, message)
-    # Leave out what middleware has added, which is the operator's context, such as their tenant.
+    # Encode the body again, without the headers that middleware has added in `prepare`. They
+    # describe the operator's context, such as their tenant, and not that of the original call.
     body = config.codec.encode(message.topic, message.payload, message.headers or None)
     return envelope._replace(body=body, result_ms=get_record_ms(message))

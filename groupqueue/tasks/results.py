@@ -38,7 +38,8 @@ def get_progress(result: TaskResult[..., Any] | str) -> Progress | None:
     for queue in queues:
         record = read_task(queue, result_id).record
         if record and record.progress:
-            return Progress(*conf.get_config(queue).codec.decode(record.progress).payload)
+            fields = conf.get_config(queue).codec.decode(record.progress).payload
+            return Progress(*fields)
     return None
 
 
@@ -66,12 +67,18 @@ def cancel(result: TaskResult[..., Any] | str) -> bool:
     """
     result_id, queues = _get_id_and_queues(result)
     group = get_message_group(getattr(result, "task", None))
-    for queue in (name for name in queues if not sending.is_captured(name)):
+    for queue in queues:
+        if sending.is_captured(queue):
+            continue  # A test is capturing this queue's messages, so they aren't in Redis.
         status = _cancel_in_queue(queue, result_id, group)
-        if status is CancelStatus.ASKED and (reporter := progress.get_reporter()):
-            reporter.next_check_at = 0.0  # In a test, the task may be the caller.
-        if status is not CancelStatus.GONE:
-            return status.is_cancelled
+        if status is CancelStatus.GONE:
+            continue
+        if status is CancelStatus.ASKED:
+            # In a test, a task may cancel itself. Its next raise_if_cancelled() must ask Redis.
+            reporter = progress.get_reporter()
+            if reporter:
+                reporter.next_check_at = 0.0
+        return status.is_cancelled
     return False
 
 
@@ -86,19 +93,22 @@ def _cancel_in_queue(queue: str, result_id: str, group: str) -> CancelStatus:
     if status is not CancelStatus.GONE:
         return status
     task = read_task(queue, result_id)
-    # The run that replaces a superseded call was requested by another caller.
-    if task.id == result_id or task.is_superseded:
-        return status
+    if task.id == result_id:
+        return status  # No other task runs in its place.
+    if task.is_superseded:
+        return status  # The run that replaces it was requested by another caller.
     return cancel_message(get_queue(queue), task.id, group, is_task=True)
 
 
 def _get_id_and_queues(result: TaskResult[..., Any] | str) -> tuple[str, list[str]]:
-    """Return a task's id and the queues that may have it. Other backends have none."""
-    if not isinstance(result, str) and hasattr(result, "task"):  # Also the backport's class.
-        is_queued = isinstance(task_backends[result.task.backend], GroupQueueBackend)
-        return result.id, [result.task.queue_name] if is_queued else []
-    backends = [
-        backend for backend in task_backends.all() if isinstance(backend, GroupQueueBackend)
-    ]
-    names = {name for backend in backends for name in backend.queues or conf.configured_queues()}
-    return validate_string("result", result), sorted(names)
+    """Return a task's id, and the names of the queues that may have the task."""
+    # Django and the backport have different TaskResult classes.
+    if not isinstance(result, str) and hasattr(result, "task"):
+        if isinstance(task_backends[result.task.backend], GroupQueueBackend):
+            return result.id, [result.task.queue_name]
+        return result.id, []
+    queues: set[str] = set()
+    for backend in task_backends.all():
+        if isinstance(backend, GroupQueueBackend):
+            queues.update(backend.queues or conf.configured_queues())  # Empty QUEUES allows all.
+    return validate_string("result", result), sorted(queues)

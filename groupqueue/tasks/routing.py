@@ -19,7 +19,7 @@ R = TypeVar("R")
 def resolve_queue(task: Task[P, R], options: Mapping[str, Any]) -> Task[P, R]:
     """Return the task with the queue that its options select."""
     name = to_plain_string(options.get("queue_name", task.queue_name))
-    if name is task.queue_name:
+    if name is task.queue_name:  # Not ==, because an equal enum member must be replaced too.
         return task
     return copy_task(task, queue_name=name)
 
@@ -27,19 +27,25 @@ def resolve_queue(task: Task[P, R], options: Mapping[str, Any]) -> Task[P, R]:
 def resolve_group(
     task: Task[P, R], args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> tuple[Task[P, R], str | None]:
-    """Return the task for a call's result, and the group of the call's message."""
+    """Return the task to use as a call's `result.task`, and the group of the call's message.
+
+    `result.task` can be enqueued again with other arguments. So its `group` never holds a generated
+    name, and a derived name is stored together with its rule.
+    """
     if "concurrency" in options:
         generated = get_limited_group(task, args, kwargs, options)
         return copy_task(task, group=None, _generated_group=generated), generated
+
     rule = options.get("group")
     group = to_plain_string(apply_rule(rule, task, args, kwargs))
-    if group is None and options.get("coalesce"):
-        generated = get_coalescing_group(task, args, kwargs)
-        return copy_task(task, group=rule, _generated_group=generated), generated
-    if group is None:
+    if group is None:  # There is no rule, or it is a function that has returned None.
+        if options.get("coalesce"):
+            generated = get_coalescing_group(task, args, kwargs)
+            return copy_task(task, group=rule, _generated_group=generated), generated
         return copy_task(task, group=rule), None
-    reject_generated(group)
-    if isinstance(rule, FixedName):
+
+    reject_generated(group)  # The prefixes of generated groups are reserved.
+    if isinstance(rule, FixedName):  # The task already has this name as its `group`.
         return task, group
     return copy_task(task, group=group, _derived_group=DerivedGroup(group, rule)), group
 

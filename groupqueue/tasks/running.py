@@ -1,30 +1,33 @@
-"""The handlers that run Django tasks in a worker, each task with its own options."""
+"""The handlers that run Django tasks in a worker, each task with its own options.
+
+All sync tasks share the topic of `run`, and all async tasks that of `arun`. A worker doesn't call
+these two handlers. For each message, it asks `_resolve` for a *variant*: a copy of the handler that
+has the task's retry options, timeout and `once`, and whose function is `_run` or `_arun`.
+
+Those functions record a success. A failure is recorded by the signal receivers below, because the
+task's status depends on whether the worker then decides to retry.
+"""
 
 from __future__ import annotations
 
 import contextlib
-import inspect
 import sys
-import traceback
 from collections.abc import Callable
 from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from asgiref.sync import sync_to_async
 from django.core.signals import setting_changed
 from django.dispatch import receiver
 
 from groupqueue import signals
-from groupqueue.common.signatures import get_signature
 from groupqueue.conf.handler_options import HandlerOptions
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import get_name
-from groupqueue.core.exception_chains import get_message
 from groupqueue.core.task_results import Unrecorded
 from groupqueue.exceptions import (
     GroupQueueError,
-    HandlerError,
     HandlerTimeout,
     TaskCancelled,
     UnknownTask,
@@ -33,6 +36,7 @@ from groupqueue.handlers import Handler, handler
 from groupqueue.tasks import checks, options  # noqa: F401 - registers a system check
 from groupqueue.tasks.attempt_status import Attempt, recover_result, store_result
 from groupqueue.tasks.backport_interop import has_custom_receivers
+from groupqueue.tasks.call_errors import check_has_run, check_stored_arguments, translate_error
 from groupqueue.tasks.coalescing import get_window_ms
 from groupqueue.tasks.compat import (
     Task,
@@ -50,21 +54,31 @@ from groupqueue.tasks.serialization import ASYNC_TOPIC, TOPIC
 ON_ERROR: Any = {UnknownTask: {"max_attempts": 20}}
 
 _LAZY_TYPES = (CoroutineType, GeneratorType, AsyncGeneratorType)
+"""If a task returns one of these, its body may not have run."""
 
-_variants: dict[tuple[str, str, str, bool], tuple[Task[..., Any], Handler[Any]]] = {}
+
+class _Variant(NamedTuple):
+    task: Task[..., Any]
+    handler: Handler[Any]
+
+
+_variants: dict[tuple[str, str, str, bool], _Variant] = {}
+"""A cache by topic, the task's path, the backend's alias, and whether the message may coalesce."""
 
 
 @handler(TOPIC, on_error=ON_ERROR)
 def run(delivery: Delivery) -> None:
     """Run a task. Workers use a copy of this handler that has the task's options."""
-    _resolve(run, delivery)(delivery)
+    variant = _resolve(run, delivery)
+    variant(delivery)
     store_result(delivery)
 
 
 @handler(ASYNC_TOPIC, on_error=ON_ERROR)
 async def arun(delivery: Delivery) -> None:
     """Run an async task. Workers use a copy of this handler that has the task's options."""
-    await _resolve(arun, delivery)(delivery)
+    variant = _resolve(arun, delivery)
+    await variant(delivery)
     await _call_sync(partial(store_result, delivery), uses_redis=True, has_receivers=False)
 
 
@@ -75,23 +89,32 @@ def _resolve(base: Handler[Any], delivery: Delivery) -> Handler[Any]:
     """
     payload = delivery.payload
     try:
-        path, alias = payload["task"], payload["using"]["backend"]
+        path = payload["task"]
+        alias = payload["using"]["backend"]
         task = load_task(path)
         may_coalesce = "coalesce" in payload
-        key = base.topic, path, alias, may_coalesce
-        cached = _variants.get(key)
-        if cached is None or cached[0] is not task:
-            function = partial(_arun if base.is_async else _run, task, _get_backend_class(alias))
-            name, task_options = get_name(base.topic, payload), options.get_options(task, alias)
-            variant = options.build_variant(base, name, function, alias, task_options)
-            if may_coalesce and task_options.get("coalesce"):
-                variant.coalesce = True
-                variant.window_ms = get_window_ms(task_options)
-            cached = task, variant
-            _variants[key] = cached
+        key = (base.topic, path, alias, may_coalesce)
+        variant = _variants.get(key)
+        if variant is None or variant.task is not task:  # Its module may have been reloaded.
+            variant = _Variant(task, _build_variant(base, task, payload))
+            _variants[key] = variant
     except Exception as error:
         return _build_failing_variant(base, payload, error)
-    return cached[1]
+    return variant.handler
+
+
+def _build_variant(base: Handler[Any], task: Task[..., Any], payload: Any) -> Handler[Any]:
+    alias = payload["using"]["backend"]
+    run_task = _arun if base.is_async else _run
+    function = partial(run_task, task, _get_backend_class(alias))
+    name = get_name(base.topic, payload)
+    task_options = options.get_options(task, alias)
+    variant = options.build_variant(base, name, function, alias, task_options)
+    # Coalescing discards calls, so both the enqueuing code and this worker's code must ask for it.
+    if "coalesce" in payload and task_options.get("coalesce"):
+        variant.coalesce = True
+        variant.window_ms = get_window_ms(task_options)
+    return variant
 
 
 def _find_variant(path: str) -> Handler[Any] | None:
@@ -113,15 +136,16 @@ def _get_backend_class(alias: str) -> type:
 
 
 def _build_failing_variant(base: Handler[Any], payload: Any, error: Exception) -> Handler[Any]:
+    """Return a handler that raises `error`, with any retry options that TASK_OPTIONS gives it."""
+
     def fail(*_: object) -> NoReturn:
         raise error
 
     name = get_name(base.topic, payload)
     try:
         alias = payload["using"]["backend"]
-        return options.build_variant(
-            base, name, fail, alias, options.apply_settings(name, alias, {})
-        )
+        task_options = options.apply_settings(name, alias, declared={})
+        return options.build_variant(base, name, fail, alias, task_options)
     except Exception:  # The payload or the settings are invalid.
         return base.variant(name, fail, HandlerOptions())
 
@@ -129,31 +153,36 @@ def _build_failing_variant(base: Handler[Any], payload: Any, error: Exception) -
 def _run(
     task: Task[..., Any], sender: type, delivery: Delivery, once: Callable[..., Any] | None = None
 ) -> None:
+    """Run one attempt of a task. `sender` is its backend's class, for Django's signals.
+
+    For a task with the `once` option, the worker passes a function as `once`. It runs `call` in a
+    transaction and returns its value, or returns None if an earlier delivery has committed.
+    """
     attempt = Attempt(delivery)
     needs_history = task.takes_context or has_custom_receivers(task_started)
     attempt.start(task, sender, needs_history=needs_history)
 
     def call(_: Delivery) -> bool:
         args, kwargs = attempt.get_arguments()
-        token = current_delivery.set(delivery)
+        token = current_delivery.set(delivery)  # For report_progress() and raise_if_cancelled().
         try:
             value = task.call(*args, **kwargs)
         except Exception as error:
-            _translate_error(task, args, kwargs, error)
+            translate_error(task, args, kwargs, error)
             raise
         finally:
             current_delivery.reset(token)
             if delivery.reporter:
                 delivery.reporter.close()
         if issubclass(type(value), _LAZY_TYPES):
-            _check_has_run(task, value)
-        attempt.keep((value,))  # Before the commit, since a commit hook may fail or hang.
+            check_has_run(task, value)
+        attempt.keep(value)  # Before the commit, since a commit hook may fail or hang.
         return True
 
     try:
         has_run = once(call, delivery) if once else call(delivery)
-    except TaskCancelled as error:
-        _record_failure(delivery, error, None)
+    except TaskCancelled as error:  # The worker doesn't send `message_failed` for this.
+        _record_failure(delivery, error, retry_seconds=None)
         raise
     if not has_run:
         attempt.skip()
@@ -163,7 +192,9 @@ def _run(
 async def _arun(
     task: Task[..., Any], sender: type, delivery: Delivery, once: Callable[..., Any] | None = None
 ) -> None:
-    attempt, has_receivers = Attempt(delivery), has_custom_receivers(task_started)
+    """Async version of `_run`."""
+    attempt = Attempt(delivery)
+    has_receivers = has_custom_receivers(task_started)
     needs_history = task.takes_context or has_receivers
     await _call_sync(
         partial(attempt.start, task, sender, needs_history=needs_history),
@@ -177,21 +208,24 @@ async def _arun(
         try:
             value = await task.acall(*args, **kwargs)
         except Exception as error:
-            _translate_error(task, args, kwargs, error)
+            translate_error(task, args, kwargs, error)
             raise
         finally:
             current_delivery.set(None)  # reset() fails if the coroutine is garbage collected.
             if delivery.reporter:
                 await _call_sync(delivery.reporter.close, uses_redis=True, has_receivers=False)
         if issubclass(type(value), _LAZY_TYPES):
-            _check_has_run(task, value)
-        attempt.keep((value,))
+            check_has_run(task, value)
+        attempt.keep(value)  # Before the commit, since a commit hook may fail or hang.
         return True
 
     try:
-        has_run = await (once(call, delivery) if once else call(delivery))
-    except TaskCancelled as error:
-        await sync_to_async(_record_failure)(delivery, error, None)
+        if once:
+            has_run = await once(call, delivery)
+        else:
+            has_run = await call(delivery)
+    except TaskCancelled as error:  # The worker doesn't send `message_failed` for this.
+        await sync_to_async(_record_failure)(delivery, error, retry_seconds=None)
         raise
     if not has_run:
         await _call_sync(attempt.skip, uses_redis=attempt.stores_result, has_receivers=False)
@@ -214,73 +248,6 @@ async def _call_sync(function: Callable[[], Any], *, uses_redis: bool, has_recei
     return function()
 
 
-def _check_has_run(task: Task[..., Any], value: Any) -> None:
-    """Raise HandlerError if calling a task only created a coroutine or generator."""
-    function = inspect.unwrap(task.func)
-    if inspect.iscoroutine(value):
-        value.close()
-        raise HandlerError(
-            f"the task {task.module_path!r} returned a coroutine that was never awaited: the task"
-            " and all of its decorators must use async def and await"
-        )
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise HandlerError(
-            f"the task {task.module_path!r} must not be a generator: its body would never run"
-        )
-
-
-def _translate_error(
-    task: Task[..., Any], args: list[Any], kwargs: dict[str, Any], error: Exception
-) -> None:
-    """Raise another error if the task has wrapped TaskCancelled, or has different parameters."""
-    reporter = (delivery := current_delivery.get()) and delivery.reporter
-    if reporter and reporter.has_raised and not isinstance(error, TaskCancelled):
-        raise TaskCancelled from error
-    if isinstance(error, TypeError):
-        _check_type_error(task, args, kwargs, error)
-
-
-def _check_type_error(
-    task: Task[..., Any], args: list[Any], kwargs: dict[str, Any], error: TypeError
-) -> None:
-    """Raise UnknownTask if a TypeError was caused by arguments that don't fit the function."""
-    function = inspect.unwrap(task.func)
-    code = getattr(function, "__code__", None)
-    if any(frame.f_code is code for frame, _ in traceback.walk_tb(error.__traceback__)):
-        return  # The function has run, so its own retry limits apply.
-    # Check the error message first, because the signature alone doesn't show whether a decorator
-    # supplies a missing argument.
-    if get_message(error).startswith(f"{task.func.__qualname__}() "):
-        raise _describe_mismatch(task, error) from None
-    _check_signature(task, args, kwargs)
-
-
-def _check_arguments(payload: Any) -> str:
-    try:
-        task = load_task(payload["task"])
-        context = [None] if task.takes_context else []
-        _check_signature(task, [*context, *payload["args"]], payload["kwargs"])
-    except Exception as error:  # Importing the task can raise anything.
-        return f"{type(error).__name__}: {get_message(error)}"
-    return ""
-
-
-def _check_signature(task: Task[..., Any], args: list[Any], kwargs: dict[str, Any]) -> None:
-    """Raise UnknownTask if the arguments don't match the task function's current signature."""
-    try:
-        get_signature(task.func, follow_wrapped=False).bind(*args, **kwargs)
-        # A decorator may supply further arguments to the function that it wraps.
-        get_signature(task.func).bind_partial(*args, **kwargs)
-    except TypeError as error:
-        raise _describe_mismatch(task, error) from None
-
-
-def _describe_mismatch(task: Task[..., Any], error: TypeError) -> UnknownTask:
-    return UnknownTask(
-        f"this worker's version of {task.module_path!r} takes different arguments: {error}"
-    )
-
-
 @receiver(signals.message_failed, sender=run)
 @receiver(signals.message_failed, sender=arun)
 def _record_failure(
@@ -290,16 +257,25 @@ def _record_failure(
     unrecorded: Unrecorded = "start",
     **_: object,
 ) -> None:
-    attempt, is_final = Attempt(delivery), retry_seconds is None
+    """Record a failed attempt. If it won't be retried, also send `task_finished`."""
     if isinstance(error, HandlerTimeout) and delivery.crashes:
-        unrecorded = "crash"  # It may be reported by a later delivery, which didn't run the task.
-    if attempt.fail(error, "FAILED" if is_final else "READY", unrecorded) and is_final:
-        path = delivery.payload["task"]
-        if path.rpartition(".")[0] not in sys.modules:
-            return  # Importing the task has failed, or is what crashed the earlier workers.
-        with contextlib.suppress(UnknownTask):
-            sender = _get_backend_class(delivery.payload["using"]["backend"])
-            attempt.send_failed(load_task(path), sender, error)
+        # A later delivery, which didn't run the task, may be reporting an earlier one's timeout.
+        unrecorded = "crash"
+    attempt = Attempt(delivery)
+    if retry_seconds is not None:
+        attempt.fail(error, "READY", unrecorded)
+        return
+    is_recorded = attempt.fail(error, "FAILED", unrecorded)
+    if not is_recorded:
+        return  # Another worker has taken over.
+
+    path = delivery.payload["task"]
+    module = path.rpartition(".")[0]
+    if module not in sys.modules:
+        return  # Importing the task has failed, or is what crashed the earlier workers.
+    with contextlib.suppress(UnknownTask):
+        sender = _get_backend_class(delivery.payload["using"]["backend"])
+        attempt.send_failed(load_task(path), sender, error)
 
 
 @receiver([signals.group_halted, signals.message_dead], sender=run)
@@ -309,7 +285,7 @@ def _record_crash(
 ) -> None:
     """Mark a task as failed if it reached the crash limit and so has no exception to record."""
     if delivery is not None and exception is None:
-        _record_failure(delivery, GroupQueueError(error), None, "crash")
+        _record_failure(delivery, GroupQueueError(error), retry_seconds=None, unrecorded="crash")
 
 
 @receiver(setting_changed)
@@ -317,11 +293,13 @@ def _clear_variants(**_: object) -> None:
     _variants.clear()
 
 
-run.set_resolver(partial(_resolve, run))
-arun.set_resolver(partial(_resolve, arun))
-run.check_arguments = arun.check_arguments = _check_arguments
-run.enqueue_again = arun.enqueue_again = enqueue_again
-run.get_result = arun.get_result = recover_result
-# These include the async tasks.
+# The worker and the admin may not import this package, so they reach it through these attributes.
+for _base in (run, arun):
+    _base.set_resolver(partial(_resolve, _base))
+    _base.check_arguments = check_stored_arguments
+    _base.enqueue_again = enqueue_again
+    _base.get_result = recover_result
+# These find the async tasks too, so only one of the handlers has them.
 run.find_variant = _find_variant
-run.find_once_databases, run.find_schedules = options.find_once_databases, find_schedules
+run.find_once_databases = options.find_once_databases
+run.find_schedules = find_schedules

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from django.dispatch import receiver
 from django.utils.timezone import get_default_timezone_name
@@ -13,7 +13,6 @@ from django.utils.timezone import get_default_timezone_name
 from groupqueue import conf, signals
 from groupqueue.common.signatures import get_signature
 from groupqueue.core.periodic_schedules import SCHEDULE_OPTIONS, Schedule, build_schedule
-from groupqueue.core.task_results import TaskRecord
 from groupqueue.exceptions import ConfigurationError
 from groupqueue.handlers.discovery import is_startup_import
 from groupqueue.periodic import task_tick_published
@@ -24,39 +23,48 @@ from groupqueue.tasks.copying import copy_task
 from groupqueue.tasks.name_rules import apply_rule, to_plain_string
 from groupqueue.tasks.options import get_options, has_own_concurrency, validate_options
 from groupqueue.tasks.routing import resolve_queue
-from groupqueue.tasks.serialization import (
-    build_message,
-    build_result,
-    deserialize_task,
-    get_record_ms,
-)
+from groupqueue.tasks.serialization import build_message, deserialize_task, get_record_ms
+from groupqueue.tasks.stored_results import NEW_RECORD, build_result
 
 log = logging.getLogger("groupqueue")
 
-_declared: dict[str, tuple[Task[..., Any], Schedule]] = {}
+
+class _ScheduledTask(NamedTuple):
+    task: Task[..., Any]
+    schedule: Schedule
+
+
+_declared: dict[str, _ScheduledTask] = {}
+"""The tasks that have a schedule, by path."""
 
 
 def declare_schedule(task: Task[..., Any], alias: str) -> None:
     """Register a task's schedule, if any, or raise InvalidTask. `using()` doesn't change it."""
-    path, options = task.module_path, _get_schedule_options(task)
-    first = _declared[path][0] if path in _declared else None
-    if first is not None and first.func is task.func:
-        if options and options != _get_schedule_options(first):
+    path = task.module_path
+    schedule_options = _get_schedule_options(task)
+    if not schedule_options:
+        return
+    existing = _declared.get(path)
+    # A copy of the task has the same function. After a module is reloaded, the function is new.
+    if existing is not None and existing.task.func is task.func:
+        if schedule_options != _get_schedule_options(existing.task):
             raise InvalidTask(
                 f"{path} already has a schedule: declare another task that calls this one"
             )
-    elif options:
-        merged = get_options(task, alias)
-        if not has_own_concurrency(task, alias):
-            merged.pop("concurrency", None)  # A pattern never removes the order of ticks.
-        _declared[path] = task, _build_task_schedule(resolve_queue(task, merged), options, merged)
-        if not is_startup_import():
-            log.warning(
-                "Task %r has a schedule, but workers may not import its module. Define or import"
-                " it in an app's tasks module",
-                path,
-                extra={"action": "schedule_outside_tasks", "topic": path},
-            )
+        return
+
+    options = get_options(task, alias)
+    if not has_own_concurrency(task, alias):
+        options.pop("concurrency", None)  # A pattern in TASK_OPTIONS must not let ticks overlap.
+    schedule = _build_task_schedule(resolve_queue(task, options), schedule_options, options)
+    _declared[path] = _ScheduledTask(task, schedule)
+    if not is_startup_import():
+        log.warning(
+            "Task %r has a schedule, but workers may not import its module. Define or import"
+            " it in an app's tasks module",
+            path,
+            extra={"action": "schedule_outside_tasks", "topic": path},
+        )
 
 
 def find_schedules() -> list[Schedule]:
@@ -78,45 +86,65 @@ def _get_schedule_options(task: Task[..., Any]) -> dict[str, Any]:
 def _build_task_schedule(
     task: Task[..., Any], schedule_options: dict[str, Any], options: dict[str, Any]
 ) -> Schedule:
-    path, context = task.module_path, [None] if task.takes_context else []
-    validate_options(path, options)
+    """Return a task's schedule, including the message to publish on each tick."""
+    validate_options(task.module_path, options)
+    named_group, generated_group = _resolve_tick_groups(task, options)
+    schedule = _parse_schedule(task, schedule_options | {"group": named_group})
+    if generated_group:
+        schedule = replace(schedule, group=generated_group)
+    else:  # Without a named group, the schedule has defaulted to the task's path.
+        task = copy_task(task, group=to_plain_string(schedule.group))
+    # All ticks would have the same dedup key, so later ticks would be dropped as duplicates.
+    options = options | {"dedup_key": None}
+    message = build_message(task, args=[], kwargs={}, group=schedule.group, options=options)
+    result_ms = get_record_ms(message)
+    return replace(schedule, priority=message.priority, message=message, result_ms=result_ms)
+
+
+def _resolve_tick_groups(
+    task: Task[..., Any], options: dict[str, Any]
+) -> tuple[str | None, str | None]:
+    """Return the named and the generated group of a call without arguments. Either may be None.
+
+    Raise InvalidTask if the task or its group needs arguments.
+    """
+    context = [None] if task.takes_context else []
     try:
         # Check the outermost signature, since a decorator may supply arguments.
         get_signature(task.func, follow_wrapped=False).bind(*context)
-        group = apply_rule(options.get("group"), task, (), {})
+        named_group = apply_rule(options.get("group"), task, args=(), kwargs={})
         generated_group = None
         if "concurrency" in options:
-            generated_group = get_limited_group(task, (), {}, options)
-        elif group is None and options.get("coalesce"):
-            generated_group = get_coalescing_group(task, (), {})
+            generated_group = get_limited_group(task, args=(), kwargs={}, options=options)
+        elif named_group is None and options.get("coalesce"):
+            generated_group = get_coalescing_group(task, args=(), kwargs={})
     except (TypeError, LookupError) as error:
         raise InvalidTask(
-            f"{path} is called without arguments on its schedule, so its parameters and those of"
-            f" its group need default values: {error}"
+            f"{task.module_path} is called without arguments on its schedule, so its parameters and"
+            f" those of its group need default values: {error}"
         ) from error
+    return named_group, generated_group
+
+
+def _parse_schedule(task: Task[..., Any], schedule_options: dict[str, Any]) -> Schedule:
+    path = task.module_path
     try:
         schedule = build_schedule(
             path,
             task.queue_name,
-            schedule_options | {"group": group},
+            schedule_options,
             lambda name: f"{path}: @task({name}=…)",
             get_default_timezone_name,
         )
     except ConfigurationError as error:
         raise InvalidTask(str(error)) from None
-    schedule = cast(Schedule, schedule)  # Without cron or every, the other options are errors.
-    if generated_group:
-        schedule = replace(schedule, group=generated_group)
-    else:
-        task = copy_task(task, group=to_plain_string(schedule.group))
-    message = build_message(task, [], {}, schedule.group, options | {"dedup_key": None})
-    result_ms = get_record_ms(message)
-    return replace(schedule, priority=message.priority, message=message, result_ms=result_ms)
+    # It isn't None: some option is set, and without cron or every, the other options are errors.
+    return cast(Schedule, schedule)
 
 
 @receiver(task_tick_published)
 def _send_task_enqueued(payload: dict[str, Any], message_id: str, **_: object) -> None:
     task, schedule = _declared[payload["task"]]
-    record, codec = TaskRecord("READY", "", b"", ()), conf.get_config(schedule.queue).codec
-    result = build_result(deserialize_task(payload, task), payload, message_id, record, codec)
+    codec = conf.get_config(schedule.queue).codec
+    result = build_result(deserialize_task(payload, task), payload, message_id, NEW_RECORD, codec)
     signals.send(task_enqueued, type(task.get_backend()), task_result=result)

@@ -315,12 +315,12 @@ def test_exactly_once_task_reads_its_record_only_if_it_is_skipped(
     define: Define, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     def record_and_fail(attempt: Attempt, sender: type) -> None:
-        attempt._record("SUCCESSFUL", attempt._detail, "start")
+        attempt._record("SUCCESSFUL", attempt._encoded_value, "start")
         raise RuntimeError
 
-    def record(attempt: Attempt, state: Any, *arguments: Any) -> None:
+    def record(attempt: Attempt, state: Any, *arguments: Any, **keywords: Any) -> None:
         states.append(state)
-        original(attempt, state, *arguments)
+        original(attempt, state, *arguments, **keywords)
 
     states: list[str] = []
     original = Attempt._record

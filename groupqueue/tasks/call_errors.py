@@ -1,0 +1,92 @@
+"""Tell an error in calling a task from an error in the task's own code.
+
+Arguments that don't fit the function are reported as UnknownTask. During a deploy, newer code may
+have enqueued them, so the message is retried like that of a task that this worker lacks.
+"""
+
+from __future__ import annotations
+
+import inspect
+import traceback
+from typing import Any
+
+from groupqueue.common.signatures import get_signature
+from groupqueue.core.exception_chains import get_message
+from groupqueue.exceptions import (
+    HandlerError,
+    TaskCancelled,
+    UnknownTask,
+)
+from groupqueue.tasks.compat import Task
+from groupqueue.tasks.loading import load_task
+from groupqueue.tasks.progress import current_delivery
+
+
+def check_has_run(task: Task[..., Any], value: Any) -> None:
+    """Raise HandlerError if calling a task only created a coroutine or generator."""
+    function = inspect.unwrap(task.func)
+    if inspect.iscoroutine(value):
+        value.close()
+        raise HandlerError(
+            f"the task {task.module_path!r} returned a coroutine that was never awaited: the task"
+            " and all of its decorators must use async def and await"
+        )
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise HandlerError(
+            f"the task {task.module_path!r} must not be a generator: its body would never run"
+        )
+
+
+def translate_error(
+    task: Task[..., Any], args: list[Any], kwargs: dict[str, Any], error: Exception
+) -> None:
+    """Raise a more accurate error than the one that calling a task raised, if there is one."""
+    delivery = current_delivery.get()
+    reporter = delivery.reporter if delivery else None
+    if reporter and reporter.has_raised and not isinstance(error, TaskCancelled):
+        # raise_if_cancelled() has raised, and the task has wrapped that in another exception.
+        raise TaskCancelled from error
+    if isinstance(error, TypeError):
+        _check_type_error(task, args, kwargs, error)
+
+
+def check_stored_arguments(payload: Any) -> str:
+    """Return why a message's task couldn't be called with its arguments, or "" if it could."""
+    try:
+        task = load_task(payload["task"])
+        context = [None] if task.takes_context else []
+        _check_signature(task, [*context, *payload["args"]], payload["kwargs"])
+    except Exception as error:  # Importing the task can raise anything.
+        return f"{type(error).__name__}: {get_message(error)}"
+    return ""
+
+
+def _check_type_error(
+    task: Task[..., Any], args: list[Any], kwargs: dict[str, Any], error: TypeError
+) -> None:
+    """Raise UnknownTask if a TypeError was caused by arguments that don't fit the function."""
+    function = inspect.unwrap(task.func)
+    code = getattr(function, "__code__", None)
+    if any(frame.f_code is code for frame, _ in traceback.walk_tb(error.__traceback__)):
+        return  # The function has run, so its own retry limits apply.
+    # Look for Python's own message first, such as "send() missing 1 required positional argument".
+    # The signature alone doesn't show whether a decorator supplies a missing argument.
+    if get_message(error).startswith(f"{task.func.__qualname__}() "):
+        raise _describe_mismatch(task, error) from None
+    _check_signature(task, args, kwargs)
+
+
+def _check_signature(task: Task[..., Any], args: list[Any], kwargs: dict[str, Any]) -> None:
+    """Raise UnknownTask if the arguments don't match the task function's current signature."""
+    try:
+        get_signature(task.func, follow_wrapped=False).bind(*args, **kwargs)
+        # A decorator may supply further arguments to the function that it wraps.
+        get_signature(task.func).bind_partial(*args, **kwargs)
+    except TypeError as error:
+        raise _describe_mismatch(task, error) from None
+
+
+def _describe_mismatch(task: Task[..., Any], error: TypeError) -> UnknownTask:
+    return UnknownTask(
+        f"this worker's version of {task.module_path!r} takes different arguments: {error}"
+    )

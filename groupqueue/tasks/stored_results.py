@@ -1,0 +1,159 @@
+"""Convert between a task's outcome and its record in Redis."""
+
+from __future__ import annotations
+
+import datetime
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from django.utils import timezone
+
+from groupqueue import conf
+from groupqueue.core.codec import Codec, to_json_types
+from groupqueue.core.delivery import Delivery
+from groupqueue.core.identifiers import get_timestamp_ms
+from groupqueue.core.messages import from_epoch_ms
+from groupqueue.core.task_errors import read_errors
+from groupqueue.core.task_results import TaskRecord
+from groupqueue.core.text_formatting import format_traceback
+from groupqueue.exceptions import (
+    DedupConflict,
+    GroupQueueError,
+    PayloadTooLarge,
+    Reject,
+    TaskCancelled,
+)
+from groupqueue.tasks.compat import Task, TaskError, TaskResult, TaskResultStatus, normalize_json
+
+log = logging.getLogger("groupqueue.worker")
+
+NEW_RECORD = TaskRecord("READY", group="", body=b"", entries=())
+"""Stands in for the record of a task that has just been enqueued."""
+# Longer tracebacks are truncated at the start, because the end shows where the error was raised.
+MAX_TRACEBACK_LENGTH = 10_000
+_MESSAGE_REMOVED = (
+    "the task's message expired, was dead-lettered or was deleted before the task finished"
+)
+
+
+def build_result(
+    task: Task[..., Any],
+    payload: Mapping[str, Any],
+    message_id: str,
+    record: TaskRecord,
+    codec: Codec,
+) -> TaskResult[..., Any]:
+    """Convert a task's record to a TaskResult."""
+    starts = record.events_with_state("RUNNING")
+    started_at = _to_django_datetime(starts[0].at_ms) if starts else None
+    last_attempted_at = _to_django_datetime(starts[-1].at_ms) if len(starts) > 1 else started_at
+    result: TaskResult[..., Any] = TaskResult(
+        task=task,
+        id=message_id,
+        status=TaskResultStatus[record.state],
+        enqueued_at=enqueued_at(message_id),
+        started_at=started_at,
+        last_attempted_at=last_attempted_at,
+        finished_at=_get_finished_at(record),
+        args=payload["args"],
+        kwargs=payload["kwargs"],
+        backend=task.backend,
+        errors=_get_errors(record, codec),
+        worker_ids=[start.detail.decode(errors="replace") for start in starts],
+    )
+    if record.entries and record.state == "SUCCESSFUL":
+        return_value = codec.decode(record.entries[-1].detail).payload
+        # The result is frozen, and its constructor doesn't take this field.
+        object.__setattr__(result, "_return_value", return_value)
+    return result
+
+
+def enqueued_at(message_id: str) -> datetime.datetime:
+    """Return when a task was enqueued."""
+    return _to_django_datetime(get_timestamp_ms(message_id))
+
+
+def encode_return_value(delivery: Delivery, config: conf.QueueConfig, value: Any) -> bytes:
+    """Encode a task's return value.
+
+    A value that cannot be stored is replaced with None, and the task still succeeds.
+    """
+    try:
+        return encode_value(delivery.topic, config, value)
+    except Exception as error:
+        if isinstance(error, PayloadTooLarge):
+            reason = str(error)
+        else:  # Other errors may quote the value, which must not be logged.
+            reason = "the value cannot be converted to JSON"
+        log.error(
+            "Task %s succeeded, but its return value (%s) cannot be stored; using None instead: %s",
+            delivery.name,
+            type(value).__name__,
+            reason,
+            extra={"action": "return_value_dropped", "message_id": delivery.id},
+        )
+        return config.codec.encode(delivery.topic, None, None)
+
+
+def encode_value(topic: str, config: conf.QueueConfig, value: Any) -> bytes:
+    """Encode a value, or raise an error if the queue cannot store it."""
+    try:
+        value = None if value is None else normalize_json(value)
+    except TypeError:  # Django rejects types that a payload may contain, such as dates.
+        value = to_json_types(value, "return value")
+    detail = config.codec.encode(topic, value, None)
+    if len(detail) > config.max_payload_bytes:
+        raise PayloadTooLarge(
+            f"the encoded value is {len(detail)} bytes; the limit is {config.max_payload_bytes}"
+            f" (GROUPQUEUE[{config.name!r}]['MAX_PAYLOAD_BYTES'])"
+        )
+    return detail
+
+
+def serialize_error(error: BaseException) -> dict[str, str]:
+    """Return the fields of the TaskError for an error."""
+    if isinstance(error, Reject) and error.__cause__ is not None:
+        error = error.__cause__  # Reject only says not to retry. Its cause says what went wrong.
+    text = format_traceback(error)[-MAX_TRACEBACK_LENGTH:]
+    # Lone surrogates, which can occur in file names, cannot be encoded.
+    text = text.encode(errors="replace").decode()
+    return {"exception_class_path": _class_path(type(error)), "traceback": text}
+
+
+def _get_errors(record: TaskRecord, codec: Codec) -> list[TaskError]:
+    """Return the errors of a task's attempts, followed by any other reason for its failure."""
+    errors = [
+        TaskError(exception_class_path=error.exception_class_path, traceback=error.traceback)
+        for _, error in read_errors(record.entries, codec)
+    ]
+    has_final_error = record.entries and record.entries[-1].state == "FAILED"
+    if record.cancelled_ms:
+        # A task that was running has raised TaskCancelled itself.
+        if not errors or errors[-1].exception_class_path != _class_path(TaskCancelled):
+            errors.append(TaskError(**serialize_error(TaskCancelled())))
+    elif record.rejection:  # The queue has rejected the task's outbox row.
+        path = _class_path(DedupConflict)
+        errors.append(TaskError(exception_class_path=path, traceback=record.rejection))
+    elif record.state == "FAILED" and not has_final_error:  # The message is halted or gone.
+        text = record.error or _MESSAGE_REMOVED
+        errors.append(TaskError(exception_class_path=_class_path(GroupQueueError), traceback=text))
+    return errors
+
+
+def _get_finished_at(record: TaskRecord) -> datetime.datetime | None:
+    if record.cancelled_ms:
+        return _to_django_datetime(record.cancelled_ms)
+    if record.entries and record.state in ("FAILED", "SUCCESSFUL"):
+        return _to_django_datetime(record.entries[-1].at_ms)
+    return None
+
+
+def _class_path(error_class: type[BaseException]) -> str:
+    return f"{error_class.__module__}.{error_class.__qualname__}"
+
+
+def _to_django_datetime(at_ms: int) -> datetime.datetime:
+    """Convert a timestamp to a datetime, which is naive unless USE_TZ is enabled."""
+    value = from_epoch_ms(at_ms)
+    return value if conf.is_aware() else timezone.make_naive(value)
