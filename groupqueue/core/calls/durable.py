@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple, TypeVar
 
@@ -11,6 +10,7 @@ from groupqueue.core.calls.common import (
     Argument,
     Reply,
     ScriptCall,
+    chunked,
     decode_count,
     decode_status,
     encode_name,
@@ -23,16 +23,31 @@ from groupqueue.exceptions import ServerUnavailable
 _T = TypeVar("_T")
 
 MAX_KEPT_PER_CALL = 500
+FIRST_CURSOR = "0"
+"""Starts a scan with `scan_kept`. As with HSCAN, the same value is returned at the end."""
+
+Rest = Literal["", "wait", "run"]
+"""Whether a partly restored group waits for its remaining rows. Empty if no rows remain."""
+
+# The offsets in a journal entry: "<kind: 1 letter><time: 16 digits><id: 32 digits><detail>".
+_TIME_START = 1
+_ID_START = 17
+_DETAIL_START = 49
 
 
 class Marker:
     """Numbers the calls of a sequence, so that a shard can tell if it has lost an earlier one.
 
+    Each call stores its step number under the marker's id, and replies "lost" unless the previous
+    step is there. A call that succeeds thus proves that the shard has the effects of all earlier
+    calls.
+
     A step that reads is never retried: two primaries could record it, but only one would reply.
     """
 
     def __init__(self) -> None:
-        self._id, self._step = new_id(), 0
+        self._id = new_id()
+        self._step = 0
 
     def advance(self) -> tuple[str, int]:
         """Return the arguments that identify the next call."""
@@ -42,7 +57,9 @@ class Marker:
     def attach(self, call: ScriptCall[_T]) -> ScriptCall[_T]:
         """Make a routed call the next of the sequence. Only a later call can report a loss."""
         marker, step = self.advance()
-        return dataclasses.replace(call, route=(*call.route, f"{call.prefix}:#{marker} {step}"))
+        # The script has no arguments for a marker, so the step travels as one more routing key.
+        step_key = f"{call.prefix}:#{marker} {step}"
+        return dataclasses.replace(call, route=(*call.route, step_key))
 
     @staticmethod
     def verify(status: str) -> str:
@@ -76,10 +93,12 @@ class Controls(NamedTuple):
 
     def encode(self) -> bytes:
         """Return the argument of `apply_controls` in lua/durable/_controls.lua."""
-        header = f"{self.database} {self.mirror_token} {self.mirrored_ms} ".encode()
-        values = (value.encode(errors="surrogateescape") for value in self.items.values())
-        texts = itertools.chain.from_iterable(zip(self.items, values, strict=True))
-        return header + b"".join(b"%d %s" % (len(text), text) for text in texts)
+        parts = [f"{self.database} {self.mirror_token} {self.mirrored_ms} ".encode()]
+        for name, text in self.items.items():
+            value = text.encode(errors="surrogateescape")
+            parts.append(b"%d %s" % (len(name), name))
+            parts.append(b"%d %s" % (len(value), value))
+        return b"".join(parts)
 
 
 class ControlPage(NamedTuple):
@@ -100,28 +119,34 @@ class Change(bytes):
     @property
     def kind(self) -> bytes:
         """The letter that says what has happened."""
-        return self[:1]
+        return self[:_TIME_START]
 
     @property
     def time_us(self) -> int:
         """The server time of the change."""
-        return int(self[1:17])
+        return int(self[_TIME_START:_ID_START])
 
     @property
     def message_id(self) -> str:
         """The id of the changed message."""
-        return self[17:49].decode()
+        return self[_ID_START:_DETAIL_START].decode()
 
     @property
     def detail(self) -> bytes:
         """The new value, if the kind has one."""
-        return self[49:]
+        return self[_DETAIL_START:]
+
+    @property
+    def header(self) -> bytes:
+        """Everything but the detail. This is enough to identify the entry."""
+        return self[:_DETAIL_START]
 
 
 class ChangePage(NamedTuple):
     """The oldest entries of a shard's journal."""
 
     length: int
+    """The number of entries in the whole journal."""
     entries: Sequence[Change]
     needs_sweep: bool
     """Whether messages have been removed without being journalled."""
@@ -133,10 +158,24 @@ class KeptIds(NamedTuple):
     """The messages that a shard has accepted, as `(group, id)`."""
 
     status: str
-    cursor: str = "0"
+    cursor: str = FIRST_CURSOR
     messages: Sequence[tuple[str, str]] = ()
     version: bytes = b""
+    """Changes when a redrive or resharding moves messages, which a scan could then miss."""
     unrecorded: int = 0
+    """The number of messages that the shard has ever removed without journalling them."""
+
+    @property
+    def is_last(self) -> bool:
+        """Whether the scan has ended."""
+        return self.cursor == FIRST_CURSOR
+
+
+def split_ids(ids: Sequence[str]) -> list[Sequence[str]]:
+    """Split ids into chunks that each fit in a call. Without ids, return one empty chunk."""
+    if not ids:
+        return [[]]
+    return list(chunked(ids, MAX_KEPT_PER_CALL))
 
 
 def mark(prefix: str, marker: Marker) -> ScriptCall[str]:
@@ -153,7 +192,7 @@ def restore(
     rows: Sequence[KeptEnvelope],
     *,
     arrival: str,
-    rest: Literal["", "wait", "run"],
+    rest: Rest,
     controls: Controls | None = None,
 ) -> ScriptCall[tuple[str, int]]:
     """Store the messages that a shard lacks. The result is a status and the number stored.
@@ -162,23 +201,13 @@ def restore(
     """
     encoded = controls.encode() if controls else ""
     arguments: list[Argument] = [*marker.advance(), database, arrival, rest, encoded, len(rows)]
-    for envelope, position, committed_ms, due_ms, dead, failed_head in rows:
-        options = envelope.options or EnvelopeOptions()
-        is_scheduled = due_ms > committed_ms and not options.hold
-        published_ms = committed_ms if is_scheduled else position // 1000
-        expires_ms = 0 if options.expires_ms is None else committed_ms + options.expires_ms
-        window_end_ms = committed_ms + (options.dedup_ms or 0)
-        arguments += (
-            encode_name(envelope.group),
-            f"{position} {envelope.tier} {due_ms} {options.hold:d} {options.width or 0}"
-            f" {window_end_ms} {failed_head} {options.digest}",
-            f"{envelope.id}{published_ms:013d}{expires_ms:013d}".encode() + envelope.body,
-            options.dedup_key,
-            dead,
-        )
+    for row in rows:
+        arguments += _encode_kept(row)
 
     def decode(reply: Reply) -> tuple[str, int]:
-        return reply[0].decode(), reply[1] if len(reply) > 1 else 0
+        status = reply[0].decode()
+        stored_count = reply[1] if status == "ok" else 0
+        return status, stored_count
 
     return ScriptCall("restore", prefix, arguments, decode, repeatable=True, fail_fast=True)
 
@@ -193,10 +222,14 @@ def check_kept(
     """
 
     def decode(reply: Reply) -> set[str] | None:
-        return {message_id.decode() for message_id in reply[1]} if reply[0] == b"ok" else None
+        if reply[0] != b"ok":
+            return None
+        _status, missing_ids = reply
+        return {message_id.decode() for message_id in missing_ids}
 
     arguments = (database, required, new_token, " ".join(rows))
-    # A retry could store the token in two states of the shard, and only describe one of them.
+    # The reply must be true of every server that has the new token. After a failover, a retry could
+    # store the token on a second primary, and only that one's reply would be seen.
     return ScriptCall(
         "check_kept", prefix, arguments, decode, repeatable=not new_token, fail_fast=True
     )
@@ -206,8 +239,10 @@ def changes(
     prefix: str, database: str, applied: Sequence[Change] = (), deferred: Iterable[str] = ()
 ) -> ScriptCall[ChangePage]:
     """Remove the `applied` page of a journal, except for the `deferred` ids, and read the next."""
-    first, last = (applied[0][:49], applied[-1][:49]) if applied else (b"", b"")
-    arguments = (database, len(applied), first, last, " ".join(deferred), 0)
+    first = applied[0].header if applied else b""
+    last = applied[-1].header if applied else b""
+    keep_entries = 0
+    arguments = (database, len(applied), first, last, " ".join(deferred), keep_entries)
     return ScriptCall(
         "changes", prefix, arguments, _decode_changes, repeatable=True, fail_fast=True
     )
@@ -217,10 +252,13 @@ def peek_changes(
     prefix: str, database: str, previous: ChangePage | None = None
 ) -> ScriptCall[ChangePage]:
     """Read the page of a journal that follows `previous`, or the first if that is out of date."""
-    count, last = 0, b""
+    read_count = 0
+    last = b""
     if previous:
-        count, last = previous.start + len(previous.entries), previous.entries[-1][:49]
-    arguments = (database, count, "", last, "", 1)
+        read_count = previous.start + len(previous.entries)
+        last = previous.entries[-1].header
+    keep_entries = 1  # Nothing is removed, so the arguments `first` and `deferred` are empty.
+    arguments = (database, read_count, "", last, "", keep_entries)
     return ScriptCall(
         "changes", prefix, arguments, _decode_changes, repeatable=True, fail_fast=True
     )
@@ -229,14 +267,15 @@ def peek_changes(
 def scan_kept(
     prefix: str, marker: Marker, database: str, *, cursor: str = "", ids: Iterable[str] = ()
 ) -> ScriptCall[KeptIds]:
-    """Read a page of a shard's ids, starting with the cursor "0", or look up the given ones."""
+    """Read a page of a shard's ids, starting with FIRST_CURSOR, or look up the given ones."""
 
     def decode(reply: Reply) -> KeptIds:
         if reply[0] != b"ok":
             return KeptIds(reply[0].decode())
-        names = [name.decode(errors="surrogateescape") for name in reply[2]]
+        _status, next_cursor, groups_and_ids, version, unrecorded = reply
+        names = [name.decode(errors="surrogateescape") for name in groups_and_ids]
         messages = list(zip(names[::2], names[1::2], strict=True))
-        return KeptIds("ok", reply[1].decode(), messages, *reply[3:])
+        return KeptIds("ok", next_cursor.decode(), messages, version, unrecorded)
 
     arguments = (*marker.advance(), database, cursor, " ".join(ids))
     return ScriptCall("scan_kept", prefix, arguments, decode, repeatable=False, fail_fast=True)
@@ -272,9 +311,7 @@ def finish_kept(
 def drop_kept(prefix: str, database: str, ids: Iterable[str]) -> ScriptCall[int]:
     """Forget ids that have no row. The result is the number of ids left."""
     arguments = (database, " ".join(ids))
-    return ScriptCall(
-        "drop_kept", prefix, arguments, lambda reply: reply[0], repeatable=True, fail_fast=True
-    )
+    return ScriptCall("drop_kept", prefix, arguments, decode_count, repeatable=True, fail_fast=True)
 
 
 def forget_lost(prefix: str, database: str, ids: Iterable[str]) -> ScriptCall[list[str]]:
@@ -296,7 +333,11 @@ def discard_pending(prefix: str, database: str, group: str, ids: Iterable[str]) 
 
 
 def keep_sent(send: ScriptCall[_T]) -> ScriptCall[_T]:
-    """Make a durable send store nothing. The messages that the shard lacks count as `full`."""
+    """Turn a durable send into a call that only returns the positions of messages already stored.
+
+    The reply has the same form. It lists the messages that the shard lacks as `full`, so that the
+    sender leaves their rows pending.
+    """
     return dataclasses.replace(send, script="keep_sent")
 
 
@@ -306,13 +347,17 @@ def read_controls(
     """Read a page of a shard's controls. The result is None if the shard lacks the token."""
 
     def decode(reply: Reply) -> ControlPage | None:
-        if Marker.verify(reply[0].decode()) == "missing":
+        status = Marker.verify(reply[0].decode())
+        if status == "missing":
             return None
-        values = (value.decode(errors="surrogateescape") for value in reply[2][1::2])
-        items = dict(zip(reply[2][::2], values, strict=True))
-        return ControlPage(reply[1].decode(), items, reply[3], reply[4].decode())
+        _status, next_cursor, names_and_values, now_ms, token_suffix = reply
+        names = names_and_values[::2]
+        values = [value.decode(errors="surrogateescape") for value in names_and_values[1::2]]
+        items = dict(zip(names, values, strict=True))
+        return ControlPage(next_cursor.decode(), items, now_ms, token_suffix.decode())
 
-    arguments = (*(marker.advance() if marker else ("", 0)), database, mirror_token, cursor)
+    marker_id, step = marker.advance() if marker else ("", 0)
+    arguments = (marker_id, step, database, mirror_token, cursor)
     return ScriptCall(
         "read_controls", prefix, arguments, decode, repeatable=not marker, fail_fast=True
     )
@@ -327,14 +372,37 @@ def write_controls(
     saved: str = "",
     new_token: str = "",
 ) -> ScriptCall[str]:
-    """Restore controls, or store a mirror token after `saved`. Check it with `Marker.verify`."""
+    """Restore `controls`, or store the mirror token `new_token`.
+
+    `saved` is the token that the database has. Pass the result to `Marker.verify`.
+    """
     encoded = controls.encode() if controls else ""
     arguments = (*marker.advance(), database, encoded, saved, new_token)
-    # A retry could store the token in a state of the shard that hasn't been read.
+    # After a failover, a retry could store the token on a primary whose controls weren't read.
     return ScriptCall(
         "write_controls", prefix, arguments, decode_status, repeatable=False, fail_fast=True
     )
 
 
+def _encode_kept(row: KeptEnvelope) -> list[Argument]:
+    """Return the arguments for one message; see the header of lua/durable/restore.lua."""
+    envelope = row.envelope
+    options = envelope.options or EnvelopeOptions()
+    # The original publish time isn't kept. For a message that joined its group at once, use its
+    # position, which is the time in microseconds at which the shard stored it.
+    is_scheduled = row.due_ms > row.committed_ms and not options.hold
+    published_ms = row.committed_ms if is_scheduled else row.position // 1000
+    # Expiry and deduplication still count from the original commit.
+    expires_ms = 0 if options.expires_ms is None else row.committed_ms + options.expires_ms
+    dedup_end_ms = row.committed_ms + (options.dedup_ms or 0)
+    encoded_options = (
+        f"{row.position} {envelope.tier} {row.due_ms} {options.hold:d} {options.width or 0}"
+        f" {dedup_end_ms} {row.failed_head} {options.digest}"
+    )
+    element = f"{envelope.id}{published_ms:013d}{expires_ms:013d}".encode() + envelope.body
+    return [encode_name(envelope.group), encoded_options, element, options.dedup_key, row.dead]
+
+
 def _decode_changes(reply: Reply) -> ChangePage:
-    return ChangePage(reply[0], list(map(Change, reply[1])), bool(reply[2]), reply[3])
+    length, entries, needs_sweep, start = reply
+    return ChangePage(length, [Change(entry) for entry in entries], bool(needs_sweep), start)

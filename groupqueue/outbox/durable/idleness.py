@@ -24,6 +24,8 @@ MAX_SKIPPED_SECONDS = 30.0
 
 
 class _Fingerprint(NamedTuple):
+    """The state that a full poll depends on. While it is unchanged, polling has no effect."""
+
     shards: Sequence[bytes]
     database: dict[str, Any]
 
@@ -33,7 +35,8 @@ class IdleDetector:
 
     def __init__(self, queue: str, using: str) -> None:
         self._rows = KeptRows(queue, using)
-        self._checkpoint = Checkpoint(0, {})
+        self._checkpoint = Checkpoint(number=0, tokens={})
+        """The checkpoint that the last query returned. It says which rows are unchecked."""
         self._fingerprint: _Fingerprint | None = None
         self._polled_at = 0.0
 
@@ -52,9 +55,11 @@ class IdleDetector:
         self._fingerprint = None
 
     def _read_fingerprint(self, shards: Sequence[bytes]) -> _Fingerprint | None:
-        """Return None if there may be work."""
+        """Add the database's state to the shards' fingerprints. None means there may be work."""
         layout = self._rows.config.shards.layout
-        if layout.is_changing or len(shards) != layout.in_use or not all(shards):
+        if layout.is_changing or len(shards) != layout.in_use:
+            return None
+        if not all(shards):  # A shard that may have work returns an empty fingerprint.
             return None
         stored = self._read_database(layout.in_use)
         if stored["check_number"] is None:  # No relay has run yet.
@@ -65,6 +70,7 @@ class IdleDetector:
         return _Fingerprint(tuple(shards), stored)
 
     def _read_database(self, shard_count: int) -> dict[str, Any]:
+        """Run several lookups as one query, and return each one's value, or None, by name."""
         rows = self._rows
         using = rows.using
         queue = rows.config.name

@@ -50,13 +50,35 @@ def find_missing(
 def _compare(
     rows: KeptRows, lost_at: datetime.datetime | None, skipped: SkippedShards
 ) -> Flow[Missing]:
-    shards = rows.config.shards
-    layout = shards.layout
+    """Look for a sample of the rows in Redis. For the other rows, rely on the relay's checks."""
     # A flush loses the oldest rows, and an old snapshot the newest.
     oldest = _read_sample(rows, "pk")
     newest = _read_sample(rows, "-pk")
+    lost = yield from _find_lost(rows, oldest | newest, skipped)
+    if lost is None:
+        return _UNKNOWN
+    if lost or skipped:
+        return Missing(len(lost), is_restored=False)
+    has_sampled_all = len(newest) < SAMPLE_ROWS
+    if lost_at is None or has_sampled_all:
+        return Missing(0, is_restored=True)
+
+    # All rows are back if the relay has checked them, and no shard has lost data since.
+    checkpoint = checkpoints.read(rows)
+    if checkpoint is None or _has_unchecked_rows(rows, checkpoint, lost_at, newest):
+        return _UNKNOWN
+    is_current = yield from _is_current(rows, checkpoint, skipped)
+    return Missing(0, is_restored=is_current)
+
+
+def _find_lost(
+    rows: KeptRows, groups_by_id: dict[str, str], skipped: SkippedShards
+) -> Flow[set[str] | None]:
+    """Return the ids of the messages that their shards have lost, or None during resharding."""
+    shards = rows.config.shards
+    layout = shards.layout
     by_shard = defaultdict(list)
-    for message_id, group in (oldest | newest).items():
+    for message_id, group in groups_by_id.items():
         by_shard[layout.shard_of(group)].append(message_id)
 
     def check(prefix: str) -> calls.ScriptCall[set[str] | None]:
@@ -64,19 +86,11 @@ def _compare(
 
     replies = yield from read_shards(shards, check, skipped)
     if layout.is_changing or shards.layout != layout:  # Groups have no fixed shard.
-        return _UNKNOWN
-    lost = rows.confirm_lost({message_id for ids in replies.values() for message_id in ids or ()})
-    if lost or skipped:
-        return Missing(len(lost), is_restored=False)
-    has_sampled_all = len(newest) < SAMPLE_ROWS
-    if lost_at is None or has_sampled_all:
-        return Missing(0, is_restored=True)
-
-    checkpoint = checkpoints.read(rows)
-    if checkpoint is None or _has_unchecked_rows(rows, checkpoint, lost_at, newest):
-        return _UNKNOWN
-    is_current = yield from _is_current(rows, checkpoint, skipped)
-    return Missing(0, is_restored=is_current)
+        return None
+    missing_ids: set[str] = set()
+    for ids in replies.values():
+        missing_ids.update(ids or ())
+    return set(rows.confirm_lost(missing_ids))
 
 
 def _read_sample(rows: KeptRows, order: str) -> dict[str, str]:
@@ -94,6 +108,7 @@ def _has_unchecked_rows(
     newest: dict[str, str],
 ) -> bool:
     """Return whether the relay has yet to check rows from before the loss."""
+    # A row that only an earlier check has found is older than the loss that began this check.
     after_new_rows = CheckCursor(NEVER_CHECKED, MAX_KEY)
     checked_earlier = rows.list_unchecked(checkpoint.number, after_new_rows, limit=1)
     if checked_earlier:

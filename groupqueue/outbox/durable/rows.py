@@ -1,4 +1,9 @@
-"""SQL queries for the kept rows of one queue in one database."""
+"""SQL queries for the kept rows of one queue in one database.
+
+A row is *pending* while it is in the outbox table. Once a shard has stored its message, it moves to
+the `KeptMessage` table, whose model describes the columns. Names such as "gq_kept_joins" are the
+indexes that the statements must use; see outbox/sql.py.
+"""
 
 # ruff: noqa: S608 - only internal names, integers and placeholders are interpolated
 
@@ -11,6 +16,7 @@ from django.db import IntegrityError, connections, transaction
 
 from groupqueue import conf
 from groupqueue.core.calls.durable import KeptEnvelope
+from groupqueue.core.messages import EnvelopeOptions
 from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.outbox import pending_rows, queries, sql
 from groupqueue.outbox.models import KeptMessage, OutgoingMessage
@@ -21,17 +27,23 @@ MAX_KEY = 2**63 - 1
 NEVER_CHECKED = 0
 """The `checked` column of a new row."""
 
-_KEPT, _PENDING = KeptMessage._meta.db_table, OutgoingMessage._meta.db_table
+_KEPT = KeptMessage._meta.db_table
+_PENDING = OutgoingMessage._meta.db_table
+
+# The PostgreSQL statements that move rows. Their parameters include the values of these columns.
 _NUMBERS = ("place", "previous", "joins", "committed_ms", "due_ms")
 _INSERT = (
     f"INSERT INTO {_KEPT} (message_id, group_key, size, envelope, queue_key, checked, changed_us,"
     f" group_name, {', '.join(_NUMBERS)}) SELECT message_id, group_key, size, envelope, %s, 0, 0,"
 )
 _RETURNING = "RETURNING message_id, group_key, size, envelope"
+# Parameters: the pending row's key, the queue key, the group name, and each of `_NUMBERS`.
 _MOVE_ONE = (
     f"WITH gone AS (DELETE FROM {_PENDING} WHERE id = %s {_RETURNING})"
     f" {_INSERT} %s, %s, %s, %s, %s, %s FROM gone"
 )
+# Parameters: arrays of the keys, the group names in hex, each of `_NUMBERS`, and the keys again;
+# then the queue key. A group is only moved if all of its rows could be locked.
 _MOVE_MANY = (
     "WITH input AS (SELECT * FROM unnest(%s::bigint[], %s::text[],"
     f" {', '.join(['%s::bigint[]'] * len(_NUMBERS))}) AS input (key, name, {', '.join(_NUMBERS)})),"
@@ -75,7 +87,7 @@ class Listed(NamedTuple):
 
 
 class GroupFailure(NamedTuple):
-    """Says that the messages that were in a group at some time are to be dead-lettered."""
+    """Says that a group's head has failed, and its messages at that time must be dead-lettered."""
 
     time_us: int
     head_id: str
@@ -138,33 +150,39 @@ class KeptRows:
             if connections[self.using].vendor != "postgresql":
                 return self._keep_portable(accepted)
             if len(accepted) == 1:  # Planning the general statement costs more than running this.
-                [item] = accepted
-                values = [item.row.key, self.queue_key, item.group_name, *item.numbers]
-                is_moved = sql.execute(self.using, _MOVE_ONE, values, sql.UNFLUSHED)
-                return {item.row.envelope.id} if is_moved else set()
-            columns = zip(
-                *((item.row.key, item.group_name.hex(), *item.numbers) for item in accepted),
-                strict=True,
-            )
-            arrays = list(map(sql.to_array, columns))
-            values = [*arrays, arrays[0], self.queue_key]
-            moved = sql.select(self.using, _MOVE_MANY, values, sql.UNFLUSHED)
-        except IntegrityError:
+                return self._keep_one(accepted[0])
+            return self._keep_many(accepted)
+        except IntegrityError:  # Another sender has appended to the same tail: `previous` is taken.
             return set()
+
+    def _keep_one(self, item: Accepted) -> set[str]:
+        values = [item.row.key, self.queue_key, item.group_name, *item.numbers]
+        is_moved = sql.execute(self.using, _MOVE_ONE, values, sql.UNFLUSHED)
+        return {item.row.envelope.id} if is_moved else set()
+
+    def _keep_many(self, accepted: Sequence[Accepted]) -> set[str]:
+        keys = sql.to_array(item.row.key for item in accepted)
+        group_names = sql.to_array(item.group_name.hex() for item in accepted)
+        numbers_by_row = [item.numbers for item in accepted]
+        number_columns = [sql.to_array(column) for column in zip(*numbers_by_row, strict=True)]
+        values = [keys, group_names, *number_columns, keys, self.queue_key]
+        moved = sql.select(self.using, _MOVE_MANY, values, sql.UNFLUSHED)
         return {message_id for (message_id,) in moved}
 
     def _keep_portable(self, accepted: Sequence[Accepted]) -> set[str]:
+        """Move rows on MySQL or SQLite, except in groups that have a locked or missing row."""
         using = self.using
         with query_timeout(connections[using]), transaction.atomic(using=using):
             locked = queries.lock_available(using, [item.row.key for item in accepted])
             skipped = {item.group_name for item in accepted if item.row.key not in locked}
             moved = [item for item in accepted if item.group_name not in skipped]
-            KeptMessage.objects.using(using).bulk_create(map(self._build, moved))
+            KeptMessage.objects.using(using).bulk_create([self._build(item) for item in moved])
             queries.delete(using, [item.row for item in moved])
         return {item.row.envelope.id for item in moved}
 
     def _build(self, item: Accepted) -> KeptMessage:
-        envelope, data = item.row.envelope, queries.serialize(item.row.envelope)
+        envelope = item.row.envelope
+        data = queries.serialize(envelope)
         return KeptMessage(
             message_id=envelope.id,
             queue_key=self.queue_key,
@@ -179,27 +197,29 @@ class KeptRows:
 
     def get_tails(self, groups: Collection[str]) -> dict[str, Tail]:
         """Return the last row of each group that has any."""
+        if not groups:
+            return {}
         by_key = {queries.get_group_key(group): group for group in groups}
-        tails = pending_rows.read_tails(self.using, self.config.name, by_key) if by_key else {}
+        tails = pending_rows.read_tails(self.using, self.config.name, by_key)
         return {by_key[key]: tail for key, tail in tails.items()}
 
     def confirm_lost(self, message_ids: Collection[str]) -> dict[str, str]:
         """Given the messages that a shard lacks, return the groups of the lost ones, by id.
 
-        The others have finished since they were read: an id is forgotten after its row is deleted.
+        A shard also lacks a message that has finished since its row was read. But it only forgets
+        that id after the row has been deleted, so a message that still has a row was lost.
         """
         return self.find_groups(message_ids) if message_ids else {}
 
     def list_groups(self, groups: Collection[str], limit: int) -> list[Listed]:
         """Return up to `limit` of the groups' rows, in no particular order."""
-        condition, keys = sql.is_in(
-            self.using, "group_key", list(map(queries.get_group_key, groups))
-        )
+        group_keys = [queries.get_group_key(group) for group in groups]
+        condition, keys = sql.is_in(self.using, "group_key", group_keys)
         rest = f"{condition} AND queue_key = %s ORDER BY group_key LIMIT {limit:d}"
         rows = self._select(
             "joins, id, size, place", "gq_kept_joins", rest, [*keys, self.queue_key]
         )
-        return list(map(Listed._make, rows))
+        return [Listed(*row) for row in rows]
 
     def list_group(self, group: str, after: Listed | None, limit: int) -> list[Listed]:
         """Return a group's next rows, in the order in which to restore them."""
@@ -214,16 +234,17 @@ class KeptRows:
         keys = [row.key for row in listed]
         table, condition, values = sql.by_keys(self.using, KeptMessage, keys, "gq_kept_message")
         columns = "id, envelope, joins, changed_us, dead, place, committed_ms, due_ms"
-        # Other indexes contain the key too, but not in order.
+        # ORDER BY makes the planner use the primary key, rather than another index that has `id`.
         query = f"SELECT {columns} FROM {table} WHERE {condition} ORDER BY id"
         rows = sql.select(self.using, query, values)
         found = {}
         for key, data, joins, changed_us, dead, position, committed_ms, due_ms in rows:
             envelope = queries.deserialize(bytes(data))
             failure = failures.get(envelope.group)
-            failed_head = (
-                failure.head_id if failure and max(joins, changed_us) <= failure.time_us else ""
-            )
+            failed_head = ""
+            # A group's failure doesn't affect a message that joined it, or was redriven, later.
+            if failure and max(joins, changed_us) <= failure.time_us:
+                failed_head = failure.head_id
             found[key] = KeptEnvelope(
                 envelope, position, committed_ms, due_ms, bytes(dead or b""), failed_head
             )
@@ -312,7 +333,8 @@ class KeptRows:
     def replace_body(self, message_id: str, time_us: int, body: bytes) -> None:
         """Record an edited payload."""
         for (data,) in self.find([message_id], "envelope"):
-            edited = queries.serialize(queries.deserialize(bytes(data))._replace(body=body))
+            envelope = queries.deserialize(bytes(data))
+            edited = queries.serialize(envelope._replace(body=body))
             self.update(message_id, time_us, envelope=edited, size=len(edited))
 
     def reschedule(self, message_id: str, time_us: int, due_ms: int) -> None:
@@ -329,9 +351,13 @@ class KeptRows:
             self._update(message_ids, "", checked=number)
 
     def check_access(self) -> None:
-        """Raise a database error if the rows can't be changed. No lock is left in a transaction."""
-        start = "SELECT id FROM" if connections[self.using].in_atomic_block else "DELETE FROM"
-        sql.execute(self.using, f"{start} {_KEPT} WHERE 1 = 0", settings={})
+        """Raise a database error if the rows can't be changed."""
+        if connections[self.using].in_atomic_block:
+            # Only read, because a write would hold a lock until the caller's transaction ends.
+            query = f"SELECT id FROM {_KEPT} WHERE 1 = 0"
+        else:
+            query = f"DELETE FROM {_KEPT} WHERE 1 = 0"
+        sql.execute(self.using, query, settings={})
 
     # Helpers --------------------------------------------------------------------------------
 
@@ -362,15 +388,17 @@ class KeptRows:
 
     def _update(self, message_ids: Collection[str], condition: str, **fields: Any) -> None:
         matches, values = sql.is_in(self.using, "message_id", message_ids)
-        query = (
-            f"UPDATE {sql.scan(self.using, KeptMessage, 'gq_kept_message')}"
-            f" SET {', '.join(f'{name} = %s' for name in fields)} WHERE {matches}{condition}"
-        )
+        table = sql.scan(self.using, KeptMessage, "gq_kept_message")
+        assignments = ", ".join(f"{name} = %s" for name in fields)
+        query = f"UPDATE {table} SET {assignments} WHERE {matches}{condition}"
         sql.execute(self.using, query, [*fields.values(), *values])
 
 
-def _get_joins(position: int, due_ms: int, options: Any) -> int:
-    return position if options and options.hold else max(position, due_ms * 1000)
+def _get_joins(position: int, due_ms: int, options: EnvelopeOptions | None) -> int:
+    """Return when a message joins its group. Like a position, this is a time in microseconds."""
+    if options and options.hold:  # A holding message joins at once, and waits inside its group.
+        return position
+    return max(position, due_ms * 1000)
 
 
 def _decode(name: bytes | memoryview) -> str:

@@ -74,15 +74,24 @@ def read(using: str, queue: str, names: Collection[bytes]) -> dict[bytes, Any]:
 
 def read_pages(using: str, queue: str) -> Iterator[dict[bytes, Any]]:
     """Yield all of a queue's names and values, a page at a time."""
-    after, queue_key, limit = 0, queries.get_queue_key(queue), queries.MAX_BATCH_ROWS
+    queue_key = queries.get_queue_key(queue)
+    limit = queries.MAX_BATCH_ROWS
+    # No index starts with the queue, so scan all queues' rows. A page may therefore be empty.
     query = (
         f"SELECT id, queue_key, name, value FROM {sql.scan(using, QueueState, sql.PRIMARY)}"
         f" WHERE id > %s ORDER BY id LIMIT {limit:d}"
     )
-    while after >= 0:
-        rows = sql.select(using, query, [after])
-        after = rows[-1][0] if len(rows) == limit else -1
-        yield {bytes(name): json.loads(value) for _, key, name, value in rows if key == queue_key}
+    last_id = 0
+    while True:
+        rows = sql.select(using, query, [last_id])
+        page = {}
+        for row_id, row_queue_key, name, value in rows:
+            last_id = row_id
+            if row_queue_key == queue_key:
+                page[bytes(name)] = json.loads(value)
+        yield page
+        if len(rows) < limit:
+            return
 
 
 def write(using: str, queue: str, values: Mapping[bytes, Any]) -> None:
@@ -90,10 +99,10 @@ def write(using: str, queue: str, values: Mapping[bytes, Any]) -> None:
     for names in chunked(list(values), queries.MAX_BATCH_ROWS):
         with query_timeout(connections[using]), transaction.atomic(using=using):
             condition, keys = _is_named(using, queue, names)
-            sql.execute(
-                using, f"{sql.delete_from(using, QueueState, _INDEX)} WHERE {condition}", keys
-            )
-            add(using, queue, {name: values[name] for name in names if values[name] is not None})
+            delete = sql.delete_from(using, QueueState, _INDEX)
+            sql.execute(using, f"{delete} WHERE {condition}", keys)
+            new_values = {name: values[name] for name in names if values[name] is not None}
+            add(using, queue, new_values)
 
 
 def clear(using: str, queue: str, keep: Collection[bytes] = ()) -> None:
@@ -137,5 +146,5 @@ def select_names(using: str, queue: str, names: Collection[bytes], columns: str)
 
 
 def _is_named(using: str, queue: str, names: Collection[bytes]) -> sql.Fragment:
-    condition, keys = sql.is_in(using, "name_key", list(map(queries.get_digest, names)))
+    condition, keys = sql.is_in(using, "name_key", [queries.get_digest(name) for name in names])
     return f"{condition} AND queue_key = %s", [*keys, queries.get_queue_key(queue)]

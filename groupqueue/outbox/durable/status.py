@@ -14,7 +14,7 @@ from groupqueue.transport.connections import new_transport
 from groupqueue.transport.flows import perform_flow
 
 RECENT_MS = 120_000
-"""How long the traces of a relay count. It allows for one that is only run every minute."""
+"""How long a heartbeat or conflict counts. This allows for a relay that is run once a minute."""
 
 
 class KeptStatus(NamedTuple):
@@ -24,32 +24,41 @@ class KeptStatus(NamedTuple):
     rows: int
     is_durable: bool
     is_inherited: bool
+    """Whether any rows came with a copy of another environment's database."""
     has_conflict: bool
+    """Whether the database has relays that use different Redis servers."""
     has_relay: bool
 
 
 def get_status(queue: str, using: str) -> KeptStatus:
     """Read the status without writing anything. Redis is only asked if the origin has changed."""
-    rows, now_ms = KeptRows(queue, using), queries.now_ms()
+    rows = KeptRows(queue, using)
+    now_ms = queries.now_ms()
     stored = state.read(using, queue, [state.ORIGIN, state.RELAYED_AT, state.CONFLICT_AT])
-    origin = stored.get(state.ORIGIN)
-    is_inherited = bool(origins.get_inherited(origin))
-    if origin and not is_inherited and origins.has_other_redis(rows, origin):
-        with (
-            contextlib.suppress(GroupQueueError),
-            contextlib.closing(new_transport(queue, fail_fast=True)) as transport,
-        ):
-            is_copy = perform_flow(origins.is_new_copy(rows, origin), transport.perform)
-            is_inherited = is_copy and origins.has_rows(rows)
+    is_inherited = _has_inherited_rows(rows, stored.get(state.ORIGIN))
     if state.RELAYED_AT in stored:
         has_relay = now_ms - stored[state.RELAYED_AT] < RECENT_MS
     else:  # The relays of older releases only leave a checkpoint.
         has_relay = checkpoints.read(rows) is not None
     return KeptStatus(
-        using,
-        KeptMessage.objects.using(using).filter(queue_key=rows.queue_key).count(),
-        rows.config.durable,
-        is_inherited,
-        now_ms - stored.get(state.CONFLICT_AT, 0) < RECENT_MS,
-        has_relay,
+        using=using,
+        rows=KeptMessage.objects.using(using).filter(queue_key=rows.queue_key).count(),
+        is_durable=rows.config.durable,
+        is_inherited=is_inherited,
+        has_conflict=now_ms - stored.get(state.CONFLICT_AT, 0) < RECENT_MS,
+        has_relay=has_relay,
     )
+
+
+def _has_inherited_rows(rows: KeptRows, origin: state.Origin | None) -> bool:
+    """Return whether rows are marked as inherited, or will be as soon as a sender or relay runs."""
+    if origins.get_inherited(origin):
+        return True
+    if not origin or not origins.has_other_redis(rows, origin):
+        return False
+    try:
+        with contextlib.closing(new_transport(rows.config.name, fail_fast=True)) as transport:
+            is_copy = perform_flow(origins.is_new_copy(rows, origin), transport.perform)
+            return is_copy and origins.has_rows(rows)
+    except GroupQueueError:  # Only Redis could confirm that the database is a copy.
+        return False
