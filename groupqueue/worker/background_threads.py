@@ -50,13 +50,15 @@ class PeriodicThread(ServiceThread):
         """Call the function until stopped."""
         while not self._stopped.is_set():
             mark_busy()
-            seconds = None
-            # `worker_started` may have loaded a tracing SDK since the last step.
+            wait_seconds = self._seconds
+            # Suppress tracing for each step, as `worker_started` may have loaded an SDK meanwhile.
             with _log_errors(self.name.removeprefix("groupqueue-")), suppress_tracing():
-                seconds = self._step()
-            if self._wait_if_idle():
-                continue
-            self._stopped.wait(self._seconds if seconds is None else min(seconds, self._seconds))
+                requested_seconds = self._step()
+                if requested_seconds is not None:
+                    wait_seconds = min(requested_seconds, wait_seconds)
+            has_waited = self._wait_if_idle()
+            if not has_waited:
+                self._stopped.wait(wait_seconds)
 
 
 class CallQueue(LazyThread):
@@ -69,13 +71,17 @@ class CallQueue(LazyThread):
 
     def put(self, function: Callable[[], object]) -> threading.Event:
         """Queue a function, and return an event that is set once it has run."""
-        self.pending.put((function, done := threading.Event()))
+        done = threading.Event()
+        self.pending.put((function, done))
         self.start()
         return done
 
     def flush(self, seconds: float | None = None) -> bool:
         """Wait for the queued functions, and return whether they have finished."""
-        return self.thread is None or self.put(lambda: None).wait(seconds)
+        if self.thread is None:
+            return True
+        reached_end = self.put(lambda: None)
+        return reached_end.wait(seconds)
 
     def _serve(self) -> None:
         while True:
@@ -108,10 +114,10 @@ class ThreadGroup:
         """Return the key's thread, starting one if necessary, or None at the thread limit."""
         with self._lock:
             self._threads = {k: thread for k, thread in self._threads.items() if thread.is_alive()}
-            if key not in self._threads and (
-                thread := try_start(ServiceThread(name, target, is_replaceable=True))
-            ):
-                self._threads[key] = thread
+            if key not in self._threads:
+                thread = ServiceThread(name, target, is_replaceable=True)
+                if try_start(thread):
+                    self._threads[key] = thread
             return self._threads.get(key)
 
     def join(self, seconds: float | None = None) -> None:
@@ -137,14 +143,15 @@ class ShardThreads:
         """Call a function, unless the previous call for this shard is still running."""
         if self._threads.is_running((queue, shard)):
             return
-        shards = conf.get_config(queue).shards.layout.in_use
-        if shards == 1:
+        shard_count = conf.get_config(queue).shards.layout.in_use
+        if shard_count == 1:  # A slow call has no other shard to delay.
             function()
             return
         name = f"groupqueue-{self._name}-{queue}-{shard}"
-        if thread := self._threads.start((queue, shard), partial(self._call, function), name=name):
-            thread.join(MAX_WAIT_SECONDS / shards)
-        else:
+        thread = self._threads.start((queue, shard), partial(self._call, function), name=name)
+        if thread:
+            thread.join(MAX_WAIT_SECONDS / shard_count)
+        else:  # The thread limit has been reached.
             function()
 
     def join(self) -> None:

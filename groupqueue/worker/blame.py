@@ -59,6 +59,8 @@ def judge_undecoded(evidence: Evidence, limit: int, highest_limit: int) -> Verdi
         return Verdict.POISON
     if stage in (LOAD, CALL, TIMEOUT) or (has_timed_out and crashes < highest_limit):
         return Verdict.RUN  # It has been decoded before.
+    # Isolate one crash before the limit, so that the last crash can be proven. A single crash is
+    # left to `judge`, which knows the handler's own limit.
     is_suspect = stage == QUARANTINED or crashes >= max(2, highest_limit - 1)
     return Verdict.ISOLATE if is_suspect else Verdict.RUN
 
@@ -68,13 +70,16 @@ def judge(evidence: Evidence, limit: int, *, is_async: bool = False) -> Verdict:
     stage, is_proven, crashes, has_timed_out = evidence
     if stage == TIMEOUT:
         return Verdict.TIMED_OUT
-    if crashes >= limit and (limit == 1 or (is_proven and stage in (LOAD, CALL))):
+    is_proven_cause = is_proven and stage in (LOAD, CALL)
+    # A limit of one crash allows no second run, in which the cause could be proven.
+    if crashes >= limit and (is_proven_cause or limit == 1):
         return Verdict.POISON
     if stage in (DECODE, LOAD, COALESCE, CALL, QUARANTINED) or crashes >= limit:
         return Verdict.ISOLATE
     if has_timed_out and is_async:
         # Another timeout would be evidence enough, and cancelling it disturbs no other call.
         return Verdict.RUN
+    # Isolate one crash before the limit, so that the last crash can be proven.
     return Verdict.ISOLATE if crashes >= max(1, limit - 1) else Verdict.RUN
 
 
@@ -86,7 +91,8 @@ def get_reservation_seconds(evidence: Evidence, limit: int) -> float:
     """
     if evidence.is_proven or evidence.stage not in (DECODE, LOAD, CALL):
         return 0.0
-    return BASE_RESERVATION_SECONDS * 2.0 ** min(max(0, evidence.crashes - limit), 20)
+    excess_crashes = max(0, evidence.crashes - limit)
+    return BASE_RESERVATION_SECONDS * 2.0 ** min(excess_crashes, 20)
 
 
 def caused_timeout(*, is_sole_message: bool, is_delayed: bool, is_isolated: bool) -> bool:

@@ -27,6 +27,10 @@ WORKER_ENV_VAR = "GROUPQUEUE_WORKER_PROCESS"
 """The environment variable that marks a worker process. It holds the file descriptors of the
 command pipe, the report pipe and the board, and is removed before any handler runs."""
 SCHEDULES_ENV_VAR = "GROUPQUEUE_WORKER_SCHEDULES"
+"""Holds the supervisor's version of each schedule as JSON, until `work` adds it to the options."""
+
+# The same as `board.NO_FILE`, which can't be imported until the import path is known.
+_NO_BOARD = -1
 
 
 def main() -> int:
@@ -37,14 +41,16 @@ def main() -> int:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     os.register_at_fork(after_in_child=reset_signal_handlers)
     command_fd = detach_stdin()
-    startup = json.loads(_read_line(command_fd) or "null")
-    if startup is None:
+    startup_json = _read_line(command_fd)
+    if not startup_json:
         return 0  # The supervisor has already exited.
-    # The descriptor must survive if the project's script calls exec().
+    startup = json.loads(startup_json)
+
+    # Pass the parameters to `work` in a way that survives if the project's script calls exec().
     os.set_inheritable(command_fd, True)
-    # A supervisor from before an upgrade may provide no board.
-    fds = command_fd, startup["report_to"], startup.get("board", -1)
-    os.environ[WORKER_ENV_VAR] = " ".join(map(str, fds))
+    report_to = startup["report_to"]
+    board_fd = startup.get("board", _NO_BOARD)  # An older supervisor may provide no board.
+    os.environ[WORKER_ENV_VAR] = f"{command_fd} {report_to} {board_fd}"
     os.environ[SCHEDULES_ENV_VAR] = json.dumps(startup.get("schedules", {}))
     try:
         if startup["program"]:
@@ -67,15 +73,17 @@ def setup_django() -> None:
 def run_entry_point(program: Mapping[str, Any], path: Sequence[str]) -> int:
     """Run the script that started the supervisor. The script should end by raising SystemExit.
 
-    `path` is the supervisor's `sys.path`.
+    `program` has the fields of an `EntryPoint`, and `path` is the supervisor's `sys.path`.
     """
-    kind, target = program["kind"], program["target"]
+    target = program["target"]
+    is_module = program["kind"] == "m"
     if not sys.flags.safe_path:
         # Replace this file's directory with the entry that Python would have added for the script.
-        sys.path[0] = os.getcwd() if kind else os.path.dirname(os.path.realpath(target))
+        sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(target))
     sys.path += [entry for entry in path if entry not in sys.path]
-    sys.argv[:] = [f"-{kind}" if kind else target, *program["arguments"]]
-    if kind == "m":
+    program_name = "-m" if is_module else target  # As Python sets it while it locates a module.
+    sys.argv[:] = [program_name, *program["arguments"]]
+    if is_module:
         runpy.run_module(target, run_name="__main__", alter_sys=True)
     else:
         runpy.run_path(target, run_name="__main__")
@@ -96,15 +104,19 @@ def work() -> int:
     os.register_at_fork(after_in_child=reset_signal_handlers)
     # Subprocesses of handlers must not inherit the variable or the pipes.
     command_fd, report_to, board_fd = map(int, os.environ.pop(WORKER_ENV_VAR).split())
-    for fd in {command_fd, report_to, board_fd} - {-1}:
-        os.set_inheritable(fd, False)
-    if not (options := _read_line(command_fd)):
-        return 0
-    schedules = json.loads(os.environ.pop(SCHEDULES_ENV_VAR, "{}"))
-    options = json.dumps(json.loads(options) | {"schedules": schedules})
+    os.set_inheritable(command_fd, False)
+    os.set_inheritable(report_to, False)
+    if board_fd != _NO_BOARD:
+        os.set_inheritable(board_fd, False)
+
+    options_json = _read_line(command_fd)
+    if not options_json:
+        return 0  # The supervisor has already exited.
+    options = json.loads(options_json)
+    options["schedules"] = json.loads(os.environ.pop(SCHEDULES_ENV_VAR, "{}"))
     # Unbuffered, because a blocked thread that holds a buffer's lock breaks interpreter shutdown.
     commands = open(command_fd, "rb", buffering=0)  # noqa: SIM115 - read until the process exits
-    return run(options, commands, report_to=report_to, board_fd=board_fd)
+    return run(json.dumps(options), commands, report_to=report_to, board_fd=board_fd)
 
 
 def reset_signal_handlers() -> None:
@@ -115,7 +127,7 @@ def reset_signal_handlers() -> None:
     """
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    if callable(signal.getsignal(signal.SIGHUP)):
+    if callable(signal.getsignal(signal.SIGHUP)):  # Under nohup, it must stay ignored.
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
@@ -140,9 +152,9 @@ def _get_exit_code(error: Exception) -> int:
     from groupqueue.exceptions import ConfigurationError  # noqa: PLC0415
     from groupqueue.worker.exit_codes import EXIT_CONFIGURATION  # noqa: PLC0415
 
-    return (
-        EXIT_CONFIGURATION if isinstance(error, (ImproperlyConfigured, ConfigurationError)) else 1
-    )
+    if isinstance(error, (ImproperlyConfigured, ConfigurationError)):
+        return EXIT_CONFIGURATION
+    return 1
 
 
 if __name__ == "__main__":

@@ -24,6 +24,7 @@ class ConsoleFormatter(logging.Formatter):
     def __init__(self, fmt: str | None = None) -> None:
         super().__init__(fmt)
         self._printed_at: dict[int, float] = {}
+        """When each traceback was last printed, by the hash of its exception types and frames."""
 
     def format(self, record: logging.LogRecord) -> str:
         """Format a record without changing what other log handlers receive."""
@@ -40,6 +41,8 @@ class ConsoleFormatter(logging.Formatter):
         return f"{line} (traceback shown earlier)"
 
     def _is_repeat(self, record: logging.LogRecord, error: BaseException) -> bool:
+        """Return whether a traceback was printed recently. If not, record it as printed."""
+        # The filter in `log_escaping` has already formatted the traceback.
         frames = _FRAME.findall(record.exc_text or "")
         if not frames:
             return False

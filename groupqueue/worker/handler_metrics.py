@@ -26,17 +26,23 @@ class HandlerMetrics:
     def aggregate(self) -> None:
         """Move the recorded durations into histograms to keep the lists short."""
         with self._lock:
-            for outcome, durations in (("handled", self.handled), ("failed", self.failed)):
-                for topic, seconds in list(durations.items()):
-                    snapshot = seconds[:]
-                    del seconds[: len(snapshot)]  # Handlers may have appended more since the copy.
-                    if snapshot:
-                        self._stats[topic].update(bin_durations(snapshot))
-                        self._stats[topic][outcome] += len(snapshot)
+            self._move_to_histograms("handled", self.handled)
+            self._move_to_histograms("failed", self.failed)
 
     def take(self) -> Sequence[tuple[str, TopicStats]]:
         """Return the statistics for each topic and reset them."""
         self.aggregate()
         with self._lock:
-            snapshot, self._stats = self._stats, defaultdict(TopicStats)
+            snapshot = self._stats
+            self._stats = defaultdict(TopicStats)
         return list(snapshot.items())
+
+    def _move_to_histograms(self, outcome: str, durations_by_topic: dict[str, list[float]]) -> None:
+        # Handlers add topics and durations without the lock, so work on copies, and delete only
+        # the durations that were copied.
+        for topic, durations in list(durations_by_topic.items()):
+            snapshot = durations.copy()
+            del durations[: len(snapshot)]
+            if snapshot:
+                self._stats[topic].update(bin_durations(snapshot))
+                self._stats[topic][outcome] += len(snapshot)

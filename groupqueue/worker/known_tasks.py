@@ -1,4 +1,10 @@
-"""Track which tasks other workers have, to decide what happens to a task that this one lacks."""
+"""Track which tasks other workers have, to decide what happens to a task that this one lacks.
+
+During a deploy, a task that is missing here may be new, so that another worker can run it, or it
+may have been deleted. To tell which, each heartbeat sends the *digests* of this process's tasks,
+separated by spaces, and its reply has the other workers' lists. A task's digest is a checksum of
+its path, followed by a checksum of its parameter names.
+"""
 
 from __future__ import annotations
 
@@ -19,21 +25,33 @@ _INCOMPLETE = "*"
 """Reported by a worker that may have more tasks in a module that it couldn't import."""
 
 
+class _OwnTask(NamedTuple):
+    module: str
+    digest: str
+    queue: str
+
+
 class _Others(NamedTuple):
-    tasks: frozenset[str] = frozenset()
+    """What the other workers of a queue have reported. The times are monotonic."""
+
+    digests: frozenset[str] = frozenset()
+    """The digests that this process lacks, and possibly `_INCOMPLETE`."""
     read_at: float = float("-inf")
     observed_since: float = 0.0
+    """The time since which the lists have been read without a long gap."""
 
 
-_own: dict[str, tuple[str, str, str]] = {}
-"""The module, the digest and the queue of each task, by path."""
+_own: dict[str, _OwnTask] = {}
+"""The tasks that this process has declared, by path."""
 _others: dict[str, _Others] = {}
+"""The other workers' tasks, by queue."""
 
 
 def record(path: str, function: Callable[..., Any], queue: str) -> None:
     """Record that this process has a task."""
     parameters = " ".join(get_signature(function).parameters)
-    _own[path] = function.__module__, _digest(path) + _digest(parameters), queue
+    digest = _checksum(path) + _checksum(parameters)
+    _own[path] = _OwnTask(function.__module__, digest, queue)
 
 
 def is_declared(path: str) -> bool:
@@ -43,13 +61,12 @@ def is_declared(path: str) -> bool:
 
 def get_paths(queue: str) -> list[str]:
     """Return the paths of this process's tasks that use a queue by default."""
-    tasks = list(_own.items())
-    return [path for path, (module, _, name) in tasks if name == queue and module in sys.modules]
+    return [path for path, task in _get_imported_tasks().items() if task.queue == queue]
 
 
 def count() -> int:
     """Return how many tasks this process has."""
-    return sum(module in sys.modules for module, *_ in list(_own.values()))
+    return len(_get_imported_tasks())
 
 
 def encode_own() -> str:
@@ -62,43 +79,58 @@ def encode_own() -> str:
 
 def record_others(queue: str, lists: Sequence[str]) -> None:
     """Record the lists of the queue's other workers, from the reply to a heartbeat."""
-    tasks = frozenset(" ".join(lists).split()) - _get_own_digests()
-    if get_unimported_modules():  # The reply leaves out the lists that equal this process's.
-        tasks |= {_INCOMPLETE}
+    reported = frozenset(" ".join(lists).split())
+    digests = reported - _get_own_digests()
+    if get_unimported_modules():
+        # The reply leaves out the lists that equal this process's, which are incomplete too.
+        digests |= {_INCOMPLETE}
     now = time.monotonic()
-    last = _others.get(queue, _Others())
+    previous = _others.get(queue, _Others())
     # After an outage, the other workers need time to report again.
-    _others[queue] = _Others(tasks, now, last.observed_since if _is_recent(last) else now)
+    observed_since = previous.observed_since if _is_recent(previous) else now
+    _others[queue] = _Others(digests, read_at=now, observed_since=observed_since)
 
 
 def is_known_elsewhere(delivery: Delivery) -> bool:
     """Return whether another worker recently had the task, or a version with other parameters."""
-    path = _digest(delivery.name)
-    return any(task.startswith(path) for task in _others.get(delivery.queue, _Others()).tasks)
+    others = _others.get(delivery.queue, _Others())
+    path_checksum = _checksum(delivery.name)
+    return any(digest.startswith(path_checksum) for digest in others.digests)
 
 
 def is_obsolete_tick(delivery: Delivery) -> bool:
-    """Return whether a message is a tick of a task that no other worker can have."""
-    lease, others = delivery.lease, _others.get(delivery.queue, _Others())
-    # A token is the server time of the claim in microseconds.
-    age_seconds = lease.token / 1_000_000 - lease.published_ms / 1000
-    return (
-        delivery.id == derive_id(get_timestamp_ms(delivery.id), delivery.queue, delivery.name)
-        and _is_recent(others)
-        and min(age_seconds, time.monotonic() - others.observed_since) >= OBSERVATION_SECONDS
-        and _INCOMPLETE not in others.tasks
-        and not is_known_elsewhere(delivery)
-    )
+    """Return whether a schedule published this message for a task that no other worker can have."""
+    # A schedule derives its messages' ids from their time, queue and name. Other ids are random.
+    tick_id = derive_id(get_timestamp_ms(delivery.id), delivery.queue, delivery.name)
+    if delivery.id != tick_id:
+        return False
+
+    others = _others.get(delivery.queue, _Others())
+    if not _is_recent(others) or _INCOMPLETE in others.digests:
+        return False  # It isn't known which tasks the other workers have.
+
+    # A worker that has the task, such as the one that published it, needs time to report that.
+    claimed_at = delivery.lease.token / 1_000_000  # A token is the server time in microseconds.
+    age_seconds = claimed_at - delivery.lease.published_ms / 1000
+    observed_seconds = time.monotonic() - others.observed_since
+    if age_seconds < OBSERVATION_SECONDS or observed_seconds < OBSERVATION_SECONDS:
+        return False
+    return not is_known_elsewhere(delivery)
+
+
+def _get_imported_tasks() -> dict[str, _OwnTask]:
+    declared = list(_own.items())  # Another thread may be importing more tasks.
+    # A module whose import failed halfway isn't in sys.modules.
+    return {path: task for path, task in declared if task.module in sys.modules}
 
 
 def _get_own_digests() -> set[str]:
-    # A module whose import failed halfway isn't in sys.modules.
-    return {digest for module, digest, _ in list(_own.values()) if module in sys.modules}
+    return {task.digest for task in _get_imported_tasks().values()}
 
 
 def _is_recent(others: _Others) -> bool:
     return time.monotonic() - others.read_at < OBSERVATION_SECONDS / 2
 
 
-def _digest(text: str) -> str:
+def _checksum(text: str) -> str:
     return f"{zlib.crc32(text.encode(errors='replace')):08x}"

@@ -28,31 +28,46 @@ def escape_record(record: logging.LogRecord) -> bool:
     except Exception:  # The log handler reports this, whereas a filter must not raise.
         message = ""
     if not message.isprintable():
-        record.msg, record.args = printable(message), ()
-    if isinstance(reason := getattr(record, "reason", None), str):
+        record.msg = printable(message)
+        record.args = ()
+    reason = getattr(record, "reason", None)
+    if isinstance(reason, str):
         record.reason = printable(reason)
-    if record.exc_info and (error := record.exc_info[1]) is not None:
+    error = record.exc_info[1] if record.exc_info else None
+    if error is not None:
         try:
             record.exc_text = _format_traceback(error)  # Formatters reuse this text.
-        except BaseException:  # Other formatters and error trackers would fail in the same way.
+        except BaseException:
+            # The exception can't be formatted. Remove it from the record, because other formatters
+            # and error trackers would fail in the same way.
             frames = "".join(format_tb(get_traceback(error)))
-            record.exc_info, record.exc_text = None, frames + printable(format_error(error))
+            record.exc_text = frames + printable(format_error(error))
+            record.exc_info = None
     return True
 
 
 def _format_traceback(error: BaseException) -> str:
-    summaries = [TracebackException.from_exception(error, compact=True)]
-    for summary in summaries:  # The list grows during iteration.
-        # A subclass wouldn't be used for causes and the members of exception groups.
-        vars(summary)["format_exception_only"] = partial(_format_message, summary)
-        summaries += filter(
-            None, (summary.__cause__, summary.__context__, *(summary.exceptions or ()))
-        )
-    lines = "".join(summaries[0].format()).removesuffix("\n").split("\n")
-    return "\n".join(map(printable, lines))
+    """Format a traceback as Python does, but with each exception's message escaped."""
+    root = TracebackException.from_exception(error, compact=True)
+    pending = [root]
+    while pending:
+        summary = pending.pop()
+        # Override the method on each instance. A subclass wouldn't work, because Python creates
+        # plain TracebackExceptions for causes and for the members of exception groups.
+        summary.format_exception_only = partial(_format_message, summary)  # type: ignore[assignment, method-assign]
+        if summary.__cause__:
+            pending.append(summary.__cause__)
+        if summary.__context__:
+            pending.append(summary.__context__)
+        if summary.exceptions:
+            pending.extend(summary.exceptions)
+    text = "".join(root.format()).removesuffix("\n")
+    return "\n".join(printable(line) for line in text.split("\n"))
 
 
 def _format_message(summary: TracebackException, **options: Any) -> Iterator[str]:
     """Yield the exception's message as one line, followed by its indented notes."""
     for index, text in enumerate(TracebackException.format_exception_only(summary, **options)):
-        yield ("  " if index else "") + printable(text.removesuffix("\n")) + "\n"
+        indent = "" if index == 0 else "  "
+        line = printable(text.removesuffix("\n"))
+        yield f"{indent}{line}\n"

@@ -20,7 +20,8 @@ from django.db import connections
 from groupqueue.common.service_threads import ServiceThread
 from groupqueue.worker.background_threads import CallQueue
 
-WAIT_SECONDS, FLUSH_SECONDS = 1.0, 5.0
+WAIT_SECONDS = 1.0
+FLUSH_SECONDS = 5.0
 MAX_BACKLOG = 1000
 _LOGGERS = ("groupqueue", "groupqueue.worker")
 # These precede a forced exit, and aren't always logged by a background thread.
@@ -37,17 +38,24 @@ def _run(function: Callable[[], object]) -> None:
         _is_behind.clear()
 
 
-_queue, _is_behind = CallQueue("groupqueue-log", _run), threading.Event()
+_queue = CallQueue("groupqueue-log", _run)
+_is_behind = threading.Event()
+"""Set when a caller's wait times out. No other caller waits until the queue has been emptied."""
 
 
 def call(function: Callable[[], object]) -> None:
-    """Call a function that logs. It is dropped if too many others are still waiting."""
+    """Run a function in the log thread, and wait briefly. It is dropped if the backlog is full."""
     if not _should_divert():
         function()
-    elif _queue.pending.qsize() < MAX_BACKLOG:
-        done = _queue.put(partial(copy_context().run, function))
-        if not (_is_behind.is_set() or done.wait(WAIT_SECONDS)):
-            _is_behind.set()
+        return
+    if _queue.pending.qsize() >= MAX_BACKLOG:
+        return
+    # Log filters and error trackers may read the caller's context variables.
+    done = _queue.put(partial(copy_context().run, function))
+    if _is_behind.is_set():
+        return
+    if not done.wait(WAIT_SECONDS):
+        _is_behind.set()
 
 
 def flush(seconds: float) -> bool:
@@ -60,13 +68,19 @@ def divert_records(*, is_supervisor: bool) -> Iterator[None]:
     """Emit groupqueue's records in the log thread, except for those of message handlers."""
 
     def divert(record: logging.LogRecord) -> bool:
-        is_service = is_supervisor or isinstance(threading.current_thread(), ServiceThread)
-        if (is_service or getattr(record, "action", "") in _FATAL_ACTIONS) and _should_divert():
-            call(partial(logging.getLogger(record.name).handle, record))
+        """A log filter, which returns whether the current thread should emit the record."""
+        is_service = isinstance(threading.current_thread(), ServiceThread)
+        is_fatal = getattr(record, "action", "") in _FATAL_ACTIONS
+        must_not_block = is_supervisor or is_service or is_fatal
+        if must_not_block and _should_divert():
+            # The record reaches this filter again in the log thread, where it passes.
+            logger = logging.getLogger(record.name)
+            call(partial(logger.handle, record))
             return False
         return True
 
     for name in _LOGGERS:
+        # Come before the other filters, so that they only run once for each record.
         logging.getLogger(name).filters.insert(0, divert)
     try:
         yield

@@ -8,34 +8,50 @@ from groupqueue.core.message_history import HistoryLimits, encode_entry
 from groupqueue.core.settlements import Settlement
 from groupqueue.worker.leases import OwnedLease
 
+# Ends each part of the `history` argument. This byte never occurs in UTF-8.
+_TERMINATOR = b"\xfb"
+
 
 def encode_history(
     limits: HistoryLimits | None,
     finished: Iterable[OwnedLease] = (),
     settlements: Iterable[Settlement] = (),
 ) -> bytes:
-    """Return the `history` argument of `calls.worker.fetch`, which is empty if HISTORY is off."""
+    """Return the `history` argument of `calls.worker.fetch`, which is empty if HISTORY is off.
+
+    Its first part is the limits, and each further part has the entries for one settlement.
+    `finished` has the lease of each settlement, in the same order.
+    """
     if limits is None:
         return b""
     entries = map(_encode_entries, finished, settlements)
-    return b"\xfb".join((limits.argument.encode(), *entries, b""))
+    return _TERMINATOR.join((limits.argument.encode(), *entries, b""))
 
 
 def _encode_entries(owned: OwnedLease, settlement: Settlement) -> bytes:
-    lease, done, timings = settlement.lease, settlement.done, owned.timings
-    if timings and done == 1 and settlement.outcome == "ack":  # The hot path.
+    """Encode an entry for each of the lease's messages that is handled, cancelled or dead."""
+    lease = settlement.lease
+    timings = owned.timings  # The handler's label and the duration, for each message that ran.
+    if timings and settlement.done == 1 and settlement.outcome == "ack":  # The hot path.
         return encode_entry(lease.group, lease.id, b"handled", lease.deliveries, timings[0])
-    timings = timings or []
-    untimed = (owned.handler.label if owned.handler else "", None)
-    return b"".join(
-        encode_entry(
-            lease.group,
-            lease.rest[index - 1].id if index else lease.id,
-            b"handled" if index < done else b"cancelled" if settlement.is_cancel else b"dead",
-            1 if index else lease.deliveries,
-            timings[index] if index < len(timings) else untimed,
-        )
-        for index in range(
-            done + (settlement.outcome in ("dead", "dead_group") or settlement.is_cancel)
-        )
-    )
+
+    # The first `done` messages succeeded. The settlement's outcome applies to the next message.
+    outcomes = [b"handled"] * settlement.done
+    if settlement.is_cancel:
+        outcomes.append(b"cancelled")
+    elif settlement.outcome in ("dead", "dead_group"):
+        outcomes.append(b"dead")
+
+    label = owned.handler.label if owned.handler else ""
+    untimed = (label, None)
+    entries = []
+    for index, outcome in enumerate(outcomes):
+        if index == 0:
+            message_id = lease.id
+            attempts = lease.deliveries
+        else:
+            message_id = lease.rest[index - 1].id
+            attempts = 1  # Deliveries are only counted for a group's first message.
+        timing = timings[index] if timings and index < len(timings) else untimed
+        entries.append(encode_entry(lease.group, message_id, outcome, attempts, timing))
+    return b"".join(entries)

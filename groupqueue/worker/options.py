@@ -9,6 +9,9 @@ from groupqueue.conf import QueueConfig
 from groupqueue.core.calls.worker import Preference
 from groupqueue.exceptions import ConfigurationError
 
+# As `Preference.threshold`, this prefers the highest tier that has a due group.
+_HIGHEST_DUE_TIER = -1
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerOptions:
@@ -47,17 +50,22 @@ class WorkerOptions:
 
     def to_json(self) -> str:
         """Serialise the options for a child process."""
-        # Earlier releases reject options that they don't know. The schedules are sent separately.
-        unset = [name for name in ("is_isolated", "reload", "terminal") if not getattr(self, name)]
-        omitted = ("schedules", *unset)
-        return json.dumps({key: item for key, item in asdict(self).items() if key not in omitted})
+        values = asdict(self)
+        # After a rollback, the process may be of a release that rejects options it doesn't know.
+        # So the schedules are sent separately, and the newer options only if they are set.
+        del values["schedules"]
+        for name in ("is_isolated", "reload", "terminal"):
+            if not values[name]:
+                del values[name]
+        return json.dumps(values)
 
     @classmethod
     def from_json(cls, text: str) -> WorkerOptions:
         """Deserialise the output of `to_json`, ignoring the options of a newer supervisor."""
         known = cls.__dataclass_fields__
         values = {name: value for name, value in json.loads(text).items() if name in known}
-        return cls(**values | {"queues": tuple(values["queues"])})
+        values["queues"] = tuple(values["queues"])
+        return cls(**values)
 
     def visibility_for(self, config: QueueConfig) -> float:
         """Return the visibility timeout for a queue, in seconds."""
@@ -84,25 +92,35 @@ class ClaimShares:
         share = resolve(options.priority_share, config.priority_share)
         self.min_priority = options.min_priority
         """The lowest tier to claim from."""
-        self._threshold = -1
-        self._share = share or 0.0
-        if (ratio is None) != (threshold is None):
+        if ratio is None and threshold is None:
+            self._share = share or 0.0
+            self._threshold = _HIGHEST_DUE_TIER
+        elif ratio is not None and threshold is not None:
+            self._share = ratio
+            self._threshold = int(threshold)
+        else:
             raise ConfigurationError("--high-ratio and --priority-threshold must be used together")
-        if ratio is not None and threshold is not None:
-            self._share, self._threshold = ratio, int(threshold)
         # Start with just enough credit for the first claim. Later claims make up the difference.
         self._credit = 1.0 - self._share if self._share > 0 else 0.0
+        """The claims owed to high-priority groups.
+
+        Every claim earns `_share`, and every claim that is made by priority costs 1.
+        """
 
     def preference(self, max_groups: int) -> Preference:
         """Return the priority settings for a fetch that claims up to `max_groups` groups."""
         # The epsilon stops floating-point error from rounding a whole claim down.
         earned = int(self._credit + max_groups * self._share + 1e-9)
-        return Preference(self.min_priority, min(max(earned, 0), max_groups), self._threshold)
+        preferred = min(max(earned, 0), max_groups)
+        return Preference(self.min_priority, preferred, self._threshold)
 
     def charge(self, preference: Preference, claimed: int) -> None:
         """Record a fetch's claims, so that later fetches give high-priority groups their share."""
-        self._credit += claimed * self._share - min(preference.preferred, claimed)
+        earned = claimed * self._share
+        spent = min(preference.preferred, claimed)
+        self._credit += earned - spent
 
     def refund(self, *, was_preferred: bool) -> None:
         """Undo the charge for a lease that was released before any of its messages ran."""
-        self._credit -= self._share - was_preferred
+        spent = 1 if was_preferred else 0
+        self._credit += spent - self._share

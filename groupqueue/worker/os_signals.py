@@ -17,9 +17,10 @@ _installed: dict[signal.Signals, SignalHandler] = {}
 
 
 def get_stop_signals() -> list[signal.Signals]:
-    """Return the signals that stop a worker. SIGHUP stays ignored if it is, as under nohup."""
-    is_ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-    return [signal.SIGTERM, signal.SIGINT, *([] if is_ignored else [signal.SIGHUP])]
+    """Return the signals that stop a worker."""
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # For example, under nohup.
+        return [signal.SIGTERM, signal.SIGINT]
+    return [signal.SIGTERM, signal.SIGINT, signal.SIGHUP]
 
 
 @contextlib.contextmanager
@@ -76,7 +77,9 @@ def install_signal_handler(signum: signal.Signals, callback: SignalHandler) -> N
     def handle_unless_forked(*arguments: object) -> None:
         if os.getpid() == pid:
             callback(*arguments)
-        else:  # Forked by C code, which doesn't run Python's fork hooks.
+        else:
+            # This process was forked by C code, which doesn't run Python's fork hooks. It isn't a
+            # worker, so restore the default handlers and let them deal with the signal.
             for installed in _installed:
                 signal.signal(installed, signal.SIG_DFL)
             signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -89,7 +92,8 @@ def install_signal_handler(signum: signal.Signals, callback: SignalHandler) -> N
 def restore_signal_handlers() -> None:
     """Reinstall any signal handlers that a message handler replaced."""
     for signum, callback in _installed.items():
-        # signal.getsignal() converts its result to an enum, which is slower than many handlers.
+        # This is a hot path, and the public signal.getsignal() is slow because it tries to convert
+        # its result to an enum.
         if _signal.getsignal(signum) is not callback and _is_main_thread():
             signal.signal(signum, callback)
 

@@ -33,23 +33,32 @@ class RecyclingLimits:
         self._report = report
         self._has_requested_recycle = False
         self._next_check_at = 0.0
-        if self._max_bytes and (used_bytes := get_resident_bytes()) > self._max_bytes:
-            report({"initial_bytes": used_bytes})
-            self._max_bytes = None  # A replacement process would exceed the limit too.
+        if self._max_bytes:
+            used_bytes = get_resident_bytes()
+            if used_bytes > self._max_bytes:
+                report({"initial_bytes": used_bytes})
+                self._max_bytes = None  # A replacement process would exceed the limit too.
 
     def check(self) -> None:
         """Request a replacement process if a limit has been reached."""
-        if self._has_requested_recycle or not self._table.attempted:
+        if self._has_requested_recycle:
+            return
+        if not self._table.attempted:  # Each process must make progress before it is replaced.
             return
         if self._table.attempted >= self._max_messages:
             self._request_recycle("reached --max-messages-per-child")
-        elif self._max_bytes and (now := time.monotonic()) >= self._next_check_at:
-            self._next_check_at = now + MEMORY_CHECK_SECONDS
-            if (used_bytes := get_resident_bytes()) > self._max_bytes:
-                self._request_recycle(
-                    f"uses {used_bytes / 2**20:.0f}M of memory, which exceeds"
-                    " --max-memory-per-child"
-                )
+            return
+        if not self._max_bytes:
+            return
+        now = time.monotonic()
+        if now < self._next_check_at:
+            return
+        self._next_check_at = now + MEMORY_CHECK_SECONDS
+        used_bytes = get_resident_bytes()
+        if used_bytes > self._max_bytes:
+            self._request_recycle(
+                f"uses {used_bytes / 2**20:.0f}M of memory, which exceeds --max-memory-per-child"
+            )
 
     def limit_capacity(self, capacity: int) -> int:
         """Return `capacity`, reduced so that prefetching doesn't exceed the message limit."""
@@ -57,7 +66,9 @@ class RecyclingLimits:
             return capacity
         if self._has_requested_recycle or self._table.attempted >= self._max_messages:
             return 0
-        return min(capacity, max(self._threads, self._max_messages - self._table.attempted))
+        messages_left = self._max_messages - self._table.attempted
+        # Keep every thread busy until the limit is reached, even if that exceeds it slightly.
+        return min(capacity, max(self._threads, messages_left))
 
     def _request_recycle(self, reason: str) -> None:
         self._has_requested_recycle = True
@@ -68,7 +79,8 @@ def get_resident_bytes() -> int:
     """Return the resident memory of this process, or its peak on systems without /proc."""
     try:
         with open("/proc/self/statm", "rb", buffering=0) as file:
-            return int(file.read().split()[1]) * resource.getpagesize()
+            _total_pages, resident_pages, *_ = file.read().split()
+        return int(resident_pages) * resource.getpagesize()
     except OSError:
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return peak if sys.platform == "darwin" else peak * 1024
+        return peak if sys.platform == "darwin" else peak * 1024  # Only macOS reports bytes.

@@ -20,33 +20,50 @@ from collections.abc import Collection, Sequence
 KILL_TIMEOUT_SECONDS = 2.0
 POLL_SECONDS = 0.005
 # Positions in /proc/<pid>/stat, counted from the field after the program's name.
-_STATE, _SESSION, _RSS_LIMIT = 0, 3, 22
+_STATE = 0
+_SESSION = 3
+_RSS_LIMIT = 22
 _SIGKILL_MASK = 1 << 8  # The lowest bit is signal 1.
 
 
 def tag_process() -> Sequence[int]:
-    """Tag this process and its future descendants. Return the argument for `kill_tagged`."""
+    """Tag this process and its future descendants.
+
+    Returns:
+        The tag for `kill_tagged`: the session id and the unique limit. It is empty if the process
+        can't be tagged.
+    """
     if sys.platform != "linux":
         return ()
-    _, hard = resource.getrlimit(resource.RLIMIT_RSS)
-    # Stay close to the real limit, since some programs use it to size their caches.
-    highest = 2**62 if hard == resource.RLIM_INFINITY else hard
-    tag = highest - 1 - secrets.randbelow(max(1, highest >> 8))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_RSS)
+    highest = 2**62 if hard_limit == resource.RLIM_INFINITY else hard_limit
+    # Stay just below the real limit, since some programs use it to size their caches.
+    spread = max(1, highest // 256)
+    unique_limit = highest - 1 - secrets.randbelow(spread)
     try:
-        resource.setrlimit(resource.RLIMIT_RSS, (tag, hard))
+        resource.setrlimit(resource.RLIMIT_RSS, (unique_limit, hard_limit))
     except (OSError, ValueError):
         return ()
-    return os.getsid(0), tag
+    return os.getsid(0), unique_limit
 
 
 def kill_tagged(tag: Sequence[int], *, is_own: bool = False) -> None:
     """Kill the other tagged processes and wait until they have ended.
 
-    Processes that have started their own session are left running. So is Python's resource tracker,
-    which frees shared memory and exits once all its users have, including the tag's own process.
+    Processes that have started their own session are left running. Python's resource tracker isn't
+    killed either, because it frees shared memory. It exits once all of its users have exited.
+
+    `is_own` says that the caller is the process that created the tag. The caller is then one of
+    those users, so it doesn't wait for the resource tracker.
     """
+    if not tag:
+        return
+    session, rss_limit = tag
     deadline = time.monotonic() + KILL_TIMEOUT_SECONDS
-    while tag and (pids := _find(*tag)) and time.monotonic() < deadline:
+    while True:
+        pids = _find_tagged(session, rss_limit)
+        if not pids or time.monotonic() >= deadline:
+            return
         victims = [pid for pid in pids if not _is_resource_tracker(pid)]
         if is_own and not victims:
             return
@@ -58,8 +75,11 @@ def kill_tagged(tag: Sequence[int], *, is_own: bool = False) -> None:
 
 def reap_orphans(children: Collection[int]) -> None:
     """As PID 1, collect the adopted processes that have exited. `children` are left to `Popen`."""
+    if os.getpid() != 1:
+        return
     with contextlib.suppress(ChildProcessError):
-        while os.getpid() == 1:
+        while True:
+            # WNOWAIT only looks, because collecting a child would hide its exit code from `Popen`.
             exited = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             if exited is None or exited.si_pid in children:
                 return
@@ -76,7 +96,7 @@ def is_killed(pid: int) -> bool:
     try:
         with open(f"/proc/{pid}/status", "rb") as file:
             for line in file:
-                if line.startswith(b"ShdPnd:"):
+                if line.startswith(b"ShdPnd:"):  # The signals pending for the whole process.
                     pending_signals = int(line.removeprefix(b"ShdPnd:"), 16)
                     return bool(pending_signals & _SIGKILL_MASK)
     except (FileNotFoundError, ProcessLookupError):
@@ -100,15 +120,28 @@ def _is_resource_tracker(pid: int) -> bool:
     return False
 
 
-def _find(session: int, limit: int) -> list[int]:
+def _find_tagged(session: int, rss_limit: int) -> list[int]:
+    """Return the ids of the running processes that have a tag, except for this process."""
     if not _has_own_proc():
         return []
-    pids = []
-    with contextlib.suppress(OSError):
-        for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-            with contextlib.suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
-                fields = file.read().rpartition(b")")[2].split()
-                is_tagged = (int(fields[_SESSION]), int(fields[_RSS_LIMIT])) == (session, limit)
-                if is_tagged and fields[_STATE] != b"Z" and pid != os.getpid():
-                    pids.append(pid)
-    return pids
+    try:
+        pids = [int(name) for name in os.listdir("/proc") if name.isdigit()]
+    except OSError:
+        return []
+    return [pid for pid in pids if pid != os.getpid() and _is_tagged(pid, session, rss_limit)]
+
+
+def _is_tagged(pid: int, session: int, rss_limit: int) -> bool:
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            stat = file.read()
+    except OSError:  # For example, the process has just exited.
+        return False
+    # The program's name is in parentheses, and may itself contain spaces and parentheses.
+    _, _, after_name = stat.rpartition(b")")
+    fields = after_name.split()
+    if len(fields) <= _RSS_LIMIT:
+        return False
+    if fields[_STATE] == b"Z":  # A zombie has already ended.
+        return False
+    return int(fields[_SESSION]) == session and int(fields[_RSS_LIMIT]) == rss_limit

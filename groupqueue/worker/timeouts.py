@@ -29,16 +29,20 @@ _ERROR_PREFIX = f"{HandlerTimeout.__name__}: "
 
 def describe(entries: Sequence[Entry], frames: Sequence[FrameSummary]) -> HandlerTimeout:
     """Return the exception for a call, given its leases and the stack where it hung."""
-    first, frames = entries[0], frames[-MAX_FRAMES:]
-    name, group = split_label(first.label)[1], get_group_name(first.key)
-    text = f"{repr(name) if name else 'decoding a message'} in group {group!r}"
+    first = entries[0]
+    _topic, name = split_label(first.label)
+    subject = repr(name) if name else "decoding a message"
+    text = f"{subject} in group {get_group_name(first.key)!r}"
     if len(entries) > 1:
         text += f" and {len(entries) - 1} more"
-    text += f" timed out after {round(first.deadline - first.started_at, 3):g} s"
+    timeout_seconds = round(first.deadline - first.started_at, 3)
+    text += f" timed out after {timeout_seconds:g} s"
     if frames:
-        text += f", at {frames[-1].filename}:{frames[-1].lineno} in {frames[-1].name}"
+        innermost = frames[-1]
+        text += f", at {innermost.filename}:{innermost.lineno} in {innermost.name}"
     error = HandlerTimeout(text)
-    error.add_note("Stack (most recent call last):\n" + "".join(traceback.format_list(frames))[:-1])
+    stack = "".join(traceback.format_list(frames[-MAX_FRAMES:])).removesuffix("\n")
+    error.add_note(f"Stack (most recent call last):\n{stack}")
     return error
 
 
@@ -67,7 +71,7 @@ def report(
 def record(
     prefix: str, entry: Entry, error: HandlerTimeout, *, is_cause: bool
 ) -> calls.ScriptCall[calls.worker.Blame]:
-    """Store a timeout as a group's error, for a lease that will end with its process.
+    """Return the call that stores a timeout as a group's error, when its process must exit.
 
     If the message is known to be the cause, its next delivery applies the handler's policy.
     """
@@ -77,7 +81,7 @@ def record(
         entry.key,
         entry.token,
         entry.message_id,
-        TIMEOUT if is_cause else "",
+        stage=TIMEOUT if is_cause else "",
         error=format_error(error),
         details=format_details(entry.label, stack),
     )
@@ -91,7 +95,10 @@ def is_recorded(blame: calls.worker.Blame) -> bool:
 def restore(blame: calls.worker.Blame) -> HandlerTimeout:
     """Rebuild the exception that `record` stored."""
     error = HandlerTimeout(blame.error.removeprefix(_ERROR_PREFIX))
-    if stack := "\n".join(blame.details.split("\n")[2:]).rstrip():
+    _label, _, formatted_error = blame.details.partition("\n")
+    _message, _, stack = formatted_error.partition("\n")
+    stack = stack.rstrip()
+    if stack:
         error.add_note(stack)
     return error
 
@@ -107,7 +114,10 @@ def get_thread_stack(thread: int) -> list[FrameSummary]:
     finally:
         if should_pause:
             gc.enable()
-    return summarize_frames(traceback.walk_stack(frame))[::-1] if frame else []
+    if frame is None:
+        return []
+    innermost_first = summarize_frames(traceback.walk_stack(frame))
+    return innermost_first[::-1]
 
 
 def summarize_frames(frames: Iterable[tuple[FrameType, int]]) -> list[FrameSummary]:
