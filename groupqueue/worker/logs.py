@@ -6,7 +6,7 @@ import logging
 import threading
 import time
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.dispatch import Signal
 
@@ -23,7 +23,8 @@ _LEVELS = {0: logging.WARNING, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEB
 _DEFAULT_HANDLER = "groupqueue-default"
 
 LOG_INTERVAL_SECONDS = 30.0
-# A shard without leases may not get another heartbeat for minutes.
+# How long a failed request makes a shard count as unreachable. This must expire, because a shard
+# without leases may not get another heartbeat for minutes.
 UNREACHABLE_SECONDS = 20.0
 
 MAX_LOGGED_INTERRUPTIONS = 20
@@ -204,7 +205,8 @@ def _log_worker_stopping(worker_id: str, reason: str, **_: Any) -> None:
 
 def describe_shard(queue: str, shard: int | None) -> str:
     """Describe a queue for a log message, including the shard if there are several."""
-    if shard is None or (not shard and conf.get_config(queue).shards.layout.in_use == 1):
+    is_only_shard = shard == 0 and conf.get_config(queue).shards.layout.in_use == 1
+    if shard is None or is_only_shard:
         return f"queue {queue!r}"
     return f"shard {shard} of queue {queue!r}"
 
@@ -218,8 +220,9 @@ class OutageLogger:
     def __init__(self, queue: str, shard: int | None = None, *, component: str = "") -> None:
         self._queue = queue
         self._shard = shard
-        self._component = component and f" from {component}"
+        self._component = f" from {component}" if component else ""
         self._started_at: float | None = None
+        """The monotonic time at which the current outage began, or None if there is none."""
         self._next_log_at = 0.0
         self._lock = threading.Lock()
         self._unreachable_until = 0.0
@@ -259,7 +262,8 @@ class OutageLogger:
             if self._started_at is None:
                 return
             duration_seconds = time.monotonic() - self._started_at
-            self._started_at, self._unreachable_until = None, 0.0
+            self._started_at = None
+            self._unreachable_until = 0.0
         log.info(
             "Reconnected to %s%s after %.1f s",
             describe_shard(self._queue, self._shard),
@@ -281,26 +285,40 @@ class OutageLoggers(dict[tuple[str, int], OutageLogger]):
     """The outage loggers for renewals and heartbeats, keyed by queue and shard."""
 
     def __missing__(self, key: tuple[str, int]) -> OutageLogger:
-        return self.setdefault(key, OutageLogger(*key, component="the lease renewer"))
+        queue, shard = key
+        # setdefault() gives two threads that arrive here together the same logger.
+        return self.setdefault(key, OutageLogger(queue, shard, component="the lease renewer"))
 
 
 # Interrupted messages ---------------------------------------------------------------------
 
 
-def log_interrupted(running: Sequence[tuple[Delivery, float, bool]]) -> None:
-    """Log interrupted messages, given their durations and whether their leases were lost."""
+class InterruptedMessage(NamedTuple):
+    """A message whose handler was still running at a forced exit."""
+
+    delivery: Delivery
+    seconds: float
+    is_lost: bool
+    """Whether its lease had been lost before the exit."""
+
+
+def log_interrupted(running: Sequence[InterruptedMessage]) -> None:
+    """Log the first few interrupted messages, and the number of the others."""
     for delivery, seconds, is_lost in running[:MAX_LOGGED_INTERRUPTIONS]:
+        if is_lost:
+            outcome = "its lease was already lost"
+        else:
+            outcome = "releasing it without counting the delivery as an attempt"
         log.warning(
             "Message interrupted after %.1f s: %s in queue %r; %s",
             seconds,
             delivery,
             delivery.queue,
-            "its lease was already lost"
-            if is_lost
-            else "releasing it without counting the delivery as an attempt",
+            outcome,
             extra=get_log_fields("message_interrupted", delivery, duration_seconds=seconds),
         )
-    if (omitted := len(running) - MAX_LOGGED_INTERRUPTIONS) > 0:
+    omitted = len(running) - MAX_LOGGED_INTERRUPTIONS
+    if omitted > 0:
         log.warning(
             "%s more messages were interrupted",
             omitted,

@@ -32,7 +32,7 @@ from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.transport.connections import new_transport, new_transports
 from groupqueue.worker import debugging, log_thread
 from groupqueue.worker.background_threads import PeriodicThread
-from groupqueue.worker.board import Board
+from groupqueue.worker.board import NO_FILE, Board
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.shard_client import ShardClient
 from groupqueue.worker.execution import context_variables
@@ -68,7 +68,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("groupqueue.worker")
 
-SETTLED_CHECK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 # Half the shortest schedule interval, so that each tick is published before the next is due.
 TICK_SECONDS = 0.5
 # How long shutdown waits for a pending heartbeat or tick.
@@ -77,7 +77,7 @@ LAST_STEP_SECONDS = 1.0
 MAX_HANDOVER_SECONDS = 300.0
 
 
-def run(options_json: str, commands: FileIO, *, report_to: int, board_fd: int = -1) -> int:
+def run(options_json: str, commands: FileIO, *, report_to: int, board_fd: int = NO_FILE) -> int:
     """Run a worker process until it is stopped, and return the exit code."""
     options = WorkerOptions.from_json(options_json)
     configure_logging(options.verbosity)
@@ -95,7 +95,11 @@ def run(options_json: str, commands: FileIO, *, report_to: int, board_fd: int = 
 
 
 class WorkerProcess:
-    """Owns the lease table, the dispatcher and the background services of one process."""
+    """Owns the lease table, the dispatcher and the background services of one process.
+
+    The isolation process runs no schedules, bulk jobs or outbox relay. If any of them crashed it,
+    the quarantined message would be blamed.
+    """
 
     def __init__(self, options: WorkerOptions, board: Board, *, report_to: int) -> None:
         self._options = options
@@ -104,70 +108,31 @@ class WorkerProcess:
         self._name = options.name or self._host
         self.worker_id = f"{self._name}:{os.getpid()}:{secrets.token_hex(4)}"
         self._started_at = int(time.time())
-        configs = [conf.get_config(queue) for queue in options.queues]
+        self._report_lock = threading.Lock()
+        self._commands: SimpleQueue[str] = SimpleQueue()
+        """The supervisor's commands and the names of OS signals, in order of arrival."""
+        self._is_reserved = threading.Event()
+        """Set when the supervisor confirms that the worker's other processes have exited."""
+
+        # Claiming messages.
+        sources = _create_sources(options)
         self._table = LeaseTable(
             concurrency=options.concurrency, max_messages=options.max_messages, board=board
         )
-        sources = [
-            Source(
-                config,
-                0,
-                options.visibility_for(config),
-                queue_index=index,
-                max_batch=options.batch,
-                is_isolated=options.is_isolated,
-            )
-            for index, config in enumerate(configs)
-        ]
         self._signal_thread = SignalThread()
         self._transports = new_transports(options.queues, fail_fast=True)
-        self._outages = outages = OutageLoggers()
-        clients = [
-            ShardClient(
-                source,
-                new_transport(source.queue.name),
-                self._table,
-                worker_id=self.worker_id,
-                shares=ClaimShares(options, source.queue),
-            )
-            for source in sources
-        ]
-        self._dispatcher = Dispatcher(
-            self._table,
-            clients,
-            options,
-            on_stopping=lambda reason: self._shutdown.drain(reason),  # noqa: PLW0108 - set below
-            on_claimed=lambda remaining: self._report({"claims_left": remaining}),
-            on_loop_ended=self._on_loop_ended,
-            on_quarantined=lambda count: self._report({"quarantined": count}),
-            reserve=self._reserve if options.is_isolated else None,
-        )
+        self._outages = OutageLoggers()
+        self._dispatcher = self._create_dispatcher(sources)
+
+        # Background services.
         self._bulk_jobs = BulkJobService(self.worker_id)
-        # Nothing else that could crash the isolation process runs in it.
-        start_job = (lambda *_: None) if options.is_isolated else self._bulk_jobs.start
-        self._schedulers = {
-            name: Scheduler(name, transport, send_signal=self._signal_thread.send_signal)
-            for name, transport in self._transports.items()
-            if not options.is_isolated
-        }
+        self._schedulers = self._create_schedulers()
         self._evictor = Evictor(self.worker_id, self._transports)
-        self._heartbeats = HeartbeatSender(
-            self.worker_id,
-            self._transports,
-            outages,
-            dispatcher=self._dispatcher,
-            describe=self._describe,
-            on_unknown_schema=self._on_unknown_schema,
-            on_wrong_shards=self._on_wrong_shards,
-            maintenance=Maintenance(self._transports, start_job, self._evictor),
-            send_signal=self._signal_thread.send_signal,
-            report=self._report,
-            schedules=self._options.schedules,
-        )
+        self._heartbeats = self._create_heartbeat_sender()
         self._renewer = LeaseRenewer(
             self._table,
             sources,
-            outages=outages,
+            outages=self._outages,
             send_signal=self._signal_thread.send_signal,
             defer=self._signal_thread.put,
         )
@@ -176,6 +141,12 @@ class WorkerProcess:
         )
         # Publishing runs middleware, which must not delay renewals or heartbeats.
         self._scheduler = PeriodicThread("scheduler", self._publish_periodic, TICK_SECONDS)
+        self._reconnects = ReconnectDetector(
+            lambda alias, fix: self._report({"reconnects": (alias, fix)})
+        )
+        self._relay: Relay | None = None
+
+        # Stopping the process.
         self._shutdown: Shutdown = Shutdown(
             self.worker_id,
             options,
@@ -195,26 +166,99 @@ class WorkerProcess:
             expire_leases=lambda: expire_leases(self._table, self._signal_thread.send_signal),
         )
         self._recycling: RecyclingLimits | None = None
-        self._reconnects = ReconnectDetector(lambda *details: self._report({"reconnects": details}))
-        self._relay: Relay | None = None
-        self._report_lock = threading.Lock()
-        self._commands: SimpleQueue[str] = SimpleQueue()
-        self._is_reserved = threading.Event()
 
     def run(self, commands: FileIO) -> int:
         """Handle messages until stopped, and return the exit code."""
         context_variables.capture_startup_context()  # For the threads that start first.
-        # Only queue the signal, because it can interrupt any code.
-        for signum in set(get_stop_signals()) - {signal.SIGINT}:
-            install_signal_handler(
-                signum, lambda number, _: self._commands.put(signal.Signals(number).name)
-            )
-        install_signal_handler(signal.SIGINT, lambda *_: None)  # The supervisor forwards Ctrl-C.
-        ServiceThread("groupqueue-command-reader", partial(self._read_commands, commands)).start()
-        ServiceThread("groupqueue-commands", self._process_commands).start()
+        self._listen_for_commands(commands)
         # Objects loaded at startup are permanent, so exclude them from garbage collection.
         gc.collect()
         gc.freeze()
+        self._start_up()
+        # Do this after worker_started, so that every message sees what its receivers set up.
+        self._prepare_for_handlers()
+        if self._options.max_messages_per_child or self._options.max_memory_per_child:
+            self._recycling = RecyclingLimits(self._options, self._table, self._report)
+        self._start_scheduler()
+        dispatcher_thread = self._start_dispatcher()
+        if self._options.http:
+            LivenessReporter(self._dispatcher, self._outages, self._report).start()
+
+        with self._abort_on_error():
+            # Run handlers in the main thread so that they can install signal handlers.
+            self._dispatcher.pool.serve()
+
+        dispatcher_thread.join()
+        self._stop_services()
+        self._shutdown.finish()
+        return self._shutdown.exit_code
+
+    def _create_dispatcher(self, sources: list[Source]) -> Dispatcher:
+        clients = [
+            ShardClient(
+                source,
+                new_transport(source.queue.name),
+                self._table,
+                worker_id=self.worker_id,
+                shares=ClaimShares(self._options, source.queue),
+            )
+            for source in sources
+        ]
+        return Dispatcher(
+            self._table,
+            clients,
+            self._options,
+            # `_shutdown` doesn't exist yet, because it needs the dispatcher.
+            on_stopping=lambda reason: self._shutdown.drain(reason),  # noqa: PLW0108
+            on_claimed=lambda remaining: self._report({"claims_left": remaining}),
+            on_loop_ended=self._on_loop_ended,
+            on_quarantined=lambda count: self._report({"quarantined": count}),
+            reserve=self._reserve if self._options.is_isolated else None,
+        )
+
+    def _create_schedulers(self) -> dict[str, Scheduler]:
+        if self._options.is_isolated:
+            return {}
+        return {
+            queue: Scheduler(queue, transport, send_signal=self._signal_thread.send_signal)
+            for queue, transport in self._transports.items()
+        }
+
+    def _create_heartbeat_sender(self) -> HeartbeatSender:
+        return HeartbeatSender(
+            self.worker_id,
+            self._transports,
+            self._outages,
+            dispatcher=self._dispatcher,
+            describe=self._describe,
+            on_unknown_schema=self._on_unknown_schema,
+            on_wrong_shards=self._on_wrong_shards,
+            maintenance=Maintenance(self._transports, self._start_bulk_job, self._evictor),
+            send_signal=self._signal_thread.send_signal,
+            report=self._report,
+            schedules=self._options.schedules,
+        )
+
+    def _start_bulk_job(self, queue: str, job_id: str) -> None:
+        if not self._options.is_isolated:
+            self._bulk_jobs.start(queue, job_id)
+
+    def _listen_for_commands(self, commands: FileIO) -> None:
+        """Pass the supervisor's commands and the OS's stop signals to `_process_commands`."""
+
+        def queue_signal(number: int, _frame: object) -> None:
+            # Only queue the signal, because it can interrupt any code.
+            self._commands.put(signal.Signals(number).name)
+
+        for signum in get_stop_signals():
+            if signum != signal.SIGINT:
+                install_signal_handler(signum, queue_signal)
+        install_signal_handler(signal.SIGINT, lambda *_: None)  # The supervisor forwards Ctrl-C.
+        ServiceThread("groupqueue-command-reader", partial(self._read_commands, commands)).start()
+        ServiceThread("groupqueue-commands", self._process_commands).start()
+
+    def _start_up(self) -> None:
+        """Register with the supervisor and Redis, start the services and send `worker_started`."""
         self._report({"topics": list(handlers.registered())})
         self._report({"unimported": handlers.get_unimported_modules()})
         # From here on, the supervisor needs the id to clean up after a crash.
@@ -228,7 +272,9 @@ class WorkerProcess:
         signals.send(signals.worker_started, type(self), worker_id=self.worker_id, queues=queues)
         self._start_relay()
         self._report({"started": True})
-        # Do this after worker_started, so that every message sees what its receivers set up.
+
+    def _prepare_for_handlers(self) -> None:
+        """Install the database hooks, and capture the context in which handlers start."""
         watch_connections(self._table.board)
         watch_shared_thread()
         check_pooled_connections()
@@ -236,24 +282,24 @@ class WorkerProcess:
         if self._options.conn_max_age != 0:  # Otherwise reconnecting is intended.
             self._reconnects.start()
         context_variables.capture_startup_context()
-        if self._options.max_messages_per_child or self._options.max_memory_per_child:
-            self._recycling = RecyclingLimits(self._options, self._table, self._report)
+
+    def _start_scheduler(self) -> None:
         if self._options.burst or self._recycling:
+            # The process may end before the thread's first step, so publish the due ticks here.
             self._evictor.wait_for_room()
-            self._publish_periodic(wait=True)  # The process may end before the thread does this.
+            self._publish_periodic(wait=True)
         self._scheduler.start()
+
+    def _start_dispatcher(self) -> ServiceThread:
         if not self._options.is_isolated:
             self._dispatcher.window_sweeper.start()
-        dispatcher_thread = ServiceThread(
+        thread = ServiceThread(
             "groupqueue-dispatcher", self._run_dispatcher, activity=self._dispatcher
         )
-        dispatcher_thread.start()
-        if self._options.http:
-            LivenessReporter(self._dispatcher, self._outages, self._report).start()
-        with self._abort_on_error():
-            # Run handlers in the main thread so that they can install signal handlers.
-            self._dispatcher.pool.serve()
-        dispatcher_thread.join()
+        thread.start()
+        return thread
+
+    def _stop_services(self) -> None:
         if self._dispatcher.stop_reason == RECYCLING:
             self._hand_over_background_work()
         self._bulk_jobs.stop()
@@ -261,8 +307,6 @@ class WorkerProcess:
         self._stop_periodic_threads()
         for thread in (self._maintenance, self._scheduler):  # They may be about to queue a signal.
             thread.join(LAST_STEP_SECONDS)
-        self._shutdown.finish()
-        return self._shutdown.exit_code
 
     def _start_periodic_threads(self) -> None:
         self._renewer.start()
@@ -288,9 +332,10 @@ class WorkerProcess:
             self._relay.stop()
         deadline = min(time.monotonic() + MAX_HANDOVER_SECONDS, self._dispatcher.deadline)
         while not self._shutdown.has_deadline and time.monotonic() < deadline:
-            if self._bulk_jobs.is_idle and not (self._relay and self._relay.is_alive()):
+            is_relay_running = self._relay is not None and self._relay.is_alive()
+            if self._bulk_jobs.is_idle and not is_relay_running:
                 return
-            time.sleep(SETTLED_CHECK_SECONDS)
+            time.sleep(POLL_SECONDS)
 
     def _start_relay(self) -> None:
         """Start the outbox relay if the outbox app is installed."""
@@ -314,21 +359,33 @@ class WorkerProcess:
             yield
         except BaseException:
             log.exception("Dispatcher crashed", extra={"action": "pump_failed"})
-            self._shutdown.abort("pump failed", lambda owned: owned.state is PREPARING)
+            # A message that was being decoded or imported may have caused the error.
+            self._shutdown.abort("pump failed", has_crashed=lambda owned: owned.state is PREPARING)
 
     def _on_loop_ended(self) -> NoReturn:
         """Exit after a handler has stopped the event loop. Any async call may have done so."""
         self._shutdown.abort(
-            "event loop ended", lambda owned: bool(owned.handler and owned.handler.is_async)
+            "event loop ended",
+            has_crashed=lambda owned: bool(owned.handler and owned.handler.is_async),
         )
 
     def _reserve(self, seconds: float) -> float:
-        """Wait until the other processes have exited. Return the time until which none runs."""
+        """Ask the supervisor to run no other process for `seconds`, and wait until none is running.
+
+        Asking for 0 seconds ends any earlier reservation. See `supervisor.isolation`.
+
+        Returns:
+            The monotonic time at which the reservation ends. This is 0 if `seconds` is 0, or if
+            the process was told to stop while it waited.
+        """
         self._is_reserved.clear()
         self._report({"reservation": seconds})
-        while seconds and not self._dispatcher.stop_reason:
-            if self._is_reserved.wait(SETTLED_CHECK_SECONDS):
+        if not seconds:
+            return 0.0
+        while not self._dispatcher.stop_reason:
+            if self._is_reserved.wait(POLL_SECONDS):
                 return time.monotonic() + seconds
+            # This wait blocks the dispatcher, which the liveness probe must not take for a stall.
             self._dispatcher.last_active_at = time.monotonic()
         return 0.0
 
@@ -345,26 +402,30 @@ class WorkerProcess:
         self._commands.put("supervisor gone")
 
     def _process_commands(self) -> None:
-        """Process the supervisor's commands, SIGTERM and SIGHUP.
-
-        Exit immediately on "stop" or, by default, a second SIGTERM. Any other command except
-        "defer" and "reserved" makes the process drain.
-        """
-        signals_seen = 0
+        """Obey SIGTERM, SIGHUP and the supervisor's commands, which `supervisor.main` lists."""
+        has_seen_sigterm = False
         while True:
             command = self._commands.get()
-            signals_seen += command == "SIGTERM" and not self._options.ignore_repeated_sigterm
-            if command == "stop" or signals_seen > 1:
+            if command == "stop":
                 self._shutdown.force()
-            if command == "reserved":
-                self._is_reserved.set()
+            elif command == "drain":
+                self._shutdown.drain("asked to")
+            elif command == "recycle":
+                self._shutdown.drain(RECYCLING)
             elif command == "defer":
-                if self._recycling:  # Retrying an import sets no limit.
+                # A process without limits can be recycled too, to retry a failed import.
+                if self._recycling:
                     self._recycling.is_deferred = True
                     self._dispatcher.wake()
-            else:
-                reasons = {"drain": "asked to", "recycle": RECYCLING}
-                self._shutdown.drain(reasons.get(command, command))
+            elif command == "reserved":
+                self._is_reserved.set()
+            elif command == "SIGTERM":
+                if has_seen_sigterm and not self._options.ignore_repeated_sigterm:
+                    self._shutdown.force()
+                has_seen_sigterm = True
+                self._shutdown.drain(reason=command)
+            else:  # "SIGHUP" or "supervisor gone".
+                self._shutdown.drain(reason=command)
 
     def _on_unknown_schema(self, queue: str, schema: int | str) -> None:
         """Stop the worker because the queue's schema version is not supported."""
@@ -382,13 +443,14 @@ class WorkerProcess:
 
     def _on_wrong_shards(self, queue: str, error: WrongShards) -> None:
         """Stop the worker because the queue's shard count differs from the settings."""
-        if self._shutdown.exit_code != EXIT_CONFIGURATION:
+        if self._shutdown.exit_code != EXIT_CONFIGURATION:  # Later heartbeats repeat the error.
             log.error("%s", error, extra={"action": "wrong_shards"})
         self._shutdown.exit_code = EXIT_CONFIGURATION
         self._dispatcher.stop("wrong number of shards")
         self._schedulers.pop(queue, None)
 
     def _describe(self) -> dict[str, str | int]:
+        """Return the fields that describe this process in its heartbeats."""
         return {
             "host": self._host,
             "pid": os.getpid(),
@@ -403,9 +465,26 @@ class WorkerProcess:
         }
 
     def _report(self, fields: dict[str, object]) -> None:
-        """Send a line of JSON to the supervisor."""
+        """Send a line of JSON to the supervisor. See `supervisor.process_status`."""
         line = (json.dumps(fields) + "\n").encode()
         # The write fails if the supervisor has exited, in which case nobody needs the report.
         with self._report_lock, contextlib.suppress(OSError):
             while line:
-                line = line[os.write(self._report_to, line) :]
+                written = os.write(self._report_to, line)
+                line = line[written:]
+
+
+def _create_sources(options: WorkerOptions) -> list[Source]:
+    """Return a source for the first shard of each queue. The dispatcher adds the other shards."""
+    configs = [conf.get_config(queue) for queue in options.queues]
+    return [
+        Source(
+            config,
+            shard=0,
+            visibility_seconds=options.visibility_for(config),
+            queue_index=index,
+            max_batch=options.batch,
+            is_isolated=options.is_isolated,
+        )
+        for index, config in enumerate(configs)
+    ]

@@ -13,12 +13,13 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import NoReturn
 
 from groupqueue import integrations, signals
 from groupqueue.common.service_threads import ServiceThread, try_start
+from groupqueue.core import calls
 from groupqueue.core.settlements import Settlement
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker import blame, log_thread, subprocesses, timeouts
@@ -27,10 +28,10 @@ from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.execution.database_connections import has_manual_commits
 from groupqueue.worker.execution.session_termination import SessionTerminator
 from groupqueue.worker.exit_codes import EXIT_INTERNAL_ERROR, EXIT_TIMEOUT, RECYCLING
-from groupqueue.worker.interruptions import ForcedExit, Interruption
+from groupqueue.worker.interruptions import FinishedTask, ForcedExit, Interruption, LeaseId
 from groupqueue.worker.lease_renewal import release_all
 from groupqueue.worker.leases import PREPARING, OwnedLease
-from groupqueue.worker.logs import log_interrupted
+from groupqueue.worker.logs import InterruptedMessage, log_interrupted
 from groupqueue.worker.message_history import encode_history
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.services.signal_thread import SignalThread
@@ -40,8 +41,9 @@ log = logging.getLogger("groupqueue.worker")
 # How long a forced exit waits for a pending fetch and for signal receivers.
 FINAL_FETCH_SECONDS = 1.0
 SIGNAL_FLUSH_SECONDS = 1.0
-# The second flush is short, because the leases are no longer renewed.
-TELEMETRY_FLUSH_SECONDS, LAST_FLUSH_SECONDS = 2.0, 0.2
+# Telemetry is flushed twice. The last flush is short, because the leases are no longer renewed.
+TELEMETRY_FLUSH_SECONDS = 2.0
+LAST_FLUSH_SECONDS = 0.2
 MAX_EXIT_SECONDS = 15.0
 
 
@@ -67,9 +69,11 @@ class Shutdown:
         self.is_orphaned = False
         """Whether the supervisor has exited."""
         self.tag = subprocesses.tag_process()
+        """Identifies the subprocesses that handlers start, so that they can be killed."""
         self._worker_id = worker_id
         self._timeout_seconds = options.shutdown_timeout
-        self._dispatcher, self._table = dispatcher, dispatcher.table
+        self._dispatcher = dispatcher
+        self._table = dispatcher.table
         self._transports = transports
         self._signal_thread = signal_thread
         self._send_signal = partial(
@@ -77,7 +81,10 @@ class Shutdown:
         )
         self._deregister = deregister
         self._report = report
-        self._is_draining = self._is_restarting = self._has_stopped = False
+        self._is_draining = False
+        self._is_restarting = False
+        """Whether the process is exiting because of a timeout."""
+        self._has_stopped = False
         self._drain_lock = threading.Lock()
         # Held by whichever thread exits the process.
         self._exit_lock = threading.Lock()
@@ -91,23 +98,28 @@ class Shutdown:
         self._dispatcher.stop(reason)
         with self._drain_lock:
             timeout = self._timeout_seconds if seconds is None else seconds
-            if reason != RECYCLING and (seconds is not None or not self.has_deadline):
+            # An explicit limit may be shorter than a running timer. The earliest timer wins.
+            needs_timer = seconds is not None or not self.has_deadline
+            if reason != RECYCLING and needs_timer:
                 self.has_deadline = True
                 self._force_after(timeout)
             if self._is_draining:
                 return
             self._is_draining = True
             if reason == RECYCLING and self._dispatcher.deadline < math.inf:
-                self._force_after(self._dispatcher.deadline - time.monotonic() + timeout)
+                # --max-seconds still applies to a process that is being recycled.
+                seconds_left = self._dispatcher.deadline - time.monotonic()
+                self._force_after(seconds_left + timeout)
             self._send_signal(signals.worker_stopping, reason=reason)
 
     def restart(self, seconds: float) -> None:
         """Restart the process after a timeout. Other handlers have `seconds` to finish."""
-        self.exit_code, self._is_restarting = self.exit_code or EXIT_TIMEOUT, True
+        self.exit_code = self.exit_code or EXIT_TIMEOUT
+        self._is_restarting = True
         self.drain("handler overdue", seconds=seconds)
 
     def abort(self, reason: str, has_crashed: Callable[[OwnedLease], bool]) -> NoReturn:
-        """Exit after a fatal error, which may have been caused by the leases that `has_crashed`."""
+        """Exit after a fatal error. `has_crashed` selects the leases that may have caused it."""
         self.exit_code = self.exit_code or EXIT_INTERNAL_ERROR
         try:
             self.drain(reason)
@@ -127,9 +139,9 @@ class Shutdown:
     def force(self, has_crashed: Callable[[OwnedLease], bool] = lambda _: False) -> NoReturn:
         """Exit within `MAX_EXIT_SECONDS`, whatever the handlers and the servers do."""
         try:
-            if thread := try_start(
-                ServiceThread("groupqueue-exit", partial(self._exit, has_crashed))
-            ):
+            # Any step of the exit can block, so run it in a thread that can be abandoned.
+            thread = ServiceThread("groupqueue-exit", partial(self._exit, has_crashed))
+            if try_start(thread):
                 thread.join(MAX_EXIT_SECONDS)
             else:
                 self._exit(has_crashed)
@@ -142,12 +154,13 @@ class Shutdown:
         timer.start()
 
     def _exit(self, has_crashed: Callable[[OwnedLease], bool]) -> None:
-        self._exit_lock.acquire()
+        """Save what can be saved, and end the process without waiting for its handlers."""
+        self._exit_lock.acquire()  # Never released, so that no other thread repeats these steps.
         try:
             self._dispatcher.close(FINAL_FETCH_SECONDS)
-            causes = self._find_causes()
+            causes = self._judge_timeouts()
             self._signal_thread.flush(SIGNAL_FLUSH_SECONDS)
-            log_thread.flush(SIGNAL_FLUSH_SECONDS)  # It reports timeouts.
+            log_thread.flush(SIGNAL_FLUSH_SECONDS)  # The log thread sends timeouts to Sentry.
             integrations.flush(TELEMETRY_FLUSH_SECONDS)
             self._leave_leases(has_crashed, causes)
             self._deregister()
@@ -155,7 +168,9 @@ class Shutdown:
         except BaseException:
             log.exception("Error during forced shutdown", extra={"action": "hand_back_failed"})
         integrations.flush(LAST_FLUSH_SECONDS)
-        if self.is_orphaned:  # The remaining leases expire, as when a host dies.
+        # Without a supervisor, the process must end its own SQL statements and subprocesses. Its
+        # remaining leases expire, as when a host dies.
+        if self.is_orphaned:
             with contextlib.suppress(Exception):
                 SessionTerminator(self._table.board, self._worker_id).wait()
         log_thread.call(logging.shutdown)
@@ -163,73 +178,112 @@ class Shutdown:
             subprocesses.kill_tagged(self.tag, is_own=True)
         os._exit(self.exit_code)
 
-    def _find_causes(self) -> list[HandlerCall]:
-        """Return the timed-out calls whose message is known to be the cause.
+    def _judge_timeouts(self) -> list[HandlerCall]:
+        """Return the timed-out calls whose message is known to be the cause, and report the rest.
 
-        Their next deliveries send `message_failed`. For the other calls, it is sent now.
+        A message that caused its timeout is reported as failed by its next delivery, which applies
+        the handler's policy.
         """
         causes = []
         for call in list(self._table.running):
-            if not call.timeout or call.is_committed:
+            if not call.timeout or call.is_committed:  # A committed call is acknowledged.
                 continue
-            if blame.caused_timeout(
+            is_cause = blame.caused_timeout(
                 is_sole_message=len(call.deliveries) == 1 and call.deliveries[0].is_head,
                 is_delayed=call.is_delayed or self._dispatcher.pool.loop.is_blocked_for(call),
                 is_isolated=call.leases[0].source.is_isolated,
-            ):
+            )
+            if is_cause:
                 causes.append(call)
             else:
-                seconds = time.monotonic() - call.started_at
-                call.leases[0].source.metrics.failed[call.handler.label].append(seconds)
-                self._signal_thread.send_signal(
-                    signals.message_failed,
-                    call.handler,
-                    delivery=call.deliveries[0],
-                    error=call.timeout,
-                    duration_seconds=seconds,
-                    retry_seconds=0.0,
-                )
+                self._report_failure(call)
         return causes
+
+    def _report_failure(self, call: HandlerCall) -> None:
+        """Count a timed-out call in the metrics, and send `message_failed` for it."""
+        seconds = time.monotonic() - call.started_at
+        metrics = call.leases[0].source.metrics
+        metrics.failed[call.handler.label].append(seconds)
+        self._signal_thread.send_signal(
+            signals.message_failed,
+            call.handler,
+            delivery=call.deliveries[0],
+            error=call.timeout,
+            duration_seconds=seconds,
+            retry_seconds=0.0,
+        )
 
     def _leave_leases(
         self, has_crashed: Callable[[OwnedLease], bool], causes: Sequence[HandlerCall]
     ) -> None:
         """Settle the finished leases, and leave the others to the supervisor."""
-        table = self._table
-        running = [(item, seconds, item.lease_lost) for item, seconds in table.get_running()]
-        with table.closing(has_manual_commits=has_manual_commits()) as settlements:
+        # Closing the table marks every lease as lost, so first note which were really lost.
+        running = [
+            InterruptedMessage(delivery, seconds, is_lost=delivery.lease_lost)
+            for delivery, seconds in self._table.get_running()
+        ]
+        # No call can end within this block. Each lease that was still valid gets a settlement.
+        with self._table.closing(has_manual_commits=has_manual_commits()) as settlements:
             finished = {owned: owned.settlement for owned in settlements if owned.settlement}
-            timed_out = {
-                owned: timeouts.record(
-                    owned.source.prefix,
-                    table.board.read(owned.offset),
-                    error,
-                    is_cause=call in causes,
-                )
-                for call in table.running
-                if (error := call.timeout) and not call.is_committed
-                for owned in call.leases
-            }
-            started = [owned for owned in table.all() if owned.started or owned.state is PREPARING]
-            crashed = [
-                owned
-                for owned in started
-                if owned not in finished
-                if owned in timed_out or owned not in settlements or has_crashed(owned)
-            ]
-            # Finished leases are listed too, in case their settlements don't arrive.
-            interrupted = [
-                _describe(owned, settlements[owned]) for owned in started if owned not in crashed
-            ]
-        leases = [(h.source.queue_index, h.source.shard, h.lease.token) for h in crashed]
-        self._report({"exit": ForcedExit(leases, interrupted, self._is_restarting)})
-        left_out = {item for owned in crashed if owned in settlements for item in owned.deliveries}
+            timeout_records = self._build_timeout_records(causes)
+            crashed, interrupted = self._classify_leases(
+                settlements, timed_out=timeout_records.keys(), has_crashed=has_crashed
+            )
+
+        # Tell the supervisor first, because logging and Redis may block until the time is up.
+        crashed_ids = [_get_lease_id(owned) for owned in crashed]
+        self._report({"exit": ForcedExit(crashed_ids, interrupted, is_timeout=self._is_restarting)})
+        # The log says that the messages are being released, which only a supervisor can do.
         if not self.is_orphaned:
-            log_thread.call(partial(log_interrupted, [r for r in running if r[0] not in left_out]))
+            suspects = [owned for owned in crashed if owned in settlements]
+            _log_interrupted_except(running, suspects)
+
         rotations = self._dispatcher.rotations.values()
         sources = [client.source for rotation in rotations for client in rotation.clients]
-        records = [(owned.source, record) for owned, record in timed_out.items()]
+        records = [(owned.source, record) for owned, record in timeout_records.items()]
         release_all(self._worker_id, self._transports, sources, finished, records)
+
+    def _build_timeout_records(
+        self, causes: Sequence[HandlerCall]
+    ) -> dict[OwnedLease, calls.ScriptCall[calls.worker.Blame]]:
+        """Return, for each lease of a timed-out call, the script call that stores the timeout."""
+        records = {}
+        for call in self._table.running:
+            error = call.timeout
+            if error is None or call.is_committed:  # A committed call is acknowledged.
+                continue
+            for owned in call.leases:
+                entry = self._table.board.read(owned.offset)
+                records[owned] = timeouts.record(
+                    owned.source.prefix, entry, error, is_cause=call in causes
+                )
+        return records
+
+    def _classify_leases(
+        self,
+        settlements: Mapping[OwnedLease, Settlement],
+        *,
+        timed_out: Collection[OwnedLease],
+        has_crashed: Callable[[OwnedLease], bool],
+    ) -> tuple[list[OwnedLease], list[Interruption]]:
+        """Divide the started leases into those that count as crashes and those that don't."""
+        # Preparation counts as a start, because decoding and importing run the project's code.
+        started = [
+            owned for owned in self._table.all() if owned.started or owned.state is PREPARING
+        ]
+        crashed = []
+        interrupted = []
+        for owned in started:
+            if owned not in settlements:  # The lease was lost, which counts like any expiry.
+                crashed.append(owned)
+            elif owned.settlement:
+                # The lease has finished. List it in case this process's settlement doesn't arrive.
+                interrupted.append(_describe_interruption(owned, settlements[owned]))
+            elif owned in timed_out or has_crashed(owned):
+                crashed.append(owned)
+            else:
+                interrupted.append(_describe_interruption(owned, settlements[owned]))
+        return crashed, interrupted
 
     def _report_stopped(self) -> None:
         if self._has_stopped:
@@ -246,25 +300,41 @@ class Shutdown:
         )
 
 
-def _describe(owned: OwnedLease, settlement: Settlement) -> Interruption:
-    source, lease, result = owned.source, owned.lease, settlement.result
-    history = encode_history(
-        source.queue.history, [owned], [Settlement.ack(lease, settlement.done)]
-    )
-    results = [
-        (item.lease.id, item.detail.decode("latin-1"), item.retention_ms)
-        for item in ((result, *result.others) if result else ())
-    ]
+def _get_lease_id(owned: OwnedLease) -> LeaseId:
+    return LeaseId(owned.source.queue_index, owned.source.shard, owned.lease.token)
+
+
+def _log_interrupted_except(
+    running: Sequence[InterruptedMessage], suspects: Sequence[OwnedLease]
+) -> None:
+    """Log the running messages as interrupted, except those that may have caused the exit."""
+    excluded = {delivery for owned in suspects for delivery in owned.deliveries}
+    messages = [message for message in running if message.delivery not in excluded]
+    log_thread.call(partial(log_interrupted, messages))
+
+
+def _describe_interruption(owned: OwnedLease, settlement: Settlement) -> Interruption:
+    """Return what the supervisor needs to settle a lease in this process's place."""
+    source = owned.source
+    lease = owned.lease
+    # The supervisor only acknowledges and releases, so only finished messages enter the history.
+    acknowledgement = Settlement.ack(lease, settlement.done)
+    history = encode_history(source.queue.history, [owned], [acknowledgement])
+    result = None
+    other_results = []
+    if settlement.result:
+        result = FinishedTask.from_success(settlement.result)
+        other_results = [FinishedTask.from_success(other) for other in settlement.result.others]
     return Interruption(
-        source.queue_index,
-        source.shard,
-        lease.token,
-        [lease.id, *(leased.id for leased in lease.rest)],
-        lease.key.decode("latin-1"),
-        settlement.done,
-        settlement.unused,
-        lease.is_alone,
-        history.decode("latin-1"),
-        results[0] if results else None,
-        results[1:],
+        queue=source.queue_index,
+        shard=source.shard,
+        token=lease.token,
+        ids=[lease.id, *(leased.id for leased in lease.rest)],
+        key=lease.key.decode("latin-1"),
+        done=settlement.done,
+        unused=settlement.unused,
+        is_alone=lease.is_alone,
+        history=history.decode("latin-1"),
+        result=result,
+        other_results=other_results,
     )

@@ -322,8 +322,8 @@ def _run_command(request: dict[str, Any]) -> None:
     os.environ.update(request["environment"])
     os.chdir(request["folder"])
     sys.path[:0] = filter(None, [os.getcwd(), *os.environ.get("PYTHONPATH", "").split(os.pathsep)])
-    supervisor = importlib.import_module("groupqueue.worker.supervisor.main")
-    supervisor.subprocess = SimpleNamespace(**vars(subprocess) | {"Popen": WarmProcess})  # type: ignore[attr-defined]
+    spawning = importlib.import_module("groupqueue.worker.supervisor.spawning")
+    spawning.subprocess = SimpleNamespace(**vars(subprocess) | {"Popen": WarmProcess})  # type: ignore[attr-defined]
     sys.orig_argv = request["command"]
     arguments = request["command"][1:]
     while arguments[0].startswith(("-W", "-X")):

@@ -102,7 +102,9 @@ def test_shard_call_runs_inline_if_thread_cannot_start(harness: WorkerHarness) -
 
 def dead_process(worker_id: str, **status: object) -> ChildProcess:
     options = WorkerOptions(queues=("default",))
-    return ChildProcess(0, options, status={"worker_id": worker_id, **status})
+    child = ChildProcess(0, options)
+    child.status.update({"worker_id": worker_id, **status})
+    return child
 
 
 def test_reaper_logs_thread_start_failure_for_each_shard(caplog: pytest.LogCaptureFixture) -> None:

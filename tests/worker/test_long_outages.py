@@ -55,7 +55,7 @@ def test_no_processes_are_started_after_shutdown_signal(
         signal.raise_signal(signal.SIGTERM)
         raise OSError("process limit reached")
 
-    monkeypatch.setattr(main, "_start_child", start)
+    monkeypatch.setattr(main, "spawn", start)
     Supervisor(replace(OPTIONS, processes=3)).run(lambda: None)
 
     assert len(starts) == 1

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from groupqueue import Delivery
-from groupqueue.worker.logs import log_interrupted
+from groupqueue.worker.logs import InterruptedMessage, log_interrupted
 from support.servers import Server
 from tests.core.test_delivery import CONTENT, LEASE
 from tests.worker.fork_server import FULL_SHUTDOWN_ENV_VAR
@@ -248,7 +248,7 @@ def test_lost_lease_is_not_logged_as_released_at_shutdown(
 ) -> None:
     delivery = Delivery(LEASE, CONTENT, "default")
 
-    log_interrupted([(delivery, 2.0, True)])
+    log_interrupted([InterruptedMessage(delivery, 2.0, is_lost=True)])
 
     assert "already lost" in caplog.text
     assert "releasing" not in caplog.text

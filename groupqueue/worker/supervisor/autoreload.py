@@ -49,17 +49,26 @@ def watch(on_change: Callable[[], None]) -> None:
 
 
 def wait_for_repair(error: BaseException, started_at: float) -> None:
-    """Print the error that ended a run, and wait until a source file has changed since it began."""
-    if not isinstance(error, SystemExit) or not isinstance(error.code, int):
+    """Print the error that ended a run, and wait for a source file to change.
+
+    `started_at` is the timestamp at which the run began. Any change since then ends the wait.
+    """
+    is_plain_exit = isinstance(error, SystemExit) and isinstance(error.code, int)
+    if not is_plain_exit:  # A command prints its own error before it exits with a status.
         traceback.print_exception(error)
     reloader = autoreload.StatReloader()
     reloader.extra_files.update(Path(file).absolute() for file in get_source_files(error))
     with handle_signals(lambda *_: sys.exit(0)):
-        # A file that changed during the run matches no snapshot.
+        # Leave out the files that changed during the run, so that the first comparison below
+        # already differs. A time in the future isn't a change, or the worker would restart forever.
         now = time.time()
-        known = {(file, at) for file, at in reloader.snapshot_files() if not started_at < at <= now}
+        unchanged = {
+            (file, modified_at)
+            for file, modified_at in reloader.snapshot_files()
+            if modified_at <= started_at or modified_at > now
+        }
         sys.stderr.write("groupqueue: waiting for a code change\n")
-        while set(reloader.snapshot_files()) == known:
+        while set(reloader.snapshot_files()) == unchanged:
             time.sleep(POLL_SECONDS)
 
 
@@ -67,9 +76,11 @@ def restart(entry_point: EntryPoint | None) -> NoReturn:
     """Replace this process with a new run of the same command."""
     sys.stdout.flush()
     sys.stderr.flush()
-    if entry_point := entry_point or find_entry_point():
+    entry_point = entry_point or find_entry_point()
+    if entry_point:
         with contextlib.suppress(OSError):  # The directory may be deleted and no longer needed.
             os.chdir(entry_point.directory)
+        # If the changed code fails to load, the runner waits for the next change.
         runner = str(Path(__file__).with_name("reload_runner.py"))
         program = json.dumps([dataclasses.asdict(entry_point), sys.orig_argv])
         arguments = [sys.executable, *entry_point.interpreter_options, runner, program]

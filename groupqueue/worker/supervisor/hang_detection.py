@@ -12,65 +12,109 @@ from traceback import FrameSummary
 
 from groupqueue.worker import blame, log_thread, timeouts, watchdog
 from groupqueue.worker.board import DUMP_SIGNAL, Activity, Board, Entry
-from groupqueue.worker.supervisor.child_process import ChildProcess
+from groupqueue.worker.supervisor.child_process import ChildProcess, Hang
 
 CHECK_SECONDS = 0.5
-DUMP_TIMEOUT_SECONDS, DUMP_POLL_SECONDS = 1.0, 0.02
-# A responsive process exits within four grace periods, and takes a few seconds to do so.
-MAX_GRACE_PERIODS, EXIT_SECONDS = 4, 15.0
+DUMP_TIMEOUT_SECONDS = 1.0
+DUMP_POLL_SECONDS = 0.02
+# After a timeout, a responsive process begins to exit within this many of the watchdog's grace
+# periods, and then needs up to EXIT_SECONDS.
+MAX_GRACE_PERIODS = 4
+EXIT_SECONDS = 15.0
 
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 
 
 def kill_if_hung(child: ChildProcess) -> None:
     """Report a process's overdue calls and kill it, unless its watchdog is dealing with them."""
-    board, process, now = child.board, child.process, time.monotonic()
-    if board is None or process is None or child.hangs or process.poll() is not None:
+    board = child.board
+    process = child.process
+    now = time.monotonic()
+    if board is None or process is None:
         return
-    # If the supervisor was suspended, so probably was the process, which needs time to catch up.
-    if now - child.checked_at > CHECK_SECONDS + watchdog.UNRESPONSIVE_SECONDS / 4:
-        child.watched_since = now
-    child.checked_at = now
+    if child.hangs or process.poll() is not None:  # It has already been killed, or has exited.
+        return
+    _record_check(child, now)
     if now - child.watched_since <= watchdog.UNRESPONSIVE_SECONDS:
-        return
+        return  # It is too early to tell whether the process is responsive.
+
     active = [entry for entry in board.read_all() if entry.activity is not Activity.RAN]
     is_silent = now - board.pulsed_at > watchdog.UNRESPONSIVE_SECONDS
-    patience = 0 if is_silent else MAX_GRACE_PERIODS * watchdog.GRACE_SECONDS + EXIT_SECONDS
-    overdue: defaultdict[tuple[int, float], list[Entry]] = defaultdict(list)
-    for entry in active:
-        # The watchdog doesn't time preparation.
-        seconds = now - max(entry.deadline, child.watched_since)
-        if seconds > (0 if entry.activity is Activity.PREPARING else patience):
-            overdue[entry.thread, entry.started_at].append(entry)
-    # Read again, in case an entry was being written.
-    if not overdue or not set(board.read_all()).issuperset(next(iter(overdue.values()))):
+    overdue_calls = _find_overdue_calls(active, child.watched_since, now, is_silent=is_silent)
+    if not overdue_calls:
         return
+    # The board has no lock, so an entry may have been half written. Confirm one call's entries.
+    if not set(overdue_calls[0]).issubset(board.read_all()):
+        return
+
     dump = _request_dump(process.pid, board)
     process.kill()
+    # An overdue call may be innocent: another active call may have held the GIL, and a process
+    # that writes no dump was suspended.
+    is_delayed = len(active) > 1 or not dump
     hangs = []
-    for (thread, _), entries in overdue.items():
-        queue, frames = child.options.queues[entries[0].queue], _parse_stack(dump, thread)
-        error = timeouts.describe(entries, frames)
-        next_step = "killed its unresponsive process"
-        log_thread.call(partial(timeouts.report, error, queue, entries[0], frames, next_step))
-        is_cause = blame.caused_timeout(
-            is_sole_message=entries[0].activity is Activity.RUNNING,
-            # Another call may hold the GIL. Without a dump, the process was suspended.
-            is_delayed=len(active) > 1 or not dump,
-            is_isolated=child.options.is_isolated,
-        )
-        hangs += [(entry, error, is_cause) for entry in entries]
+    for entries in overdue_calls:
+        hangs += _report_call(child, entries, dump, is_delayed=is_delayed)
     child.hangs = hangs
 
 
+def _record_check(child: ChildProcess, now: float) -> None:
+    """Record the time of this check. If the check is late, start watching the process anew."""
+    # If the supervisor was suspended, so probably was the process, which needs time to catch up.
+    tolerance_seconds = watchdog.UNRESPONSIVE_SECONDS / 4
+    if now - child.checked_at > CHECK_SECONDS + tolerance_seconds:
+        child.watched_since = now
+    child.checked_at = now
+
+
+def _find_overdue_calls(
+    active: list[Entry], watched_since: float, now: float, *, is_silent: bool
+) -> list[list[Entry]]:
+    """Return the entries of each overdue call that the process's own watchdog won't end."""
+    entries_by_call: defaultdict[tuple[int, float], list[Entry]] = defaultdict(list)
+    for entry in active:
+        # The watchdog can't run in a silent process, and it doesn't time preparation.
+        if is_silent or entry.activity is Activity.PREPARING:
+            allowed_seconds = 0.0
+        else:
+            allowed_seconds = MAX_GRACE_PERIODS * watchdog.GRACE_SECONDS + EXIT_SECONDS
+        # Before `watched_since`, the process may have been suspended.
+        overdue_seconds = now - max(entry.deadline, watched_since)
+        if overdue_seconds > allowed_seconds:
+            # The leases of one call have the same thread and start time.
+            entries_by_call[entry.thread, entry.started_at].append(entry)
+    return list(entries_by_call.values())
+
+
+def _report_call(
+    child: ChildProcess, entries: list[Entry], dump: str, *, is_delayed: bool
+) -> list[Hang]:
+    """Log the timeout of one call, and return what the reaper must store for its leases."""
+    first = entries[0]
+    queue = child.options.queues[first.queue]
+    frames = _parse_stack(dump, first.thread)
+    error = timeouts.describe(entries, frames)
+    next_step = "killed its unresponsive process"
+    log_thread.call(partial(timeouts.report, error, queue, first, frames, next_step))
+    is_cause = blame.caused_timeout(
+        is_sole_message=first.activity is Activity.RUNNING,
+        is_delayed=is_delayed,
+        is_isolated=child.options.is_isolated,
+    )
+    return [Hang(entry, error, is_cause) for entry in entries]
+
+
 def _request_dump(pid: int, board: Board) -> str:
+    """Return the stacks of a process's threads, or "" if it doesn't write them in time."""
     with contextlib.suppress(OSError):
         os.kill(pid, DUMP_SIGNAL)
-    deadline, dump = time.monotonic() + DUMP_TIMEOUT_SECONDS, ""
+    deadline = time.monotonic() + DUMP_TIMEOUT_SECONDS
+    dump = ""
     while time.monotonic() < deadline:
         time.sleep(DUMP_POLL_SECONDS)
-        previous, dump = dump, board.read_dump()
-        if dump and dump == previous:
+        previous = dump
+        dump = board.read_dump()
+        if dump and dump == previous:  # A dump has no end marker, but it has stopped growing.
             break
     return dump
 
@@ -78,7 +122,8 @@ def _request_dump(pid: int, board: Board) -> str:
 def _parse_stack(dump: str, thread: int) -> list[FrameSummary]:
     """Return a thread's stack from the output of faulthandler, outermost frame first."""
     for section in dump.split("\n\n"):
-        if re.search(rf"hread 0x0*{thread:x}\b", section):
+        # A section begins with "Thread 0x00007f…" or "Current thread 0x00007f…".
+        if re.search(rf"[Tt]hread 0x0*{thread:x}\b", section):
             frames = _FRAME.findall(section)
             return [FrameSummary(path, int(line), name) for path, line, name in reversed(frames)]
     return []

@@ -48,37 +48,55 @@ class Health:
     def longest_running(self) -> list[RunningCall]:
         """Return the longest running call of each process."""
         statuses = [child.status for child in list(self._children) if child.process is not None]
-        return [RunningCall(*call) for status in statuses for call in status.get("longest", ())]
+        return [RunningCall(*call) for status in statuses for call in status.longest_calls]
 
     def _collect_errors(self, check: Callable[[ChildProcess], str]) -> list[str]:
-        return [
-            f"process {child.number + 1}: {error}"
-            for child in list(self._children)
-            if not child.is_done and (error := check(child))
-        ]
+        errors = []
+        for child in list(self._children):  # The supervisor's main thread may change the list.
+            if child.is_done:
+                continue
+            if error := check(child):
+                errors.append(f"process {child.number + 1}: {error}")
+        return errors
 
 
 def _liveness_error(child: ChildProcess) -> str:
-    if child.restart_at is not None or "trouble" not in child.status:
+    if child.restart_at is not None:  # The supervisor is already dealing with it.
+        return ""
+    reported_error = child.status.liveness_error
+    if reported_error is None:  # The process is still starting.
         return ""
     silent_seconds = time.monotonic() - child.reported_at
     if silent_seconds > REPORT_TIMEOUT_SECONDS:
         return f"unresponsive for {silent_seconds:.0f} seconds"
-    return str(child.status["trouble"])
+    return reported_error
 
 
 def _readiness_error(child: ChildProcess) -> str:
-    if child.options.is_isolated:
+    if child.options.is_isolated:  # It is expected to crash, and claims no ordinary messages.
         return ""
     if child.restart_at is not None:
         return "restarting after a crash"
-    unimported = child.status.get("unimported", child.unimported)
+
+    unimported = child.status.unimported
+    if unimported is None:  # Until this process reports, assume that it fails like the last one.
+        unimported = child.unimported
     if unimported and not child.is_replaced:
         return f"could not import {', '.join(unimported)}"
-    is_new = (
-        "hindrance" not in child.status
-        and time.monotonic() - child.started_at < REPORT_TIMEOUT_SECONDS
-    )
-    if child.is_retiring or (child.is_replacement and (is_new or not child.started_at)):
+
+    if child.is_retiring or _is_starting_replacement(child):
         return ""  # Routine recycling must not fail the probe.
-    return _liveness_error(child) or str(child.status.get("hindrance", "starting"))
+    if error := _liveness_error(child):
+        return error
+    reported_error = child.status.readiness_error
+    return "starting" if reported_error is None else reported_error
+
+
+def _is_starting_replacement(child: ChildProcess) -> bool:
+    """Return whether a child replaces a recycled process, and still has time to start up."""
+    if not child.is_replacement:
+        return False
+    if not child.started_at:  # The recycler has added the child, and is about to start it.
+        return True
+    has_reported = child.status.readiness_error is not None
+    return not has_reported and time.monotonic() - child.started_at < REPORT_TIMEOUT_SECONDS

@@ -1,8 +1,13 @@
 """Start, monitor, restart and stop worker processes.
 
-Forking after Django starts would share sockets and locks. `multiprocessing`'s spawn method
-reimports the main module, and orphans children if the parent is killed. The supervisor instead
-starts subprocesses, and communicates through the board and two pipes, which close if it dies.
+The supervisor is a single loop, which wakes for OS signals, process exits and reports (see
+`process_status`). It controls a process by writing commands to its standard input, one per line:
+
+    drain     Claim nothing more, and exit once the running calls end, within --shutdown-timeout.
+    stop      Exit immediately, interrupting the running calls.
+    recycle   Drain without that timeout, because the process is being replaced. See `recycler`.
+    defer     Keep working, because the process can't be replaced yet.
+    reserved  The isolation process has the worker to itself. See `isolation`.
 """
 
 from __future__ import annotations
@@ -15,20 +20,14 @@ import os
 import selectors
 import signal
 import subprocess
-import sys
-import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
+from typing import Any
 
-from groupqueue import integrations
-from groupqueue.handlers import registered
-from groupqueue.periodic import DIFFERING_HINT, describe_schedules
+from groupqueue.periodic import describe_schedules
 from groupqueue.worker import blame, debugging, log_thread, subprocesses
-from groupqueue.worker import child as child_main
-from groupqueue.worker.board import Board
 from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_TIMEOUT, FINAL_STOP_REASONS
-from groupqueue.worker.logs import describe_stop_reason
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.os_signals import handle_signals
 from groupqueue.worker.supervisor import hang_detection, prometheus_multiprocess
@@ -36,12 +35,15 @@ from groupqueue.worker.supervisor.child_process import ChildProcess
 from groupqueue.worker.supervisor.health import Health
 from groupqueue.worker.supervisor.isolation import Isolation
 from groupqueue.worker.supervisor.lease_reaper import Reaper
-from groupqueue.worker.supervisor.original_command_line import (
-    EntryPoint,
-    get_startup_environment,
-    import_path,
+from groupqueue.worker.supervisor.original_command_line import EntryPoint, import_path
+from groupqueue.worker.supervisor.process_logs import (
+    ConfigurationWarnings,
+    report_death,
+    report_exit,
 )
+from groupqueue.worker.supervisor.process_status import ProcessStatus
 from groupqueue.worker.supervisor.recycler import Recycler
+from groupqueue.worker.supervisor.spawning import SpawnedProcess, spawn
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -49,7 +51,8 @@ log = logging.getLogger("groupqueue.worker")
 HEALTHY_SECONDS = 10.0
 # A process that repeatedly exits during startup is unlikely to ever start.
 MAX_FAILED_STARTS = 5
-BASE_RESTART_SECONDS, MAX_RESTART_SECONDS = 0.1, 10.0
+BASE_RESTART_SECONDS = 0.1
+MAX_RESTART_SECONDS = 10.0
 # Extra time after --shutdown-timeout for a process to exit and the reaper to clean up after it.
 EXIT_GRACE_SECONDS = 10.0
 # How long the supervisor still waits for the reaper once that time has passed.
@@ -92,6 +95,7 @@ class Supervisor:
             ChildProcess(number, self._get_process_options(number))
             for number in range(options.processes)
         ]
+        """Shared with the components below. `Recycler` and `Isolation` add and remove children."""
         self.health = Health(self._children)
         self._recycler = Recycler(self._children, start=self._start, send=self._send)
         self._summary = Summary()
@@ -99,12 +103,11 @@ class Supervisor:
         self._isolation = Isolation(
             self._children, options, self._reaper, start=self._start, send=self._send
         )
+        self._warnings = ConfigurationWarnings(options.schedules)
         self._commands_sent: list[str] = []
+        """The commands that have been broadcast to stop the whole worker."""
         self._exit_at = math.inf
         """The monotonic time by which the worker should have exited."""
-        self._reconnect_warnings: set[tuple[str, str]] = set()
-        self._mismatched_topics: set[str] = set()
-        self._mismatched_schedules: set[str] = set()
         self._signals_seen = 0
         self._has_code_changed = False
         self._started_at = 0.0
@@ -112,7 +115,7 @@ class Supervisor:
         self._wakeup_read_fd, self._wakeup_write_fd = os.pipe()
         os.set_blocking(self._wakeup_write_fd, False)
         os.set_blocking(self._wakeup_read_fd, False)
-        # Create it now, because file descriptors may run out later.
+        # Create the selector in advance, because file descriptors may run out later.
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._wakeup_read_fd, selectors.EVENT_READ)
 
@@ -129,27 +132,14 @@ class Supervisor:
             try:
                 announce()
                 for child in self._children:
-                    self._process_signals()
+                    self._process_signals()  # After a stop signal, no more processes start.
                     self._start(child)
                 while not all(child.is_done for child in self._children):
-                    self._wait()
-                    self._process_signals()
-                    for child in self._children:
-                        # On every pass, as a call may just have started. A process that died
-                        # before the request to stop has crashed.
-                        if self._commands_sent and _is_alive(child):
-                            self._reaper.record_ending(child, blame.STOPPING)
-                        _kill_after_deadline(child)
-                        hang_detection.kill_if_hung(child)
-                        self._check_process(child)
-                    subprocesses.reap_orphans([s.process.pid for s in self._children if s.process])
-                    if not self._commands_sent:
-                        self._recycler.step()
-                        self._isolation.step()
+                    self._wait_for_events()
+                    self._step()
             finally:
                 self._stop_all()
-                seconds = min(EXIT_GRACE_SECONDS, max(0, self._exit_at - time.monotonic()))
-                self._reaper.wait(seconds + REAPER_TIMEOUT_SECONDS)
+                self._wait_for_reaper()
         self._summary.seconds = time.monotonic() - self._started_at
         # A stop signal takes precedence over a reload.
         self._summary.should_reload = self._has_code_changed and not self._signals_seen
@@ -161,39 +151,118 @@ class Supervisor:
         self._wake()
 
     def broadcast(self, command: str) -> None:
-        """Send a command to all processes.
-
-        The command is either "drain" or "stop". The latter makes a process release its leases and
-        exit immediately.
-        """
+        """Stop the worker: send "drain" or "stop" to all processes, and cancel any restarts."""
         self._commands_sent.append(command)
         self._exit_at = self._get_deadline(command)
         for child in self._children:
             if child.restart_at is not None:
-                child.restart_at, child.is_done = None, True
+                child.restart_at = None
+                child.is_done = True
             self._send(child, command)
 
-    def _get_deadline(self, command: str) -> float:
-        timeout = self._options.shutdown_timeout if command == "drain" else 0.0
-        return time.monotonic() + timeout + EXIT_GRACE_SECONDS
+    @property
+    def _is_stopping(self) -> bool:
+        return bool(self._commands_sent)
+
+    # The main loop --------------------------------------------------------------------------
+
+    def _wait_for_events(self) -> None:
+        """Sleep until something happens or is due, and read the reports that have arrived."""
+        now = time.monotonic()
+        wake_at = now + hang_detection.CHECK_SECONDS
+        for child in self._children:
+            due_at = child.kill_at if child.process else child.restart_at
+            if due_at is not None:
+                wake_at = min(wake_at, due_at)
+        for key, _ in self._selector.select(max(0.0, wake_at - now)):
+            reporting_child = key.data  # None for the wake-up pipe.
+            if reporting_child is not None:
+                self._read_reports(reporting_child)
+        with contextlib.suppress(BlockingIOError):
+            os.read(self._wakeup_read_fd, 4096)  # Discard the pending wake-ups.
+
+    def _wake(self) -> None:
+        # If the pipe is full, a wake-up is already pending.
+        with contextlib.suppress(BlockingIOError):
+            os.write(self._wakeup_write_fd, b".")
+
+    def _step(self) -> None:
+        self._process_signals()
+        for child in self._children:
+            self._check_process(child)
+        child_pids = [child.process.pid for child in self._children if child.process]
+        subprocesses.reap_orphans(child_pids)
+        if not self._is_stopping:
+            self._recycler.step()
+            self._isolation.step()
+
+    def _check_process(self, child: ChildProcess) -> None:
+        """Kill, restart or clean up after a process, if any of that is due."""
+        # The platform may kill a worker that is slow to stop, which must not count as a crash of
+        # its messages. Record that on every pass, as a call may just have started. A process that
+        # was already dead when the worker was asked to stop has really crashed.
+        if self._is_stopping and _is_alive(child):
+            self._reaper.record_ending(child, blame.STOPPING)
+
+        _kill_after_deadline(child)
+        hang_detection.kill_if_hung(child)
+        if child.restart_at is not None and time.monotonic() >= child.restart_at:
+            self._start(child)
+
+        if child.process is None or child.is_done:
+            return
+        code = child.process.poll()
+        if code is not None:
+            self._close(child, child.process)
+            _carry_over_counts(child)
+            self._handle_exit(child, code)
+
+    # Signals and commands -------------------------------------------------------------------
 
     def _on_signal(self, number: int, *_: object) -> None:
-        # Only count the signal, because it may have interrupted a write to a child. SIGHUP is never
-        # a second signal: a closing terminal sends it twice, and systemd can send it after SIGTERM.
-        may_repeat = number == signal.SIGHUP or (
-            number == signal.SIGTERM and self._options.ignore_repeated_sigterm
-        )
-        self._signals_seen += not (may_repeat and self._signals_seen)
+        """Only count the signal, because it may have interrupted a write to a child."""
+        if number == signal.SIGHUP:
+            # A closing terminal sends SIGHUP twice, and systemd can send it after SIGTERM.
+            can_force_stop = False
+        elif number == signal.SIGTERM:
+            can_force_stop = not self._options.ignore_repeated_sigterm
+        else:
+            can_force_stop = True
+        if self._signals_seen == 0 or can_force_stop:
+            self._signals_seen += 1
         self._wake()
 
     def _process_signals(self) -> None:
         """Drain on a code change or on the first OS signal. Stop immediately on a second signal."""
         # Draining has a time limit, which would end a debugging session.
-        should_reload = self._has_code_changed and not any(map(_is_debugging, self._children))
-        commands = ("drain", "stop")[: max(self._signals_seen, should_reload)]
-        for command in commands:
-            if command not in self._commands_sent:
-                self.broadcast(command)
+        is_debugging = any(_is_debugging(child) for child in self._children)
+        should_reload = self._has_code_changed and not is_debugging
+        signals_seen = self._signals_seen  # Read once, so that "stop" never precedes "drain".
+        should_drain = signals_seen >= 1 or should_reload
+        if should_drain and "drain" not in self._commands_sent:
+            self.broadcast("drain")
+        if signals_seen >= 2 and "stop" not in self._commands_sent:
+            self.broadcast("stop")
+
+    def _send(self, child: ChildProcess, line: str) -> None:
+        """Write a line to a running process. "drain" and "stop" also set a time to kill it."""
+        process = child.process
+        if process is None or process.stdin is None or process.poll() is not None:
+            return
+        if line in ("drain", "stop"):
+            deadline = self._get_deadline(line)
+            if child.kill_at is None or deadline < child.kill_at:
+                child.kill_at = deadline
+        with contextlib.suppress(BrokenPipeError):
+            process.stdin.write(line.encode() + b"\n")
+            process.stdin.flush()
+
+    def _get_deadline(self, command: str) -> float:
+        """Return the monotonic time by which a process must have obeyed "drain" or "stop"."""
+        timeout = self._options.shutdown_timeout if command == "drain" else 0.0
+        return time.monotonic() + timeout + EXIT_GRACE_SECONDS
+
+    # Starting processes ---------------------------------------------------------------------
 
     def _get_process_options(self, number: int) -> WorkerOptions:
         """Return the options for one process, with its share of --max-messages."""
@@ -201,7 +270,57 @@ class Supervisor:
         if total is None:
             return self._options
         share, remainder = divmod(total, self._options.processes)
-        return replace(self._options, max_messages=share + (number < remainder))
+        if number < remainder:
+            share += 1
+        return replace(self._options, max_messages=share)
+
+    def _start(self, child: ChildProcess) -> None:
+        """Start a process for a child, or mark the child as done if it must not run."""
+        if child.options.max_messages == 0 or self._is_stopping:
+            child.is_done = True
+            return
+        holder = self._isolation.holder
+        if holder is not None and holder is not child:
+            # The isolation process has reserved the worker. The child is started after that.
+            child.is_done = True
+            child.is_suspended = True
+            child.restart_at = None
+            return
+
+        child.entry_point = self._choose_entry_point(child)
+        try:
+            spawned = spawn(child.entry_point, self._wake)
+        except (OSError, RuntimeError) as error:
+            self._start_later(child, error)
+            return
+        child.attach(spawned)
+        self._selector.register(spawned.report_read_fd, selectors.EVENT_READ, child)
+        self._send_startup_parameters(child, spawned)
+
+    def _choose_entry_point(self, child: ChildProcess) -> EntryPoint | None:
+        """Return the project's script, or None to make the process only call `django.setup()`."""
+        # The script may not be able to run twice (if it binds a port, say), so skip it after every
+        # other failed start.
+        if self._entry_point and child.consecutive_failed_starts % 2 == 1:
+            log.warning(
+                "Worker process failed to start via %s; trying again with django.setup() instead",
+                self._entry_point,
+                extra={"action": "entry_point_left_out"},
+            )
+            return None
+        return self._entry_point
+
+    def _send_startup_parameters(self, child: ChildProcess, spawned: SpawnedProcess) -> None:
+        """Send the two lines that `groupqueue.worker.child` reads before any command."""
+        startup = {
+            "path": import_path(),
+            "report_to": spawned.report_write_fd,
+            "board": spawned.board.fd,
+            "program": asdict(child.entry_point) if child.entry_point else None,
+            "schedules": child.options.schedules,
+        }
+        self._send(child, json.dumps(startup))
+        self._send(child, self._with_time_left(child.options).to_json())
 
     def _with_time_left(self, options: WorkerOptions) -> WorkerOptions:
         """Deduct the elapsed time from --max-seconds, so that a restart doesn't reset it."""
@@ -209,42 +328,6 @@ class Supervisor:
             return options
         remaining = options.max_seconds - (time.monotonic() - self._started_at)
         return replace(options, max_seconds=max(0.001, remaining))
-
-    def _start(self, child: ChildProcess) -> None:
-        if child.options.max_messages == 0 or self._commands_sent:
-            child.is_done = True
-            return
-        if self._isolation.holder not in (None, child):
-            child.is_done, child.is_suspended, child.restart_at = True, True, None
-            return
-        # The script may not be able to run twice (if it binds a port, say), so skip it on every
-        # other attempt.
-        child.entry_point = None if child.consecutive_failed_starts % 2 else self._entry_point
-        if self._entry_point and not child.entry_point:
-            log.warning(
-                "Worker process failed to start via %s; trying again with django.setup() instead",
-                self._entry_point,
-                extra={"action": "entry_point_left_out"},
-            )
-        try:
-            child.process, child.report_fd, report_to, child.board = _start_child(
-                child.entry_point, self._wake
-            )
-        except (OSError, RuntimeError) as error:
-            self._start_later(child, error)
-            return
-        self._selector.register(child.report_fd, selectors.EVENT_READ, child)
-        child.status, child.partial_line, child.hangs = {}, b"", ()
-        child.started_at, child.restart_at, child.kill_at = time.monotonic(), None, None
-        startup = {
-            "path": import_path(),
-            "report_to": report_to,
-            "board": child.board.fd,
-            "program": child.entry_point and asdict(child.entry_point),
-            "schedules": child.options.schedules,
-        }
-        self._send(child, json.dumps(startup))
-        self._send(child, self._with_time_left(child.options).to_json())
 
     def _start_later(self, child: ChildProcess, error: Exception) -> None:
         """Schedule another attempt to start a process after the system ran out of resources."""
@@ -257,33 +340,7 @@ class Supervisor:
             extra={"action": "start_failed", "pause_seconds": delay},
         )
 
-    def _wake(self) -> None:
-        # If the pipe is full, a wake-up is already pending.
-        with contextlib.suppress(BlockingIOError):
-            os.write(self._wakeup_write_fd, b".")
-
-    def _send(self, child: ChildProcess, line: str) -> None:
-        process = child.process
-        if process is None or process.stdin is None or process.poll() is not None:
-            return
-        if line in ("drain", "stop"):
-            child.kill_at = min(child.kill_at or math.inf, self._get_deadline(line))
-        with contextlib.suppress(BrokenPipeError):
-            process.stdin.write(line.encode() + b"\n")
-            process.stdin.flush()
-
-    def _wait(self) -> None:
-        deadlines = [
-            child.kill_at if child.process else child.restart_at for child in self._children
-        ]
-        now = time.monotonic()
-        nearest = min([now + hang_detection.CHECK_SECONDS, *filter(None, deadlines)])
-        timeout = max(0.0, nearest - now)
-        for key, _ in self._selector.select(timeout):
-            if key.data is not None:
-                self._read_reports(key.data)
-        with contextlib.suppress(BlockingIOError):
-            os.read(self._wakeup_read_fd, 4096)
+    # Reports --------------------------------------------------------------------------------
 
     def _read_reports(self, child: ChildProcess) -> None:
         """Read the pending status reports of a process."""
@@ -292,132 +349,41 @@ class Supervisor:
         # Don't wait for EOF, because a handler's subprocess may have inherited the write end.
         with contextlib.suppress(BlockingIOError):
             while chunk := os.read(child.report_fd, READ_SIZE_BYTES):
-                *lines, child.partial_line = (child.partial_line + chunk).split(b"\n")
+                lines = (child.partial_line + chunk).split(b"\n")
+                child.partial_line = lines.pop()
                 child.reported_at = time.monotonic()
                 for line in lines:
-                    fields = json.loads(line)
-                    if "work" in fields:
-                        self.health.add_metrics(*fields["work"])
-                    elif "quarantined" in fields:
-                        self._isolation.requests += fields["quarantined"]
-                    elif "reservation" in fields:
-                        child.status |= fields | {"reserved_until": None}
-                    elif "initial_bytes" in fields:
-                        self._recycler.warn_about_initial_memory(fields["initial_bytes"])
-                    elif "topics" in fields:
-                        self._compare_handlers(set(fields["topics"]))
-                    elif "schedule" in fields:
-                        self._warn_about_schedule(*fields["schedule"])
-                    elif "code_changed" in fields:
-                        self.request_reload()
-                    elif "reconnects" in fields:
-                        self._warn_about_reconnects(*fields["reconnects"])
-                    else:
-                        child.status |= fields
-            # At EOF the pipe would be reported as readable forever.
+                    self._handle_report(child, json.loads(line))
+            # Only reached at EOF, after which the pipe would be reported as readable forever.
             self._unregister(child.report_fd)
 
-    def _compare_handlers(self, topics: set[str]) -> None:
-        """Warn about the handlers that were registered in only one of the two processes."""
-        for topic in sorted((topics ^ set(registered())) - self._mismatched_topics):
-            self._mismatched_topics.add(topic)
-            log.warning(
-                "Worker process has a handler for topic %r that was not listed at startup"
-                if topic in topics
-                else "Worker process did not load the handler for topic %r; import the handler's"
-                " module in an app's handlers.py",
-                topic,
-                extra={"action": "handlers_differ", "topic": topic},
-            )
-
-    def _warn_about_schedule(self, topic: str, text: str) -> None:
-        if topic not in self._mismatched_schedules:
-            self._mismatched_schedules.add(topic)
-            log.warning(
-                "Schedule %r differs among this worker's processes: %s, and %s. %s",
-                *(topic, self._options.schedules[topic], text, DIFFERING_HINT),
-                extra={"action": "handlers_differ", "topic": topic},
-            )
-
-    def _warn_about_reconnects(self, alias: str, fix: str) -> None:
-        if (alias, fix) not in self._reconnect_warnings:
-            self._reconnect_warnings.add((alias, fix))
-            log.warning(
-                "Handlers reconnect to database %r for every message, which is slow; %s",
-                alias,
-                fix,
-                extra={"action": "database_reconnects", "database": alias},
-            )
+    def _handle_report(self, child: ChildProcess, report: Mapping[str, Any]) -> None:
+        """Act on a report of an event. Any other report updates the process's status."""
+        if "work" in report:
+            queue, topic, stats = report["work"]
+            self.health.add_metrics(queue, topic, stats)
+        elif "quarantined" in report:
+            self._isolation.requests += report["quarantined"]
+        elif "initial_bytes" in report:
+            self._recycler.warn_about_initial_memory(report["initial_bytes"])
+        elif "topics" in report:
+            self._warnings.compare_handlers(set(report["topics"]))
+        elif "schedule" in report:
+            topic, description = report["schedule"]
+            self._warnings.warn_about_schedule(topic, description)
+        elif "code_changed" in report:
+            self.request_reload()
+        elif "reconnects" in report:
+            alias, fix = report["reconnects"]
+            self._warnings.warn_about_reconnects(alias, fix)
+        else:
+            child.status.update(report)
 
     def _unregister(self, report_fd: int) -> None:
-        with contextlib.suppress(KeyError):
+        with contextlib.suppress(KeyError):  # It may have been unregistered at EOF.
             self._selector.unregister(report_fd)
 
-    def _check_process(self, child: ChildProcess) -> None:
-        if child.restart_at is not None and time.monotonic() >= child.restart_at:
-            self._start(child)
-        if child.process is None or child.is_done or child.process.poll() is None:
-            return
-        code = child.process.returncode
-        self._close(child, child.process)
-        child.consecutive_failed_starts = (
-            0 if "started" in child.status else child.consecutive_failed_starts + 1
-        )
-        messages_left = child.status.get("claims_left", child.options.max_messages)
-        child.options = replace(child.options, max_messages=messages_left)
-        has_finished = code == 0 and child.status.get("reason") in FINAL_STOP_REASONS
-        if has_finished or self._commands_sent:
-            child.is_done = True
-        elif child.is_retiring:
-            child.is_done, child.is_suspended = True, False
-            if code or "reason" not in child.status:
-                text = "Worker process died (%s) while it was being replaced"
-                _report_exit(child, code, text, {"action": "retiring_process_died"})
-            self._recycler.replace(child)
-        elif child.is_suspended:
-            child.is_done = True
-        elif messages_left == 0:
-            child.is_done = True
-            text = (
-                "Worker process died (%s); not restarting it because it had already claimed its"
-                " share of the --max-messages limit"
-            )
-            _report_exit(child, code, text, {"action": "process_not_replaced"})
-        elif code == EXIT_CONFIGURATION and child.entry_point is self._entry_point:
-            self._handle_permanent_failure(child, code)
-        else:
-            self._schedule_restart(child, code)
-
-    def _schedule_restart(self, child: ChildProcess, code: int) -> None:
-        uptime_seconds = time.monotonic() - child.started_at
-        is_expected = child.options.is_isolated and "started" in child.status
-        if uptime_seconds >= HEALTHY_SECONDS or code == EXIT_TIMEOUT or child.hangs or is_expected:
-            child.consecutive_crashes = 0
-        child.consecutive_crashes += 1
-        if child.consecutive_failed_starts > MAX_FAILED_STARTS:
-            self._handle_permanent_failure(child, code)
-            return
-        delay = _restart_delay_seconds(child.consecutive_crashes)
-        child.restart_at = time.monotonic() + delay
-        child.is_replacement = False
-        self._summary.restarts += 1
-        fields = {"action": "process_replaced", "exit_code": code, "pause_seconds": delay}
-        if code == 0 and (reason := child.status.get("reason")) in ("SIGTERM", "SIGHUP"):
-            log.info("Worker process exited on %s; restarting it", reason, extra=fields)
-            return
-        _report_exit(child, code, "Worker process died (%s); restarting it", fields)
-
-    def _handle_permanent_failure(self, child: ChildProcess, code: int) -> None:
-        child.is_done = True
-        if child.options.is_isolated:  # The other processes keep working, and ask for it again.
-            text = "Could not start the isolation process (%s)"
-            _report_exit(child, code, text, {"action": "start_failed"})
-            return
-        text = "Worker process failed permanently (%s); shutting down"
-        _report_exit(child, code, text, {"action": "process_given_up"})
-        self._summary.has_permanent_failure = True
-        if not self._commands_sent:
-            self.broadcast("drain")
+    # Exits ----------------------------------------------------------------------------------
 
     def _close(self, child: ChildProcess, process: subprocess.Popen[bytes]) -> None:
         """Read the final reports of an exited process and clean up after it."""
@@ -430,16 +396,86 @@ class Supervisor:
             os.close(child.report_fd)
         if _is_debugging(child):
             debugging.restore_terminal()
-        exited_cleanly = process.returncode == 0 and "reason" in child.status
-        if "exit" in child.status or (not exited_cleanly and "worker_id" in child.status):
-            self._reaper.reap(child)
+        if _may_have_left_leases(child.status, process.returncode):
+            self._reaper.reap(child)  # This closes the board.
         elif child.board is not None:
             child.board.close()
         prometheus_multiprocess.clean_up_process(process.pid)
-        child.process = child.report_fd = child.board = None
-        self._summary.processed += child.status.get("processed", 0)
-        self._summary.failed += child.status.get("failed", 0)
-        self._summary.unreported += "started" in child.status and "processed" not in child.status
+        child.process = None
+        child.report_fd = None
+        child.board = None
+
+        self._summary.processed += child.status.processed
+        self._summary.failed += child.status.failed
+        if child.status.has_started and not child.status.has_stopped:
+            self._summary.unreported += 1
+
+    def _handle_exit(self, child: ChildProcess, code: int) -> None:
+        """Decide whether to restart a process that has exited."""
+        has_finished = code == 0 and child.status.stop_reason in FINAL_STOP_REASONS
+        # A configuration error proves nothing if the project's script was skipped, because the
+        # script may be what configures Django.
+        was_script_skipped = child.entry_point is not self._entry_point
+        is_misconfigured = code == EXIT_CONFIGURATION and not was_script_skipped
+
+        if has_finished or self._is_stopping:
+            child.is_done = True
+        elif child.is_retiring:
+            self._finish_recycling(child, code)
+        elif child.is_suspended:
+            child.is_done = True  # Until the isolation process no longer reserves the worker.
+        elif child.options.max_messages == 0:
+            child.is_done = True
+            text = (
+                "Worker process died (%s); not restarting it because it had already claimed its"
+                " share of the --max-messages limit"
+            )
+            report_exit(child, code, text, {"action": "process_not_replaced"})
+        elif is_misconfigured:
+            self._handle_permanent_failure(child, code)
+        else:
+            self._schedule_restart(child, code)
+
+    def _finish_recycling(self, child: ChildProcess, code: int) -> None:
+        child.is_done = True
+        child.is_suspended = False  # Only its replacement may be resumed after a reservation.
+        if not _has_exited_cleanly(child.status, code):
+            text = "Worker process died (%s) while it was being replaced"
+            report_exit(child, code, text, {"action": "retiring_process_died"})
+        self._recycler.replace(child)
+
+    def _schedule_restart(self, child: ChildProcess, code: int) -> None:
+        """Restart a process after a delay, unless it keeps failing to start."""
+        if _should_reset_backoff(child, code):
+            child.consecutive_crashes = 0
+        child.consecutive_crashes += 1
+        if child.consecutive_failed_starts > MAX_FAILED_STARTS:
+            self._handle_permanent_failure(child, code)
+            return
+        delay = _restart_delay_seconds(child.consecutive_crashes)
+        child.restart_at = time.monotonic() + delay
+        child.is_replacement = False  # Its next start is no longer part of routine recycling.
+        self._summary.restarts += 1
+
+        fields = {"action": "process_replaced", "exit_code": code, "pause_seconds": delay}
+        reason = child.status.stop_reason
+        if code == 0 and reason in ("SIGTERM", "SIGHUP"):
+            log.info("Worker process exited on %s; restarting it", reason, extra=fields)
+        else:
+            report_exit(child, code, "Worker process died (%s); restarting it", fields)
+
+    def _handle_permanent_failure(self, child: ChildProcess, code: int) -> None:
+        child.is_done = True
+        if child.options.is_isolated:
+            # The other processes keep working, and will request an isolation process again.
+            text = "Could not start the isolation process (%s)"
+            report_exit(child, code, text, {"action": "start_failed"})
+            return
+        text = "Worker process failed permanently (%s); shutting down"
+        report_exit(child, code, text, {"action": "process_given_up"})
+        self._summary.has_permanent_failure = True
+        if not self._is_stopping:
+            self.broadcast("drain")
 
     def _stop_all(self) -> None:
         """Stop all remaining processes, even if the supervisor is exiting on an error."""
@@ -455,53 +491,15 @@ class Supervisor:
                 child.process.wait()
             self._close(child, child.process)
 
-
-def _start_child(
-    entry_point: EntryPoint | None, on_exit: Callable[[], None]
-) -> tuple[subprocess.Popen[bytes], int, int, Board]:
-    """Start a process, and return it with both ends of its report pipe, and its board.
-
-    `on_exit` is called from another thread. Raises OSError or RuntimeError if the system is out of
-    processes, threads, memory or file descriptors.
-    """
-    flags, directory = _interpreter_flags(), None
-    if entry_point:
-        flags = entry_point.interpreter_options
-        directory = entry_point.directory if os.path.isdir(entry_point.directory) else None
-    with contextlib.ExitStack() as cleanup:
-        board = Board.create()
-        cleanup.callback(board.close)
-        read_fd, write_fd = os.pipe()
-        cleanup.callback(os.close, read_fd)
-        os.set_blocking(read_fd, False)
-        # Ctrl-C reaches the whole process group. Block it until the child has installed a handler.
-        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-        try:
-            process = cleanup.enter_context(
-                subprocess.Popen(
-                    [sys.executable, *flags, child_main.__file__],
-                    stdin=subprocess.PIPE,
-                    pass_fds={write_fd, board.fd} - {-1},
-                    cwd=directory,
-                    env=get_startup_environment(),
-                )
-            )
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
-            os.close(write_fd)
-        cleanup.callback(process.kill)
-
-        def wait() -> None:
-            process.wait()
-            on_exit()
-
-        threading.Thread(target=wait, daemon=True).start()
-        cleanup.pop_all()
-    return process, read_fd, write_fd, board
+    def _wait_for_reaper(self) -> None:
+        """Give the reaper what is left of the grace period to release the last leases."""
+        seconds_until_exit = max(0, self._exit_at - time.monotonic())
+        grace_seconds = min(EXIT_GRACE_SECONDS, seconds_until_exit)
+        self._reaper.wait(grace_seconds + REAPER_TIMEOUT_SECONDS)
 
 
 def _is_debugging(child: ChildProcess) -> bool:
-    return child.process is not None and bool(child.status.get("is_debugging"))
+    return child.process is not None and child.status.is_debugging
 
 
 def _is_alive(child: ChildProcess) -> bool:
@@ -516,41 +514,45 @@ def _kill_after_deadline(child: ChildProcess) -> None:
         return
     child.kill_at = None
     if child.process is not None and child.process.poll() is None:
-        _report_death(
+        report_death(
             "Worker process did not exit in time; killing it. Its messages will be redelivered",
             extra={"action": "process_killed", "pid": child.process.pid},
         )
         child.process.kill()
 
 
+def _has_exited_cleanly(status: ProcessStatus, code: int) -> bool:
+    # The exit code isn't enough, because a handler may call os._exit(0).
+    return code == 0 and status.has_stopped
+
+
+def _may_have_left_leases(status: ProcessStatus, code: int) -> bool:
+    if status.forced_exit is not None:
+        return True
+    if not status.worker_id:  # The process exited before it could claim anything.
+        return False
+    return not _has_exited_cleanly(status, code)
+
+
+def _carry_over_counts(child: ChildProcess) -> None:
+    """Update the counts that an exited process passes on to the process that follows it."""
+    if child.status.has_started:
+        child.consecutive_failed_starts = 0
+    else:
+        child.consecutive_failed_starts += 1
+    if child.status.messages_left is not None:
+        child.options = replace(child.options, max_messages=child.status.messages_left)
+
+
+def _should_reset_backoff(child: ChildProcess, code: int) -> bool:
+    """Return whether an exit is no sign of a crash loop, so that the restart should be quick."""
+    was_healthy = time.monotonic() - child.started_at >= HEALTHY_SECONDS
+    has_timed_out = code == EXIT_TIMEOUT or bool(child.hangs)
+    # The isolation process runs the messages that are suspected of causing crashes.
+    is_expected = child.options.is_isolated and child.status.has_started
+    return was_healthy or has_timed_out or is_expected
+
+
 def _restart_delay_seconds(consecutive_crashes: int) -> float:
-    return min(BASE_RESTART_SECONDS * 2.0 ** min(consecutive_crashes, 60), MAX_RESTART_SECONDS)
-
-
-def _interpreter_flags() -> Sequence[str]:
-    """Return the -W and -X options of this interpreter, to pass on to children."""
-    warnings = [f"-W{option}" for option in sys.warnoptions]
-    return warnings + [
-        f"-X{name}" if value is True else f"-X{name}={value}"
-        for name, value in sys._xoptions.items()
-    ]
-
-
-def _report_death(message: str, *args: object, extra: Mapping[str, object]) -> None:
-    # This comes first because it loads the integration, which drops the log record's own event.
-    log_thread.call(lambda: integrations.report_process_death(message, args, extra))
-    log.error(message, *args, extra=extra, stacklevel=2)
-
-
-def _report_exit(child: ChildProcess, code: int, text: str, fields: Mapping[str, object]) -> None:
-    _report_death(text, _describe_exit(child, code), extra={**fields, "exit_code": code})
-
-
-def _describe_exit(child: ChildProcess, code: int) -> str:
-    if child.hangs:
-        return "killed because a handler timed out"
-    if code < 0:
-        # Most real-time signals have no name.
-        return f"signal {signal.Signals(-code).name if -code in [*signal.Signals] else -code}"
-    reason = child.status.get("reason")
-    return f"exit code {code}, {describe_stop_reason(reason)}" if reason else f"exit code {code}"
+    doublings = min(consecutive_crashes, 60)  # An unlimited exponent would overflow.
+    return min(BASE_RESTART_SECONDS * 2.0**doublings, MAX_RESTART_SECONDS)

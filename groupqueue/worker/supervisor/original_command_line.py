@@ -7,14 +7,21 @@ to them.
 from __future__ import annotations
 
 import os
+import re
 import sys
 import threading
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
-# Children must not inherit -i (interactive prompt) or -x (skip the first line).
-_STRIP_FLAGS = str.maketrans("", "", "ix")
+# The kinds of target that Python can run, named after the letter of their option.
+_SCRIPT = ""
+_MODULE = "m"
+_CODE = "c"
+
+# The interpreter's short options that take a value.
+_OPTION_WITH_VALUE = re.compile("[cmWX]")
 _OPENTELEMETRY_DIRECTORY = os.path.join("opentelemetry", "instrumentation", "auto_instrumentation")
 
 
@@ -42,15 +49,20 @@ def find_entry_point(command: str = "") -> EntryPoint | None:
     """
     if threading.current_thread() is not threading.main_thread():
         return None
-    interpreter_options, kind, target, arguments = _parse_command_line(sys.orig_argv[1:])
-    if kind == "c" or (command and command not in arguments):
+    parsed = _parse_command_line(sys.orig_argv[1:])
+    if parsed.kind == _CODE:
         return None
-    directory = _starting_directory(None if kind else target)
-    if not kind:
-        target = os.path.join(directory, target)
+    if command and command not in parsed.arguments:
+        return None
+    if parsed.kind == _MODULE:
+        directory = _starting_directory(None)
+        target = parsed.target
+    else:
+        directory = _starting_directory(parsed.target)
+        target = os.path.join(directory, parsed.target)
         if not os.path.exists(target):  # For example, a script read from standard input.
             return None
-    return EntryPoint(interpreter_options, kind, target, arguments, directory)
+    return EntryPoint(parsed.interpreter_options, parsed.kind, target, parsed.arguments, directory)
 
 
 def import_path() -> list[str]:
@@ -64,53 +76,84 @@ def get_startup_environment() -> dict[str, str] | None:
     Some versions of `opentelemetry-instrument` remove their `sitecustomize` module from PYTHONPATH
     once it has run, which would leave worker processes untraced.
     """
-    directory = os.path.dirname(getattr(sys.modules.get("sitecustomize"), "__file__", None) or "")
-    path = os.environ.get("PYTHONPATH", "")
-    if not directory.endswith(_OPENTELEMETRY_DIRECTORY) or directory in path.split(os.pathsep):
+    module_file = getattr(sys.modules.get("sitecustomize"), "__file__", None)
+    directory = os.path.dirname(module_file or "")
+    if not directory.endswith(_OPENTELEMETRY_DIRECTORY):
         return None
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, [directory, path]))}
+    path = os.environ.get("PYTHONPATH", "")
+    if directory in path.split(os.pathsep):
+        return None
+    restored_path = directory + os.pathsep + path if path else directory
+    return {**os.environ, "PYTHONPATH": restored_path}
 
 
 def _resolve_path_entry(entry: str) -> str:
     """Return the absolute path that Python cached when it first used a `sys.path` entry."""
-    return getattr(sys.path_importer_cache.get(entry), "path", None) or os.path.abspath(entry)
+    finder = sys.path_importer_cache.get(entry)
+    return getattr(finder, "path", None) or os.path.abspath(entry)
 
 
-def _parse_command_line(argv: Sequence[str]) -> tuple[list[str], str, str, list[str]]:
-    """Split a command line into interpreter options, target kind, target and arguments."""
+class _CommandLine(NamedTuple):
+    interpreter_options: list[str]
+    kind: str
+    target: str
+    arguments: list[str]
+
+
+class _ShortOptions(NamedTuple):
+    """An argument such as "-uBWerror": the flags "uB", then option "W" with the value "error"."""
+
+    flags: str
+    option: str = ""
+    value: str = ""
+
+
+def _parse_command_line(argv: Sequence[str]) -> _CommandLine:
+    """Parse the arguments of `python`, such as `-u -W error manage.py run_group_workers`."""
     options: list[str] = []
     rest = deque(argv)
-    while rest and rest[0].startswith("-") and rest[0] != "-":
+    while rest and rest[0].startswith("-") and rest[0] != "-":  # "-" is standard input.
         argument = rest.popleft()
         if argument == "--":
             break
-        if argument.startswith(
-            "--"
-        ):  # Only --check-hash-based-pycs gets here, and it takes a value.
-            options += [argument, *_pop_argument(rest)]
+        if argument.startswith("--"):
+            # This is --check-hash-based-pycs, which takes a value. Other long options exit Python.
+            options += [argument, _pop_argument(rest)]
             continue
-        # Short options can be combined, and the last one can have its value attached.
-        index = next(
-            (index for index, letter in enumerate(argument) if letter in "cmWX"), len(argument)
-        )
-        flags, letter, value = argument[:index], argument[index : index + 1], argument[index + 1 :]
-        if (flags := flags.translate(_STRIP_FLAGS)) != "-":
-            options.append(flags)
-        if not letter:
+        short = _split_short_options(argument)
+        # Children must not inherit -i (interactive prompt) or -x (skip the first line).
+        flags = short.flags.replace("i", "").replace("x", "")
+        if flags:
+            options.append(f"-{flags}")
+        if not short.option:
             continue
-        value = value or "".join(_pop_argument(rest))
-        if letter in "cm":
-            return options, letter, value, list(rest)
-        options.append(f"-{letter}{value}")
-    return options, "", "".join(_pop_argument(rest)), list(rest)
+        value = short.value or _pop_argument(rest)
+        if short.option in (_CODE, _MODULE):  # The remaining arguments belong to the program.
+            return _CommandLine(options, kind=short.option, target=value, arguments=list(rest))
+        options.append(f"-{short.option}{value}")
+    script = _pop_argument(rest)
+    return _CommandLine(options, kind=_SCRIPT, target=script, arguments=list(rest))
 
 
-def _pop_argument(rest: deque[str]) -> list[str]:
-    return [rest.popleft()] if rest else []
+def _split_short_options(argument: str) -> _ShortOptions:
+    letters = argument.removeprefix("-")
+    match = _OPTION_WITH_VALUE.search(letters)
+    if match is None:
+        return _ShortOptions(flags=letters)
+    flags, option, value = letters.partition(match.group())
+    return _ShortOptions(flags, option, value)
+
+
+def _pop_argument(rest: deque[str]) -> str:
+    return rest.popleft() if rest else ""
 
 
 def _starting_directory(script: str | None) -> str:
-    """Return a best guess at the working directory at startup."""
+    """Return a best guess at the working directory at startup. `script` is None for `python -m`.
+
+    The project may have called `os.chdir()` since. But if Python resolved "src/manage.py" to
+    "/app/src/manage.py", for example, then it started in "/app/".
+    """
     cwd = os.getcwd()
     for relative, absolute in _paths_resolved_at_startup(script):
         if relative == ".":
@@ -129,5 +172,6 @@ def _paths_resolved_at_startup(script: str | None) -> Iterator[tuple[str, str]]:
     main_file = getattr(sys.modules["__main__"], "__file__", None)
     if script and main_file:
         yield script, main_file
-    for entry in filter(None, sys.path):
-        yield entry, _resolve_path_entry(entry)
+    for entry in sys.path:
+        if entry:
+            yield entry, _resolve_path_entry(entry)

@@ -48,7 +48,7 @@ def serve(address: str, health: Health) -> None:
 
 def _bind(address: str) -> socket.socket:
     host, _, port = address.rpartition(":")
-    host = host.strip("[]")
+    host = host.strip("[]")  # An IPv6 address is written as "[::1]:8000".
     if host:
         family, *_ = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)[0]
         return socket.create_server((host, int(port)), family=family)
@@ -64,6 +64,7 @@ class _Server(ThreadingTCPServer):
         self, listener: socket.socket, routes: Mapping[str, Callable[[], ProbeResponse]]
     ) -> None:
         super().__init__(listener.getsockname(), _RequestHandler, bind_and_activate=False)
+        # The base class always creates an IPv4 socket of its own.
         self.socket.close()
         self.socket = listener
         self.routes = routes
@@ -72,11 +73,13 @@ class _Server(ThreadingTCPServer):
 class _RequestHandler(BaseHTTPRequestHandler):
     server: _Server
     timeout = REQUEST_TIMEOUT_SECONDS
-    server_version, sys_version = "groupqueue", ""
+    server_version = "groupqueue"
+    sys_version = ""
 
     def do_GET(self) -> None:
         """Respond to a GET request. The base class rejects other methods."""
-        route = self.server.routes.get(self.path.partition("?")[0])
+        path, _, _query = self.path.partition("?")
+        route = self.server.routes.get(path)
         response = route() if route else ProbeResponse(HTTPStatus.NOT_FOUND, "not found\n")
         body = response.text.encode(errors="replace")
         self.send_response(response.status)
@@ -92,7 +95,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
 def _health_response(errors: list[str]) -> ProbeResponse:
     if not errors:
         return ProbeResponse(HTTPStatus.OK, "ok\n")
-    return ProbeResponse(HTTPStatus.SERVICE_UNAVAILABLE, "\n".join([*errors, ""]))
+    return ProbeResponse(HTTPStatus.SERVICE_UNAVAILABLE, "\n".join(errors) + "\n")
 
 
 def _metrics_response(health: Health) -> ProbeResponse:

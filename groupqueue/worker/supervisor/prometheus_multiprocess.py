@@ -63,10 +63,13 @@ def _merge(source_path: str, target_path: str) -> None:
     rows = list(file_class.read_all_values_from_file(source_path))
     with contextlib.closing(file_class(target_path)) as target:
         # Reading a new key allocates space and can fail, so read all keys before changing anything.
-        totals = {key: target.read_value(key)[0] + value for key, value, *_ in rows}
+        totals = {}
+        for key, value, *_ in rows:
+            previous_total, _timestamp = target.read_value(key)
+            totals[key] = previous_total + value
         os.remove(source_path)
         for key, total in totals.items():
-            target.write_value(key, total, 0.0)
+            target.write_value(key, total, 0.0)  # Only gauges use the timestamp.
 
 
 def _get_directory() -> str:

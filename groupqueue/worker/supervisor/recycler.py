@@ -1,4 +1,9 @@
-"""Replace worker processes that have reached a limit or lack handlers, one at a time."""
+"""Replace worker processes that have reached a limit or lack handlers, one at a time.
+
+A process that has reached a limit stops claiming and reports the reason. The supervisor either
+*retires* it, which makes it drain while its *replacement* starts, or *defers* that, which makes it
+claim again until its turn comes. The process's side is in `process_limits`.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,8 @@ from groupqueue.worker.supervisor.child_process import ChildProcess
 
 log = logging.getLogger("groupqueue.worker")
 
-BASE_IMPORT_RETRY_SECONDS, MAX_IMPORT_RETRY_SECONDS = 2.0, 60.0
+BASE_IMPORT_RETRY_SECONDS = 2.0
+MAX_IMPORT_RETRY_SECONDS = 60.0
 
 
 class Recycler:
@@ -36,40 +42,26 @@ class Recycler:
 
         Any other process that has reached a limit has to wait until it can be replaced.
         """
+        # Change the list in place, because the supervisor shares it.
         self._children[:] = [
             child for child in self._children if not (child.is_retiring and child.is_done)
         ]
-        for child in list(self._children):
+        for child in list(self._children):  # Retiring a child adds its replacement.
             _schedule_import_retry(child)
-            if child.process is None or child.is_retiring or "recycle" not in child.status:
-                continue
-            # Without this limit, slow handlers could accumulate any number of processes.
-            has_predecessor = any(
-                other.is_retiring and other.number == child.number for other in self._children
-            )
-            if not has_predecessor and not any(map(_is_being_replaced, self._children)):
-                self._retire(child, child.process.pid)
-            elif "deferred" not in child.status:
-                child.status["deferred"] = True
-                self._send(child, "defer")
-                log.log(
-                    logging.WARNING if has_predecessor else logging.DEBUG,
-                    "Worker process %s %s; it will be replaced as soon as the replacement that is"
-                    " already in progress has finished",
-                    child.process.pid,
-                    child.status["recycle"],
-                    extra={"action": "recycling_deferred", "pid": child.process.pid},
-                )
+            if child.process and child.status.recycle_reason and not child.is_retiring:
+                self._retire_or_defer(child, child.process.pid)
 
     def replace(self, child: ChildProcess) -> None:
         """Start the replacement for a draining process, unless it has already been started."""
-        if not child.is_replaced:
-            child.is_replaced = True
-            new = ChildProcess(child.number, child.options, is_replacement=True)
-            new.unimported = child.unimported
-            new.import_retries = child.import_retries + 1 if child.unimported else 0
-            self._children.append(new)
-            self._start(new)
+        if child.is_replaced:
+            return
+        child.is_replaced = True
+        replacement = ChildProcess(child.number, child.options, is_replacement=True)
+        if child.unimported:
+            replacement.unimported = child.unimported
+            replacement.import_retries = child.import_retries + 1
+        self._children.append(replacement)
+        self._start(replacement)
 
     def warn_about_initial_memory(self, used_bytes: int) -> None:
         """Warn once that the memory limit is ignored because a new process already exceeds it."""
@@ -82,11 +74,32 @@ class Recycler:
                 extra={"action": "memory_limit_too_low"},
             )
 
+    def _retire_or_defer(self, child: ChildProcess, pid: int) -> None:
+        # Wait while the process that this child replaced is still draining. Otherwise, slow
+        # handlers could accumulate any number of processes.
+        has_predecessor = any(
+            other.is_retiring and other.number == child.number for other in self._children
+        )
+        is_replacing_another = any(_is_replacement_pending(other) for other in self._children)
+        if not has_predecessor and not is_replacing_another:
+            self._retire(child, pid)
+        elif not child.status.is_recycling_deferred:
+            child.status.is_recycling_deferred = True
+            self._send(child, "defer")
+            log.log(
+                logging.WARNING if has_predecessor else logging.DEBUG,
+                "Worker process %s %s; it will be replaced as soon as the replacement that is"
+                " already in progress has finished",
+                pid,
+                child.status.recycle_reason,
+                extra={"action": "recycling_deferred", "pid": pid},
+            )
+
     def _retire(self, child: ChildProcess, pid: int) -> None:
         log.info(
             "Worker process %s %s; replacing it",
             pid,
-            child.status["recycle"],
+            child.status.recycle_reason,
             extra={"action": "process_recycled", "pid": pid},
         )
         child.is_retiring = True
@@ -97,16 +110,26 @@ class Recycler:
 
 
 def _schedule_import_retry(child: ChildProcess) -> None:
-    """Retry failed imports in a new process, because a module may not be able to run twice."""
-    if "started" in child.status and not child.options.is_isolated:
-        child.unimported = child.status.get("unimported", ())
-        delay = BASE_IMPORT_RETRY_SECONDS * 2.0 ** min(child.import_retries, 60)
-        retry_at = time.monotonic() + min(delay, MAX_IMPORT_RETRY_SECONDS)
-        if child.unimported and time.monotonic() >= child.status.setdefault("retry_at", retry_at):
-            child.status.setdefault("recycle", f"could not import {', '.join(child.unimported)}")
+    """If a process could not import some modules, mark it for recycling after a delay.
+
+    The imports are retried in a new process, because a module may not be able to run twice.
+    """
+    status = child.status
+    if not status.has_started or child.options.is_isolated:
+        return
+    child.unimported = status.unimported or ()
+    if not child.unimported:
+        return
+    if status.retry_imports_at is None:
+        doublings = min(child.import_retries, 60)  # An unlimited exponent would overflow.
+        delay = min(BASE_IMPORT_RETRY_SECONDS * 2.0**doublings, MAX_IMPORT_RETRY_SECONDS)
+        status.retry_imports_at = time.monotonic() + delay
+    if time.monotonic() >= status.retry_imports_at and status.recycle_reason is None:
+        status.recycle_reason = f"could not import {', '.join(child.unimported)}"
 
 
-def _is_being_replaced(child: ChildProcess) -> bool:
+def _is_replacement_pending(child: ChildProcess) -> bool:
+    """Return whether a child still lacks its replacement, or is a replacement that is starting."""
     if child.is_retiring:
         return not child.is_replaced
-    return child.is_replacement and not child.is_done and "started" not in child.status
+    return child.is_replacement and not child.is_done and not child.status.has_started

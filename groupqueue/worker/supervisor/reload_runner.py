@@ -16,19 +16,22 @@ import time
 def main() -> None:
     """Run the entry point and command line that are given as JSON in the only argument."""
     started_at = time.time()
-    entry_point, sys.orig_argv = json.loads(sys.argv[1])
-    kind, target = entry_point["kind"], entry_point["target"]
+    entry_point, original_argv = json.loads(sys.argv[1])
+    target = entry_point["target"]
+    is_module = entry_point["kind"] == "m"
+    # Make `sys` look as if Python had started the target instead of this file.
+    sys.orig_argv = original_argv
     if not sys.flags.safe_path:
-        sys.path[0] = os.getcwd() if kind else os.path.dirname(os.path.realpath(target))
+        sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(target))
     sys.argv[:] = [target, *entry_point["arguments"]]
     try:
-        if kind:
+        if is_module:
             runpy.run_module(target, run_name="__main__", alter_sys=True)
         else:
             runpy.run_path(target, run_name="__main__")
     except (Exception, SystemExit) as error:
         if isinstance(error, SystemExit) and not error.code:
-            raise
+            raise  # The worker has stopped normally.
         # The project's script may have to run before anything else is imported.
         from groupqueue.worker.supervisor import autoreload, original_command_line  # noqa: PLC0415
 

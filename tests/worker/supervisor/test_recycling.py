@@ -48,7 +48,9 @@ def start_thread(delivery):
 def test_processes_are_replaced_one_at_a_time() -> None:
     options, start, send = WorkerOptions(queues=()), mock.Mock(), mock.Mock()
     status = {"started": True, "recycle": "limit", "hindrance": ""}
-    children = [ChildProcess(n, options, mock.Mock(), status=dict(status)) for n in range(2)]
+    children = [ChildProcess(n, options, mock.Mock()) for n in range(2)]
+    for child in children:
+        child.status.update(status)
     first, second = children
     recycler = Recycler(children, start=start, send=send)
 
@@ -62,9 +64,10 @@ def test_processes_are_replaced_one_at_a_time() -> None:
     assert Health(children).readiness_errors() == []
 
     third = children[2]
-    third.process, third.status = mock.Mock(), dict(status)
+    third.process = mock.Mock()
+    third.status.update(status)
     assert step() == [(second, "recycle"), (third, "defer")]
-    children[3].status["started"] = True
+    children[3].status.has_started = True
     assert step() == []  # The process being replaced is still running.
     first.is_done = True
     assert step() == [(third, "recycle")]

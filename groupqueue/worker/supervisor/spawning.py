@@ -1,0 +1,95 @@
+"""Start the operating system process for a worker process.
+
+Forking after Django starts would share sockets and locks. `multiprocessing`'s spawn method
+reimports the main module, and orphans children if the parent is killed. The supervisor instead
+starts subprocesses, and communicates through the board and two pipes, which close if it dies.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple
+
+from groupqueue.worker import child
+from groupqueue.worker.board import NO_FILE, Board
+from groupqueue.worker.supervisor.original_command_line import EntryPoint, get_startup_environment
+
+
+class SpawnedProcess(NamedTuple):
+    """A new process, which is waiting for its startup parameters on standard input."""
+
+    process: subprocess.Popen[bytes]
+    report_read_fd: int
+    report_write_fd: int
+    """The write end of the report pipe. It is only open in the new process."""
+    board: Board
+
+
+def spawn(entry_point: EntryPoint | None, on_exit: Callable[[], None]) -> SpawnedProcess:
+    """Start a process. When it exits, `on_exit` is called from another thread.
+
+    Raises:
+        OSError: If the system is out of processes, memory or file descriptors.
+        RuntimeError: If the system is out of threads.
+    """
+    with contextlib.ExitStack() as on_failure:
+        board = Board.create()
+        on_failure.callback(board.close)
+
+        read_fd, write_fd = os.pipe()
+        on_failure.callback(os.close, read_fd)
+        os.set_blocking(read_fd, False)
+
+        inherited_fds = {write_fd}
+        if board.fd != NO_FILE:
+            inherited_fds.add(board.fd)
+        try:
+            process = _run_child_script(entry_point, inherited_fds)
+        finally:
+            os.close(write_fd)
+        on_failure.enter_context(process)  # Closes its standard input and waits for it.
+        on_failure.callback(process.kill)
+
+        def wait_for_exit() -> None:
+            process.wait()
+            on_exit()
+
+        threading.Thread(target=wait_for_exit, daemon=True).start()
+        on_failure.pop_all()
+    return SpawnedProcess(process, read_fd, write_fd, board)
+
+
+def _run_child_script(
+    entry_point: EntryPoint | None, inherited_fds: Collection[int]
+) -> subprocess.Popen[bytes]:
+    flags = entry_point.interpreter_options if entry_point else _get_interpreter_flags()
+    directory = None
+    if entry_point and os.path.isdir(entry_point.directory):  # A deploy may have deleted it.
+        directory = entry_point.directory
+    # Ctrl-C reaches the whole process group. The child inherits this mask, and unblocks the signal
+    # once it has installed a handler.
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    try:
+        return subprocess.Popen(
+            [sys.executable, *flags, child.__file__],
+            stdin=subprocess.PIPE,
+            pass_fds=inherited_fds,
+            cwd=directory,
+            env=get_startup_environment(),
+        )
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+
+
+def _get_interpreter_flags() -> Sequence[str]:
+    """Return the -W and -X options of this interpreter, to pass on to children."""
+    flags = [f"-W{option}" for option in sys.warnoptions]
+    for name, value in sys._xoptions.items():
+        flags.append(f"-X{name}" if value is True else f"-X{name}={value}")
+    return flags

@@ -1,0 +1,105 @@
+"""Tests for what the supervisor concludes from a process's reports and exit code."""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import Any
+
+import pytest
+
+from groupqueue.worker.exit_codes import EXIT_TIMEOUT
+from groupqueue.worker.interruptions import FinishedTask, ForcedExit, Interruption, LeaseId
+from groupqueue.worker.options import WorkerOptions
+from groupqueue.worker.supervisor import health, main
+from groupqueue.worker.supervisor.child_process import ChildProcess
+from groupqueue.worker.supervisor.process_status import ProcessStatus
+
+LAST_REPORT = {"processed": 0, "failed": 0, "reason": ""}
+
+
+def create_child(report: dict[str, Any], *, is_isolated: bool = False) -> ChildProcess:
+    child = ChildProcess(0, WorkerOptions(queues=(), is_isolated=is_isolated))
+    child.started_at = time.monotonic()
+    child.status.update(report)
+    return child
+
+
+def test_unknown_report_keys_are_ignored() -> None:
+    child = create_child({"from_a_newer_release": 1, "started": True})
+
+    assert child.status == ProcessStatus(has_started=True)
+
+
+def test_forced_exit_keeps_its_format_across_releases() -> None:
+    row = [0, 1, 8, ["a", "b"], "group", 2, 0, False, "", ["b", "2", 60], [["a", "1", 60]]]
+    interruption = Interruption(
+        queue=0,
+        shard=1,
+        token=8,
+        ids=["a", "b"],
+        key="group",
+        done=2,
+        result=FinishedTask(id="b", detail="2", retention_ms=60),
+        other_results=[FinishedTask(id="a", detail="1", retention_ms=60)],
+    )
+    forced_exit = ForcedExit([LeaseId(queue=0, shard=1, token=7)], [interruption], is_timeout=True)
+
+    assert json.loads(json.dumps(forced_exit)) == [[[0, 1, 7]], [row], True]
+    newer_report = [[[0, 1, 7]], [[*row, "new field"]], True, "new field"]
+    assert create_child({"exit": newer_report}).status.forced_exit == forced_exit
+
+
+def test_each_reservation_must_be_granted() -> None:
+    status = ProcessStatus(reservation_seconds=30, reserved_until=100)
+
+    status.update({"reservation": 60})
+
+    assert status == ProcessStatus(reservation_seconds=60)
+
+
+@pytest.mark.parametrize(
+    ("report", "code", "expected"),
+    [
+        ({}, 1, False),
+        ({"worker_id": "w"}, 0, True),
+        ({"worker_id": "w", **LAST_REPORT}, 0, False),
+        ({"worker_id": "w", **LAST_REPORT}, 1, True),
+        ({"worker_id": "w", "exit": [[], [], False], **LAST_REPORT}, 0, True),
+    ],
+)
+def test_exits_that_need_the_reaper(report: dict[str, Any], code: int, *, expected: bool) -> None:
+    assert main._may_have_left_leases(create_child(report).status, code) is expected
+
+
+def test_only_unexpected_early_exits_increase_the_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(main, "HEALTHY_SECONDS", 3600)
+    child = create_child({"started": True})
+
+    assert not main._should_reset_backoff(child, 1)
+    assert main._should_reset_backoff(child, EXIT_TIMEOUT)
+    assert main._should_reset_backoff(create_child({"started": True}, is_isolated=True), 1)
+    assert not main._should_reset_backoff(create_child({}, is_isolated=True), 1)
+    child.started_at -= 3600
+    assert main._should_reset_backoff(child, 1)
+
+
+def test_replacement_has_limited_time_to_become_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "REPORT_TIMEOUT_SECONDS", 3600)
+    child = create_child({})
+    child.is_replacement = True
+    worker = health.Health([child])
+
+    assert worker.readiness_errors() == []
+    child.started_at -= 3600
+    assert worker.readiness_errors() == ["process 1: starting"]
+
+
+def test_failed_imports_count_until_the_next_process_reports() -> None:
+    child = create_child({"hindrance": ""})
+    child.unimported = ["shop.tasks"]
+    worker = health.Health([child])
+
+    assert worker.readiness_errors() == ["process 1: could not import shop.tasks"]
+    child.status.update({"unimported": []})
+    assert worker.readiness_errors() == []
