@@ -91,7 +91,7 @@ def publish(
     """
     if unknown:
         reject_keywords(publish, unknown)
-    message = Outgoing(  # Faster than `_build_message`.
+    message = Outgoing(
         topic,
         payload,
         group=group,
@@ -107,7 +107,8 @@ def publish(
         width=width,
     )
     envelope = prepare(get_config(queue), message)
-    return dispatch(queue, [envelope], on_commit=on_commit, using=using).get(0, envelope.id)
+    duplicates = dispatch(queue, [envelope], on_commit=on_commit, using=using)
+    return duplicates.get(0, envelope.id)
 
 
 @hide_unknown
@@ -134,7 +135,22 @@ async def apublish(
     """Async version of `publish`."""
     if unknown:
         reject_keywords(apublish, unknown)
-    envelope = await aprepare(prepare, get_config(queue), _build_message(topic, locals()))
+    message = Outgoing(
+        topic,
+        payload,
+        group=group,
+        priority=priority,
+        headers=headers,
+        delay=delay,
+        eta=eta,
+        hold=hold,
+        dedup_key=dedup_key,
+        dedup_window=dedup_window,
+        dedup_by=dedup_by,
+        expires_in=expires_in,
+        width=width,
+    )
+    envelope = await aprepare(prepare, get_config(queue), message)
     duplicates = await adispatch(queue, [envelope], on_commit=on_commit, using=using)
     return duplicates.get(0, envelope.id)
 
@@ -165,7 +181,8 @@ def publish_many(
         GroupQueueError: Any other error that `publish` raises.
     """
     envelopes = prepare_all(get_config(queue), messages)
-    return _get_ids(envelopes, dispatch(queue, envelopes, on_commit=on_commit, using=using))
+    duplicates = dispatch(queue, envelopes, on_commit=on_commit, using=using)
+    return _get_ids(envelopes, duplicates)
 
 
 async def apublish_many(
@@ -177,16 +194,15 @@ async def apublish_many(
 ) -> list[str]:
     """Async version of `publish_many`."""
     envelopes = await aprepare(prepare_all, get_config(queue), messages)
-    return _get_ids(envelopes, await adispatch(queue, envelopes, on_commit=on_commit, using=using))
+    duplicates = await adispatch(queue, envelopes, on_commit=on_commit, using=using)
+    return _get_ids(envelopes, duplicates)
 
 
 def publish_and_count_duplicates(messages: Iterable[Outgoing], *, queue: str) -> int:
     """Like `publish_many`, but return the number of messages skipped as duplicates."""
     envelopes = prepare_all(get_config(queue), messages)
-    stored = _get_ids(envelopes, dispatch(queue, envelopes, on_commit=True, using=None))
-    return sum(
-        envelope.id != stored_id for envelope, stored_id in zip(envelopes, stored, strict=True)
-    )
+    stored_ids = dispatch(queue, envelopes, on_commit=True, using=None)
+    return sum(1 for index, stored_id in stored_ids.items() if stored_id != envelopes[index].id)
 
 
 def validate_message(message: Outgoing, *, queue: str = "default") -> None:
@@ -232,8 +248,24 @@ class TopicPublisher:
         if unknown:
             reject_keywords(self.publish, unknown)
         queue = self.queue if queue is None else queue
-        envelope = prepare(get_config(queue), _build_message(self.topic, locals()))
-        return dispatch(queue, [envelope], on_commit=on_commit, using=using).get(0, envelope.id)
+        message = Outgoing(
+            self.topic,
+            payload,
+            group=group,
+            priority=priority,
+            headers=headers,
+            delay=delay,
+            eta=eta,
+            hold=hold,
+            dedup_key=dedup_key,
+            dedup_window=dedup_window,
+            dedup_by=dedup_by,
+            expires_in=expires_in,
+            width=width,
+        )
+        envelope = prepare(get_config(queue), message)
+        duplicates = dispatch(queue, [envelope], on_commit=on_commit, using=using)
+        return duplicates.get(0, envelope.id)
 
     @hide_unknown
     async def apublish(
@@ -260,29 +292,26 @@ class TopicPublisher:
         if unknown:
             reject_keywords(self.apublish, unknown)
         queue = self.queue if queue is None else queue
-        envelope = await aprepare(prepare, get_config(queue), _build_message(self.topic, locals()))
+        message = Outgoing(
+            self.topic,
+            payload,
+            group=group,
+            priority=priority,
+            headers=headers,
+            delay=delay,
+            eta=eta,
+            hold=hold,
+            dedup_key=dedup_key,
+            dedup_window=dedup_window,
+            dedup_by=dedup_by,
+            expires_in=expires_in,
+            width=width,
+        )
+        envelope = await aprepare(prepare, get_config(queue), message)
         duplicates = await adispatch(queue, [envelope], on_commit=on_commit, using=using)
         return duplicates.get(0, envelope.id)
 
 
-def _build_message(topic: str, arguments: Mapping[str, Any]) -> Outgoing:
-    """Build a message from the `locals()` of a publishing function."""
-    return Outgoing(
-        topic,
-        arguments["payload"],
-        group=arguments["group"],
-        priority=arguments["priority"],
-        headers=arguments["headers"],
-        delay=arguments["delay"],
-        eta=arguments["eta"],
-        hold=arguments["hold"],
-        dedup_key=arguments["dedup_key"],
-        dedup_window=arguments["dedup_window"],
-        dedup_by=arguments["dedup_by"],
-        expires_in=arguments["expires_in"],
-        width=arguments["width"],
-    )
-
-
 def _get_ids(envelopes: Sequence[Envelope], duplicates: Duplicates) -> list[str]:
+    """Return the id of each message or, for a duplicate, the id of the original message."""
     return [duplicates.get(index, envelope.id) for index, envelope in enumerate(envelopes)]

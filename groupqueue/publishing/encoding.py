@@ -24,18 +24,20 @@ from groupqueue.middleware import installed, trace_send, with_headers
 
 def prepare(config: QueueConfig, message: Outgoing) -> Envelope:
     """Validate a message, add the middleware's headers and encode it."""
-    topic, group = validate_topic(message.topic), message.group
+    topic = validate_topic(message.topic)
+    group = message.group
     warn_if_unhandled(topic)
-    tier = (
-        config.default_priority if message.priority is None else priority_to_tier(message.priority)
-    )
+    tier = config.default_priority
+    if message.priority is not None:
+        tier = priority_to_tier(message.priority)
     if message.headers is not None:
         _validate_headers(topic, message.headers)
     if group is not None:
         validate_group(group)
         if topic not in TASK_TOPICS:  # A task's own group is checked when it is resolved.
             reject_generated(group)
-    if not (middleware := installed(config)):
+    middleware = installed(config)
+    if not middleware:
         return _encode(config, message, tier)
     message = with_headers(middleware, message, config.name)
     name = get_name(topic, message.payload)
@@ -43,7 +45,9 @@ def prepare(config: QueueConfig, message: Outgoing) -> Envelope:
         return _encode(config, message, tier, name, message.headers)
     except InvalidMessage:
         # The message may already have a span, so its trace must show that it wasn't sent.
-        rejected = Envelope("", "", tier, b"", topic=topic, name=name, headers=message.headers)
+        rejected = Envelope(
+            id="", group="", tier=tier, body=b"", topic=topic, name=name, headers=message.headers
+        )
         with trace_send(config, [rejected]):
             raise
 
@@ -71,7 +75,9 @@ def _encode(
     name: str = "",
     headers: Mapping[str, Any] | None = None,
 ) -> Envelope:
-    topic, group = message.topic, message.group
+    """Encode a message and give it an id. `name` and `headers` are only needed for tracing."""
+    topic = message.topic
+    group = message.group
     body = config.codec.encode(topic, message.payload, message.headers)
     if len(body) > config.max_payload_bytes:
         subject = describe_subject(topic, message.payload)
@@ -88,18 +94,22 @@ def _encode(
     elif group is not None and config.shards.setting > 1:
         # Lets a lookup by id try the right shard first.
         message_id = colocate_id(message_id, group)
+    # An ungrouped message gets a group of its own, which is named after the message.
     group_name = message_id if group is None else group
     envelope = Envelope(
         message_id, group_name, tier, body, options, topic, raw_options, name, headers
     )
-    return envelope if message.dedup_key is None else add_former_digest(config.codec, envelope)
+    if message.dedup_key is None:
+        return envelope
+    return add_former_digest(config.codec, envelope)
 
 
 def _build_options(config: QueueConfig, message: Outgoing, body: bytes) -> EnvelopeOptions:
     content = body
     if message.dedup_key is not None:
-        # Headers such as trace ids can change when a message is republished, so they are
-        # excluded from conflict detection. So is a task's due time, like any other message's.
+        # Two messages with the same dedup key conflict if their content differs. Headers, such as
+        # trace ids, and a task's due time can change when the same message is published again, so
+        # they don't count as content.
         payload = _without_run_after(message)
         if message.headers or payload is not message.payload:
             content = config.codec.encode(message.topic, payload, None)
@@ -113,7 +123,7 @@ def _build_options(config: QueueConfig, message: Outgoing, body: bytes) -> Envel
 
 
 def _without_run_after(message: Outgoing) -> Any:
-    """Return a message's payload. For a delayed task, return that of the same task undelayed."""
+    """Return a message's payload or, for a delayed task, a copy with `run_after` set to None."""
     match message.payload:
         case {"using": {"run_after": str()} as using} if message.topic in TASK_TOPICS:
             return {**message.payload, "using": {**using, "run_after": None}}
