@@ -16,7 +16,8 @@
 --   number        its index in the call, from 0
 --   element       the value to store
 --   due_ms        the due time that was requested, if any, and `delay_ms` if that was relative
---   due           the same time, but only if it is in the future
+--   wait_until_ms the time until which the message has to wait, or nil if it is due
+--   window_end    with a dedup key, the time in ms at which its deduplication window ends
 -- If the queue has a shard layout, dedup keys are scoped to the group: "<key>\255<group, if any>".
 --@include format_int
 local FIRST_MESSAGE_OFFSET = 6
@@ -25,17 +26,30 @@ local ARGUMENTS_PER_MESSAGE = 7
 local function parse_message(shard, number, layout)
   local offset = FIRST_MESSAGE_OFFSET + number * ARGUMENTS_PER_MESSAGE
   local group, options, body, dedup_key, dedup_ms, digest, width = unpack(ARGV, offset, offset + 6)
+  -- For example, "<id> 2 60000 +5000 0", or with all optional values, "<id> 2 60000 +5000 0 <time> r900 l =<digest>".
   local id, tier, expires_ms, due, hold, committed, result_ms, needs_link, former_digest =
     string.match(options, "^(%S*) (%S*) (%S*) (%S*) (%S*) ?(%d*) ?r?(%d*) ?(l?) ?=?(%x*)$")
+
+  -- All durations are measured from the commit, which can't be in the future.
   local committed_ms = shard.now_ms
   if committed ~= "" then committed_ms = math.min(tonumber(committed), shard.now_ms) end
   local expires = NO_EXPIRY
   if expires_ms ~= "" then expires = string.format(TIMESTAMP_FORMAT, committed_ms + tonumber(expires_ms)) end
-  local message = { number = number, id = id, group = group, tier = tier, body = body, width = width,
-    hold = hold == "1", committed_ms = committed_ms, dedup_key = dedup_key,
-    element = id .. format_int(shard.now_ms) .. expires .. body }
+  local message = {
+    number = number,
+    id = id,
+    group = group,
+    tier = tier,
+    body = body,
+    width = width,
+    hold = hold == "1",
+    committed_ms = committed_ms,
+    dedup_key = dedup_key,
+    element = id .. format_int(shard.now_ms) .. expires .. body,
+  }
   if expires_ms ~= "" then message.can_expire = true end
   if result_ms ~= "" then message.result_ms = result_ms end
+
   if due ~= "" then
     if string.sub(due, 1, 1) == "+" then
       message.delay_ms = tonumber(due)
@@ -43,17 +57,21 @@ local function parse_message(shard, number, layout)
     else
       message.due_ms = tonumber(due)
     end
-    if message.due_ms > shard.now_ms then message.due = message.due_ms end
+    if message.due_ms > shard.now_ms then message.wait_until_ms = message.due_ms end
   end
+
   if dedup_key ~= "" then
     message.window_end = committed_ms + tonumber(dedup_ms)
     message.needs_link = needs_link == "l"
+    -- A leading "*" means that the message is deduplicated by its key alone.
     message.compares_digest = string.sub(digest, 1, 1) ~= "*"
     message.digest = string.match(digest, "^%*?(.*)$")
     if former_digest ~= "" then message.former_digest = former_digest end
     if layout then
       message.unscoped_key = dedup_key
-      message.dedup_key = dedup_key .. "\255" .. (group == id and "" or group)
+      local is_ungrouped = group == id
+      local scope = is_ungrouped and "" or group
+      message.dedup_key = dedup_key .. "\255" .. scope
     end
   end
   return message
@@ -69,36 +87,48 @@ end
 -- Return the id of the original message with the same dedup key, and whether they conflict. They conflict if their
 -- content differs, unless the message is deduplicated by key only. `seen` has this call's originals, by key.
 --@include read
+
+-- Return the id and digest of the original that an earlier call has stored, if any. The key holds "<id><digest>".
 local function read_original(shard, message)
   local stored = read("GET", shard.prefix .. ":dedup:" .. message.dedup_key)
   if not stored and message.unscoped_key then
     stored = read("GET", shard.prefix .. ":dedup:" .. message.unscoped_key) -- Stored before sharding.
   end
   if not stored then return nil end
-  -- An outbox row's dedup window may have ended before the original was published. Ids start with that time.
+  -- A row that has waited in the outbox isn't a duplicate of a message that was published after the row's dedup
+  -- window had ended. The first 12 hex digits of an id are its publish time.
   local published_ms = tonumber(string.sub(stored, 1, 12), 16) or 0
   if message.window_end <= math.min(shard.now_ms, published_ms) then return nil end
   return { id = string.sub(stored, 1, ID_LENGTH), digest = string.sub(stored, ID_LENGTH + 1) }
 end
 
--- A cancellation doesn't know the task's dedup key, so it can't delete it. A task that was asked to stop but hasn't
--- done so keeps the key, because it may take effect anyway. See `mark_cancelled`.
+-- Return whether the original is a cancelled task, whose dedup key can be used again. The key still exists, because
+-- a cancellation doesn't know it. A task that was asked to stop but hasn't done so keeps its key, because it may
+-- take effect anyway. See `mark_cancelled`.
 local function has_freed_key(shard, id)
   local state = redis.pcall("HGET", shard.prefix .. ":task:" .. id, "cancel")
   return state == "removed" or state == "stopped"
 end
 
 local function find_original(shard, message, seen)
+  -- The outbox rows of one call can have been committed far apart, so their windows needn't overlap.
   local earlier = seen[message.dedup_key]
-  local overlaps = earlier and message.committed_ms < earlier.window_end and earlier.committed_ms < message.window_end
-  local original = overlaps and earlier or read_original(shard, message)
+  local original
+  if earlier and message.committed_ms < earlier.window_end and earlier.committed_ms < message.window_end then
+    original = earlier
+  else
+    original = read_original(shard, message)
+  end
   if not original or has_freed_key(shard, original.id) then
+    -- This message is an original. Later messages are compared with the original whose window ends last.
     if not earlier or earlier.window_end <= message.window_end then seen[message.dedup_key] = message end
     return nil
   end
+  -- A message that is sent again finds its own dedup key.
   if original.id == message.id then return nil end
-  local is_equal = original.digest == message.digest or original.digest == message.former_digest
-  return original.id, message.compares_digest and not is_equal
+  local has_same_content = original.digest == message.digest or original.digest == message.former_digest
+  local is_conflict = message.compares_digest and not has_same_content
+  return original.id, is_conflict
 end
 
 --@define deduplicate
@@ -112,6 +142,7 @@ local function deduplicate(shard, messages, stored_ids, blocked_groups)
   local seen = {}
   for _, message in ipairs(messages) do
     local is_blocked = blocked_groups[message.group]
+    -- Even a message that is already stored must get into `seen`, in case its dedup key has expired since.
     local original_id, is_conflict
     if message.dedup_key ~= "" and not is_blocked then
       original_id, is_conflict = find_original(shard, message, seen)
@@ -130,18 +161,24 @@ local function deduplicate(shard, messages, stored_ids, blocked_groups)
 end
 
 --@define link_duplicates
--- Link the ids of duplicate tasks to their originals. `duplicates` is from `deduplicate`.
+-- Link the ids of duplicate tasks to their originals, so that an id that `enqueue()` has already returned leads to
+-- the original's result. `duplicates` is {message index from 0, original id, …}.
 --@include try_read
 --@lazy find_kept_group
 --@lazy link_tasks
 local function find_original_group(shard, message, original_id)
-  if not message.compares_digest then -- The original may be in another group.
+  -- The digest covers the group. If it wasn't compared, the original may be in another group.
+  if not message.compares_digest then
+    -- A task's record starts with its group.
     local recorded_group = try_read("LINDEX", shard.prefix .. ":result:" .. original_id, "0")
     local group = recorded_group or find_kept_group(shard, original_id)
     if group then return group end
+    -- An ungrouped message has a group of its own, which is named after its id.
     if redis.call("EXISTS", shard.prefix .. ":q:" .. original_id) == 1 then return original_id end
   end
-  return message.group == message.id and original_id or message.group
+  local is_ungrouped = message.group == message.id
+  if is_ungrouped then return original_id end
+  return message.group
 end
 
 local function link_duplicates(shard, messages, duplicates)
@@ -166,29 +203,35 @@ end
 --@lazy promote_before_publish
 local function prepare_shard(shard, new_messages)
   for _, message in ipairs(new_messages) do
-    local joins_now = message.hold or not message.due
+    local joins_now = message.hold or not message.wait_until_ms
     if joins_now and message.width ~= "" then
       read("HLEN", shard.prefix .. ":wide")
       for tier = 0, 4 do read("ZCARD", shard.prefix .. ":ready:" .. format_int(tier)) end
       break
     end
   end
-  return shard.size.scheduled > 0 and is_scheduled_due(shard) and promote_before_publish(shard)
+  if shard.size.scheduled > 0 and is_scheduled_due(shard) then return promote_before_publish(shard) end
+  return false
 end
 
 --@define stage_messages
--- Stage the messages that join their groups now; see append. `first_numbers` has the number of each group's first.
+-- Stage the messages that join their groups now; see append. The result also has `first_numbers`, the `number` of
+-- each staged group's first message.
 --@include stage_message
 local function stage_messages(shard, new_messages, has_due_backlog)
   local staged = { numbers = {}, groups = {}, tiers = "", elements = {}, holds = {}, widths = {}, first_numbers = {} }
   for index, message in ipairs(new_messages) do
-    -- Queue it after the due messages that are still awaiting promotion; see defer_messages.
-    if has_due_backlog and not (message.hold or message.due) then message.due = shard.now + index / 1000 end
-    if message.hold or not message.due then
+    -- While due scheduled messages are still awaiting promotion, an ordinary message must not overtake them. It is
+    -- scheduled behind them instead, 1 µs after the previous message; see defer_messages.
+    if has_due_backlog and not message.hold and not message.wait_until_ms then
+      message.wait_until_ms = shard.now + index / 1000
+    end
+    local joins_now = message.hold or not message.wait_until_ms
+    if joins_now then
       local group_index = stage_message(staged, message.group, message.tier, message.element)
       if not staged.first_numbers[group_index] then
         staged.first_numbers[group_index] = message.number
-        staged.holds[group_index] = message.due
+        staged.holds[group_index] = message.wait_until_ms
       end
       if message.width ~= "" then staged.widths[group_index] = message.width end
     end
@@ -221,15 +264,18 @@ end
 --@lazy mark_for_migration
 --@lazy create_task_record
 local function schedule_message(shard, message)
-  local key = shard.prefix .. ":scheduled"
-  redis.call("ZADD", key, message.due % 1 == 0 and format_int(message.due) or format_score(message.due), message.id)
+  local due_ms = message.wait_until_ms
+  -- Only a message that stage_messages has deferred is due at a fraction of a millisecond.
+  local is_whole_ms = due_ms % 1 == 0
+  local score = is_whole_ms and format_int(due_ms) or format_score(due_ms)
+  redis.call("ZADD", shard.prefix .. ":scheduled", score, message.id)
   if message.hold then -- Already in its group.
     redis.call("HSET", shard.prefix .. ":scheduled:held", message.id, message.group)
   else
     redis.call("HSET", shard.prefix .. ":scheduled:data", message.id,
       encode_scheduled(message.group, message.tier, message.width, message.element))
     if shard.move then
-      mark_for_migration(shard, message.group, "scheduled " .. message.id, format_score(message.due))
+      mark_for_migration(shard, message.group, "scheduled " .. message.id, format_score(due_ms))
     end
   end
   if message.dedup_key ~= "" then
@@ -239,17 +285,20 @@ end
 
 local function store_messages(shard, new_messages, staged, arrival)
   local claimable = append(shard, staged, arrival)
+  -- `has_free_slot` is set if a concurrent group can start another message; see set_width.
   local should_wake = claimable > 0 or shard.has_free_slot
   local earliest_due
   if shard.size.scheduled > 0 then
-    earliest_due = tonumber(redis.call("ZRANGE", shard.prefix .. ":scheduled", 0, 0, "WITHSCORES")[2] or "")
+    local _, earliest_score = unpack(redis.call("ZRANGE", shard.prefix .. ":scheduled", 0, 0, "WITHSCORES"))
+    earliest_due = tonumber(earliest_score or "")
   end
   for _, message in ipairs(new_messages) do
-    if message.due then
+    if message.wait_until_ms then
       schedule_message(shard, message)
       -- A worker must shorten its wait for a new earliest due time.
-      if not earliest_due or message.due < earliest_due then should_wake = true end
+      if not earliest_due or message.wait_until_ms < earliest_due then should_wake = true end
     end
+    -- The dedup window of a row that has waited in the outbox may already be over.
     if message.dedup_key ~= "" and message.window_end > shard.now_ms then
       redis.call("SET", shard.prefix .. ":dedup:" .. message.dedup_key, message.id .. message.digest, "PX",
         format_int(message.window_end - shard.now_ms))

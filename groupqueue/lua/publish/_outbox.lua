@@ -1,11 +1,15 @@
 -- Deduplicate, order and defer messages relayed from the outbox.
+-- Several senders may send the same row, so the sorted set `relayed:<database>` records the id of each stored
+-- message. The sign of the score says how long the record is needed:
+--   negative  the row may still exist, so the record must stay. The score is the negated storage time in ms
+--   positive  the row has been deleted and can't be read again. The score is the time at which the record expires
+-- The set also has two other kinds of member that expire: call ids (see record_relayed) and commit times (see
+-- keep_delay_order). `sender` is built by publish_from_outbox, and the messages by parse_messages.
 
 --@define find_relayed
 -- Return the outbox messages in this call that were already stored, as {[id] = true}. Return nil if the rows
 -- were read so long ago that their deduplication records may have expired, or if the shard has lost the
 -- id of an earlier call whose rows the sender skipped; see outbox/senders/unconfirmed_rows.py.
--- In `relayed`, a message's score is its negated storage time in ms until its row is known to be deleted, and
--- its expiry time afterwards; see `relay`. That is sufficient because a deleted row cannot be read again.
 --@include read
 local MAX_READ_AGE_MS = 60000
 
@@ -13,14 +17,19 @@ local function find_relayed(shard, sender, messages, is_durable)
   if sender.read_ms < shard.now_ms - MAX_READ_AGE_MS then return nil end
   local relayed = shard.prefix .. ":relayed:" .. sender.database
   if sender.required_call_id ~= "" and not read("ZSCORE", relayed, sender.required_call_id) then return nil end
-  -- A crash of the database can return a kept row to the outbox. A durable send checks for that in verify_tails.
+  -- A crash of the database can return a kept row to the outbox after its record has expired, so look among the
+  -- ids of kept rows too. A durable send does that in verify_tails instead.
   local kept = shard.prefix .. ":kept:" .. sender.database
   local has_kept = not is_durable and read("HLEN", kept) > 0
   local known = {}
   if read("ZCARD", relayed) == 0 and not has_kept then return known end
   for _, message in ipairs(messages) do
     local id = message.id
-    if redis.call("ZSCORE", relayed, id) or has_kept and redis.call("HEXISTS", kept, id) == 1 then known[id] = true end
+    if redis.call("ZSCORE", relayed, id) then
+      known[id] = true
+    elseif has_kept and redis.call("HEXISTS", kept, id) == 1 then
+      known[id] = true
+    end
   end
   return known
 end
@@ -35,6 +44,7 @@ local function record_relayed(shard, sender, stored_ids)
   for id in pairs(stored_ids) do redis.call("ZADD", relayed, "NX", format_int(-shard.now_ms), id) end
   local expiring = sender.deleted_ids
   if sender.call_id ~= "" then
+    -- expire_relayed sets the real score, but only updates existing members.
     redis.call("ZADD", relayed, "0", sender.call_id)
     expiring = expiring .. " " .. sender.call_id
   end
@@ -57,49 +67,74 @@ end
 -- on commit. outbox/commit_times.py applies the same rule across calls. Return the members and scores that the
 -- caller must add to `relayed`.
 -- Invariants: within a group, a message never overtakes an earlier one that is unscheduled or has the same
--- delay, even if the publishers' clocks disagree. To ensure this, `relayed` keeps the last commit time per
--- delay and group for a minute. The half millisecond marks a valid score, because resharding copies members
--- with new integer scores.
--- A scheduled message's publish time is its commit time. It can join its group behind newer messages, and
--- `supersede` must see that it is older.
+-- delay, even if the publishers' clocks disagree.
+
+-- The half millisecond marks a score as a valid commit time. Resharding copies members with new, whole scores.
 local COMMIT_TTL_MS = 60000.5
 
-local function keep_delay_order(shard, relayed, scores, message)
+-- Return the time from which to measure a message's delay. That is its commit time, unless the group's previous
+-- message with the same delay started later. For each delay and group, `relayed` has a member whose score is that
+-- start time plus COMMIT_TTL_MS. `new_scores` collects the scores that this call has yet to store.
+local function keep_delay_order(shard, relayed, new_scores, message)
   local member = message.delay_ms .. " " .. message.group
-  if redis.sha1hex then member = redis.sha1hex(member) end -- fakeredis has no sha1hex
-  local last = scores[member] or tonumber(redis.call("ZSCORE", relayed, member)) or 0
-  local from_ms = message.committed_ms
-  if last % 1 ~= 0 and last - COMMIT_TTL_MS > from_ms then
-    -- Ties are broken by id, and another publisher's ids come from its own clock.
-    from_ms = math.min(last - COMMIT_TTL_MS + (scores[member] and 0 or 1), shard.now_ms)
+  -- fakeredis has no sha1hex.
+  if redis.sha1hex then member = redis.sha1hex(member) end
+  local previous_score = new_scores[member]
+  local is_from_earlier_call = not previous_score
+  if is_from_earlier_call then previous_score = tonumber(redis.call("ZSCORE", relayed, member)) or 0 end
+  local is_valid = previous_score % 1 ~= 0
+  local previous_start_ms = previous_score - COMMIT_TTL_MS
+
+  local start_ms = message.committed_ms
+  if is_valid and previous_start_ms > start_ms then
+    start_ms = previous_start_ms
+    -- Avoid a tie. It would be broken by id, and another publisher's ids come from its own clock.
+    if is_from_earlier_call then start_ms = start_ms + 1 end
+    start_ms = math.min(start_ms, shard.now_ms)
   end
-  scores[member] = from_ms + COMMIT_TTL_MS
-  message.due_ms = from_ms + message.delay_ms
-  message.due = message.due_ms > shard.now_ms and message.due_ms or nil
-  return from_ms
+  new_scores[member] = start_ms + COMMIT_TTL_MS
+  return start_ms
+end
+
+-- Set a scheduled message's final due time and publish time.
+local function set_scheduled_times(shard, relayed, new_scores, message)
+  local start_ms = message.committed_ms
+  local is_grouped = message.group ~= message.id
+  if message.delay_ms and is_grouped then
+    start_ms = keep_delay_order(shard, relayed, new_scores, message)
+    message.due_ms = start_ms + message.delay_ms
+    -- The due time can only have moved later.
+    if message.due_ms > shard.now_ms then message.wait_until_ms = message.due_ms end
+  end
+  -- Replace the element's publish time, which is the current time. The message can join its group behind newer
+  -- messages, and `supersede` must see that it is older.
+  local expiry_and_body = string.sub(message.element, EXPIRES_START)
+  message.element = message.id .. string.format(TIMESTAMP_FORMAT, start_ms) .. expiry_and_body
 end
 
 local function order_rows(shard, database, new_messages)
   local relayed = shard.prefix .. ":relayed:" .. database
-  local scores, floors, has_overdue = {}, {}, false
+  local new_scores = {}
+  -- By group, when its last unscheduled message joins it. No later row may join before that.
+  local last_unscheduled_ms = {}
+  local has_overdue = false
   for _, message in ipairs(new_messages) do
+    -- The sort keys are `joins_ms`, when the message would have joined its group, and then `tie_ms`.
+    local earliest_ms = math.max(last_unscheduled_ms[message.group] or 0, message.committed_ms)
+    message.joins_ms = earliest_ms
+    message.tie_ms = earliest_ms
     local is_scheduled = message.due_ms and message.due_ms > message.committed_ms and not message.hold
     if is_scheduled then
-      local published_ms = message.committed_ms
-      if message.delay_ms and message.group ~= message.id then
-        published_ms = keep_delay_order(shard, relayed, scores, message)
+      set_scheduled_times(shard, relayed, new_scores, message)
+      -- An overdue message became due while it was in the outbox, and so joins its group in this call.
+      local is_overdue = not message.wait_until_ms
+      if is_overdue then
+        message.joins_ms = math.max(earliest_ms + 1, message.due_ms)
+        message.tie_ms = message.due_ms
+        has_overdue = true
       end
-      message.element = message.id .. string.format(TIMESTAMP_FORMAT, published_ms)
-        .. string.sub(message.element, EXPIRES_START)
-    end
-    message.joins_ms = math.max(floors[message.group] or 0, message.committed_ms)
-    message.tie_ms = message.joins_ms
-    if not is_scheduled then
-      floors[message.group] = message.joins_ms
-    elseif not message.due then
-      message.joins_ms = math.max(message.joins_ms + 1, message.due_ms)
-      message.tie_ms = message.due_ms
-      has_overdue = true
+    else
+      last_unscheduled_ms[message.group] = earliest_ms
     end
   end
   if has_overdue then
@@ -109,7 +144,7 @@ local function order_rows(shard, database, new_messages)
       return a.number < b.number
     end)
   end
-  return scores
+  return new_scores
 end
 
 --@define split_by_capacity
@@ -117,12 +152,20 @@ end
 -- Once a message does not fit, all later messages of its group stay too.
 --@include read
 local function split_by_capacity(shard, new_messages, max_depth)
-  local accepted, full, capacity = {}, {}, {}
+  local accepted = {}
+  local full = {}
+  -- By group, the depth that it would have with all of its messages so far.
+  local depths = {}
   for _, message in ipairs(new_messages) do
-    local remaining = capacity[message.group] or max_depth - read("LLEN", shard.prefix .. ":q:" .. message.group)
-    if remaining >= 0 and (message.hold or not message.due) then remaining = remaining - 1 end
-    capacity[message.group] = remaining
-    if remaining < 0 then full[#full + 1] = message.number else accepted[#accepted + 1] = message end
+    local depth = depths[message.group] or read("LLEN", shard.prefix .. ":q:" .. message.group)
+    local joins_now = message.hold or not message.wait_until_ms
+    if joins_now then depth = depth + 1 end
+    depths[message.group] = depth
+    if depth > max_depth then
+      full[#full + 1] = message.number
+    else
+      accepted[#accepted + 1] = message
+    end
   end
   return accepted, full
 end

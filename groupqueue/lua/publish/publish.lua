@@ -26,30 +26,54 @@
 --@include record_call
 --@lazy check_publish_route
 
-local publisher, sequence = ARGV[1], ARGV[2]
-local arrival, tiers = ARGV[3], ARGV[4]
+local FIXED_ARGUMENTS = 4
+local ARGUMENTS_PER_MESSAGE = 3
+
+local publisher = ARGV[1]
+local sequence = ARGV[2]
+local arrival = ARGV[3]
+local tiers = ARGV[4]
+local message_count = (#ARGV - FIXED_ARGUMENTS) / ARGUMENTS_PER_MESSAGE
 local shard = init_shard(KEYS[1])
+
 local is_retry, layout = is_repeated(shard, publisher, sequence)
 if is_retry then return { "repeated" } end
-if (layout or #KEYS > 1) and #ARGV > 4 then check_publish_route(shard, layout) end
+-- Check the route if either the shard or the caller considers the queue sharded. A call without messages only uses
+-- up its sequence number, which must work under any layout.
+local is_sharded = layout or #KEYS > 1
+if is_sharded and message_count > 0 then check_publish_route(shard, layout) end
 
-local timestamps, groups, elements, number = format_int(shard.now_ms) .. NO_EXPIRY, {}, {}, 0
-for offset = 5, #ARGV, 3 do
-  local element = ARGV[offset + 1] .. timestamps .. ARGV[offset + 2]
-  if ARGV[offset] == "" then
-    add_element(elements, number, element)
+-- Collect each group's elements in the form that `append` takes.
+local timestamps = format_int(shard.now_ms) .. NO_EXPIRY
+local groups = {}
+local elements = {}
+local group_count = 0
+for offset = FIXED_ARGUMENTS + 1, #ARGV, ARGUMENTS_PER_MESSAGE do
+  local group = ARGV[offset]
+  local id = ARGV[offset + 1]
+  local body = ARGV[offset + 2]
+  local element = id .. timestamps .. body
+  if group == "" then
+    add_element(elements, group_count, element)
   else
-    number = number + 1
-    groups[number], elements[number] = ARGV[offset], element
+    group_count = group_count + 1
+    groups[group_count] = group
+    elements[group_count] = element
   end
 end
-local staged, claimable = { groups = groups, tiers = tiers, elements = elements }, 0
-if number > 0 and is_scheduled_due(shard) and promote_before_publish(shard) then
+local staged = { groups = groups, tiers = tiers, elements = elements }
+
+-- Scheduled messages that are due join their groups first. If there are too many for one call, the new messages
+-- are scheduled behind the rest.
+local has_due_backlog = false
+if group_count > 0 and is_scheduled_due(shard) then has_due_backlog = promote_before_publish(shard) end
+local claimable = 0
+if has_due_backlog then
   defer_messages(shard, staged)
 else
   claimable = append(shard, staged, arrival)
 end
 record_call(shard, publisher, sequence)
-increment_stat(shard, "published", (#ARGV - 4) / 3)
+increment_stat(shard, "published", message_count)
 if claimable > 0 then wake_worker(shard) end
 return { "ok", claimable }

@@ -59,18 +59,23 @@ local max_depth = tonumber(ARGV[4])
 local count = tonumber(ARGV[5])
 local shard = open_shard(KEYS[1], { "paused", "scheduled", "scheduled:data", "scheduled:held",
   "scheduled:dedup" })
+-- A caller that considers the queue sharded passes its shard count in another key; see check_layout.
 local has_route = #KEYS > 1
 
 -- Store the messages of a publisher that doesn't use the outbox. A conflict or a full group rejects all of them.
 local function publish_directly()
   local is_retry, layout = is_repeated(shard, publisher, sequence)
+  -- A retry's messages are already stored, so a new layout must not make the caller send them to another shard.
   if (layout or has_route) and not is_retry then check_layout(shard, layout) end
   local messages = parse_messages(shard, count, layout)
   if shard.move then check_message_routes(shard, messages) end
   local new_messages, duplicates, conflicts = deduplicate(shard, messages, {}, {})
   -- In a retry, a conflict means that the message was stored and its key has since been reused.
   if is_retry then return { "repeated", 0, duplicates } end
-  if #conflicts > 0 then return { "conflict", unpack(conflicts, 1, 2) } end
+  if #conflicts > 0 then
+    local number, original_id = unpack(conflicts, 1, 2)
+    return { "conflict", number, original_id }
+  end
 
   local has_due_backlog = prepare_shard(shard, new_messages)
   local staged = stage_messages(shard, new_messages, has_due_backlog)
@@ -86,8 +91,10 @@ local function publish_directly()
 end
 
 -- Store the outbox messages that are new and fit in their groups. Return the reply and those messages.
+-- `stored_ids` is the set of messages that earlier calls have stored, and `blocked_groups` the set of groups to skip.
 local function store_rows(sender, messages, stored_ids, blocked_groups)
   local new_messages, duplicates, conflicts = deduplicate(shard, messages, stored_ids, blocked_groups)
+  -- The rows are in insertion order, which only needs correcting if any of them has a due time.
   local commit_scores = {}
   for _, message in ipairs(new_messages) do
     if message.due_ms then
@@ -102,6 +109,8 @@ local function store_rows(sender, messages, stored_ids, blocked_groups)
   local staged = stage_messages(shard, new_messages, has_due_backlog)
   local claimable = store_messages(shard, new_messages, staged, arrival)
   if #duplicates > 0 then link_duplicates(shard, messages, duplicates) end
+
+  -- Record what later calls must know: the commit times for order_rows, and the ids not to store again.
   for member, expires_ms in pairs(commit_scores) do
     redis.call("ZADD", shard.prefix .. ":relayed:" .. sender.database, format_score(expires_ms), member)
   end
@@ -121,8 +130,8 @@ local function store_durable_rows(sender, messages, stored_ids, tails)
   local send = verify_tails(shard, sender.database, messages, tails)
   for _, number in ipairs(send.known) do stored_ids[messages[number + 1].id] = true end
   for _, message in ipairs(messages) do
-    -- A record would store the arguments again. Until the task runs, its row and its kept id serve instead, but
-    -- they are deleted if it expires.
+    -- Don't create a record for a large task, because it would store the arguments a second time. Until the task
+    -- runs, it can be looked up through its row. A task that can expire needs a record, which outlives the row.
     if #message.body > MAX_COPIED_BYTES and not message.can_expire then message.result_ms = nil end
   end
   local reply, new_messages = store_rows(sender, messages, stored_ids, send.broken)
@@ -132,10 +141,17 @@ local function store_durable_rows(sender, messages, stored_ids, tails)
   return reply
 end
 
+-- Decode the outbox's form of the first two arguments, and store the messages that haven't been stored before.
 local function publish_from_outbox(database)
   local read_ms, call_id, required_call_id = string.match(sequence, "^(%S+) ?(%S*) ?(%S*)$")
-  local sender = { database = database, deleted_ids = string.sub(publisher, #database + 2),
-    read_ms = tonumber(read_ms), call_id = call_id, required_call_id = required_call_id }
+  local sender = {
+    database = database,
+    -- Everything after "@<database>".
+    deleted_ids = string.sub(publisher, #database + 2),
+    read_ms = tonumber(read_ms),
+    call_id = call_id,
+    required_call_id = required_call_id,
+  }
   local layout = read("GET", shard.prefix .. ":layout")
   if layout or has_route then check_layout(shard, layout) end
   local messages, tails = parse_messages(shard, count, layout)

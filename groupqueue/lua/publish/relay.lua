@@ -18,53 +18,81 @@
 --@include has_database
 --@include try_read
 --@include count_unrecorded
-local LEADER_TTL_MS, STALE_AFTER_MS, MAX_STALE_IDS = "3000", 60000, "500"
+local LEADER_TTL_MS = "3000"
+local STALE_AFTER_MS = 60000
+local MAX_STALE_IDS = "500"
 local MAX_CONTROLS = 250
+-- Makes the relay poll in full.
+local NO_FINGERPRINT = ""
 
-local database, worker = ARGV[1], ARGV[2]
-local deleted, resign = ARGV[3], ARGV[4]
+local database = ARGV[1]
+local worker = ARGV[2]
+local deleted = ARGV[3]
+local should_resign = ARGV[4] == "1"
 local shard = init_shard(KEYS[1])
 
-local function refuse(role_ms) return { shard.now_ms, 0, {}, 0, role_ms, "" } end
+local function not_leader_reply(role_ms) return { shard.now_ms, 0, {}, 0, role_ms, NO_FINGERPRINT } end
 
--- Cover everything that `changes`, `check_kept` and `read_controls` tell an idle relay. They report damaged keys.
+-- Return a hash's fields and values as one text, or nil if it is damaged or too large to read at once.
+local function read_small_hash(key)
+  local size = try_read("HLEN", key)
+  if not size or size > MAX_CONTROLS then return nil end
+  local cursor, fields = unpack(redis.call("HSCAN", key, "0", "COUNT", "500"))
+  if cursor ~= "0" then return nil end
+  return table.concat(fields, " ")
+end
+
+-- Return a digest of everything that a full poll would learn from the scripts `changes`, `check_kept` and
+-- `read_controls`. The relay skips its polls while the digest stays the same; see outbox/durable/idleness.py.
+-- There is no fingerprint if the relay has work, or if a key is damaged, which those scripts then report.
 local function get_fingerprint(is_durable)
   local meta = try_read("HMGET", shard.prefix .. ":meta", "swept " .. database, "tokens " .. database,
     "controls " .. database, "stopped", "topics")
-  if not meta then return "" end
+  if not meta then return NO_FINGERPRINT end
   local swept, checkpoint_tokens, mirror_tokens, stopped, paused_topics = unpack(meta)
-  if not checkpoint_tokens then return "" end
-  if try_read("LLEN", shard.prefix .. ":changes:" .. database) ~= 0 then return "" end
+  -- The relay has yet to check its kept rows against this shard, or the shard has lost its data.
+  if not checkpoint_tokens then return NO_FINGERPRINT end
+  local journal_length = try_read("LLEN", shard.prefix .. ":changes:" .. database)
+  if journal_length ~= 0 then return NO_FINGERPRINT end
+  -- Since the last sweep, messages have been removed without a journal entry, for example by a purge.
   local needs_sweep = is_durable and tonumber(swept or "") ~= count_unrecorded(shard)
-  if needs_sweep then return "" end
+  if needs_sweep then return NO_FINGERPRINT end
+
   local layout = try_read("GET", shard.prefix .. ":layout")
-  local parts = { layout or "", checkpoint_tokens, mirror_tokens or "", stopped or "", paused_topics or "" }
-  for _, key in ipairs({ shard.prefix .. ":paused", shard.prefix .. ":rates" }) do
-    local size = try_read("HLEN", key)
-    if not size or size > MAX_CONTROLS then return "" end
-    local cursor, controls = unpack(redis.call("HSCAN", key, "0", "COUNT", "500"))
-    if cursor ~= "0" then return "" end
-    parts[#parts + 1] = table.concat(controls, " ")
-  end
+  local paused_groups = read_small_hash(shard.prefix .. ":paused")
+  if not paused_groups then return NO_FINGERPRINT end
+  local rates = read_small_hash(shard.prefix .. ":rates")
+  if not rates then return NO_FINGERPRINT end
+  local parts = { layout or "", checkpoint_tokens, mirror_tokens or "", stopped or "", paused_topics or "",
+    paused_groups, rates }
   local text = table.concat(parts, "\n")
-  return redis.sha1hex and redis.sha1hex(text) or text -- fakeredis has no sha1hex
+  -- fakeredis has no sha1hex.
+  if not redis.sha1hex then return text end
+  return redis.sha1hex(text)
 end
 
-if database == "" then return refuse(0) end
-local leader_key, relayed = shard.prefix .. ":relay:" .. database, shard.prefix .. ":relayed:" .. database
-local size, leader = read("ZCARD", relayed), read("GET", leader_key)
+if database == "" then return not_leader_reply(0) end
+local leader_key = shard.prefix .. ":relay:" .. database
+local relayed = shard.prefix .. ":relayed:" .. database
+local relayed_count = read("ZCARD", relayed)
+local leader = read("GET", leader_key)
 if leader and leader ~= worker then
-  return refuse(math.min(redis.call("PTTL", leader_key), tonumber(LEADER_TTL_MS))) -- The clock may have jumped.
+  -- The key's TTL can exceed a whole term if the clock has jumped back.
+  local role_ms = math.min(redis.call("PTTL", leader_key), tonumber(LEADER_TTL_MS))
+  return not_leader_reply(role_ms)
 end
-if resign == "1" then
+if should_resign then
   redis.call("DEL", leader_key)
-  return refuse(0)
+  return not_leader_reply(0)
 end
 redis.call("SET", leader_key, worker, "PX", LEADER_TTL_MS)
+
 local stale_ids = {}
-if size > 0 then
+if relayed_count > 0 then
   expire_relayed(shard, relayed, string.gmatch(deleted, "%S+"))
-  stale_ids = redis.call("ZRANGE", relayed, format_int(STALE_AFTER_MS - shard.now_ms), "(0", "BYSCORE",
+  -- Until its row is known to be deleted, an id's score is its negated storage time. Older ids are closer to 0.
+  local stored_before_ms = shard.now_ms - STALE_AFTER_MS
+  stale_ids = redis.call("ZRANGE", relayed, format_int(-stored_before_ms), "(0", "BYSCORE",
     "LIMIT", "0", MAX_STALE_IDS)
 end
 local is_durable = has_database(shard, database)

@@ -13,13 +13,21 @@
 --@include format_int
 --@include is_repeated
 --@include record_call
-local group, id = ARGV[1], ARGV[2]
-local database, operation = ARGV[3], ARGV[4]
+-- Each operation has its own id, so its only call has this sequence number.
+local SEQUENCE = "1"
+
+local group = ARGV[1]
+local id = ARGV[2]
+local database = ARGV[3]
+local operation = ARGV[4]
 local shard = init_shard(KEYS[1])
 local relayed = shard.prefix .. ":relayed:" .. database
-if is_repeated(shard, operation, "1") then return { "repeated" } end
+
+if is_repeated(shard, operation, SEQUENCE) then return { "repeated" } end
 if read("ZSCORE", relayed, id) then return { "sent" } end
+-- A negative score keeps the record until the row is known to be deleted; see _outbox.lua.
 redis.call("ZADD", relayed, format_int(-shard.now_ms), id)
+-- During resharding, the record must move with its group.
 if shard.move then mark_for_migration(shard, group, "relayed " .. id .. database) end
-record_call(shard, operation, "1")
+record_call(shard, operation, SEQUENCE)
 return { "ok" }
