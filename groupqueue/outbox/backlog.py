@@ -45,9 +45,14 @@ class Backlog(NamedTuple):
     @property
     def text(self) -> str:
         """A human-readable summary, or an empty string if there is nothing to report."""
-        waiting = f"messages waiting in the outbox: {self.waiting:,}" if self.waiting else ""
-        refused = f"outbox messages rejected by the queue: {self.refused:,}" if self.refused else ""
-        return ", ".join(filter(None, (waiting, refused, self.trouble)))
+        parts = []
+        if self.waiting:
+            parts.append(f"messages waiting in the outbox: {self.waiting:,}")
+        if self.refused:
+            parts.append(f"outbox messages rejected by the queue: {self.refused:,}")
+        if self.trouble:
+            parts.append(self.trouble)
+        return ", ".join(parts)
 
 
 class FoundRow(NamedTuple):
@@ -66,7 +71,9 @@ class FoundRow(NamedTuple):
 
 def get_outbox_databases(queue: str) -> Sequence[str]:
     """Return the aliases of the databases that may hold outbox rows for a queue."""
-    return tuple(dict.fromkeys((*conf.get_config(queue).outbox, *get_once_databases())))
+    # A `once` handler publishes through its own database's outbox, even without the setting.
+    aliases = [*conf.get_config(queue).outbox, *get_once_databases()]
+    return tuple(dict.fromkeys(aliases))
 
 
 def get_backlog(queue: str, group: str | None = None) -> Backlog | None:
@@ -79,23 +86,24 @@ def get_backlog(queue: str, group: str | None = None) -> Backlog | None:
         return None
     backlogs = [_query_backlog(using, queue, group) for using in databases]
     return Backlog(
-        sum(backlog.waiting for backlog in backlogs),
-        max(backlog.longest_wait_seconds for backlog in backlogs),
-        sum(backlog.refused for backlog in backlogs),
-        "; ".join(backlog.trouble for backlog in backlogs if backlog.trouble),
-        tuple(status for backlog in backlogs for status in backlog.statuses),
+        waiting=sum(backlog.waiting for backlog in backlogs),
+        longest_wait_seconds=max(backlog.longest_wait_seconds for backlog in backlogs),
+        refused=sum(backlog.refused for backlog in backlogs),
+        trouble="; ".join(backlog.trouble for backlog in backlogs if backlog.trouble),
+        statuses=tuple(status for backlog in backlogs for status in backlog.statuses),
     )
 
 
 def find_row(queue: str, message_id: str, databases: Sequence[str] = ()) -> FoundRow | None:
     """Return a message's row. By default, search all of the queue's databases."""
+    # No id has other characters, and databases reject some of them.
     if not (message_id.isascii() and message_id.isalnum()):
         return None
     for using in databases or get_outbox_databases(queue):
         from groupqueue.outbox import queries  # noqa: PLC0415 - imports models
         from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415 - likewise
 
-        # Look here first, because a row moves to the other table.
+        # Rows move from the outbox table to the kept rows, so the opposite order could miss one.
         for data, name, reason in queries.find(using, [message_id], "envelope, queue, refused"):
             if name == queries.get_stored_name(queue):
                 return FoundRow(queries.deserialize(bytes(data)), rejection=reason)
@@ -121,14 +129,16 @@ def find_unfinished(
 
 
 def has_kept_rows(queue: str, using: str) -> bool:
-    """Return whether a queue is durable, or has rows from another process that had the setting."""
+    """Return whether a queue is durable, or still has rows that a process with DURABLE has kept."""
     if conf.get_config(queue).durable:
         return True
     from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415 - imports models
 
+    # Inside a transaction, a savepoint keeps a failed query from aborting the transaction.
     is_atomic = connections[using].in_atomic_block
+    savepoint = transaction.atomic(using=using) if is_atomic else contextlib.nullcontext()
     try:
-        with transaction.atomic(using=using) if is_atomic else contextlib.nullcontext():
+        with savepoint:
             return KeptRows(queue, using).exist()
     except Error as error:
         # A project that has never used the setting may lack the table, or access to it.
@@ -138,32 +148,50 @@ def has_kept_rows(queue: str, using: str) -> bool:
 
 
 def _query_backlog(using: str, queue: str, group: str | None) -> Backlog:
-    from groupqueue.outbox.durable.status import get_status  # noqa: PLC0415 - imports models
-    from groupqueue.outbox.queries import get_group_key, get_queue_rows  # noqa: PLC0415 - likewise
-    from groupqueue.outbox.waiting_rows import exclude_sent  # noqa: PLC0415 - likewise
-
-    is_waiting = Q(refused="")
-    was_open = connections[using].connection is not None
+    """Return the backlog in one database. A database error is reported in `trouble`."""
+    connection = connections[using]
+    was_open = connection.connection is not None
     try:
-        rows = get_queue_rows(using, queue)
-        if group is not None:
-            rows = rows.filter(group_key=get_group_key(group))
-        rows, sent = exclude_sent(rows, queue)
-        with query_timeout(connections[using]):
-            totals = rows.aggregate(
-                waiting=Count("pk", filter=is_waiting),
-                rejected=Count("pk", filter=~is_waiting),
-                since_ms=Min("published_ms", filter=is_waiting),
-            )
-            has_status = group is None and has_kept_rows(queue, using)
-            statuses = [get_status(queue, using)] if has_status else []
+        return _count_rows(using, queue, group)
     except Error as error:
-        if connections[using].autocommit:
+        if connection.autocommit:
             discard_if_broken(using, error)
         return Backlog(trouble=f"could not query the outbox in database {using!r}: {error}")
     finally:
         if not was_open:  # This may be a short-lived thread, which would leak the connection.
-            connections[using].close()
-    age_seconds = time.time() - (totals["since_ms"] or 0) / 1000 if totals["waiting"] else 0.0
-    kept = tuple(status._replace(rows=status.rows + sent) for status in statuses)
-    return Backlog(totals["waiting"], round(max(0.0, age_seconds), 3), totals["rejected"], "", kept)
+            connection.close()
+
+
+def _count_rows(using: str, queue: str, group: str | None) -> Backlog:
+    from groupqueue.outbox.durable.status import get_status  # noqa: PLC0415 - imports models
+    from groupqueue.outbox.queries import get_group_key, get_queue_rows  # noqa: PLC0415 - likewise
+    from groupqueue.outbox.waiting_rows import exclude_sent  # noqa: PLC0415 - likewise
+
+    rows = get_queue_rows(using, queue)
+    if group is not None:
+        rows = rows.filter(group_key=get_group_key(group))
+    unsent_rows, sent_count = exclude_sent(rows, queue)
+
+    is_waiting = Q(refused="")
+    statuses = []
+    with query_timeout(connections[using]):
+        totals = unsent_rows.aggregate(
+            waiting=Count("pk", filter=is_waiting),
+            rejected=Count("pk", filter=~is_waiting),
+            since_ms=Min("published_ms", filter=is_waiting),
+        )
+        if group is None and has_kept_rows(queue, using):
+            status = get_status(queue, using)
+            # A sent row counts as kept, even while it is still in the outbox table.
+            statuses.append(status._replace(rows=status.rows + sent_count))
+
+    longest_wait_seconds = 0.0
+    if totals["waiting"]:
+        # The publisher's clock may be ahead of this one.
+        longest_wait_seconds = max(0.0, time.time() - totals["since_ms"] / 1000)
+    return Backlog(
+        waiting=totals["waiting"],
+        longest_wait_seconds=round(longest_wait_seconds, 3),
+        refused=totals["rejected"],
+        statuses=tuple(statuses),
+    )

@@ -1,8 +1,9 @@
 """Track and apply commit times, from which delays, expiry and deduplication windows are measured.
 
 A row is inserted before its commit time is known, so it initially holds the time of the publish
-call. The publisher knows the commit time, but writes it to the row only if another process is
-likely to need it: after a long transaction, or when it cannot send the row itself.
+call, and is called *provisional*. The publisher knows the commit time, but writes it to the row
+only if another process is likely to need it: after a long transaction, or when it cannot send the
+row itself.
 """
 
 from __future__ import annotations
@@ -38,20 +39,24 @@ POLL_SECONDS = 0.01
 OFFSET_STEP_MS = 100
 
 _by_message_id: weakref.WeakValueDictionary[str, Commit] = weakref.WeakValueDictionary()
+"""The commits that are in progress in this process. An entry vanishes with its commit hooks."""
 
 
 class Commit:
     """The commit time of a transaction's messages."""
 
     def __init__(self, using: str, waits: SharedWaits) -> None:
-        self._using, self._waits = using, waits
+        self._using = using
+        self._waits = waits
         self.message_ids: list[str] = []
         self.time_ms: int | None = None
+        """None until the transaction has committed."""
 
     def on_commit(self) -> None:
         """Note the commit time. If the transaction was long, also write it to the outbox rows."""
         self.time_ms = queries.commit_time_ms()
-        if self.time_ms - get_timestamp_ms(self.message_ids[0]) > TOLERANCE_MS:
+        first_published_ms = get_timestamp_ms(self.message_ids[0])
+        if self.time_ms - first_published_ms > TOLERANCE_MS:
             record(self._using, self.message_ids, self.time_ms, self._waits)
 
 
@@ -63,8 +68,10 @@ class ClockReading(NamedTuple):
     received_at: float
 
     def before_ms(self, local_time: float) -> int:
-        """Convert a local monotonic time to server time, erring on the early side."""
-        return self.server_ms - max(0, math.ceil((self.received_at - local_time) * 1000))
+        """Return a server time that is certainly no later than a local monotonic time."""
+        if local_time >= self.received_at:
+            return self.server_ms
+        return self.server_ms - math.ceil((self.received_at - local_time) * 1000)
 
     def offset_ms(self) -> int:
         """Return the offset of the server's clock from the local wall clock.
@@ -72,30 +79,33 @@ class ClockReading(NamedTuple):
         Because of network latency, the offset is only known to lie within a range. The value in
         that range that is closest to zero is returned.
         """
-        before, wall_ms, after = time.monotonic(), time.time() * 1000, time.monotonic()
-        lowest = self.server_ms + (before - self.received_at) * 1000 - wall_ms
-        highest = self.server_ms + (after - self.sent_at) * 1000 - wall_ms
-        return round(min(max(0, lowest), highest) / OFFSET_STEP_MS) * OFFSET_STEP_MS
+        # The thread may be suspended at any point, so read the wall clock between two other times.
+        before = time.monotonic()
+        wall_ms = time.time() * 1000
+        after = time.monotonic()
+        # The server read its clock at some point between `sent_at` and `received_at`.
+        min_elapsed_ms = (before - self.received_at) * 1000
+        max_elapsed_ms = (after - self.sent_at) * 1000
+        min_offset_ms = self.server_ms + min_elapsed_ms - wall_ms
+        max_offset_ms = self.server_ms + max_elapsed_ms - wall_ms
+        closest_to_zero = min(max(0, min_offset_ms), max_offset_ms)
+        return round(closest_to_zero / OFFSET_STEP_MS) * OFFSET_STEP_MS
 
 
 def track(
     connection: BaseDatabaseWrapper, envelopes: Iterable[Envelope], waits: SharedWaits
 ) -> Commit | None:
-    """Track the current transaction's commit time.
+    """Track the current transaction's commit time, if any of the messages depends on it.
 
-    The caller must keep a reference to the returned object.
+    `local_time_ms` knows the messages for as long as the caller keeps the returned object.
     """
     message_ids = [envelope.id for envelope in envelopes if is_timed(envelope)]
-    if not message_ids or not connection.commit_on_exit:
+    if not message_ids:
         return None
-    hooks = cast(list[Any], connection.run_on_commit)
-    commit = getattr(hooks[0][1], "__self__", None) if hooks else None
-    if not isinstance(commit, Commit):
-        commit = Commit(connection.alias, waits)
-        # A TestCase never commits, and captureOnCommitCallbacks() relies on the hooks' positions.
-        if not getattr(connection.atomic_blocks[0], "_from_testcase", False):
-            # Run this hook first, because the project's hooks may be slow or raise an exception.
-            hooks.insert(0, (set(), commit.on_commit, False))
+    # With autocommit off, hooks don't run at the commit, so the rows keep their insertion time.
+    if not connection.commit_on_exit:
+        return None
+    commit = _get_or_add_commit(connection, waits)
     commit.message_ids += message_ids
     _by_message_id.update(dict.fromkeys(message_ids, commit))
     return commit
@@ -104,18 +114,26 @@ def track(
 def is_timed(envelope: Envelope) -> bool:
     """Return whether a message has an option that depends on its commit time."""
     options = envelope.options
-    return bool(options and (options.due or options.dedup_key or options.expires_ms is not None))
+    if not options:
+        return False
+    return bool(options.due or options.dedup_key or options.expires_ms is not None)
 
 
 def local_time_ms(message_id: str) -> int | None:
     """Return a message's commit time, or None if this process isn't committing the message."""
     commit = _by_message_id.get(message_id)
-    return None if commit is None else commit.time_ms or queries.now_ms()
+    if commit is None:
+        return None
+    # Another thread can see the row just before the publisher's hook has noted the time.
+    return commit.time_ms or queries.now_ms()
 
 
 @contextlib.contextmanager
 def limit_after_commit(waits: SharedWaits, share: float = 1) -> Iterator[None]:
-    """Charge the block to the time limit that all of the outbox's work after a commit shares."""
+    """Limit a block to the time that is left of `share` times MAX_SECONDS_AFTER_COMMIT.
+
+    All such blocks after one commit have the same `waits`, which adds up the time they take.
+    """
     started_at = time.monotonic()
     try:
         with time_limit(share * MAX_SECONDS_AFTER_COMMIT - waits.outbox_seconds):
@@ -146,30 +164,33 @@ def resolve(using: str, rows: Sequence[Row], own_times: dict[str, int]) -> list[
     briefly for their publishers to record the commit time.
     """
     times: dict[int, int] = {}
-    pending: dict[int, int] = {}
+    provisional_times: dict[int, int] = {}
     for row in rows:
         if not is_timed(row.envelope):
             continue
-        if time_ms := own_times.get(row.envelope.id) or local_time_ms(row.envelope.id):
+        time_ms = own_times.get(row.envelope.id) or local_time_ms(row.envelope.id)
+        if time_ms:
             times[row.key] = time_ms
-        elif row.is_provisional and queries.now_ms() - row.committed_ms > TOLERANCE_MS:
-            pending[row.key] = row.committed_ms
-    deadline = time.monotonic() + PUBLISHER_TIMEOUT_SECONDS
-    while pending and time.monotonic() < deadline:
-        time.sleep(POLL_SECONDS)
-        stored = queries.stored_times(using, pending)
-        times |= stored
-        pending = {key: time_ms for key, time_ms in pending.items() if stored.get(key) == time_ms}
-    queries.keep_publish_time(using, pending)
+        elif row.is_provisional:
+            # The row is visible, so it was committed between its publish time and now.
+            max_error_ms = queries.now_ms() - row.committed_ms
+            if max_error_ms > TOLERANCE_MS:
+                provisional_times[row.key] = row.committed_ms
+    if provisional_times:
+        times |= _wait_for_publishers(using, provisional_times)
     return [row._replace(committed_ms=times[row.key]) if row.key in times else row for row in rows]
 
 
 def due_ms(row: Row) -> int | None:
-    """Return a scheduled message's due time, or None if it is enqueued on commit."""
+    """Return a scheduled message's due time, or None if it joins its group on commit."""
     options = row.envelope.options
-    if options is None or not options.due or options.hold:
+    if options is None or not options.due:
         return None
-    due = int(options.due) + (row.committed_ms if options.due.startswith("+") else 0)
+    if options.hold:  # A holding message waits inside its group.
+        return None
+    due = int(options.due)
+    if options.due.startswith("+"):  # A delay rather than a timestamp.
+        due += row.committed_ms
     return due if due > row.committed_ms else None
 
 
@@ -179,27 +200,88 @@ def sort_by_enqueue_time(backlog: Sequence[Row]) -> list[Row]:
     The rows must be passed in insertion order. The result only determines which rows go in which
     call. Within each call, they are sorted by `order_rows` in lua/publish/_outbox.lua.
     """
-    floors: dict[str, int] = {}
-    last_due: dict[tuple[str, str], int] = {}
-    earliest: dict[int, tuple[int, int]] = {}
-    ranks: dict[int, tuple[int, int]] = {}
+    ranks: dict[int, _Rank] = {}
+    earliest_ranks: dict[int, _Rank] = {}
+    # Publishers' clocks can differ, so a later row may have an earlier commit time. Even so, it
+    # must not overtake a row of its group that is unscheduled, or that has the same delay.
+    last_unscheduled_ms: dict[str, int] = {}
+    last_due_ms: dict[tuple[str, str], int] = {}
     for row in backlog:
-        group, options = row.envelope.group, row.envelope.options
-        # Even if the publishers' clocks differ, a message is never placed before an earlier message
-        # that has the same delay or is unscheduled.
-        floor = max(floors.get(group, 0), row.committed_ms)
-        ranks[row.key] = earliest[row.key] = (floor, floor)
-        if options and (due := due_ms(row)):
-            due = last_due[group, options.due] = max(due, last_due.get((group, options.due), 0))
-            ranks[row.key] = (floor + 1, due) if due <= floor else (due, due)
+        group = row.envelope.group
+        options = row.envelope.options
+        earliest_ms = max(last_unscheduled_ms.get(group, 0), row.committed_ms)
+        earliest_ranks[row.key] = _Rank(joins_ms=earliest_ms, due_ms=earliest_ms)
+        due = due_ms(row)
+        if options and due:
+            group_and_delay = (group, options.due)
+            due = max(due, last_due_ms.get(group_and_delay, 0))
+            last_due_ms[group_and_delay] = due
+            # The extra millisecond puts the row behind the group's last unscheduled row.
+            ranks[row.key] = _Rank(joins_ms=max(due, earliest_ms + 1), due_ms=due)
         else:
-            floors[group] = floor
-    # The first use of a dedup key must reach the server before its duplicates.
-    next_use: dict[str, Row] = {}
-    for row in reversed(backlog):
-        if (options := row.envelope.options) and options.dedup_key:
-            later = next_use.get(options.dedup_key)
-            if later and later.committed_ms < row.committed_ms + (options.dedup_ms or 0):
-                ranks[row.key] = max(earliest[row.key], min(ranks[row.key], ranks[later.key]))
-            next_use[options.dedup_key] = row
+            last_unscheduled_ms[group] = earliest_ms
+            ranks[row.key] = earliest_ranks[row.key]
+    _rank_originals_first(backlog, ranks, earliest_ranks)
     return sorted(backlog, key=lambda row: ranks[row.key])
+
+
+class _Rank(NamedTuple):
+    """The sort key of a row. Rows with equal ranks stay in insertion order."""
+
+    joins_ms: int
+    """When the message would have joined its group."""
+    due_ms: int
+    """Orders the scheduled messages that would have joined at the same time."""
+
+
+def _rank_originals_first(
+    backlog: Sequence[Row], ranks: dict[int, _Rank], earliest_ranks: dict[int, _Rank]
+) -> None:
+    """Lower `ranks` so that the first row with a dedup key is sent before its duplicates.
+
+    If a delayed row were sent after an undelayed duplicate, Redis would drop the wrong message. No
+    row moves ahead of its rank in `earliest_ranks`, which it would have if it weren't scheduled.
+    """
+    next_row_by_dedup_key: dict[str, Row] = {}
+    for row in reversed(backlog):
+        options = row.envelope.options
+        if not options or not options.dedup_key:
+            continue
+        next_row = next_row_by_dedup_key.get(options.dedup_key)
+        window_end_ms = row.committed_ms + (options.dedup_ms or 0)
+        if next_row and next_row.committed_ms < window_end_ms:
+            rank = min(ranks[row.key], ranks[next_row.key])
+            ranks[row.key] = max(earliest_ranks[row.key], rank)
+        next_row_by_dedup_key[options.dedup_key] = row
+
+
+def _get_or_add_commit(connection: BaseDatabaseWrapper, waits: SharedWaits) -> Commit:
+    """Return the current transaction's `Commit`, whose method is the first commit hook."""
+    hooks = cast(list[Any], connection.run_on_commit)
+    if hooks:
+        _savepoints, callback, _robust = hooks[0]
+        owner = getattr(callback, "__self__", None)
+        if isinstance(owner, Commit):
+            return owner
+    commit = Commit(connection.alias, waits)
+    # A TestCase never commits, and captureOnCommitCallbacks() relies on the hooks' positions.
+    if not getattr(connection.atomic_blocks[0], "_from_testcase", False):
+        # Run this hook first, because the project's hooks may be slow or raise an exception. Its
+        # set of savepoints is empty, so that rolling back a savepoint doesn't discard it.
+        hooks.insert(0, (set(), commit.on_commit, False))
+    return commit
+
+
+def _wait_for_publishers(using: str, provisional_times: dict[int, int]) -> dict[int, int]:
+    """Wait briefly for rows to get their commit times. Return their latest times, by key."""
+    times: dict[int, int] = {}
+    unchanged = list(provisional_times)
+    deadline = time.monotonic() + PUBLISHER_TIMEOUT_SECONDS
+    while unchanged and time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)
+        stored = queries.stored_times(using, unchanged)
+        times |= stored
+        # A row that is missing from `stored` is no longer pending, so stop waiting for it too.
+        unchanged = [key for key in unchanged if stored.get(key) == provisional_times[key]]
+    queries.keep_publish_time(using, unchanged)
+    return times

@@ -19,14 +19,19 @@ UNIQUE_FIELDS = {
 
 def replace_row(sender: Any, instance: Any, using: str, *, raw: bool, **_: object) -> None:
     """Delete the row that a fixture's row would conflict with."""
-    if raw:
+    if raw:  # The row comes from `loaddata`.
         key = {name: getattr(instance, name) for name in UNIQUE_FIELDS[sender]}
         sender.objects.using(using).filter(**key)._raw_delete(using)
 
 
 def name_flushed_database(using: str, plan: object = None, **_: object) -> None:
-    """Name the database at once, or running processes would use another name than new ones."""
+    """Give the database a name again as soon as `flush` has deleted its `DatabaseName` row.
+
+    Otherwise, running processes would go on using the old name, while new ones created another.
+    """
     table = models.DatabaseName._meta.db_table
-    # Only `migrate` has a plan. It must leave the table empty for a dump that is loaded next.
-    if plan is None and table in connections[using].introspection.table_names():
+    # Both `flush` and `migrate` send post_migrate, but only `migrate` passes a plan. It must leave
+    # the table empty, because a dump with its own name may be loaded next.
+    is_flush = plan is None
+    if is_flush and table in connections[using].introspection.table_names():
         queries.create_database_name(using)

@@ -11,7 +11,9 @@ from django.db.backends.ddl_references import Statement
 
 from groupqueue.core.database_errors import ErrorKind, classify
 
-MAX_LOCK_TRIES, LOCK_RETRY_SECONDS = 360, 9.0
+# Each attempt waits a second for the lock, so a migration on MySQL keeps trying for an hour.
+MAX_LOCK_TRIES = 360
+LOCK_RETRY_SECONDS = 9.0
 
 
 class WaitingIndex(models.Index):
@@ -29,8 +31,12 @@ class WaitingIndex(models.Index):
 
     @property
     def mysql_clause(self) -> str:
-        """MySQL has no partial indexes, but the reason's first character separates the rows."""
-        return f"ADD INDEX {self.name} ({', '.join(self.fields[:-1])}, refused(1), id)"
+        """The ALTER TABLE clause for MySQL, which has no partial indexes.
+
+        The index includes the first character of `refused` instead, which is empty in waiting rows.
+        """
+        columns_before_id = ", ".join(self.fields[:-1])
+        return f"ADD INDEX {self.name} ({columns_before_id}, refused(1), id)"
 
 
 class RejectedIndex(WaitingIndex):
@@ -40,7 +46,7 @@ class RejectedIndex(WaitingIndex):
 
     @property
     def mysql_clause(self) -> str:
-        """The other indexes cover these rows, so this one only needs to exist."""
+        """A minimal index. On MySQL, each `WaitingIndex` already covers the rejected rows too."""
         return f"ADD INDEX {self.name} (refused(1))"
 
 
@@ -59,17 +65,20 @@ class ReplaceIndex(migrations.AddIndex):
 
     def database_forwards(self, app_label: str, editor: Any, _old: Any, new: Any) -> None:
         """Give the table the index that it has in the state `new`, if any."""
-        model, name = new.apps.get_model(app_label, self.model_name), self.index.name
+        model = new.apps.get_model(app_label, self.model_name)
+        name = self.index.name
         if not self.allow_migrate_model(editor.connection.alias, model):
             return
         index = next((index for index in model._meta.indexes if index.name == name), None)
         if editor.connection.vendor == "mysql":
             _replace_on_mysql(editor, model, name, index)
         elif editor.connection.vendor == "postgresql":
+            # A concurrent build waits for every older snapshot, so prefer to lock an empty table.
             with transaction.atomic(using=editor.connection.alias):
                 if _lock_if_unused(editor.connection, model._meta.db_table):
                     _replace_on_postgresql(editor, model, name, index)
                     return
+            # Outside the transaction, the index is built concurrently.
             _replace_on_postgresql(editor, model, name, index)
         else:
             with transaction.atomic(using=editor.connection.alias):
@@ -83,49 +92,61 @@ class ReplaceIndex(migrations.AddIndex):
 
 
 def _lock_if_unused(connection: Any, table: str) -> bool:
-    """Lock an empty table. A concurrent build would wait for every older snapshot instead."""
+    """Lock a table if it is empty and available within a second. Return whether it was locked."""
     with (
         contextlib.suppress(OperationalError),
         transaction.atomic(using=connection.alias),
         connection.cursor() as cursor,
     ):
         cursor.execute("SELECT pg_relation_size(%s) = 0", [table])
-        if cursor.fetchone()[0]:
+        (is_empty,) = cursor.fetchone()
+        if is_empty:
             cursor.execute(f"SET LOCAL lock_timeout = '1s'; LOCK TABLE {table}")
             return True
     return False
 
 
 def _replace_on_postgresql(editor: Any, model: Any, name: str, index: models.Index | None) -> None:
+    """Replace the index called `name` with `index`, or drop it if `index` is None."""
     is_concurrent = not editor.connection.in_atomic_block
-    drop = f"DROP INDEX {'CONCURRENTLY' * is_concurrent} IF EXISTS"
-    if index:
-        new = index.clone()
-        new.name = f"{name}_new"
-        editor.execute(f"{drop} {new.name}")
-        editor.add_index(model, new, concurrently=is_concurrent)
+    drop = "DROP INDEX CONCURRENTLY IF EXISTS" if is_concurrent else "DROP INDEX IF EXISTS"
+    if index is None:
+        editor.execute(f"{drop} {name}")
+        return
+    # Build the new index under a temporary name, so that queries always have an index.
+    new = index.clone()
+    new.name = f"{name}_new"
+    editor.execute(f"{drop} {new.name}")  # An interrupted run may have left it.
+    editor.add_index(model, new, concurrently=is_concurrent)
     editor.execute(f"{drop} {name}")
-    if index:
-        editor.execute(f"ALTER INDEX {new.name} RENAME TO {name}")
+    editor.execute(f"ALTER INDEX {new.name} RENAME TO {name}")
 
 
 def _replace_on_mysql(editor: Any, model: Any, name: str, index: models.Index | None) -> None:
-    table, connection = model._meta.db_table, editor.connection
-    with connection.cursor() as cursor:
-        exists = name in connection.introspection.get_constraints(cursor, table)
-    clauses = [f"DROP INDEX {name}"] * exists
-    if index:
-        plain = f"ADD INDEX {name} ({', '.join(index.fields)})"
-        clauses.append(getattr(index, "mysql_clause", plain))
+    """Replace the index called `name` with `index`, or drop it if `index` is None."""
+    table = model._meta.db_table
+    clauses = []
+    with editor.connection.cursor() as cursor:
+        if name in editor.connection.introspection.get_constraints(cursor, table):
+            clauses.append(f"DROP INDEX {name}")
+    if isinstance(index, WaitingIndex):
+        clauses.append(index.mysql_clause)
+    elif index:
+        clauses.append(f"ADD INDEX {name} ({', '.join(index.fields)})")
+    _alter_mysql_table(editor, f"ALTER TABLE {table} {', '.join(clauses)}")
+
+
+def _alter_mysql_table(editor: Any, statement: str) -> None:
     # While the change waits for a long transaction, such as a backup, all writes wait behind it.
+    # So wait only briefly, and try again later.
     editor.execute("SET SESSION lock_wait_timeout = 1")
     try:
-        for tries_left in reversed(range(MAX_LOCK_TRIES)):
+        for attempt in range(1, MAX_LOCK_TRIES + 1):
             try:
-                editor.execute(f"ALTER TABLE {table} {', '.join(clauses)}")
-                break
+                editor.execute(statement)
+                return
             except OperationalError as error:
-                if classify(error) is not ErrorKind.LOCK_TIMEOUT or not tries_left:
+                if classify(error) is not ErrorKind.LOCK_TIMEOUT or attempt == MAX_LOCK_TRIES:
                     raise
                 time.sleep(LOCK_RETRY_SECONDS)
     finally:

@@ -6,7 +6,7 @@ import contextlib
 import datetime
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from django.db import Error, connections
 
@@ -17,6 +17,9 @@ from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import get_outbox_databases
+
+if TYPE_CHECKING:
+    from groupqueue.outbox.waiting_rows import Rows
 
 STATES = ("rejected", "waiting")
 MAX_SCANNED_ROWS = 1000
@@ -67,41 +70,16 @@ def list_rows(
     """Return the matching rows, ordered by database and then oldest first."""
     if state:
         validate_choice("state", state, STATES)
-    total, rows = 0, list[OutboxRow]()
+    total = 0
+    rows: list[OutboxRow] = []
     for using in get_outbox_databases(queue):
-        from groupqueue.outbox import queries, waiting_rows  # noqa: PLC0415 - imports models
-
-        matches = queries.get_queue_rows(using, queue).order_by("pk")
-        if state:
-            matches = (matches.filter if state == "waiting" else matches.exclude)(refused="")
-        if group:
-            matches = matches.filter(group_key=queries.get_group_key(group))
-        if ids is not None:  # Database drivers reject some characters.
-            matches = matches.filter(message_id__in=list(filter(str.isalnum, ids)))
+        offset = max(0, start - total)  # `start` also counts the earlier databases' rows.
+        remaining = limit - len(rows)
         with translate_errors(using):
-            matches, _ = waiting_rows.exclude_sent(matches, queue)
-        offset, columns = (
-            max(0, start - total),
-            matches.values_list("pk", "published_ms", "refused"),
-        )
-        with translate_errors(using), query_timeout(connections[using]):
-            total += matches.count()
-            page = list(columns[offset : offset + limit - len(rows)])
-            envelopes = queries.read_headers(using, {key for key, _, _ in page})
-        rows += (
-            OutboxRow(
-                database=using,
-                key=key,
-                id=envelope.id,
-                group=envelope.group,
-                topic=envelope.topic,
-                published_at=from_epoch_ms(published_ms),
-                state="rejected" if rejection else "waiting",
-                rejection=rejection,
-            )
-            for key, published_ms, rejection in page
-            if (envelope := envelopes.get(key))
-        )
+            matches = _filter_rows(using, queue, state, group, ids)
+            with query_timeout(connections[using]):
+                total += matches.count()
+                rows += _read_rows(using, matches[offset : offset + remaining])
     return OutboxPage(total, rows)
 
 
@@ -138,16 +116,64 @@ def translate_errors(using: str) -> Iterator[None]:
 def search_outbox(queue: str, query: Query) -> OutboxMatches:
     """Return the matching rows. A database error makes the result incomplete."""
     try:
+        # Look up the text as an exact group name and as an id. Partial matches need a scan.
         pages = [list_rows(queue, group=query.text, limit=query.limit)]
         if query.is_search:
             pages.append(list_rows(queue, ids=[query.text.lower()], limit=query.limit))
             pages.append(list_rows(queue, limit=MAX_SCANNED_ROWS))
     except OutboxUnavailable:
         return OutboxMatches((), is_complete=False)
-    rows = tuple(
+    unique_rows = dict.fromkeys(row for page in pages for row in page.rows)
+    matches = tuple(
         row
-        for row in dict.fromkeys(row for page in pages for row in page.rows)
+        for row in unique_rows
         if query.matches(row.group.encode(errors="replace"), row.id.encode())
     )
-    is_complete = len(rows) <= query.limit and all(len(page.rows) >= page.total for page in pages)
-    return OutboxMatches(rows[: query.limit], is_complete)
+    has_read_all = all(len(page.rows) >= page.total for page in pages)
+    is_complete = has_read_all and len(matches) <= query.limit
+    return OutboxMatches(matches[: query.limit], is_complete)
+
+
+def _filter_rows(
+    using: str, queue: str, state: str | None, group: str | None, ids: Collection[str] | None
+) -> Rows:
+    """Return one database's unsent rows that match the arguments of `list_rows`."""
+    from groupqueue.outbox import queries, waiting_rows  # noqa: PLC0415 - imports models
+
+    rows = queries.get_queue_rows(using, queue).order_by("pk")
+    if state == "waiting":
+        rows = rows.filter(refused="")
+    elif state == "rejected":
+        rows = rows.exclude(refused="")
+    if group:
+        rows = rows.filter(group_key=queries.get_group_key(group))
+    if ids is not None:
+        # Database drivers reject some other characters.
+        valid_ids = [message_id for message_id in ids if message_id.isalnum()]
+        rows = rows.filter(message_id__in=valid_ids)
+    unsent_rows, _ = waiting_rows.exclude_sent(rows, queue)
+    return unsent_rows
+
+
+def _read_rows(using: str, matches: Rows) -> list[OutboxRow]:
+    from groupqueue.outbox import queries  # noqa: PLC0415 - imports models
+
+    records = list(matches.values_list("pk", "published_ms", "refused"))
+    envelopes = queries.read_headers(using, {key for key, _, _ in records})
+    rows = []
+    for key, published_ms, rejection in records:
+        envelope = envelopes.get(key)
+        if envelope is None:  # The row is corrupt, or has just left the outbox.
+            continue
+        row = OutboxRow(
+            database=using,
+            key=key,
+            id=envelope.id,
+            group=envelope.group,
+            topic=envelope.topic,
+            published_at=from_epoch_ms(published_ms),
+            state="rejected" if rejection else "waiting",
+            rejection=rejection,
+        )
+        rows.append(row)
+    return rows

@@ -1,4 +1,8 @@
-"""Call the PostgreSQL function that lists groups, which each session plans only once."""
+"""Call the PostgreSQL function that lists groups, which each session plans only once.
+
+Migration 0006 defines the function. It returns the same records as the slower plain SQL in
+`pending_rows.list_groups`.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,8 @@ def call(using: str, queue: str, group_keys: Collection[str], limit: int) -> lis
     except Error:
         if not is_usable(connection):
             raise
-    # The function is missing before `migrate`, may be forbidden, and doesn't wait long for locks.
+    # The connection works, so plain SQL may succeed. The function is missing before `migrate`, the
+    # user may lack permission to call it, and it has a short lock timeout.
     _retry_at[using] = time.monotonic() + RETRY_SECONDS
     return None
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db import Error, connections, transaction
 
@@ -39,6 +39,16 @@ _QUERIES = {
 }
 
 
+class _Snapshot(NamedTuple):
+    """The fields are ordered so that the greatest snapshot is the one to report."""
+
+    age_transactions: int
+    is_origin: bool
+    """Whether other sessions inherit their age from this one, which is therefore the cause."""
+    age_seconds: int
+    holder: str
+
+
 def find_old_snapshot(using: str, *, allow_backup: bool = False) -> str:
     """Describe the oldest snapshot in one line if it is too old. Otherwise return an empty string.
 
@@ -46,18 +56,21 @@ def find_old_snapshot(using: str, *, allow_backup: bool = False) -> str:
     With `allow_backup`, a snapshot with few transactions behind it may be as old as a long backup.
     """
     max_seconds = MAX_BACKUP_SECONDS if allow_backup else MAX_AGE_SECONDS
-    old = [
-        (transactions, is_origin, int(seconds or 0), name)
-        for sql in _QUERIES.get(connections[using].vendor, ())
-        for name, transactions, is_origin, seconds in _try_select(using, sql)
-        if transactions > MAX_AGE_TRANSACTIONS or (seconds or 0) > max_seconds
-    ]
-    if not old:
+    too_old = []
+    for query in _QUERIES.get(connections[using].vendor, ()):
+        for holder, transactions, is_origin, seconds_if_known in _try_select(using, query):
+            seconds = seconds_if_known or 0
+            if transactions > MAX_AGE_TRANSACTIONS or seconds > max_seconds:
+                too_old.append(_Snapshot(transactions, is_origin, int(seconds), holder))
+    if not too_old:
         return ""
-    transactions, _, seconds, name = max(old)
-    ages = {"seconds": seconds, "transactions": transactions}
-    age = " and ".join(f"{count:,} {unit}" for unit, count in ages.items() if count)
-    return f"{name} has kept dead rows from being removed for {age}"
+    oldest = max(too_old)
+    ages = []
+    if oldest.age_seconds:
+        ages.append(f"{oldest.age_seconds:,} seconds")
+    if oldest.age_transactions:
+        ages.append(f"{oldest.age_transactions:,} transactions")
+    return f"{oldest.holder} has kept dead rows from being removed for {' and '.join(ages)}"
 
 
 def _try_select(using: str, sql: str) -> list[Any]:

@@ -1,12 +1,15 @@
-"""Insert, read and delete outbox rows."""
+"""Insert, read and delete outbox rows.
+
+A row is *pending* unless the queue has rejected its message; the `refused` column then has the
+reason. The `envelope` column holds a *header*, which is one line of JSON, followed by the message's
+body. For the meaning of `published_ms`, see commit_times.py.
+"""
 
 # ruff: noqa: S608 - only internal names, integers and placeholders are interpolated
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
-import itertools
 import json
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -33,10 +36,13 @@ MAX_HEADER_BYTES = 16_384
 LAST_MIGRATION = ("groupqueue_outbox", "0006_listing_function")
 
 _TABLE = OutgoingMessage._meta.db_table
-# Unlike a comparison with '', this doesn't make the indexes of waiting rows eligible.
-_IS_WAITING = "LENGTH(refused) = 0"
+# For lookups by primary key. With `refused = ''`, the planner might scan a partial index instead.
+_IS_PENDING = "LENGTH(refused) = 0"
+
+_CORRUPT_ENVELOPE = Envelope(id="", group="", tier=0, body=b"")
 
 _database_names: dict[str, str] = {}
+"""By alias, the name that each database had when this process last read it."""
 
 
 class NewRow(NamedTuple):
@@ -91,7 +97,8 @@ def retry_write(using: str, queue: str, envelopes: Sequence[Envelope], error: Er
         )
     if not discard_if_broken(using, error):
         raise error
-    # The first attempt may have been committed, but rows with the same id are stored once.
+    # The first attempt may have been committed. That is harmless, because Redis stores a message
+    # only once, even if it has two rows.
     insert(using, build_rows(using, queue, envelopes))
 
 
@@ -99,6 +106,8 @@ def build_rows(using: str, queue: str, envelopes: Sequence[Envelope]) -> list[Ne
     """Return the column values for messages that are being published."""
     stored_name = get_stored_name(queue)
     connection = connections[using]
+    # If an atomic block will commit the rows later, store the publish time for now. Otherwise, the
+    # current time serves as the commit time. `commit_on_exit` is false if autocommit is off.
     is_provisional = connection.in_atomic_block and connection.commit_on_exit
     time_ms = commit_time_ms()
     rows = []
@@ -119,9 +128,10 @@ def insert(using: str, rows: Sequence[NewRow]) -> None:
         return
     connection = connections[using]
     # Databases limit the size of a statement, for example to 16 MiB on MariaDB.
-    max_rows = MAX_BATCH_BYTES // max(row.size for row in rows)
+    rows_that_fit = MAX_BATCH_BYTES // max(row.size for row in rows)
+    chunk_size = max(1, min(rows_that_fit, MAX_BATCH_ROWS))
     with query_timeout(connection), transaction.atomic(using=using, savepoint=False):
-        for chunk in chunked(rows, max(1, min(max_rows, MAX_BATCH_ROWS))):
+        for chunk in chunked(rows, chunk_size):
             _insert_chunk(using, chunk)
 
 
@@ -136,47 +146,46 @@ class RowInfo(NamedTuple):
 
 
 def get_page_size(entries: Sequence[_Sized]) -> int:
-    """Return how many of these rows fit in one script call."""
-    sizes = itertools.accumulate(row.size for row in entries[:MAX_BATCH_ROWS])
-    return max(1, sum(size <= MAX_BATCH_BYTES for size in sizes))
+    """Return how many of the first rows fit in one script call. The result is at least 1."""
+    count = 0
+    total_bytes = 0
+    for entry in entries[:MAX_BATCH_ROWS]:
+        total_bytes += entry.size
+        if total_bytes > MAX_BATCH_BYTES:
+            break
+        count += 1
+    return max(1, count)
 
 
 def read(
     using: str, entries: Sequence[RowInfo], known: Mapping[str, Envelope], *, bodies: bool = True
 ) -> list[Row]:
-    """Read the rows that are still pending. Envelopes in `known` aren't read again.
+    """Return the messages of listed rows, in the same order.
+
+    `known` has the envelopes that needn't be read, by message id. Any other row is left out if it
+    is no longer pending. If `bodies` is false, only the headers are read.
 
     Raises:
         DataError: If `bodies` is true and a row is corrupt.
     """
-    unknown = [row.key for row in entries if row.message_id not in known]
-    column = "envelope" if bodies else f"SUBSTR(envelope, 1, {TYPICAL_HEADER_BYTES})"
-    rows = {}
-    for key, stored, time_ms in _select_pending(using, f"id, {column}, published_ms", unknown):
-        data = bytes(stored)
-        if b"\n" not in data:  # The header is unusually long and was truncated.
-            data = b"".join(full_data for (full_data,) in _select_pending(using, "envelope", [key]))
-            if not data:
-                continue
-        try:
-            rows[key] = Row(key, deserialize(data if bodies else data.partition(b"\n")[0]), time_ms)
-        except DataError:
-            if bodies:
-                raise
-            rows[key] = Row(key, Envelope("", "", 0, b""), time_ms)  # Fail when it is sent.
-    return [
-        rows.get(row.key) or Row(row.key, known[row.message_id], row.committed_ms)
-        for row in entries
-        if row.key in rows or row.message_id in known
-    ]
+    unknown_keys = [entry.key for entry in entries if entry.message_id not in known]
+    stored = _read_pending(using, unknown_keys, bodies=bodies) if unknown_keys else {}
+    rows = []
+    for entry in entries:
+        if entry.message_id in known:
+            rows.append(Row(entry.key, known[entry.message_id], entry.committed_ms))
+        elif entry.key in stored:
+            rows.append(stored[entry.key])
+    return rows
 
 
 def read_headers(using: str, keys: Iterable[int]) -> dict[int, Envelope]:
     """Return the envelopes of pending or rejected rows by primary key, without their bodies."""
     envelopes = {}
     for key, data in _select(using, f"id, SUBSTR(envelope, 1, {MAX_HEADER_BYTES})", keys):
-        with contextlib.suppress(DataError):
-            envelopes[key] = deserialize(bytes(data).partition(b"\n")[0])
+        envelope = _deserialize_header(bytes(data))
+        if envelope is not None:
+            envelopes[key] = envelope
     return envelopes
 
 
@@ -194,7 +203,7 @@ def existing_ids(using: str, message_ids: Collection[str]) -> set[str]:
 
 def stored_times(using: str, keys: Iterable[int]) -> dict[int, int]:
     """Return the timestamps of the rows that are still pending, by primary key."""
-    return {row[0]: row[1] for row in _select_pending(using, "id, published_ms", keys)}
+    return dict(_select_pending(using, "id, published_ms", keys))
 
 
 def set_commit_time(using: str, message_ids: Collection[str], time_ms: int) -> None:
@@ -209,6 +218,7 @@ def keep_publish_time(using: str, keys: Iterable[int]) -> None:
 
     This stops other senders from waiting for that publisher to record a commit time.
     """
+    # A timestamp counts as final once it differs from the publish time; see `Row.is_provisional`.
     _update_pending(using, keys, "published_ms = published_ms + 1", [])
 
 
@@ -234,21 +244,24 @@ def read_database_name(using: str) -> str:
     """Read a database's name, which changes if another database's dump is restored into it."""
     query = f"SELECT name FROM {DatabaseName._meta.db_table} WHERE id = 1"
     rows = sql.select(using, query)
-    # If a known name has vanished, a dump may be about to insert the next one.
+    # Only name a database that this process has never seen with a name. If the name has vanished,
+    # a dump may be about to insert its own, so keep using the old name until then.
     if not rows and using not in _database_names:
         with query_timeout(connections[using]):
             create_database_name(using)
+            # Read the name back, because another process may have created it first.
             rows = list(DatabaseName.objects.using(using).filter(pk=1).values_list("name"))
-    for (name,) in rows:
+    if rows:
+        [(name,)] = rows
         note_database_name(using, name)
     return _database_names[using]
 
 
 def create_database_name(using: str) -> None:
     """Give a database a name, unless it has one."""
-    # Unlike save(), this sends no signal. A project's receivers may publish.
-    first = DatabaseName(pk=1, name=_database_names.get(using) or new_id())
-    DatabaseName.objects.using(using).bulk_create([first], ignore_conflicts=True)
+    row = DatabaseName(pk=1, name=_database_names.get(using) or new_id())
+    # Unlike save(), this sends no model signal, whose receivers might publish in turn.
+    DatabaseName.objects.using(using).bulk_create([row], ignore_conflicts=True)
 
 
 def note_database_name(using: str, name: str) -> None:
@@ -280,7 +293,8 @@ def lock_available(using: str, keys: Sequence[int]) -> set[int]:
             using, f"SELECT message.id FROM {_mysql_join(keys)} FOR UPDATE{skip}", keys
         )
     else:
-        # Once a transaction has read data, SQLite doesn't wait for the write lock.
+        # SQLite has one write lock for the whole database, which this empty DELETE takes. It must
+        # come first: a transaction that has read data fails instead of waiting for the lock.
         check_access(using)
         rows = list(_select(using, "id", keys))
     return {key for (key,) in rows}
@@ -294,17 +308,20 @@ def check_access(using: str) -> None:
 def reject(using: str, row: Row, reason: str) -> bool:
     """Mark a row as rejected. Return False if another sender has already processed it."""
     try:
-        return _update_pending(using, [row.key], "refused = %s", [reason], sql.INDEXED) > 0
+        updated = _update_pending(using, [row.key], "refused = %s", [reason], sql.INDEXED)
+        return updated > 0
     except (Error, UnicodeError):
         if reason.isascii():
             raise
-    # The database's character set may lack a character of the dedup key.
-    return reject(using, row, reason.encode("ascii", "backslashreplace").decode())
+    # The reason quotes the dedup key, which the database's character set may be unable to store.
+    ascii_reason = reason.encode("ascii", "backslashreplace").decode()
+    return reject(using, row, ascii_reason)
 
 
 def get_queue_rows(using: str, queue: str) -> QuerySet[OutgoingMessage]:
     """Return the pending and rejected rows of a queue."""
-    # Naming both states lets the database combine their indexes.
+    # This filter is always true, but it lets the database combine the partial index of the pending
+    # rows with that of the rejected rows.
     rows = OutgoingMessage.objects.using(using).filter(Q(refused="") | ~Q(refused=""))
     name = get_stored_name(queue)
     # On MySQL, startswith is case-sensitive but equality is not.
@@ -334,9 +351,10 @@ def get_queue_key(queue: str) -> str:
 def track_test_rows(using: str, queue: str) -> None:
     """Have a queue's rows deleted along with the test run's keys. Does nothing outside tests."""
     config = conf.get_config(queue)
-    if config.stored_name == queue:
+    if config.stored_name == queue:  # Only tests store a queue's rows under another name.
         return
-    has_temporary_keys = key_prefix_for_tests.current() in config.prefix  # Not with TEST["PREFIX"].
+    # With TEST["PREFIX"], the project chooses the prefix, and its keys outlive the test run.
+    has_temporary_keys = key_prefix_for_tests.current() in config.prefix
     if has_temporary_keys:
         cleanup_after_tests.register(using, queue, config.stored_name, get_queue_key(queue))
 
@@ -362,7 +380,9 @@ def deserialize(data: bytes) -> Envelope:
     header, _, body = data.partition(b"\n")
     try:
         message_id, group, tier, topic, options = json.loads(header)
-        return Envelope(message_id, group, tier, body, options and EnvelopeOptions(*options), topic)
+        if options:
+            options = EnvelopeOptions(*options)
+        return Envelope(message_id, group, tier, body, options, topic)
     except (ValueError, TypeError) as error:
         raise DataError(f"a row's envelope column is corrupt: {error}") from error
 
@@ -370,12 +390,46 @@ def deserialize(data: bytes) -> Envelope:
 def select_keys(
     using: str, columns: str, keys: Collection[int], *, is_pending: bool
 ) -> sql.Fragment:
-    """Return a query for rows by primary key."""
+    """Return a query for rows by primary key. With `is_pending`, it omits rejected rows."""
     table, condition, values = _by_keys(using, keys)
-    return (
-        f"SELECT {columns} FROM {table} WHERE {condition}{f' AND {_IS_WAITING}' * is_pending}",
-        values,
-    )
+    query = f"SELECT {columns} FROM {table} WHERE {condition}"
+    if is_pending:
+        query += f" AND {_IS_PENDING}"
+    return query, values
+
+
+def _read_pending(using: str, keys: Iterable[int], *, bodies: bool) -> dict[int, Row]:
+    """Return the rows that are still pending, by primary key."""
+    column = "envelope" if bodies else f"SUBSTR(envelope, 1, {TYPICAL_HEADER_BYTES})"
+    rows = {}
+    for key, stored, time_ms in _select_pending(using, f"id, {column}, published_ms", keys):
+        data = bytes(stored)
+        if b"\n" not in data:  # The header is unusually long and was truncated.
+            data = _read_envelope_column(using, key)
+            if not data:  # Another sender has just processed the row.
+                continue
+        envelope = deserialize(data) if bodies else _deserialize_header(data)
+        if envelope is None:
+            # Headers are read to sort many groups' rows. A corrupt row raises an error only when
+            # it is read for sending, where the error delays no other group.
+            envelope = _CORRUPT_ENVELOPE
+        rows[key] = Row(key, envelope, time_ms)
+    return rows
+
+
+def _read_envelope_column(using: str, key: int) -> bytes:
+    """Return a row's whole `envelope` column, or no bytes if the row is no longer pending."""
+    columns_by_key = dict(_select_pending(using, "id, envelope", [key]))
+    return bytes(columns_by_key.get(key, b""))
+
+
+def _deserialize_header(data: bytes) -> Envelope | None:
+    """Return a row's envelope with an empty body, or None if the header is corrupt."""
+    header, _, _body = data.partition(b"\n")
+    try:
+        return deserialize(header)
+    except DataError:
+        return None
 
 
 def _insert_chunk(using: str, rows: Sequence[NewRow]) -> None:
@@ -385,7 +439,8 @@ def _insert_chunk(using: str, rows: Sequence[NewRow]) -> None:
         with query_timeout(connection):
             OutgoingMessage.objects.using(using).bulk_create(objects)
         return
-    # With a parameter for each value, Django and the driver take longer than all other work.
+    # Pass one array per column. With a parameter for each value, Django and the driver would spend
+    # longer on the parameters than all the rest of publishing takes.
     arrays = [
         sql.to_array(row.message_id for row in rows),
         sql.to_array(row.queue for row in rows),
@@ -407,7 +462,8 @@ def _select(
     using: str, columns: str, keys: Iterable[int], *, is_pending: bool = False
 ) -> Iterator[Any]:
     for chunk in chunked(list(keys), MAX_BATCH_ROWS):
-        yield from sql.select(using, *select_keys(using, columns, chunk, is_pending=is_pending))
+        query, values = select_keys(using, columns, chunk, is_pending=is_pending)
+        yield from sql.select(using, query, values)
 
 
 def _select_pending(using: str, columns: str, keys: Iterable[int]) -> Iterator[Any]:
@@ -421,27 +477,29 @@ def _update_pending(
     values: list[Any],
     settings: sql.Settings = sql.UNFLUSHED,
 ) -> int:
+    """Apply a SET clause to the rows that are still pending, and return their number."""
     count = 0
     for chunk in chunked(sorted(keys), MAX_BATCH_ROWS):
         if connections[using].vendor == "mysql":
-            query = f"UPDATE {_mysql_join(chunk)} SET {assignment} WHERE {_IS_WAITING}"
+            query = f"UPDATE {_mysql_join(chunk)} SET {assignment} WHERE {_IS_PENDING}"
             count += sql.execute(using, query, [*chunk, *values])
         else:
             table, condition, key_values = _by_keys(using, chunk)
-            query = f"UPDATE {table} SET {assignment} WHERE {condition} AND {_IS_WAITING}"
+            query = f"UPDATE {table} SET {assignment} WHERE {condition} AND {_IS_PENDING}"
             count += sql.execute(using, query, [*values, *key_values], settings)
     return count
 
 
-def _by_keys(using: str, keys: Collection[int]) -> tuple[str, str, list[Any]]:
+def _by_keys(using: str, keys: Collection[int]) -> sql.KeyLookup:
     return sql.by_keys(using, OutgoingMessage, keys, "gq_outgoing_message")
 
 
 def _mysql_join(keys: Sequence[int]) -> str:
-    """Return a join that selects rows by primary key.
+    """Return a join that selects rows by primary key, with a placeholder for each key.
 
-    With an IN clause, MySQL would scan a small table and block on uncommitted rows.
+    With an IN clause, MySQL would scan a small table and block on uncommitted rows. STRAIGHT_JOIN
+    makes it start from the list of keys instead, and look up each of them.
     """
-    listed = " UNION ALL SELECT ".join(["%s AS id", *["%s"] * (len(keys) - 1)])
+    listed = "SELECT %s AS id" + " UNION ALL SELECT %s" * (len(keys) - 1)
     table = f"{_TABLE} AS message FORCE INDEX (PRIMARY)"
-    return f"(SELECT {listed}) AS listed STRAIGHT_JOIN {table} ON message.id = listed.id"
+    return f"({listed}) AS listed STRAIGHT_JOIN {table} ON message.id = listed.id"

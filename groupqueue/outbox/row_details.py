@@ -36,7 +36,8 @@ def read_contents(queue: str, rows: Sequence[OutboxRow]) -> dict[OutboxRow, Cont
             envelopes = list(stored.values_list("pk", "envelope"))
         for key, data in envelopes:
             with contextlib.suppress(Exception):  # A custom codec can raise anything.
-                contents[by_key[key]] = codec.decode(queries.deserialize(bytes(data)).body)
+                envelope = queries.deserialize(bytes(data))
+                contents[by_key[key]] = codec.decode(envelope.body)
     return contents
 
 
@@ -54,17 +55,22 @@ def explain_rows(queue: PartialQueue, rows: Sequence[OutboxRow]) -> dict[OutboxR
 
 
 def _explain_waiting(queue: PartialQueue, rows: Sequence[OutboxRow]) -> dict[OutboxRow, str]:
-    config, snapshot = conf.get_config(queue.name), queue.snapshot(limit=1)
-    has_workers = snapshot.worker_count > sum(map(is_unresponsive, snapshot.workers))
+    config = conf.get_config(queue.name)
+    snapshot = queue.snapshot(limit=1)
+    unresponsive_workers = [worker for worker in snapshot.workers if is_unresponsive(worker)]
+    has_workers = snapshot.worker_count > len(unresponsive_workers)
     depths = _read_depths(queue, {row.group for row in rows}) if config.max_group_depth else {}
     now = datetime.datetime.now(datetime.UTC)
 
     def explain(row: OutboxRow) -> str:
-        if outage := queue.skipped.get(queue.shards.layout.shard_of(row.group)):
+        shard = queue.shards.layout.shard_of(row.group)
+        outage = queue.skipped.get(shard)
+        if outage:
             return _describe_outage(outage)
         if config.max_group_depth and depths[row.group] >= config.max_group_depth:
             return _("The group is full: MAX_GROUP_DEPTH is %d.") % config.max_group_depth
-        if not has_workers and 0 not in queue.skipped:  # Workers register in shard 0.
+        are_workers_known = 0 not in queue.skipped  # Workers register in shard 0.
+        if are_workers_known and not has_workers:
             return _("No worker is running to send it.")
         if now - row.published_at < NORMAL_WAIT:
             return _("It was just published, and a worker will send it shortly.")

@@ -10,6 +10,8 @@ from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.transport.redis import RedisTransport
 
+_Step = ScriptCall[Any] | float
+
 
 class SlicedFlow:
     """Runs the flows that `start` returns, one after another.
@@ -19,7 +21,8 @@ class SlicedFlow:
 
     def __init__(self, start: Callable[[], Flow[None]]) -> None:
         self._start = start
-        self._suspended: tuple[Flow[None], ScriptCall[Any] | float] | None = None
+        self._suspended: tuple[Flow[None], _Step] | None = None
+        """The unfinished flow and its next step, which has not been performed yet."""
 
     @property
     def is_suspended(self) -> bool:
@@ -32,17 +35,28 @@ class SlicedFlow:
 
     def run(self, transport: RedisTransport, deadline: float) -> None:
         """Continue the current flow or start one, until it ends or `deadline` has passed."""
-        flow, step = self._suspended or (self._start(), 0.0)
-        self._suspended = None
-        try:
-            while self._suspended is None:
-                try:
-                    reply = transport.perform(step) if isinstance(step, ScriptCall) else None
-                except GroupQueueError as error:
-                    step = flow.throw(error)
-                else:
-                    step = flow.send(reply)
-                if time.monotonic() >= deadline:
-                    self._suspended = flow, step
-        except StopIteration:
-            return
+        if self._suspended:
+            flow, step = self._suspended
+        else:
+            flow = self._start()
+            step = 0.0  # The reply to a delay is None, which also starts a generator.
+        self._suspended = None  # A flow that ends or raises an error isn't continued.
+        while True:
+            try:
+                step = _advance(flow, step, transport)
+            except StopIteration:
+                return
+            if time.monotonic() >= deadline:
+                self._suspended = (flow, step)
+                return
+
+
+def _advance(flow: Flow[None], step: _Step, transport: RedisTransport) -> _Step:
+    """Perform a step, pass its reply or error to the flow, and return the flow's next step."""
+    if not isinstance(step, ScriptCall):
+        return flow.send(None)
+    try:
+        reply = transport.perform(step)
+    except GroupQueueError as error:
+        return flow.throw(error)
+    return flow.send(reply)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db import connections, transaction
 from django.db.models import Model
@@ -25,16 +25,25 @@ Settings = Mapping[str, str]
 Fragment = tuple[str, list[Any]]
 """SQL and its parameters."""
 
-# A disabled or misestimated step looks expensive enough to be compiled, which takes far longer.
+# A plan with a disabled or misestimated step looks expensive enough for JIT compilation, which
+# takes far longer than the statement itself.
 INDEXED: Settings = {"enable_seqscan": "off", "enable_sort": "off", "jit": "off"}
 LOOKUP: Settings = {"enable_seqscan": "off"}
-"""Enough for one value of a unique index. Each setting slows a short statement down."""
+"""For looking up one value in a unique index. Further settings would only slow that down."""
 UNFLUSHED: Settings = {**INDEXED, "synchronous_commit": "off"}
-"""For a write that a crash of the database may undo, so that the caller waits for no flush."""
+"""Doesn't wait for the disk. Only for a write that can safely be lost if the database crashes."""
 
 PRIMARY = "PRIMARY"
 
 _encode_json = json.JSONEncoder(ensure_ascii=False).encode
+
+
+class KeyLookup(NamedTuple):
+    """The parts of a statement that finds rows by primary key."""
+
+    table: str
+    condition: str
+    values: list[Any]
 
 
 def select(
@@ -61,25 +70,28 @@ def execute(using: str, sql: str, values: Sequence[Any] = (), settings: Settings
 
 def insert(using: str, sql: str, values: Sequence[Any]) -> int:
     """Like `execute`, for a statement that leaves the planner no choice."""
-    return execute(using, sql, values, {})
+    return execute(using, sql, values, settings={})
 
 
 def scan(using: str, model: type[Model], index: str) -> str:
     """Return a table's name with a hint to use an index, a unique constraint or PRIMARY."""
-    table, vendor = model._meta.db_table, connections[using].vendor
+    table = model._meta.db_table
+    vendor = connections[using].vendor
     if vendor == "postgresql":
         return table
     if vendor == "mysql":
         return f"{table} FORCE INDEX ({index})"
     if index == PRIMARY:
-        return f"{table} NOT INDEXED"
+        return f"{table} NOT INDEXED"  # This leaves SQLite only the primary key.
     if any(constraint.name == index for constraint in model._meta.constraints):
+        # SQLite numbers the indexes of unique constraints. No table has more than one.
         index = f"sqlite_autoindex_{table}_1"
     return f"{table} INDEXED BY {index}"
 
 
 def delete_from(using: str, model: type[Model], index: str) -> str:
     """Return the start of a DELETE statement, up to its WHERE clause."""
+    # MySQL only accepts an index hint in the multiple-table form, `DELETE t FROM t`.
     target = model._meta.db_table if connections[using].vendor == "mysql" else ""
     return f"DELETE {target} FROM {scan(using, model, index)}"
 
@@ -94,25 +106,27 @@ def is_in(using: str, column: str, values: Collection[Any], kind: str = "text") 
     return f"{column} IN {placeholders(values)}", list(values)
 
 
-def by_keys(
-    using: str, model: type[Model], keys: Collection[int], index: str
-) -> tuple[str, str, list[Any]]:
+def by_keys(using: str, model: type[Model], keys: Collection[int], index: str) -> KeyLookup:
     """Return the table, condition and parameters that look up rows by primary key.
 
     `index` is the table's index of message ids.
     """
-    condition, values = is_in(using, "id", keys, "bigint")
+    has_key, values = is_in(using, "id", keys, "bigint")
     if connections[using].vendor != "sqlite":
-        return scan(using, model, PRIMARY), condition, values
-    # SQLite can be forced to use any index but the primary key, which it only trusts for one value.
-    lookup = f"SELECT message_id FROM {model._meta.db_table} WHERE id = input.value"
-    ids = f"SELECT ({lookup}) FROM json_each(%s) AS input"
-    return scan(using, model, index), f"message_id IN ({ids}) AND +{condition}", values * 2
+        return KeyLookup(scan(using, model, PRIMARY), has_key, values)
+    # SQLite may scan the table for a list of primary keys, and no hint prevents that. It always
+    # looks up a single key, so find each key's message id, and then force the index of message ids.
+    message_id = f"SELECT message_id FROM {model._meta.db_table} WHERE id = input.value"
+    message_ids = f"SELECT ({message_id}) FROM json_each(%s) AS input"
+    # Two rows can have the same message id, so check the keys too. The unary plus keeps SQLite
+    # from using that check for the lookup.
+    condition = f"message_id IN ({message_ids}) AND +{has_key}"
+    return KeyLookup(scan(using, model, index), condition, [*values, *values])
 
 
 def is_after(using: str, column: str, value: int, key: int) -> str:
     """Return a condition that continues a scan in the order of `column` and the primary key."""
-    if connections[using].vendor == "mysql":  # It doesn't use an index to compare rows.
+    if connections[using].vendor == "mysql":  # It uses no index for a comparison of tuples.
         return f"({column} > {value:d} OR {column} = {value:d} AND id > {key:d})"
     return f"({column}, id) > ({value:d}, {key:d})"
 
@@ -132,15 +146,18 @@ def union(using: str, parts: Sequence[Fragment]) -> Fragment:
 
 def placeholders(values: Collection[object]) -> str:
     """Return a parenthesised list with a placeholder for each value."""
-    return f"({', '.join(['%s'] * len(values)) or 'NULL'})"
+    if not values:
+        return "(NULL)"  # An empty list would be a syntax error.
+    return "(" + ", ".join(["%s"] * len(values)) + ")"
 
 
 def to_array(values: Iterable[str | int]) -> str:
-    """Return a PostgreSQL array literal.
+    """Return a PostgreSQL array literal, such as `{"a", "b"}`.
 
-    If it were given a list, the driver would adapt each element separately.
+    This is faster than passing a list, whose elements the driver would adapt one by one.
     """
-    return f"{{{_encode_json(list(values))[1:-1]}}}"
+    elements = _encode_json(list(values))[1:-1]  # A JSON array without its brackets.
+    return "{" + elements + "}"
 
 
 def _run(connection: Any, cursor: Any, sql: str, values: Sequence[Any], settings: Settings) -> None:
@@ -154,9 +171,12 @@ def _run(connection: Any, cursor: Any, sql: str, values: Sequence[Any], settings
             _execute_unprepared(connection, cursor, prefix + sql, values)
         else:
             cursor.execute(prefix + sql, values)
-        while connection.Database.__name__ == "psycopg" and cursor.cursor.nextset():
-            pass  # psycopg2 keeps only the last result.
+        # Skip the results of the SET statements. psycopg2 only keeps the last result anyway.
+        if connection.Database.__name__ == "psycopg":
+            while cursor.cursor.nextset():
+                pass
     else:
+        # SET LOCAL would also affect the rest of the application's transaction.
         previous = _replace_settings(connection, settings)
         cursor.execute(sql, values)  # After an error, the rollback restores the settings.
         _replace_settings(connection, previous)
@@ -183,4 +203,5 @@ def _replace_settings(connection: Any, settings: Settings) -> Settings:
     )
     with connection.wrap_database_errors, connection.connection.cursor() as cursor:
         cursor.execute(f"SELECT {columns}")
-        return dict(zip(settings, cursor.fetchone()[::2], strict=True))
+        old_values = cursor.fetchone()[::2]  # Old and new values alternate.
+        return dict(zip(settings, old_values, strict=True))

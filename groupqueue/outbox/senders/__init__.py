@@ -4,5 +4,7 @@ Senders take no locks. Each reads all of a group's rows in order, so a message i
 an earlier one. The server stores each id only once (see `find_relayed` in lua/publish/_outbox.lua),
 so it is safe for several processes to send the same row, or to crash at any point.
 
-`commit` and `backlog` choose the rows to send. A *disposal* decides what then happens to them.
+commit.py and backlog.py choose the rows to send, and base.py sends them. A *disposal* decides what
+then happens to a row: it is deleted (disposal.py), deleted once the replicas have its message
+(confirming.py), or kept (keeping.py).
 """

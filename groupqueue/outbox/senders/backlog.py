@@ -1,9 +1,13 @@
-"""Send the rows that their publishers have left in the outbox."""
+"""Send the rows that their publishers have left in the outbox.
+
+Rows are normally listed oldest first. If most of the oldest rows are in *blocked* groups, such as
+full ones, they would fill every listing and hide the newer rows. The sender then makes one pass
+over the groups in the order of their keys instead, and skips the blocked groups.
+"""
 
 from __future__ import annotations
 
 import time
-from functools import partial
 
 from groupqueue import conf
 from groupqueue.outbox import pending_rows, queries
@@ -19,6 +23,7 @@ from groupqueue.transport.redis import RedisTransport
 MAX_LISTED_ROWS = 10_000
 MAX_SORTED_ROWS = 100_000
 MAX_GROUPS_PER_QUERY = 500
+_BEFORE_FIRST_GROUP = ""
 
 
 class Progress:
@@ -29,9 +34,12 @@ class Progress:
         self.failures = Failures(queue, using, "send the group of message", probe)
         self.unconfirmed = UnconfirmedRows()
         self.last_inherited = 0
-        """Without DURABLE, the key up to which rows must wait; see durable/origins.py."""
+        """Rows up to this key came with a copy of another database, and must not be sent.
+
+        This is only set without DURABLE; see durable/origins.py.
+        """
         self.cursor: str | None = None
-        """While blocked groups hide the others, the key of the last group that was tried."""
+        """During a pass over the groups, the last group key that was tried. Otherwise None."""
 
 
 class BacklogSender(Sender):
@@ -42,7 +50,9 @@ class BacklogSender(Sender):
     ) -> None:
         self._progress = progress or Progress(queue, using)
         super().__init__(queue, using, transport, self._progress.unconfirmed)
-        self._waits: SharedWaits | None = None
+        self._waits = SharedWaits()
+        """Lets all calls of this sender wait for missing replicas only once."""
+        self._has_started = False
 
     @property
     def has_blocked_groups(self) -> bool:
@@ -53,11 +63,12 @@ class BacklogSender(Sender):
         """Send pending rows for up to about `seconds`, and return how many were sent.
 
         Raises:
-            NotConfirmed: After the last row, if some rows were sent but had to be left.
+            NotConfirmed: After the last row, if the replicas didn't confirm some of the rows.
         """
-        before, deadline = self.sent, time.monotonic() + seconds
-        if self._waits is None:
-            self._waits = SharedWaits()
+        sent_before = self.sent
+        deadline = time.monotonic() + seconds
+        if not self._has_started:
+            self._has_started = True
             self._progress.unconfirmed.release_probes(self._using, self._config.shards.layout)
         with shared_waits(self._waits):
             while self.has_more and time.monotonic() < deadline:
@@ -65,10 +76,10 @@ class BacklogSender(Sender):
                     self._send_page()
                 finally:
                     self._send_signals()
-        return self.sent - before
+        return self.sent - sent_before
 
     def retry_restored(self, groups: set[str]) -> None:
-        """Try some of the `broken_groups` again."""
+        """Unblock groups whose lost messages have been restored, and list their rows again."""
         keys = set(map(queries.get_group_key, groups))
         self._worklist.blocked_keys -= keys
         self._worklist.list_again(keys)
@@ -77,52 +88,76 @@ class BacklogSender(Sender):
         if not self._worklist.rows:
             self._worklist.rows = self._list()
         page = self._worklist.take_page()
-        last_inherited = self._progress.last_inherited
-        self._worklist.blocked_keys.update(
-            row.group_key for row in page if row.key <= last_inherited
-        )
-        first_ids = {row.group_key: row.message_id for row in reversed(page)}
-        keys = (row.group_key for row in page)
-        for attempt in self._progress.failures.isolate(keys, self._worklist.blocked_keys):
-            with attempt.catch(first_ids.__getitem__):
-                # The rows are read again, so the listing's age doesn't matter.
+        first_ids: dict[str, str] = {}  # The id of each group's first message, by group key.
+        for row in page:
+            first_ids.setdefault(row.group_key, row.message_id)
+            if row.key <= self._progress.last_inherited:
+                self._worklist.blocked_keys.add(row.group_key)
+
+        def describe_group(group_key: str) -> str:
+            return first_ids[group_key]  # Unlike a group key, an operator can look this up.
+
+        # The first attempt has all healthy groups. If it fails, further attempts find the group
+        # that is the cause, and block it.
+        attempts = self._progress.failures.isolate(first_ids.keys(), self._worklist.blocked_keys)
+        for attempt in attempts:
+            with attempt.catch(describe_group):
                 rows = [row for row in page if row.group_key in attempt.keys]
-                self._send(Listing(rows), time.monotonic(), attempt.limit)
+                # `_send` reads the rows again, so the age of the listing doesn't matter.
+                self._send(Listing(rows), listed_at=time.monotonic(), limit_sql=attempt.limit)
         self._end_page()
 
     def _list(self) -> list[RowInfo]:
-        """Return the next rows, in sending order."""
-        progress, groups = self._progress, None
-        if progress.cursor is None:
-            rows, listed = self._list_sendable(groups, MAX_LISTED_ROWS)
-            if not self._worklist.is_complete and 2 * len(rows) < listed:
-                progress.cursor = ""  # Go through the groups instead, skipping the blocked ones.
-        if progress.cursor is not None:
-            keys = pending_rows.list_group_keys(
-                self._using, self._queue, progress.cursor, MAX_GROUPS_PER_QUERY
-            )
-            groups = set(keys) - self._worklist.blocked_keys
-            rows, _ = self._list_sendable(groups, MAX_LISTED_ROWS)
-            if self._worklist.is_complete:
-                progress.cursor = keys[-1] if len(keys) == MAX_GROUPS_PER_QUERY else None
-        is_complete = self._worklist.is_complete
-        if len(rows) > queries.get_page_size(rows):
-            rows, overdue_groups = self._sort(rows)
-            if overdue_groups and not is_complete:
-                rows, _ = self._sort(self._list_sendable(groups, MAX_SORTED_ROWS)[0])
-        self._worklist.is_complete = is_complete and progress.cursor is None
+        """Return the next rows in sending order, and note whether they are the last ones."""
+        if self._progress.cursor is None:
+            listed = self._query(group_keys=None, limit=MAX_LISTED_ROWS)
+            rows = self._omit_blocked(listed)
+            is_mostly_blocked = len(rows) < len(listed) / 2
+            if self._worklist.is_complete or not is_mostly_blocked:
+                return self._put_in_order(rows, group_keys=None)
+            self._progress.cursor = _BEFORE_FIRST_GROUP
+        return self._list_groups_after(self._progress.cursor)
+
+    def _list_groups_after(self, cursor: str) -> list[RowInfo]:
+        """Return the next rows of the pass over the groups, and advance its cursor."""
+        keys = pending_rows.list_group_keys(self._using, self._queue, cursor, MAX_GROUPS_PER_QUERY)
+        group_keys = set(keys) - self._worklist.blocked_keys
+        rows = self._query(group_keys, MAX_LISTED_ROWS)
+        if self._worklist.is_complete:  # Otherwise, these groups must be listed again.
+            has_more_groups = len(keys) == MAX_GROUPS_PER_QUERY
+            self._progress.cursor = keys[-1] if has_more_groups else None
+        rows = self._put_in_order(rows, group_keys)
+        if self._progress.cursor is not None:
+            self._worklist.is_complete = False
         return rows
 
-    def _list_sendable(self, groups: set[str] | None, limit: int) -> tuple[list[RowInfo], int]:
-        """Return the rows that aren't blocked, and the number including those that are."""
-        skipped = self._disposal.skipped_ids
-        list_rows = (
-            pending_rows.list_queue
-            if groups is None
-            else partial(pending_rows.list_groups, group_keys=groups)
-        )
-        # A cursor can't replace skipping, because keys are not in commit order.
-        rows = list_rows(self._using, self._queue, limit=limit + len(skipped)).rows
-        self._worklist.is_complete = len(rows) < limit + len(skipped)
-        rows = [row for row in rows if row.message_id not in skipped]
-        return [row for row in rows if row.group_key not in self._worklist.blocked_keys], len(rows)
+    def _put_in_order(self, rows: list[RowInfo], group_keys: set[str] | None) -> list[RowInfo]:
+        """Sort the rows of a query for `group_keys`. Add further rows if they may come first."""
+        if len(rows) <= queries.get_page_size(rows):  # The script sorts the rows of a single call.
+            return rows
+        rows, overdue_groups = self._sort(rows)
+        if overdue_groups and not self._worklist.is_complete:
+            # A row beyond the limit may have to be sent before an overdue scheduled row.
+            listed = self._query(group_keys, MAX_SORTED_ROWS)
+            rows, _ = self._sort(self._omit_blocked(listed))
+            self._worklist.is_complete = False  # List again after sending this many rows.
+        return rows
+
+    def _query(self, group_keys: set[str] | None, limit: int) -> list[RowInfo]:
+        """Return the oldest unsent rows of some groups or, given None, of the whole queue.
+
+        Set the worklist's `is_complete` to whether there are no further such rows.
+        """
+        # Rows that await confirmation are listed and then dropped. Starting after their last key
+        # could miss a row, because a lower key can be committed later.
+        skipped_ids = self._disposal.skipped_ids
+        limit += len(skipped_ids)
+        if group_keys is None:
+            listing = pending_rows.list_queue(self._using, self._queue, limit)
+        else:
+            listing = pending_rows.list_groups(self._using, self._queue, group_keys, limit)
+        self._worklist.is_complete = len(listing.rows) < limit
+        return [row for row in listing.rows if row.message_id not in skipped_ids]
+
+    def _omit_blocked(self, rows: list[RowInfo]) -> list[RowInfo]:
+        return [row for row in rows if row.group_key not in self._worklist.blocked_keys]

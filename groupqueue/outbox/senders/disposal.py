@@ -25,8 +25,8 @@ class Reply(NamedTuple):
     result: RelayResult
     committed_ms: Mapping[str, int]
     """If any message has a time-based option, the commit times on the server's clock."""
-    call_id: str
-    """The call's id, if the replicas didn't confirm it."""
+    unconfirmed_call_id: str
+    """The call's id if the replicas didn't confirm it, or else an empty string."""
 
     @property
     def accepted(self) -> list[Row]:
@@ -51,12 +51,19 @@ class Outcome(NamedTuple):
 
 
 class Disposal:
-    """Deletes sent rows. Subclasses wait for replicas first, or keep the rows."""
+    """Deletes sent rows. Subclasses wait for replicas first, or keep the rows.
+
+    For each page, a sender calls `prepare`, then `send` and `dispose` for each shard, and then
+    `end_page`. After the last page, it calls `finish`.
+    """
 
     needs_tails = False
+    """Whether the listing for `prepare` must have each group's last kept row."""
 
     def __init__(self, queue: str, using: str, transport: RedisTransport) -> None:
-        self._queue, self._using, self._transport = queue, using, transport
+        self._queue = queue
+        self._using = using
+        self._transport = transport
 
     @property
     def skipped_ids(self) -> Collection[str]:
@@ -76,13 +83,14 @@ class Disposal:
         return set()
 
     def send(self, prefix: str, build: CallBuilder) -> tuple[RelayResult, str]:  # noqa: ARG002
-        """Perform a call, and return its result and `Reply.call_id`."""
+        """Perform a call, and return its result and `Reply.unconfirmed_call_id`."""
         return self._transport.perform(build()), ""
 
     def dispose(self, reply: Reply) -> Outcome:
         """Deal with the rows of a call that the shard has accepted."""
-        queries.delete(self._using, rows := reply.accepted)
-        return Outcome(rows)
+        rows = reply.accepted
+        queries.delete(self._using, rows)
+        return Outcome(sent=rows)
 
     def restore(self, groups: Collection[str]) -> set[str]:
         """Restore `Outcome.broken` groups if that is quick. Return those that are still broken."""

@@ -1,4 +1,13 @@
-"""With DURABLE, keep a sent row or leave it pending. See docs/internals/durability.md."""
+"""With DURABLE, keep a sent row or leave it pending. See docs/internals/durability.md.
+
+The shard gives each message a *position*. To *keep* a row is to move it from the outbox to the kept
+rows, along with that position. A group's last kept row is its *tail*. Each call names its groups'
+tails, and if the shard has lost a tail, the group is *broken* and must be restored first.
+
+Most messages finish within moments, so a publisher usually saves the move and *leaves* its sent
+rows pending. For the group's next publisher, those rows are *predecessors*: it doesn't send them
+again, but passes their ids so that the shard can verify that it has them.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +49,7 @@ class KeepingDisposal(Disposal):
         super().__init__(queue, using, transport)
         self._rows = KeptRows(queue, using)
         self._tails: dict[str, Tail] = {}
+        """The tails of the current page's groups, by group key."""
         self._predecessors: dict[str, list[str]] | None = None
         """If the page's rows may stay pending, the ids of the rows before them, by group."""
 
@@ -49,8 +59,8 @@ class KeepingDisposal(Disposal):
         if not self._may_leave(relevant, own):
             return listing.rows
         own_rows = []
-        group_names: dict[str, str] = {}
-        earlier_ids: dict[str, list[str]] = {}
+        group_names: dict[str, str] = {}  # By group key, once one of the own rows has been seen.
+        earlier_ids: dict[str, list[str]] = {}  # By group key, the rows before the own rows.
         for row in relevant.rows:
             if row.message_id in own:
                 own_rows.append(row)
@@ -69,14 +79,20 @@ class KeepingDisposal(Disposal):
         return own_rows
 
     def prepare(self, listing: Listing, own_ids: Collection[str]) -> set[str]:
-        """Note the tails, and return the keys of the groups that have inherited rows."""
+        """Note the tails, and return the keys of the groups that have inherited rows.
+
+        An *inherited* row came with a copy of another database. Its group waits for an operator.
+        """
         self._tails = listing.tails or {}
         flow = origins.establish(self._rows, listing.origin, own_ids)
         inherited = perform_flow(flow, self._transport.perform)
         if not inherited:
             return set()
-        kept = {key for key, tail in self._tails.items() if tail.key <= inherited.kept}
-        return kept | {row.group_key for row in listing.rows if row.key <= inherited.pending}
+        with_kept_rows = {
+            group_key for group_key, tail in self._tails.items() if tail.key <= inherited.kept
+        }
+        with_pending_rows = {row.group_key for row in listing.rows if row.key <= inherited.pending}
+        return with_kept_rows | with_pending_rows
 
     def send(self, prefix: str, build: CallBuilder) -> tuple[RelayResult, str]:  # noqa: ARG002
         """Send rows along with their groups' tails."""
@@ -84,13 +100,14 @@ class KeepingDisposal(Disposal):
         return self._transport.perform(call), ""
 
     def end_page(self) -> None:
-        """Move the rows of any further pages."""
+        """Forget the predecessors. Only the rows of the first page may stay pending."""
         self._predecessors = None
 
     def dispose(self, reply: Reply) -> Outcome:
         """Keep the rows that the shard has stored, and delete those that it didn't need."""
         may_leave = reply.result.may_leave
         stored = self._get_stored(reply)
+        # A stored message is durable once its row is kept, or at once if the row may stay pending.
         if stored and not may_leave:
             durable_ids = self._rows.keep(stored)
         else:
@@ -112,6 +129,7 @@ class KeepingDisposal(Disposal):
         sent_ids = durable_ids | unneeded_ids
         sent = [row for row in reply.accepted if row.envelope.id in sent_ids]
         queries.delete(self._using, [row for row in sent if row.envelope.id in unneeded_ids])
+        # A missing tail may just have finished. It was only lost if its row still exists.
         broken = set(self._rows.confirm_lost(missing_tail_ids).values())
         return Outcome(sent, outdated_keys, broken, are_pending=may_leave)
 
@@ -124,11 +142,13 @@ class KeepingDisposal(Disposal):
         result = reply.result
         last_positions = {key: tail.position for key, tail in self._tails.items()}
         stored = []
-        for (position, due_ms), row in sorted(zip(result.kept, reply.rows, strict=True)):
+        by_position = sorted(zip(result.kept, reply.rows, strict=True))
+        for (position, due_ms), row in by_position:
             if position <= NOT_STORED:  # A negative position rejects the whole group.
                 continue
             group_key = queries.get_group_key(row.envelope.group)
             previous = last_positions.get(group_key, 0)
+            # Like the script, treat a commit time in the shard's future as its current time.
             committed_ms = min(reply.committed_ms.get(row.envelope.id, 0), result.now_ms)
             stored.append(Accepted(row, position, previous, committed_ms, due_ms))
             last_positions[group_key] = position
@@ -157,21 +177,30 @@ class KeepingDisposal(Disposal):
         )
 
     def _describe_tail(self, group: str) -> str:
-        tail = self._tails.get(queries.get_group_key(group)) if self._tails else None
+        """Return a group's tail as the script expects it, or an empty string if it has none."""
+        if not self._tails:  # Saves computing the group key.
+            return ""
+        tail = self._tails.get(queries.get_group_key(group))
         return f"{tail.message_id}:{tail.position}" if tail else ""
 
 
 def _omit_unordered_rows(listing: Listing, own: Mapping[str, Envelope]) -> Listing:
-    """Return a listing without the other rows, pending or kept, in the groups of `concurrency`.
+    """Remove other transactions' rows and the tails from a listing's unordered groups.
 
-    Many processes publish to such a group at once, and none of its calls has to wait for another.
+    The group of a task with `concurrency` is unordered. Many processes publish to it at once, and
+    none of the task's calls has to wait for another.
     """
     groups = {envelope.group for envelope in own.values()}
-    keys = {queries.get_group_key(name) for name in groups if name.startswith(CONCURRENCY_PREFIX)}
-    if not keys or listing.tails is None:
+    unordered_keys = {
+        queries.get_group_key(name) for name in groups if name.startswith(CONCURRENCY_PREFIX)
+    }
+    if not unordered_keys or listing.tails is None:
         return listing
+    # A group with too many pending rows stays in the listing, so that this sender moves them.
     rows_per_group = Counter(row.group_key for row in listing.rows)
-    keys = {key for key in keys if rows_per_group[key] <= MAX_UNORDERED_ROWS}
-    rows = [row for row in listing.rows if row.message_id in own or row.group_key not in keys]
-    tails = {key: tail for key, tail in listing.tails.items() if key not in keys}
+    omitted_keys = {key for key in unordered_keys if rows_per_group[key] <= MAX_UNORDERED_ROWS}
+    rows = [
+        row for row in listing.rows if row.message_id in own or row.group_key not in omitted_keys
+    ]
+    tails = {key: tail for key, tail in listing.tails.items() if key not in omitted_keys}
     return listing._replace(rows=rows, tails=tails)

@@ -15,16 +15,22 @@ from groupqueue.outbox.senders.keeping import KeepingDisposal
 
 
 class SentRowKeeper(Sender):
-    """Stores no message, and so works even if Redis is full."""
+    """Moves sent rows from the outbox to the kept rows.
+
+    It only asks the shards for the messages' positions, so it works even if Redis is full.
+    """
 
     def keep(self, group_keys: set[str]) -> None:
         """Keep the pending rows of these groups, as far as their shards have them."""
         self._disposal = _LookupDisposal(self._queue, self._using, self._transport)
+        limit = queries.MAX_BATCH_ROWS
         while self.has_more:
-            keys, limit = group_keys - self._worklist.blocked_keys, queries.MAX_BATCH_ROWS
+            # A row that its shard doesn't have blocks its group, so it isn't listed again.
+            keys = group_keys - self._worklist.blocked_keys
             rows = pending_rows.list_groups(self._using, self._queue, keys, limit).rows
             page = rows[: queries.get_page_size(rows)]
-            self._worklist.is_complete = len(page) == len(rows) < limit
+            has_listed_all = len(rows) < limit
+            self._worklist.is_complete = has_listed_all and len(page) == len(rows)
             try:
                 if page:
                     self._send(Listing(page), time.monotonic())
@@ -34,9 +40,12 @@ class SentRowKeeper(Sender):
 
 
 class _LookupDisposal(KeepingDisposal):
+    """Calls the script `keep_sent`, which replies like a durable send but stores no message."""
+
     def send(self, prefix: str, build: CallBuilder) -> tuple[RelayResult, str]:  # noqa: ARG002
         call = keep_sent(build(get_tail=self._describe_tail))
         return self._transport.perform(call), ""
 
     def restore(self, groups: Collection[str]) -> set[str]:
-        return set(groups)  # The caller may be about to change their kept rows.
+        """Restore nothing, because the caller may be about to change the groups' kept rows."""
+        return set(groups)
