@@ -285,7 +285,7 @@ end
 
 local function store_messages(shard, new_messages, staged, arrival)
   local claimable = append(shard, staged, arrival)
-  -- `has_free_slot` is set if a concurrent group can start another message; see set_width.
+  -- `has_free_slot` is set if a concurrent group can start another message; see offer_slot.
   local should_wake = claimable > 0 or shard.has_free_slot
   local earliest_due
   if shard.size.scheduled > 0 then
