@@ -64,7 +64,7 @@ def _describe_calls(
         first = call.deliveries[0]
         progress = None
         if reporter := first.reporter:
-            _report_number, progress = reporter.latest
+            progress = reporter.latest.progress
         yield RunningCall(
             topic=first.topic,
             name=first.name,
