@@ -222,3 +222,13 @@ def test_burst_worker_polls_again_if_handler_finishes_during_fetch(monkeypatch) 
     dispatcher._check_limits(time.monotonic())
 
     assert (empty.is_drained, empty.next_due) == (False, 0.0)
+
+
+@pytest.mark.parametrize(("is_connected", "groups"), [(True, 0), (False, 1)])
+def test_isolation_process_settles_before_claiming_except_in_an_outage(is_connected, groups):
+    dispatcher, [client, _] = make_dispatcher(FakeClient, FakeClient, is_isolated=True)
+    client.add_lease()
+    dispatcher.table.give_back(dispatcher.table.take_claimed())
+    client.is_connected = is_connected
+
+    assert dispatcher._groups_to_claim() == groups
