@@ -26,6 +26,7 @@ from groupqueue.integrations.prometheus import worker_metrics
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.supervisor.health import Health
+from groupqueue.worker.supervisor.process_status import ProcessStatus
 from support.servers import free_port
 from tests.markdown import DOCS
 
@@ -105,7 +106,7 @@ def test_dashboard_and_alerts_only_use_exported_metrics(client: Client, settings
     transport.perform(
         calls.worker.report_metrics(transport.prefix, [("note", TopicStats(handled=1))])
     )
-    status = {"longest": [("default", "note", 1)]}
+    status = ProcessStatus(longest_calls=[("default", "note", 1)])
     worker = Health([SimpleNamespace(process="runs", status=status, is_done=True)])
     worker.add_metrics("default", "note", "handled=1")
     text = client.get("/queues/metrics", **TOKEN).content.decode() + worker_metrics(worker)

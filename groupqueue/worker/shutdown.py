@@ -154,7 +154,7 @@ class Shutdown:
         timer.start()
 
     def _exit(self, has_crashed: Callable[[OwnedLease], bool]) -> None:
-        """Save what can be saved, and end the process without waiting for its handlers."""
+        """Flush telemetry, hand over the leases and exit, without waiting for the handlers."""
         self._exit_lock.acquire()  # Never released, so that no other thread repeats these steps.
         try:
             self._dispatcher.close(FINAL_FETCH_SECONDS)
