@@ -54,28 +54,20 @@ class KeepingDisposal(Disposal):
         """If the page's rows may stay pending, the ids of the rows before them, by group."""
 
     def choose_rows(self, listing: Listing, own: Mapping[str, Envelope]) -> list[RowInfo]:
-        """Return only the commit's own rows if they can stay pending, or else all rows."""
+        """Return only the commit's own rows if they can stay pending, or else all rows.
+
+        In the first case, remember the other rows as predecessors for `send`.
+        """
         relevant = _omit_unordered_rows(listing, own)
         if not self._may_leave(relevant, own):
             return listing.rows
-        own_rows = []
-        group_names: dict[str, str] = {}  # By group key, once one of the own rows has been seen.
-        earlier_ids: dict[str, list[str]] = {}  # By group key, the rows before the own rows.
-        for row in relevant.rows:
-            if row.message_id in own:
-                own_rows.append(row)
-                group_names[row.group_key] = own[row.message_id].group
-            elif row.group_key in group_names:
-                # Another transaction's later row may have been sent first. After a loss, pending
-                # rows are sent by key, which would reverse the two.
-                return listing.rows
-            else:
-                earlier_ids.setdefault(row.group_key, []).append(row.message_id)
-        if earlier_ids.keys() - group_names.keys():  # Another sender has taken a group's own rows.
-            return listing.rows
+        own_rows = [row for row in relevant.rows if row.message_id in own]
         if queries.get_page_size(own_rows) < len(own_rows):  # Predecessors apply to one page.
             return listing.rows
-        self._predecessors = {group_names[key]: ids for key, ids in earlier_ids.items()}
+        predecessors = _find_predecessors(relevant.rows, own)
+        if predecessors is None:
+            return listing.rows
+        self._predecessors = predecessors
         return own_rows
 
     def prepare(self, listing: Listing, own_ids: Collection[str]) -> set[str]:
@@ -105,16 +97,9 @@ class KeepingDisposal(Disposal):
 
     def dispose(self, reply: Reply) -> Outcome:
         """Keep the rows that the shard has stored, and delete those that it didn't need."""
-        may_leave = reply.result.may_leave
-        stored = self._get_stored(reply)
-        # A stored message is durable once its row is kept, or at once if the row may stay pending.
-        if stored and not may_leave:
-            durable_ids = self._rows.keep(stored)
-        else:
-            durable_ids = {item.row.envelope.id for item in stored}
-
-        unneeded_ids = set()
-        outdated_keys = set()
+        durable_ids = self._keep_or_leave(reply)
+        unneeded_ids = set()  # Messages such as duplicates, whose rows can be deleted.
+        outdated_keys = set()  # Groups that must be listed and sent again.
         missing_tail_ids = set()
         for (position, _due_ms), row in zip(reply.result.kept, reply.rows, strict=True):
             if position == NOT_STORED:
@@ -131,11 +116,20 @@ class KeepingDisposal(Disposal):
         queries.delete(self._using, [row for row in sent if row.envelope.id in unneeded_ids])
         # A missing tail may just have finished. It was only lost if its row still exists.
         broken = set(self._rows.confirm_lost(missing_tail_ids).values())
-        return Outcome(sent, outdated_keys, broken, are_pending=may_leave)
+        return Outcome(sent, outdated_keys, broken, are_pending=reply.result.may_leave)
 
     def restore(self, groups: Collection[str]) -> set[str]:
         """Restore the groups that fit in one call, and return the others."""
         return Restorer(self._rows).restore_now(groups, self._transport.perform, is_quick=True)
+
+    def _keep_or_leave(self, reply: Reply) -> set[str]:
+        """Keep the stored rows unless they may stay pending. Return the ids that succeeded."""
+        stored = self._get_stored(reply)
+        if not stored:
+            return set()
+        if reply.result.may_leave:
+            return {item.row.envelope.id for item in stored}
+        return self._rows.keep(stored)
 
     def _get_stored(self, reply: Reply) -> list[Accepted]:
         """Return the rows that the shard has given a position, each linked to the one before it."""
@@ -182,6 +176,32 @@ class KeepingDisposal(Disposal):
             return ""
         tail = self._tails.get(queries.get_group_key(group))
         return f"{tail.message_id}:{tail.position}" if tail else ""
+
+
+def _find_predecessors(
+    rows: list[RowInfo], own: Mapping[str, Envelope]
+) -> dict[str, list[str]] | None:
+    """Return the ids of other transactions' rows, by group name.
+
+    Return None unless each of those rows precedes this commit's own rows in its group.
+    """
+    own_groups: dict[str, str] = {}  # The group names of the own rows so far, by group key.
+    earlier_ids: dict[str, list[str]] = {}
+    for row in rows:
+        if row.message_id in own:
+            own_groups[row.group_key] = own[row.message_id].group
+        elif row.group_key in own_groups:
+            # Another transaction's later row may have been sent first. After a loss, pending rows
+            # are sent by key, which would reverse the two.
+            return None
+        else:
+            earlier_ids.setdefault(row.group_key, []).append(row.message_id)
+    predecessors = {}
+    for group_key, ids in earlier_ids.items():
+        if group_key not in own_groups:  # Another sender has already taken this commit's rows.
+            return None
+        predecessors[own_groups[group_key]] = ids
+    return predecessors
 
 
 def _omit_unordered_rows(listing: Listing, own: Mapping[str, Envelope]) -> Listing:
