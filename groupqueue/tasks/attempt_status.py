@@ -138,7 +138,7 @@ class Attempt:
             except GroupQueueError:  # The settlement still carries the result.
                 self._record_locally("SUCCESSFUL", self._encoded_value)
         elif self.has_finish_receivers:
-            self._record_locally("SUCCESSFUL", self._encoded_value)
+            self._record_locally("SUCCESSFUL", self._encoded_value)  # Results aren't stored.
 
         if self._result is None:
             return  # Nothing receives or logs the signal.
@@ -155,7 +155,7 @@ class Attempt:
         `_record`.
         """
         detail = self._config.codec.encode(self._delivery.topic, serialize_error(error), None)
-        self._start_locally()
+        self._start_locally()  # These entries are used if Redis doesn't return the record.
         try:
             self._record(state, detail, unrecorded)
         except StaleLease:

@@ -94,7 +94,7 @@ def _build_task_schedule(
         schedule = replace(schedule, group=generated_group)
     else:  # Without a named group, the schedule has defaulted to the task's path.
         task = copy_task(task, group=to_plain_string(schedule.group))
-    # All ticks would have the same dedup key, so later ticks would be dropped as duplicates.
+    # Ticks don't use the dedup key, so don't apply its rule, which may need arguments.
     options = options | {"dedup_key": None}
     message = build_message(task, args=[], kwargs={}, group=schedule.group, options=options)
     result_ms = get_record_ms(message)

@@ -280,6 +280,23 @@ def test_running_task_stops_and_once_rolls_back(
     assert (get_queue().snapshot().dead_letters, cancel(result)) == (0, False)
 
 
+@pytest.mark.django_db(transaction=True)
+def test_commit_hook_cannot_cancel_a_once_task(define: Define) -> None:
+    def stop() -> None:
+        raise TaskCancelled
+
+    def work() -> None:
+        Group.objects.create(name="committed")
+        transaction.on_commit(stop)
+
+    result = define_job(define, work, "once=True").enqueue()
+
+    run = run_until_empty(raise_errors=False, advance_parked=True)
+
+    result.refresh()
+    assert (run.processed, result.status, Group.objects.count()) == (1, "SUCCESSFUL", 1)
+
+
 def test_task_may_wrap_the_error_of_its_check(define: Define) -> None:
     def work() -> None:
         cancel(result)

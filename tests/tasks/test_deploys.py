@@ -118,6 +118,7 @@ def test_transient_errors_count_towards_the_attempts_of_a_missing_task(define: D
     "case",
     [
         "deleted",
+        "module deleted",
         "undecorated",
         "wrapped",
         "renamed",
@@ -148,6 +149,8 @@ def test_tick_is_dropped_only_if_its_task_is_deleted(
     if case == "declared":
         share()
     switch_release(define, NEW_SOURCES.get(case, ""))
+    if case == "module deleted":
+        monkeypatch.delitem(sys.modules, "tests.jobs")
     if case == "broken":
         (tmp_path / "jobs.py").write_text("import missing_package")
         monkeypatch.setattr("tests.__path__", [str(tmp_path), *sys.modules["tests"].__path__])
@@ -164,7 +167,7 @@ def test_tick_is_dropped_only_if_its_task_is_deleted(
 
     actions = [vars(entry).get("action") for entry in caplog.records]
     assert (queue.explain("g").group.depth, "tick_dropped" in actions) == (
-        (0, True) if case in ("deleted", "undecorated") else (1, False)
+        (0, True) if case in ("deleted", "module deleted", "undecorated") else (1, False)
     )
 
 

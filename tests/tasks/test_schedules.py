@@ -209,3 +209,11 @@ def test_pause_that_stops_a_task_skips_its_ticks(
         for name in ("report", "fetch")
     }
     assert set(jobs.calls) == {"report", "fetch"} - paused
+
+
+def test_dedup_key_does_not_apply_to_scheduled_calls(define: Define) -> None:
+    define("@task(every=EVERY, dedup_key='{site}')\ndef report(**filters): ...", EVERY=EVERY)
+
+    for _ in range(2):
+        run_now(get_queue(), "tests.jobs.report")
+        assert run_until_empty().processed == 1

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import threading
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from groupqueue.transport.deadlines import time_limit
 from groupqueue.worker.execution import connection_limits
 from groupqueue.worker.execution.connection_limits import (
     CONNECTIONS_PER_CALL,
     STALL_SECONDS,
     CallPermits,
+    ConnectionLimit,
 )
 
 
@@ -38,3 +42,19 @@ def test_each_stall_adds_one_permit_and_steady_releases_add_none(
     permits.acquire()
     permits.acquire()
     assert waits == [STALL_SECONDS, STALL_SECONDS]
+
+
+def test_thread_with_a_deadline_connects_without_a_permit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection_limits, "connections", Mock(settings={}))
+    limit = ConnectionLimit(persistent_permits=threading.Semaphore(0))
+    permits = Mock(CallPermits)
+
+    def connect() -> None:
+        limit._connect(Mock(), {})
+
+    with time_limit(3600):
+        limit.run(permits, connect)
+    permits.acquire.assert_not_called()
+
+    limit.run(permits, connect)
+    permits.acquire.assert_called_once()
