@@ -23,18 +23,13 @@ MAX_PROMOTED, MAX_TRIMMED = 1, 1
 
 # Sets of (original, replacement) Lua snippets. A set applies only if all of its snippets match.
 LIMIT_PATCHES: tuple[tuple[tuple[str, str], ...], ...] = (
-    (
-        (
-            "DEAD_LETTER_CHUNK_SIZE, DEAD_LETTER_RETRY_MS = 100,",
-            "DEAD_LETTER_CHUNK_SIZE, DEAD_LETTER_RETRY_MS = 2,",
-        ),
-    ),
+    (("DEAD_LETTER_CHUNK_SIZE = 100", "DEAD_LETTER_CHUNK_SIZE = 2"),),
     (("DROP_CHUNK_SIZE = 100", "DROP_CHUNK_SIZE = 2"),),
-    (("MAX_MESSAGES = 10, 1000,", "MAX_MESSAGES = 10, 3,"),),
+    (("MAX_DROPPED = 1000", "MAX_DROPPED = 3"),),
     (("_READ_SIZE = 16", "_READ_SIZE = 1"),),
-    (("MAX_PROMOTED_BYTES = 1000,", f"MAX_PROMOTED_BYTES = {MAX_PROMOTED},"),),
+    (("MAX_PROMOTED = 1000", f"MAX_PROMOTED = {MAX_PROMOTED}"),),
     (("MAX_TRIMMED = 500", f"MAX_TRIMMED = {MAX_TRIMMED}"),),
-    (("SEARCH_CHUNK_SIZE = 1000, 50", "SEARCH_CHUNK_SIZE = 1000, 1"),),
+    (("SEARCH_CHUNK_SIZE = 50", "SEARCH_CHUNK_SIZE = 1"),),
     (("#values, 1000 do", "#values, 2 do"), ("start + 999, #values", "start + 1, #values")),
 )
 

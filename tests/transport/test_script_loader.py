@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import zipfile
 from types import SimpleNamespace
 
@@ -20,6 +21,11 @@ SCRIPT = "-- FLAGS\n--@include a\n"
 def assemble(script: str, library: str = "") -> str:
     with lua_files.override({"area/x.lua": script, "common/_library.lua": library}):
         return scripts.load("x").source
+
+
+def parse_literal(text: str) -> object:
+    """Parse a Lua number or string, whose escapes are decimal."""
+    return json.loads(re.sub(r"\\(\d+)", lambda match: chr(int(match[1])), text))
 
 
 def test_only_included_sections_are_sent():
@@ -52,8 +58,9 @@ def test_constants_are_substituted_in_scripts_and_sections():
 
 def test_constants_match_their_python_counterparts():
     published_end = ID_LENGTH + TIMESTAMP_LENGTH
+    constants = scripts._index().constants
 
-    assert {name: json.loads(value.text) for name, value in scripts._index().constants.items()} == {
+    assert {name: parse_literal(value.text) for name, value in constants.items()} == {
         "FORGOTTEN_TTL_MS": 60_000,
         "ID_LENGTH": ID_LENGTH,
         "PUBLISHED_START": ID_LENGTH + 1,
@@ -70,8 +77,22 @@ def test_constants_match_their_python_counterparts():
         "LEASE_TOKEN": 2,
         "LEASE_DELIVERIES": 3,
         "LEASE_FAILURES": 4,
+        "LEASE_TIER": 5,
         "LEASE_ELEMENT": 6,
         "LEASE_REST": 7,
+        "LEASE_MARK_ISOLATED": "",
+        "LEASE_MARK_LAST": 0,
+        "PLACEMENT_GROUP": 1,
+        "PLACEMENT_TIER": 2,
+        "PLACEMENT_DUE": 3,
+        "PLACEMENT_REMAINING": 4,
+        "TASK_RECORD_GROUP": 1,
+        "TASK_RECORD_BODY": 2,
+        "TASK_RECORD_FIRST_ENTRY": 3,
+        "HISTORY_RUN_END": "\xfc",
+        "HISTORY_ENTRY_START": "\xfd",
+        "HISTORY_SEPARATOR": "\xfe",
+        "WHOLE_QUEUE": "",
         "ONE_MICROSECOND": 0.001,
         "WAIT_INDEFINITELY": -1,
         "SLOT_NONE": "0",

@@ -17,8 +17,9 @@
 -- Return the parent of a subgroup, or nil for any other group. Subgroups are named "<group>\255<id>". Byte
 -- 255 never occurs in UTF-8, so the name cannot collide with a user's group.
 local function get_parent_group(group)
-  if string.byte(group, -ID_LENGTH - 1) ~= 255 then return nil end
-  return string.sub(group, 1, -ID_LENGTH - 2)
+  local separator_position = -ID_LENGTH - 1
+  if string.byte(group, separator_position) ~= 255 then return nil end
+  return string.sub(group, 1, separator_position - 1)
 end
 
 --@define get_subgroup_name
@@ -35,12 +36,14 @@ end
 --@include has_flag
 --@include get_subgroup_name
 local function get_lease_name(shard, group, id)
-  local subgroup = has_flag(shard, "wide") and get_subgroup_name(group, id)
-  return subgroup and redis.call("EXISTS", shard.prefix .. ":q:" .. subgroup) == 1 and subgroup or group
+  if not has_flag(shard, "wide") then return group end
+  local subgroup = get_subgroup_name(group, id)
+  if redis.call("EXISTS", shard.prefix .. ":q:" .. subgroup) == 1 then return subgroup end
+  return group
 end
 
 --@define get_subgroups
--- Return up to 1,000 subgroups of a concurrent group, optionally filtered by slot state (see offer_slot).
+-- Return up to 1,000 subgroups of a concurrent group, optionally filtered by slot state.
 --@include has_flag
 --@include try_read
 --@include get_parent_group
@@ -63,8 +66,8 @@ end
 -- Return a group's concurrency limit, or nil if it is not a concurrent group.
 --@include has_flag
 local function get_width(shard, group)
-  local width = has_flag(shard, "wide") and redis.call("HGET", shard.prefix .. ":wide", group)
-  return width and tonumber(width) or nil
+  if not has_flag(shard, "wide") then return nil end
+  return tonumber(redis.call("HGET", shard.prefix .. ":wide", group))
 end
 
 --@define set_width
@@ -81,7 +84,10 @@ local function set_width(shard, group, width)
   local is_generated = string.sub(group, 1, #CONCURRENCY_PREFIX) == CONCURRENCY_PREFIX
   if not previous and width == "1" and not is_generated then return end
   redis.call("HSET", shard.prefix .. ":wide", group, width)
-  if not previous then return set_flag(shard, "wide", true) end
+  if not previous then
+    set_flag(shard, "wide", true)
+    return
+  end
   if not try_read("ZCARD", shard.prefix .. ":places:" .. group) then return end
   for _ = previous + 1, tonumber(width) do
     if not offer_slot(shard, group) then break end
@@ -118,22 +124,25 @@ local FULL_RECHECK_MS = 60000 -- Fallback for a lost slot; offer_slot normally w
 local HEAD_STATE_HASHES = { "attempts", "failures", "outages", "errors", "unhandled", "details" }
 
 -- A head that was delivered before its group became concurrent keeps its counters and error.
-local function move_head_state(shard, parent, group)
+local function move_head_state(shard, parent, subgroup)
   for _, name in ipairs(HEAD_STATE_HASHES) do
-    local value = (shard.size[name] or shard.size.errors) > 0
-      and redis.pcall("HGET", shard.prefix .. ":" .. name, parent)
+    -- open_shard doesn't measure every hash. The unmeasured ones are empty if `errors` is empty.
+    local size = shard.size[name] or shard.size.errors
+    local value = size > 0 and redis.pcall("HGET", shard.prefix .. ":" .. name, parent)
     if type(value) == "string" then
-      redis.call("HSET", shard.prefix .. ":" .. name, group, value)
+      redis.call("HSET", shard.prefix .. ":" .. name, subgroup, value)
       redis.call("HDEL", shard.prefix .. ":" .. name, parent)
-      redis.call("DEL", shard.prefix .. ":batch:" .. parent)
-      if name == "attempts" then move_blame(shard, parent, group) end
+      redis.call("DEL", shard.prefix .. ":batch:" .. parent) -- A concurrent group has no batches.
+      if name == "attempts" then move_blame(shard, parent, subgroup) end
     end
   end
   redis.call("HDEL", shard.prefix .. ":holders", parent)
 end
 
 local function start_next(shard, parent, tier, width)
-  local prefix, list, slots_key = shard.prefix, shard.prefix .. ":q:" .. parent, shard.prefix .. ":places:" .. parent
+  local prefix = shard.prefix
+  local list = prefix .. ":q:" .. parent
+  local slots_key = prefix .. ":places:" .. parent
   local element = redis.pcall("LINDEX", list, 0)
   -- The group may still hold a lease from before it became concurrent.
   if type(element) ~= "string" or redis.call("EXISTS", prefix .. ":lock:" .. parent) == 1 then
@@ -144,23 +153,29 @@ local function start_next(shard, parent, tier, width)
     drop_expired(shard, parent, tier)
     return nil
   end
-  local is_full = not try_read("ZCARD", slots_key) or redis.call("ZCOUNT", slots_key, "1", "1") >= width
+
+  local has_damaged_slots = not try_read("ZCARD", slots_key)
+  local is_full = has_damaged_slots or redis.call("ZCOUNT", slots_key, SLOT_IN_FLIGHT, SLOT_IN_FLIGHT) >= width
   if is_full or is_holding(shard, element) then
-    place_groups(shard, { { parent, tier, format_score(shard.now + (is_full and FULL_RECHECK_MS or 0)), 1 } })
+    local delay_ms = is_full and FULL_RECHECK_MS or 0 -- place_groups adds the delay of a holding head.
+    local remaining = 1 -- place_groups only needs to know that the group isn't empty.
+    place_groups(shard, { { parent, tier, format_score(shard.now + delay_ms), remaining } })
     return nil
   end
-  local group = get_subgroup_name(parent, element)
-  if not try_read("LLEN", prefix .. ":q:" .. group) then -- Wait for an operator to repair the key.
-    handle_damaged_group(shard, parent, tier, {})
+
+  local subgroup = get_subgroup_name(parent, element)
+  if not try_read("LLEN", prefix .. ":q:" .. subgroup) then -- Wait for an operator to repair the key.
+    local error_reply = {}
+    handle_damaged_group(shard, parent, tier, error_reply)
     return nil
   end
   redis.call("LPOP", list)
-  redis.call("RPUSH", prefix .. ":q:" .. group, element)
-  redis.call("HSET", prefix .. ":prio", group, tier)
-  redis.call("ZADD", slots_key, "1", group)
-  move_head_state(shard, parent, group)
+  redis.call("RPUSH", prefix .. ":q:" .. subgroup, element)
+  redis.call("HSET", prefix .. ":prio", subgroup, tier)
+  redis.call("ZADD", slots_key, SLOT_IN_FLIGHT, subgroup)
+  move_head_state(shard, parent, subgroup)
   place_groups(shard, { { parent, tier, format_score(shard.now), redis.call("LLEN", list) } })
-  return group
+  return subgroup
 end
 
 --@define acquire_slot
@@ -170,33 +185,29 @@ end
 --@include get_width
 local SLOT_RECHECK_MS = 60000 -- Fallback for a lost slot; offer_slot normally wakes the subgroup earlier.
 
-local function acquire_slot(shard, group, tier, parent)
+local function acquire_slot(shard, subgroup, tier, parent)
   local slots_key = shard.prefix .. ":places:" .. parent
-  local in_flight = try_read("ZCARD", slots_key) and redis.call("ZCOUNT", slots_key, "1", "1")
+  local has_valid_slots = try_read("ZCARD", slots_key) ~= false
+  local in_flight = has_valid_slots and redis.call("ZCOUNT", slots_key, SLOT_IN_FLIGHT, SLOT_IN_FLIGHT)
   local is_paused = redis.call("HEXISTS", shard.prefix .. ":paused", parent) == 1
-  if in_flight and not is_paused then
+  if has_valid_slots and not is_paused then
     -- The subgroup still has the slot from its expired lease.
-    if redis.call("ZSCORE", slots_key, group) == "1" then return true end
+    if redis.call("ZSCORE", slots_key, subgroup) == SLOT_IN_FLIGHT then return true end
     if in_flight < (get_width(shard, parent) or 1) then
-      redis.call("ZADD", slots_key, "1", group)
+      redis.call("ZADD", slots_key, SLOT_IN_FLIGHT, subgroup)
       return true
     end
   end
-  if in_flight then redis.call("ZADD", slots_key, "2", group) end
-  redis.call("HDEL", shard.prefix .. ":holders", group) -- Left by an expired lease.
-  redis.call("ZADD", shard.prefix .. ":ready:" .. tier, "XX", format_int(shard.now_ms + SLOT_RECHECK_MS), group)
+  if has_valid_slots then redis.call("ZADD", slots_key, SLOT_WAITING, subgroup) end
+  redis.call("HDEL", shard.prefix .. ":holders", subgroup) -- Left by an expired lease.
+  redis.call("ZADD", shard.prefix .. ":ready:" .. tier, "XX", format_int(shard.now_ms + SLOT_RECHECK_MS), subgroup)
   return false
 end
 
 --@define offer_slot
--- Offer a free slot to a concurrent group's next message. Subgroups waiting for a slot take precedence: they
--- become due 1 µs before now, ahead of messages that have not started. Return whether one was waiting.
---
--- The score in `places:<group>` is each subgroup's slot state:
---   0  no slot (for example, parked)
---   1  in flight, quarantined or waiting for a paused topic
---   2  due and waiting for a slot
---   3  halted
+-- Offer a free slot to a concurrent group's next message by making it due. Subgroups that are waiting for a slot
+-- take precedence over messages that have not started. Return whether a subgroup was waiting.
+-- Set `shard.has_free_slot`, so that the script can wake a worker.
 -- Invariants: a paused group is unchanged; `resume` offers its slots later.
 --@include format_score
 --@include try_read
@@ -206,22 +217,30 @@ end
 local function offer_slot(shard, parent)
   local prefix = shard.prefix
   local slots_key = prefix .. ":places:" .. parent
-  if (try_read("LLEN", prefix .. ":q:" .. parent) or 0) == 0 and not keep_width_if_active(shard, parent) then
+  local depth = try_read("LLEN", prefix .. ":q:" .. parent) or 0
+  local is_drained = depth == 0 and not keep_width_if_active(shard, parent)
+  if is_drained then
     redis.call("HDEL", prefix .. ":prio", parent)
     return false
   end
   if redis.call("HEXISTS", prefix .. ":paused", parent) == 1 then return false end
-  local waiting = redis.call("ZRANGE", slots_key, "2", "2", "BYSCORE", "LIMIT", "0", "1")[1]
-  if waiting then
-    redis.call("ZADD", slots_key, "0", waiting)
-  elseif redis.call("EXISTS", prefix .. ":lock:" .. parent) == 1 then
-    return false -- Still leased from before the group became concurrent.
+
+  local subgroup = redis.call("ZRANGE", slots_key, SLOT_WAITING, SLOT_WAITING, "BYSCORE", "LIMIT", "0", "1")[1]
+  if subgroup then
+    redis.call("ZADD", slots_key, SLOT_NONE, subgroup) -- The next free slot goes to another subgroup.
+    local due = format_score(shard.now - ONE_MICROSECOND) -- Ahead of the parent.
+    redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, subgroup), "XX", "LT", due, subgroup)
+    shard.has_free_slot = true
+    return true
   end
+
+  -- The group may still hold a lease from before it became concurrent.
+  if redis.call("EXISTS", prefix .. ":lock:" .. parent) == 1 then return false end
+  local due = format_score(shard.now)
+  if shard.size.holding > 0 then due = apply_hold(shard, parent, due) end
+  redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, parent), "XX", "LT", due, parent)
   shard.has_free_slot = true
-  local next_group, due = waiting or parent, format_score(waiting and shard.now - 0.001 or shard.now)
-  if not waiting and shard.size.holding > 0 then due = apply_hold(shard, parent, due) end
-  redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, next_group), "XX", "LT", due, next_group)
-  return waiting ~= nil
+  return false
 end
 
 --@define reserve_slot
@@ -239,13 +258,15 @@ end
 --@include offer_slot
 local function release_slot(shard, group, remaining, is_halted)
   local parent = get_parent_group(group)
-  if not parent or (shard.reserved_slots and shard.reserved_slots[group] and not is_halted) then return end
+  if not parent then return end
+  local is_reserved = shard.reserved_slots and shard.reserved_slots[group]
+  if is_reserved and not is_halted then return end
   local slots_key = shard.prefix .. ":places:" .. parent
   if not try_read("ZCARD", slots_key) then return end
   if remaining == 0 then
     redis.call("ZREM", slots_key, group)
   else
-    redis.call("ZADD", slots_key, is_halted and "3" or "0", group)
+    redis.call("ZADD", slots_key, is_halted and SLOT_HALTED or SLOT_NONE, group)
   end
   offer_slot(shard, parent)
 end

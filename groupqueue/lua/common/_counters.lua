@@ -18,6 +18,7 @@ end
 local function reset_counter(key, field, amount, increment_error)
   if get_wrong_type("HINCRBY", key) then return 0 end
   local stored = redis.call("HGET", key, field)
+  -- If the value isn't to blame, the cause is something else, such as a missing permission.
   if not stored or is_integer(stored) then error(increment_error) end
   redis.call("HSET", key, field, amount)
   return tonumber(amount)
@@ -31,12 +32,12 @@ local METRICS_TTL_SECONDS = "172800"
 
 local function increment_stat(shard, counter, count)
   if count == 0 then return end
-  local amount, minute_key =
-    format_int(count), shard.prefix .. ":stats:" .. format_int(math.floor(shard.now_us / 60000000))
+  local amount = format_int(count)
+  local minute = math.floor(shard.now_us / 60000000)
+  local minute_key = shard.prefix .. ":stats:" .. format_int(minute)
   increment(shard.prefix .. ":stats", counter, amount)
-  if increment(minute_key, counter, amount) == count then
-    redis.call("EXPIRE", minute_key, METRICS_TTL_SECONDS)
-  end
+  local is_new_counter = increment(minute_key, counter, amount) == count
+  if is_new_counter then redis.call("EXPIRE", minute_key, METRICS_TTL_SECONDS) end
 end
 
 --@define record_depth
@@ -49,12 +50,16 @@ local DEPTH_TTL_SECONDS = "172800"
 local function record_depth(shard, depths, min_depth)
   local key = shard.prefix .. ":deep"
   for index = 1, #depths, 2 do
-    redis.pcall("ZADD", key, format_int(depths[index + 1]), depths[index])
+    local group = depths[index]
+    local depth = depths[index + 1]
+    redis.pcall("ZADD", key, format_int(depth), group)
     local size = redis.pcall("ZCARD", key)
-    local rank = type(size) == "number" and format_int((shard.now_us + index) % size)
-    local sampled = rank and redis.pcall("ZRANGE", key, rank, rank)[1]
-    local depth = sampled and redis.pcall("LLEN", shard.prefix .. ":q:" .. sampled)
-    if type(depth) == "number" and depth < min_depth then redis.pcall("ZREM", key, sampled) end
+    if type(size) == "number" then
+      local rank = format_int((shard.now_us + index) % size) -- The clock serves as a random number.
+      local sampled = redis.pcall("ZRANGE", key, rank, rank)[1]
+      local sampled_depth = sampled and redis.pcall("LLEN", shard.prefix .. ":q:" .. sampled)
+      if type(sampled_depth) == "number" and sampled_depth < min_depth then redis.pcall("ZREM", key, sampled) end
+    end
   end
   redis.pcall("EXPIRE", key, DEPTH_TTL_SECONDS)
 end

@@ -1,67 +1,82 @@
 -- Place groups in the ready sets, look up their messages and delete their state.
 
+-- A placement says where a group belongs after a change: {group, tier, due time as a string, remaining messages}.
+-- It is an array because each settlement creates one, and named fields take longer to allocate.
+--@const PLACEMENT_GROUP 1
+--@const PLACEMENT_TIER 2
+--@const PLACEMENT_DUE 3
+--@const PLACEMENT_REMAINING 4
+
 --@define get_tier
 -- Return a group's tier as a string. `stored` is its `prio` value, if the caller has already read it. If that
 -- is invalid, search the ready sets so that the group never ends up in two tiers.
 --@include read
-local TIERS = { "4", "3", "2", "1", "0" }
-
 local function get_tier(shard, group, stored)
   local tier = stored
   if tier == nil then tier = redis.call("HGET", shard.prefix .. ":prio", group) end
   if tier and string.match(tier, "^[0-4]$") then return tier end
-  for _, candidate in ipairs(TIERS) do
+  for _, candidate in ipairs({ "4", "3", "2", "1", "0" }) do
     if read("ZSCORE", shard.prefix .. ":ready:" .. candidate, group) then return candidate end
   end
   return "0"
 end
 
 --@define place_groups
--- Update the ready sets after a change: schedule groups that have messages and remove drained ones. `rows` is
--- {{group, tier, due time as a string, remaining messages}, …}. Paused groups get the score +inf.
+-- Apply placements to the ready sets: schedule the groups that have messages, and remove the drained groups.
+-- A pause or a holding head takes precedence over the placement's due time.
 --@lazy apply_hold
 --@include has_flag
 --@lazy keep_width_if_active
 --@lazy release_slot
-local function place_groups(shard, rows)
+local function place_groups(shard, placements)
   local prefix = shard.prefix
-  local ready, drained, removed, paused = {}, {}, {}, {}
-  for _, row in ipairs(rows) do
-    local group, tier, due = row[1], row[2], row[3]
-    if row[4] == 0 then
-      drained[tier] = drained[tier] or {}
-      table.insert(drained[tier], group)
-      if not has_flag(shard, "wide") or not keep_width_if_active(shard, group) then
-        table.insert(removed, group)
-      end
+  local ready_by_tier = {} -- {score, group, …} for each tier, so that one ZADD is enough.
+  local drained_by_tier = {}
+  local finished = {} -- Drained groups that have no subgroups either.
+  local is_held = {}
+  for _, placement in ipairs(placements) do
+    local group = placement[PLACEMENT_GROUP]
+    local tier = placement[PLACEMENT_TIER]
+    if placement[PLACEMENT_REMAINING] == 0 then
+      drained_by_tier[tier] = drained_by_tier[tier] or {}
+      table.insert(drained_by_tier[tier], group)
+      local has_subgroups = has_flag(shard, "wide") and keep_width_if_active(shard, group)
+      if not has_subgroups then table.insert(finished, group) end
     else
+      local due = placement[PLACEMENT_DUE]
       if shard.size.paused > 0 and redis.call("HEXISTS", prefix .. ":paused", group) == 1 then
         due = "+inf"
-        paused[group] = true
+        is_held[group] = true
       elseif shard.size.holding > 0 then
         due = apply_hold(shard, group, due)
       end
-      local members = ready[tier] or {}
-      ready[tier] = members
-      members[#members + 1], members[#members + 2] = due, group
+      local members = ready_by_tier[tier] or {}
+      ready_by_tier[tier] = members
+      members[#members + 1] = due
+      members[#members + 1] = group
     end
   end
-  for tier, members in pairs(ready) do
+
+  for tier, members in pairs(ready_by_tier) do
     redis.call("ZADD", prefix .. ":ready:" .. tier, unpack(members))
   end
-  for tier, groups in pairs(drained) do
+  for tier, groups in pairs(drained_by_tier) do
     redis.call("ZREM", prefix .. ":ready:" .. tier, unpack(groups))
   end
-  if #removed > 0 then redis.call("HDEL", prefix .. ":prio", unpack(removed)) end
+  if #finished > 0 then redis.call("HDEL", prefix .. ":prio", unpack(finished)) end
   if has_flag(shard, "wide") then
-    for _, row in ipairs(rows) do release_slot(shard, row[1], row[4], paused[row[1]]) end
+    for _, placement in ipairs(placements) do
+      local group = placement[PLACEMENT_GROUP]
+      release_slot(shard, group, placement[PLACEMENT_REMAINING], is_held[group])
+    end
   end
 end
 
 --@define reset_read_budget
 -- Set how many messages and bytes this call may read; see read_window.
 local function reset_read_budget(shard)
-  shard.read_budget, shard.read_budget_bytes = 2000, 4194304
+  shard.read_budget = 2000
+  shard.read_budget_bytes = 4194304
 end
 
 --@define read_window
@@ -70,40 +85,53 @@ end
 -- for the rest of the call.
 --@include format_int
 --@include try_read
-local MAX_WINDOW_SIZE, INITIAL_WINDOW_READ = 1000, 16
+local MAX_WINDOW_SIZE = 1000
+local INITIAL_WINDOW_READ = 16
 
 local function read_window(shard, group)
   shard.windows = shard.windows or {}
   local cached = shard.windows[group]
   if cached then return cached.headers, cached.is_complete end
-  local list, headers, chunk_size, bytes = shard.prefix .. ":q:" .. group, {}, INITIAL_WINDOW_READ, 0
+
+  local list = shard.prefix .. ":q:" .. group
   local depth = try_read("LLEN", list) or 0
   local limit = math.min(depth, MAX_WINDOW_SIZE)
+  local headers = {}
+  local bytes = 0
+  local chunk_size = INITIAL_WINDOW_READ
   while #headers < limit and bytes < shard.read_budget_bytes do
-    local start = #headers
-    local elements = redis.call("LRANGE", list, format_int(start), format_int(math.min(limit, start + chunk_size) - 1))
-    for _, element in ipairs(elements) do
+    local first = #headers
+    local last = math.min(limit, first + chunk_size) - 1
+    for _, element in ipairs(redis.call("LRANGE", list, format_int(first), format_int(last))) do
       headers[#headers + 1] = string.sub(element, 1, HEADER_LENGTH)
       bytes = bytes + #element
     end
-    chunk_size = math.max(1, math.floor((shard.read_budget_bytes - bytes) * #headers / math.max(1, bytes)))
+    -- Next, read as many messages of the average size as the budget has room for.
+    local spare_bytes = shard.read_budget_bytes - bytes
+    chunk_size = math.max(1, math.floor(spare_bytes * #headers / math.max(1, bytes)))
   end
-  shard.read_budget, shard.read_budget_bytes =
-    shard.read_budget - math.max(1, #headers), shard.read_budget_bytes - bytes
-  shard.windows[group] = { headers = headers, is_complete = #headers == depth }
-  return headers, #headers == depth
+
+  shard.read_budget = shard.read_budget - math.max(1, #headers)
+  shard.read_budget_bytes = shard.read_budget_bytes - bytes
+  local is_complete = #headers == depth
+  shard.windows[group] = { headers = headers, is_complete = is_complete }
+  return headers, is_complete
 end
 
 --@define find_position
--- Return a message's position in its group (1 for the head), or nil if it is gone. Ids sort by time, so a
--- message newer than the window is assumed to come after it.
+-- Return a message's position in its group (1 for the head), or nil if it is gone. In a group that is too long
+-- for read_window, the result is an estimate.
 --@include read_window
 local function find_position(shard, group, id)
   local headers, is_complete = read_window(shard, group)
   for position, header in ipairs(headers) do
     if string.sub(header, 1, ID_LENGTH) == id then return position end
   end
-  return not is_complete and id > string.sub(headers[#headers], 1, ID_LENGTH) and #headers + 1 or nil
+  if is_complete then return nil end
+  -- Ids sort by time, so assume that a newer message is somewhere after the messages that were read.
+  local last_id = string.sub(headers[#headers], 1, ID_LENGTH)
+  if id > last_id then return #headers + 1 end
+  return nil
 end
 
 --@define clear_halt

@@ -1,4 +1,11 @@
 -- Enforce the rate limits of queues and groups.
+--
+-- This is the generic cell rate algorithm. A rate allows one message per `interval_us`, so each message advances
+-- the rate's theoretical arrival time by one interval. A message may be delivered up to `burst - 1` intervals before
+-- that time. `tat:<group>` stores "<arrival time> <earliest time of the next delivery>", both in µs.
+
+-- Takes the place of a group name for the limit of the whole queue.
+--@const WHOLE_QUEUE ""
 
 --@define parse_rate
 -- Parse a rate such as "6000000 1" into its interval (µs) and burst. Return nil if it is malformed or the
@@ -7,15 +14,15 @@ local MAX_REFILL_US = 3660 * 86400000000
 
 local function parse_rate(text)
   local interval_us, burst = string.match(text, "^([1-9]%d*) ([1-9]%d*)$")
-  interval_us, burst = tonumber(interval_us), tonumber(burst)
+  interval_us = tonumber(interval_us)
+  burst = tonumber(burst)
   if not interval_us or interval_us * burst > MAX_REFILL_US then return nil end
   return interval_us, burst
 end
 
 --@define get_rate
--- Return a group's rate limit as {group, interval_us, burst}, or nil if it has none. The empty name means the
--- whole queue, whose rate is divided equally among its shards. A valid override in `rates` takes precedence
--- over `default`.
+-- Return a group's rate limit, with the fields `group`, `interval_us` and `burst`, or nil if it has none. A valid
+-- override in `rates` takes precedence over `default`. The rate of WHOLE_QUEUE is divided equally among the shards.
 --@include has_flag
 --@include parse_rate
 --@include try_read
@@ -25,33 +32,36 @@ local function get_rate(shard, group, default)
   local interval_us, burst = parse_rate(override or default)
   if override and not interval_us then interval_us, burst = parse_rate(default) end
   if not interval_us then return nil end
-  local layout = group == "" and try_read("GET", shard.prefix .. ":layout")
+  local layout = group == WHOLE_QUEUE and try_read("GET", shard.prefix .. ":layout")
   if layout then
-    local previous = string.match(layout, " (%d+) %a+ing$") -- Only matches during resharding.
-    local shards = math.max(tonumber(string.match(layout, " (%d+)") or "1"), tonumber(previous or "1"))
-    interval_us, burst = interval_us * shards, math.max(1, math.floor(burst / shards))
+    -- The layout is "<version> <shards>". During resharding, "<previous shards> <listing or moving>" follows.
+    local current_shards = tonumber(string.match(layout, " (%d+)") or "1")
+    local previous_shards = tonumber(string.match(layout, " (%d+) %a+ing$") or "1")
+    local shards = math.max(current_shards, previous_shards)
+    interval_us = interval_us * shards
+    burst = math.max(1, math.floor(burst / shards))
   end
   return { group = group, interval_us = interval_us, burst = burst }
 end
 
 --@define get_allowance
 -- Return how many messages the rate limit allows now and, if none, the ms until it allows the next. Also set
--- `rate.next_allowed_us`.
--- This is the generic cell rate algorithm: `tat:<group>` starts with the next message's theoretical arrival
--- time in µs, and the burst determines how much earlier a message is allowed.
+-- `rate.arrival_us` and `rate.next_allowed_us`.
 --@include try_read
 --@include consume_rate
 local MAX_ARRIVAL_US = 3660 * 86400000000 -- The longest valid refill time; see parse_rate.
 
 local function get_allowance(shard, rate)
   local stored = try_read("GET", shard.prefix .. ":tat:" .. rate.group) or ""
-  rate.arrival_us = math.max(tonumber(string.match(stored, "^%d+") or "0"), shard.now_us)
-  if rate.arrival_us > shard.now_us + MAX_ARRIVAL_US then rate.arrival_us = shard.now_us end
+  local stored_arrival_us = tonumber(string.match(stored, "^%d+") or "0")
+  rate.arrival_us = math.max(stored_arrival_us, shard.now_us)
+  local is_corrupt = rate.arrival_us > shard.now_us + MAX_ARRIVAL_US
+  if is_corrupt then rate.arrival_us = shard.now_us end
   -- The arrival time can only exceed this bound if the server clock has moved backwards.
   local latest_us = shard.now_us + rate.burst * rate.interval_us
   if rate.arrival_us > latest_us then
     rate.arrival_us = latest_us
-    consume_rate(shard, rate, 0)
+    consume_rate(shard, rate, 0) -- Store the correction.
   end
   rate.next_allowed_us = rate.arrival_us - (rate.burst - 1) * rate.interval_us
   local spare_us = shard.now_us - rate.next_allowed_us
@@ -65,14 +75,14 @@ end
 local function consume_rate(shard, rate, count)
   rate.arrival_us = rate.arrival_us + count * rate.interval_us
   rate.next_allowed_us = rate.arrival_us - (rate.burst - 1) * rate.interval_us
-  redis.call("SET", shard.prefix .. ":tat:" .. rate.group,
-    format_int(rate.arrival_us) .. " " .. format_int(rate.next_allowed_us),
-    "PX", format_int(math.ceil((rate.arrival_us - shard.now_us) / 1000)))
+  local state = format_int(rate.arrival_us) .. " " .. format_int(rate.next_allowed_us)
+  local ttl_ms = math.ceil((rate.arrival_us - shard.now_us) / 1000)
+  redis.call("SET", shard.prefix .. ":tat:" .. rate.group, state, "PX", format_int(ttl_ms))
 end
 
 --@define refund_rates
--- Return leased messages that no handler will see to the rate limits of their queue and groups. `refunds` is
--- {{group or subgroup, number of messages}, …}. The other arguments are the default rates.
+-- Return leased messages that no handler will see to the rate limits of their queue and groups. Each refund has a
+-- `group`, which may be a subgroup, and a `count` of messages. The other arguments are the default rates.
 --@include get_parent_group
 --@include get_rate
 --@include get_allowance
@@ -80,26 +90,27 @@ end
 local function refund_rate(shard, name, count, default)
   local rate = get_rate(shard, name, default)
   if not rate then return end
-  get_allowance(shard, rate)
+  get_allowance(shard, rate) -- Loads `rate.arrival_us`.
   if rate.arrival_us - count * rate.interval_us > shard.now_us then
     consume_rate(shard, rate, -count)
   else
-    redis.call("DEL", shard.prefix .. ":tat:" .. name)
+    redis.call("DEL", shard.prefix .. ":tat:" .. name) -- The whole burst is available again.
   end
 end
 
 local function refund_rates(shard, refunds, default_queue, default_group)
   local total = 0
   for _, refund in ipairs(refunds) do
-    refund_rate(shard, get_parent_group(refund[1]) or refund[1], refund[2], default_group)
-    total = total + refund[2]
+    local group = get_parent_group(refund.group) or refund.group
+    refund_rate(shard, group, refund.count, default_group)
+    total = total + refund.count
   end
-  if total > 0 then refund_rate(shard, "", total, default_queue) end
+  if total > 0 then refund_rate(shard, WHOLE_QUEUE, total, default_queue) end
 end
 
 --@define get_next_allowed_us
 -- Return when the rate limit allows a group's next message, as a string in µs, or "" if it has not been used
--- recently. The empty name means the whole queue.
+-- recently. `group` may be WHOLE_QUEUE.
 --@include try_read
 local function get_next_allowed_us(shard, group)
   return string.match(try_read("GET", shard.prefix .. ":tat:" .. group) or "", " (%d+)$") or ""

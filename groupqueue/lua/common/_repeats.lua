@@ -7,9 +7,10 @@
 --@include read
 local function is_repeated(shard, publisher, sequence)
   local key = shard.prefix .. ":publisher:" .. publisher
-  local last, layout = unpack(redis.call("MGET", key, shard.prefix .. ":layout"))
-  last = last or read("GET", key) -- MGET does not report a wrong type.
-  return last and (tonumber(last) or 0) >= tonumber(sequence), layout
+  local last_sequence, layout = unpack(redis.call("MGET", key, shard.prefix .. ":layout"))
+  last_sequence = last_sequence or read("GET", key) -- MGET does not report a wrong type.
+  if not last_sequence then return false, layout end
+  return tonumber(sequence) <= (tonumber(last_sequence) or 0), layout
 end
 
 --@define record_call

@@ -1,15 +1,28 @@
 -- Open a shard, read its keys with type checks, and manage its flags and wake-up signals.
+--
+-- Most functions take `shard`, a table that lasts for one script call. Libraries also keep their budgets and caches
+-- in it.
+--
+-- Redis doesn't roll back a failed script, so a key that has the wrong type after a manual edit must not raise an
+-- error halfway. Before the first write, `read` reports such a key. After it, scripts use try_read, or redis.pcall,
+-- which returns an error as a table. A missing value is false, not nil.
 
 --@define init_shard
 -- Create the shard context: the key prefix and the server time, read once. If the call has a group routing
 -- key, verify it with check_route.
 --@lazy check_route
 local function init_shard(prefix)
-  local time = redis.call("TIME")
+  local time = redis.call("TIME") -- {seconds, microseconds}
   local now_us = tonumber(time[1]) * 1000000 + tonumber(time[2])
-  local shard = { prefix = prefix, now_us = now_us,
+  local shard = {
+    prefix = prefix,
+    now_us = now_us,
     now = now_us / 1000, -- Epoch ms with a µs fraction, to avoid tied scores.
-    now_ms = math.floor(now_us / 1000), size = false, flags = "" }
+    now_ms = math.floor(now_us / 1000),
+    -- open_shard sets these two.
+    size = false,
+    flags = "",
+  }
   if KEYS[3] then check_route(shard) end
   return shard
 end
@@ -36,7 +49,8 @@ local function open_shard(prefix, names)
     fence = false, ["ready:0"] = 0, ["ready:1"] = 0, ["ready:2"] = 0, ["ready:3"] = 0, ["ready:4"] = 0 }
   local shard = init_shard(prefix)
   shard.size = size
-  for _, name in ipairs(names) do
+  for index = 1, #names do
+    local name = names[index]
     size[name] = read(SIZE_COMMANDS[name] or "HLEN", prefix .. ":" .. name)
   end
   if size.paused > 0 then shard.flags = redis.call("HGET", prefix .. ":paused", "") or "" end
@@ -66,7 +80,8 @@ local function get_wrong_type(command, key)
     ZCARD = "zset", ZSCAN = "zset", ZSCORE = "zset",
   }
   local actual = redis.call("TYPE", key).ok
-  return actual ~= types[command] and actual ~= "none" and actual or nil
+  if actual == "none" or actual == types[command] then return nil end
+  return actual
 end
 
 --@define read

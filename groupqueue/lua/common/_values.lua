@@ -16,7 +16,7 @@ local function format_score(milliseconds)
 end
 
 --@define min_wait
--- Return the shorter of two waits in ms, where -1 means indefinitely.
+-- Return the shorter of two waits in ms. Either may be WAIT_INDEFINITELY, which is negative.
 local function min_wait(first_ms, second_ms)
   if first_ms < 0 then return second_ms end
   if second_ms < 0 then return first_ms end
@@ -28,7 +28,8 @@ end
 local function flatten(values)
   local reply = {}
   for name, value in pairs(values) do
-    reply[#reply + 1], reply[#reply + 2] = name, value
+    reply[#reply + 1] = name
+    reply[#reply + 1] = value
   end
   return reply
 end
@@ -36,7 +37,8 @@ end
 --@define read_hash
 -- Read a small hash into a table.
 local function read_hash(key)
-  local reply, fields = redis.call("HGETALL", key), {}
+  local reply = redis.call("HGETALL", key)
+  local fields = {}
   for index = 1, #reply, 2 do fields[reply[index]] = reply[index + 1] end
   return fields
 end
@@ -44,7 +46,9 @@ end
 --@define is_integer
 -- Return whether a string is an integer that HINCRBY accepts: 7, but not 007.
 local function is_integer(text)
-  return text == "0" or string.find(text, "^-?[1-9]%d*$") ~= nil and #text < 18
+  local MAX_SAFE_LENGTH = 17 -- Well within 64 bits.
+  if text == "0" then return true end
+  return #text <= MAX_SAFE_LENGTH and string.find(text, "^-?[1-9]%d*$") ~= nil
 end
 
 --@define is_timestamp
@@ -54,7 +58,9 @@ local MAX_TIMESTAMP_MS = 253402300800000 -- The year 10000.
 
 local function is_timestamp(score, latest_ms)
   local ms = tonumber(score)
-  return ms ~= nil and ms >= 0 and ms < math.min(MAX_TIMESTAMP_MS, latest_ms or MAX_TIMESTAMP_MS)
+  if not ms then return false end
+  if latest_ms and ms >= latest_ms then return false end
+  return ms >= 0 and ms < MAX_TIMESTAMP_MS
 end
 
 --@define is_token

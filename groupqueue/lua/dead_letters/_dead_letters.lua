@@ -1,4 +1,7 @@
 -- Move messages to the dead-letter stream and validate its entries.
+--
+-- The outcome dead_group dead-letters a failed head and all the messages behind it. Later claims move those messages
+-- in chunks. Meanwhile, the group is marked in `doomed` with "<messages left to move> <id of the failed head>".
 
 --@define dead_letter
 -- Move a group's head to the dead letters with its error, counters, traceback and redrive count. The
@@ -14,9 +17,11 @@ local MAX_WITH_TRACEBACK = 10000
 
 -- Return a dead letter's optional fields as {name, value, …}.
 local function get_optional_fields(shard, group, parent, id, details)
-  local fields, width = {}, get_width(shard, parent)
+  local fields = {}
+  local width = get_width(shard, parent)
   local function add(name, value)
-    fields[#fields + 1], fields[#fields + 2] = name, value
+    fields[#fields + 1] = name
+    fields[#fields + 1] = value
   end
   if width then add("width", format_int(width)) end
   details = details or redis.pcall("HGET", shard.prefix .. ":details", group)
@@ -34,16 +39,23 @@ local function dead_letter(shard, group, tier, reason, error_text, details)
   local list = prefix .. ":q:" .. group
   local element = redis.call("LINDEX", list, 0)
   local parent = get_parent_group(group) or group
-  local fields = { "group", parent, "tier", tier, "element", element, "reason", reason, "error", error_text,
+  local id = string.sub(element, 1, ID_LENGTH)
+  local fields = {
+    "group", parent,
+    "tier", tier,
+    "element", element,
+    "reason", reason,
+    "error", error_text,
     "deliveries", redis.call("HGET", prefix .. ":attempts", group) or "0",
     "failures", get_failure_count(shard, group),
-    unpack(get_optional_fields(shard, group, parent, string.sub(element, 1, ID_LENGTH), details)) }
+    unpack(get_optional_fields(shard, group, parent, id, details)),
+  }
   local added = redis.pcall("XADD", prefix .. ":dead", "*", unpack(fields))
   if type(added) == "table" and added.err then return false, added.err end
   record_dead_letter(shard, fields)
   redis.call("LPOP", list)
   -- The message may have been published with `hold`.
-  if shard.size.holding > 0 then delete_scheduled(shard, { string.sub(element, 1, ID_LENGTH) }) end
+  if shard.size.holding > 0 then delete_scheduled(shard, { id }) end
   return true
 end
 
@@ -63,45 +75,58 @@ end
 --@include decrement_doomed
 --@include place_groups
 --@lazy record_removed
-local DEAD_LETTER_CHUNK_SIZE, DEAD_LETTER_RETRY_MS = 100, 1000
+local DEAD_LETTER_CHUNK_SIZE = 100
+local DEAD_LETTER_RETRY_MS = 1000
+
+-- Dead-letter up to `limit` leading messages. Return their elements, and the error if one prevented the rest.
+local function dead_letter_chunk(shard, group, tier, limit, head_id)
+  local elements = {}
+  local dead = shard.prefix .. ":dead"
+  if not try_read("XLEN", dead) then return elements, "WRONGKEY " .. dead .. " is not a stream" end
+  while #elements < limit do
+    local element = redis.call("LINDEX", shard.prefix .. ":q:" .. group, 0)
+    local ok, error_text = dead_letter(shard, group, tier, "group", "queued behind failed message " .. head_id)
+    if not ok then return elements, error_text end
+    table.insert(elements, element)
+    table.insert(shard.dead_lettered, group)
+    table.insert(shard.dead_lettered, string.sub(element, 1, ID_LENGTH))
+    clear_head_state(shard, { group })
+  end
+  return elements
+end
 
 local function dead_letter_remaining(shard, group, tier)
-  local prefix, list = shard.prefix, shard.prefix .. ":q:" .. group
+  local prefix = shard.prefix
   local record = has_flag(shard, "doomed") and redis.call("HGET", prefix .. ":doomed", group)
-  local remaining = record and try_read("LLEN", list)
-  if not remaining then return false end
+  if not record then return false end
+  local depth = try_read("LLEN", prefix .. ":q:" .. group)
+  if not depth then return false end
   local count, head_id = string.match(record, "^([1-9]%d*) (.*)$")
-  if not count or remaining == 0 then -- Only possible after a manual edit.
+  if not count or depth == 0 then -- Only possible after a manual edit.
     decrement_doomed(shard, group)
     return false
   end
-  local ok, error_text = try_read("XLEN", prefix .. ":dead"), "WRONGKEY " .. prefix .. ":dead is not a stream"
-  local limit, done = math.max(1, math.min(DEAD_LETTER_CHUNK_SIZE, shard.drop_budget, tonumber(count), remaining)), 0
+
   shard.dead_lettered = shard.dead_lettered or {}
-  local elements = {}
-  while ok and done < limit do
-    local element = redis.call("LINDEX", list, 0)
-    ok, error_text = dead_letter(shard, group, tier, "group", "queued behind failed message " .. head_id)
-    if ok then
-      done = done + 1
-      table.insert(shard.dead_lettered, group)
-      table.insert(shard.dead_lettered, string.sub(element, 1, ID_LENGTH))
-      table.insert(elements, element)
-      clear_head_state(shard, { group })
-    end
-  end
-  if done == 0 then
+  local limit = math.max(1, math.min(DEAD_LETTER_CHUNK_SIZE, shard.drop_budget, tonumber(count), depth))
+  local elements, error_text = dead_letter_chunk(shard, group, tier, limit, head_id)
+  local moved = #elements
+  if moved == 0 then
     redis.call("HSET", prefix .. ":errors", group, error_text)
     redis.call("ZADD", prefix .. ":ready:" .. tier, "XX", format_int(shard.now_ms + DEAD_LETTER_RETRY_MS), group)
     return true
   end
+
   record_removed(shard, group, elements, "dead")
-  -- An empty group clears the mark, whatever the count.
-  decrement_doomed(shard, group, done < remaining and done or nil)
-  shard.drop_budget = shard.drop_budget - done
-  place_groups(shard, { { group, tier, format_score(shard.now), remaining - done } })
-  increment(prefix .. ":backlog", tier, format_int(-done))
-  increment_stat(shard, "dead", done)
+  if moved < depth then
+    decrement_doomed(shard, group, moved)
+  else
+    decrement_doomed(shard, group) -- The group is empty, so clear the mark whatever its count.
+  end
+  shard.drop_budget = shard.drop_budget - moved
+  place_groups(shard, { { group, tier, format_score(shard.now), depth - moved } })
+  increment(prefix .. ":backlog", tier, format_int(-moved))
+  increment_stat(shard, "dead", moved)
   return true
 end
 
@@ -109,7 +134,8 @@ end
 -- Subtract `removed` from the number of a group's messages awaiting dead-lettering. Clear the mark if the
 -- count reaches zero or `removed` is nil.
 -- `position` is the position of a single removed message (1 for the head). Messages beyond the count were
--- published later and do not affect it. `is_redriven` also clears the mark for messages that aren't restored yet.
+-- published later and do not affect it.
+-- `is_redriven` means that the failed head has returned to the group.
 --@include format_int
 --@include has_flag
 --@include set_flag
@@ -126,27 +152,40 @@ local function decrement_doomed(shard, group, removed, position, is_redriven)
     return
   end
   redis.call("HDEL", key, group)
-  record_doom(shard, group, "", not is_redriven)
+  -- A durable queue may have more of the group to restore. Only a redrive saves those messages from dead-lettering.
+  local unless_partial = not is_redriven
+  record_doom(shard, group, "", unless_partial)
   if redis.call("HLEN", key) == 0 then set_flag(shard, "doomed", false) end
 end
 
 --@define is_dead_letter
 -- Return whether an entry of the `dead` stream has the fields that `redrive` needs.
 local function is_dead_letter(fields)
-  return (fields.group or "") ~= "" and fields.element and string.find(fields.tier or "", "^[0-4]$") ~= nil
+  local has_group = (fields.group or "") ~= ""
+  local has_tier = string.find(fields.tier or "", "^[0-4]$") ~= nil
+  return has_group and has_tier and fields.element ~= nil
 end
 
 --@define read_dead_letters
--- Read up to `count` entries of the `dead` stream, from `first` to `last`, and give each a table of its `fields`.
+-- Read up to `count` entries of the `dead` stream, from `first` to `last`, and add `id` and `fields` to each entry.
 -- Also return their approximate size in bytes and, if there may be more, the `first` of the next page.
 local function read_dead_letters(shard, first, last, count, newest_first)
-  local dead, bytes = shard.prefix .. ":dead", 0
-  local entries = newest_first and redis.call("XREVRANGE", dead, first, last, "COUNT", count)
-    or redis.call("XRANGE", dead, first, last, "COUNT", count)
-  for _, entry in ipairs(entries) do
-    local fields = {}
-    for index = 1, #entry[2], 2 do fields[entry[2][index]] = entry[2][index + 1] end
-    entry.fields, bytes = fields, bytes + #(fields.element or "") + #(fields.traceback or "")
+  local dead = shard.prefix .. ":dead"
+  local entries
+  if newest_first then
+    entries = redis.call("XREVRANGE", dead, first, last, "COUNT", count)
+  else
+    entries = redis.call("XRANGE", dead, first, last, "COUNT", count)
   end
-  return entries, bytes, #entries == count and "(" .. entries[count][1] or nil
+  local bytes = 0
+  for _, entry in ipairs(entries) do
+    local id, names_and_values = unpack(entry)
+    local fields = {}
+    for index = 1, #names_and_values, 2 do fields[names_and_values[index]] = names_and_values[index + 1] end
+    entry.id = id
+    entry.fields = fields
+    bytes = bytes + #(fields.element or "") + #(fields.traceback or "")
+  end
+  if #entries ~= count then return entries, bytes, nil end
+  return entries, bytes, "(" .. entries[count].id -- "(" excludes that entry.
 end

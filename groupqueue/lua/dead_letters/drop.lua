@@ -11,13 +11,19 @@
 --@include get_entry_elements
 --@include record_changes
 local count = tonumber(ARGV[1])
+local entry_ids = { unpack(ARGV, 2, 1 + count) }
 local shard = open_shard(KEYS[1], { "dead" })
-local dead, ids = shard.prefix .. ":dead", {}
-for number = 1, read_durable(shard) and count or 0 do
-  local element = get_entry_elements(redis.call("XRANGE", dead, ARGV[number + 1], ARGV[number + 1]))[1]
-  ids[#ids + 1] = element and string.sub(element, 1, ID_LENGTH)
+local dead = shard.prefix .. ":dead"
+
+-- A durable queue must also delete the rows of the messages, so it needs their ids.
+local message_ids = {}
+if read_durable(shard) then
+  for _, entry_id in ipairs(entry_ids) do
+    local element = get_entry_elements(redis.call("XRANGE", dead, entry_id, entry_id))[1]
+    if element then table.insert(message_ids, string.sub(element, 1, ID_LENGTH)) end
+  end
 end
-local dropped = redis.call("XDEL", dead, unpack(ARGV, 2, 1 + count))
-record_changes(shard, "F", ids)
+local dropped = redis.call("XDEL", dead, unpack(entry_ids))
+record_changes(shard, "F", message_ids)
 increment_stat(shard, "dropped", dropped)
 return { dropped }

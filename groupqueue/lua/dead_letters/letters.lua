@@ -10,12 +10,26 @@
 --   entry ids; their `died` field has the original time.
 -- Invariants: read-only.
 --@include open_shard
-local from, to = ARGV[1], ARGV[2]
-local limit, order = ARGV[3], ARGV[4]
+local from = ARGV[1]
+local to = ARGV[2]
+local limit = ARGV[3]
+local order = ARGV[4]
 local shard = open_shard(KEYS[1], { "dead" })
 local dead = shard.prefix .. ":dead"
-local entries = order == "newest"
-  and redis.call("XREVRANGE", dead, from, to, "COUNT", limit)
-  or redis.call("XRANGE", dead, from, to, "COUNT", limit)
-local was_resharded = KEYS[3] and not string.match(redis.call("GET", shard.prefix .. ":layout") or "1 1", "^1 %d+$")
-return { shard.size.dead, entries, was_resharded and "moved" or nil }
+
+local function was_resharded()
+  if not KEYS[3] then return false end -- The caller doesn't route by shard; see check_route.
+  local layout = redis.call("GET", shard.prefix .. ":layout")
+  if not layout then return false end
+  local is_first_version = string.find(layout, "^1 %d+$")
+  return not is_first_version
+end
+
+local entries
+if order == "newest" then
+  entries = redis.call("XREVRANGE", dead, from, to, "COUNT", limit)
+else
+  entries = redis.call("XRANGE", dead, from, to, "COUNT", limit)
+end
+if was_resharded() then return { shard.size.dead, entries, "moved" } end
+return { shard.size.dead, entries }

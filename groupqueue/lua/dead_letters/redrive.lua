@@ -26,93 +26,132 @@
 --@include watch_message
 --@include record_changes
 --@include keep_task_record
-local position, count = ARGV[1], tonumber(ARGV[2])
+local REDRIVEN_TTL_SECONDS = "2592000"
+
+local to_front = ARGV[1] == "front"
+local count = tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused", "dead",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
 
--- Maps each message id to its redrive count and the time it was first dead-lettered.
-local REDRIVEN_TTL_SECONDS, redriven = "2592000", {}
-
-local function read_dead_letter(entry)
-  local record = read_dead_letters(shard, entry, entry, 1)[1]
-  return record and is_dead_letter(record.fields) and record.fields
+-- Return the fields of a dead letter, or nil if it is missing or invalid.
+local function read_dead_letter(entry_id)
+  local entry = read_dead_letters(shard, entry_id, entry_id, 1)[1]
+  if entry and is_dead_letter(entry.fields) then return entry.fields end
+  return nil
 end
 
--- Return the dead letters by group, and their entry ids. All type checks happen here, before the first write.
+-- Return the current state of a dead letter's group.
+local function read_target_group(letter)
+  local depth = read("LLEN", prefix .. ":q:" .. letter.group)
+  local token = read("GET", prefix .. ":lock:" .. letter.group)
+  return {
+    name = letter.group,
+    depth = depth,
+    is_leased = token and depth > 0,
+    lease_size = get_batch_size(shard, letter.group),
+    elements = {}, -- The messages to redrive.
+    -- These two come from the dead letters, and only apply if the group no longer exists.
+    tier = letter.tier,
+    width = nil,
+  }
+end
+
+-- Return the next value of `redriven:<id>`: "<number of redrives> <time of the first dead-lettering>".
+local function count_redrive(letter, entry_id)
+  local redrives, first_ms = string.match(letter.redriven or "", "^(%d+) (%d+)$")
+  if redrives then return format_int(tonumber(redrives) + 1) .. " " .. first_ms end
+  return "1 " .. string.match(entry_id, "^%d+") -- An entry's id starts with its time.
+end
+
+-- Return the groups with their dead letters, the ids of the valid entries, and count_redrive's value for each message
+-- id. All type checks happen here, before the first write.
 local function collect_dead_letters()
-  local groups, entries, seen = {}, {}, {}
+  local groups = {}
+  local groups_by_name = {}
+  local entry_ids = {}
+  local redrive_records = {}
+  local seen = {}
   for number = 1, count do
-    local entry = ARGV[number + 2]
-    local dead_letter = not seen[entry] and read_dead_letter(entry)
-    seen[entry] = true
-    if dead_letter then
-      local group = groups[dead_letter.group]
+    local entry_id = ARGV[number + 2]
+    local letter = not seen[entry_id] and read_dead_letter(entry_id)
+    seen[entry_id] = true
+    if letter then
+      local group = groups_by_name[letter.group]
       if not group then
-        group = { name = dead_letter.group, tier = dead_letter.tier, elements = {} }
-        group.depth = read("LLEN", prefix .. ":q:" .. dead_letter.group)
-        group.is_leased = read("GET", prefix .. ":lock:" .. dead_letter.group) and group.depth > 0
-        group.leased = get_batch_size(shard, dead_letter.group)
-        groups[dead_letter.group] = group
+        group = read_target_group(letter)
+        groups_by_name[letter.group] = group
         table.insert(groups, group)
       end
-      table.insert(group.elements, dead_letter.element)
-      local redrives, first_ms = string.match(dead_letter.redriven or "", "^(%d+) (%d+)$")
-      redriven[string.sub(dead_letter.element, 1, ID_LENGTH)] =
-        format_int((tonumber(redrives) or 0) + 1) .. " " .. (first_ms or string.match(entry, "^%d+"))
-      group.width = group.width or string.match(dead_letter.width or "", "^%d+$")
+      table.insert(group.elements, letter.element)
+      group.width = group.width or string.match(letter.width or "", "^%d+$")
       if group.width then read("HLEN", prefix .. ":wide") end
-      table.insert(entries, entry)
+      table.insert(entry_ids, entry_id)
+      local id = string.sub(letter.element, 1, ID_LENGTH)
+      redrive_records[id] = count_redrive(letter, entry_id)
     end
   end
-  return groups, entries
+  return groups, entry_ids, redrive_records
 end
 
+-- Insert the messages at the front of their group, but behind any leased messages.
 local function prepend(group)
   local list = prefix .. ":q:" .. group.name
-  local leased = group.is_leased and redis.call("LPOP", list, format_int(group.leased)) or {}
+  local leased = {}
+  if group.is_leased then leased = redis.call("LPOP", list, format_int(group.lease_size)) end
   for index = #group.elements, 1, -1 do redis.call("LPUSH", list, group.elements[index]) end
   for index = #leased, 1, -1 do redis.call("LPUSH", list, leased[index]) end
   -- The counters belonged to the previous head.
   if not group.is_leased then clear_head_state(shard, { group.name }) end
+  -- The failed head is back, so stop dead-lettering the messages that were behind it.
+  local is_redriven = true
+  decrement_doomed(shard, group.name, nil, nil, is_redriven)
 end
 
-local groups, entries = collect_dead_letters()
-for index, group in ipairs(groups) do
-  local tier = redis.call("HGET", prefix .. ":prio", group.name)
-  local is_new = not tier and group.depth == 0
-  if not tier then
-    tier = get_tier(shard, group.name, is_new and group.tier)
+local function make_due(group, tier, due_ms)
+  local is_paused = shard.size.paused > 0 and redis.call("HEXISTS", prefix .. ":paused", group.name) == 1
+  local due = is_paused and "+inf" or format_score(due_ms)
+  if to_front and group.depth > 0 then
+    -- The new head does not inherit the previous head's delay.
+    redis.call("ZADD", prefix .. ":ready:" .. tier, "XX", "LT", due, group.name)
+  else
+    redis.call("ZADD", prefix .. ":ready:" .. tier, "NX", due, group.name)
+  end
+end
+
+local function redrive_group(group, due_ms)
+  local stored_tier = redis.call("HGET", prefix .. ":prio", group.name)
+  local is_new = not stored_tier and group.depth == 0
+  local tier = stored_tier
+  if not stored_tier then
+    -- If an existing group has lost its tier, get_tier finds it in the ready sets.
+    tier = is_new and group.tier or get_tier(shard, group.name, stored_tier)
     redis.call("HSET", prefix .. ":prio", group.name, tier)
   end
-  if position == "front" then
+  if to_front then
     prepend(group)
-    decrement_doomed(shard, group.name, nil, nil, true) -- The head that caused the dead-lettering is back.
   else
     redis.call("RPUSH", prefix .. ":q:" .. group.name, unpack(group.elements))
   end
-  if not group.is_leased then
-    local is_paused = shard.size.paused > 0 and redis.call("HEXISTS", prefix .. ":paused", group.name) == 1
-    local due = is_paused and "+inf" or format_score(shard.now - (#groups - index) / 1000)
-    if position == "front" and group.depth > 0 then
-      -- The new head does not inherit the previous head's delay.
-      redis.call("ZADD", prefix .. ":ready:" .. tier, "XX", "LT", due, group.name)
-    else
-      redis.call("ZADD", prefix .. ":ready:" .. tier, "NX", due, group.name)
-    end
-  end
+  if not group.is_leased then make_due(group, tier, due_ms) end
   for _, element in ipairs(group.elements) do watch_message(shard, group.name, element) end
-  record_changes(shard, position == "front" and "R" or "T", group.elements, format_int(shard.now_us))
+  local change_kind = to_front and "R" or "T"
+  record_changes(shard, change_kind, group.elements, format_int(shard.now_us))
   if group.width and is_new then set_width(shard, group.name, group.width) end
   increment(prefix .. ":backlog", tier, format_int(#group.elements))
 end
-for id, history in pairs(redriven) do
-  redis.call("SET", prefix .. ":redriven:" .. id, history, "EX", REDRIVEN_TTL_SECONDS)
+
+local groups, entry_ids, redrive_records = collect_dead_letters()
+if #entry_ids == 0 then return { 0 } end
+for index, group in ipairs(groups) do
+  local due_ms = shard.now - (#groups - index) / 1000 -- 1 µs apart, which keeps the order.
+  redrive_group(group, due_ms)
+end
+for id, record in pairs(redrive_records) do
+  redis.call("SET", prefix .. ":redriven:" .. id, record, "EX", REDRIVEN_TTL_SECONDS)
   keep_task_record(shard, id)
 end
-if #entries > 0 then
-  redis.call("XDEL", prefix .. ":dead", unpack(entries))
-  increment_stat(shard, "redriven", #entries)
-  wake_worker(shard)
-end
-return { #entries }
+redis.call("XDEL", prefix .. ":dead", unpack(entry_ids))
+increment_stat(shard, "redriven", #entry_ids)
+wake_worker(shard)
+return { #entry_ids }

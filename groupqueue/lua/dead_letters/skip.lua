@@ -23,13 +23,16 @@
 --@include record_call
 --@include record_removed
 --@include watch_group
-local group, id, operation = ARGV[1], ARGV[2], ARGV[3]
+local requested_group = ARGV[1]
+local id = ARGV[2]
+local operation = ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "dead", "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
 if is_repeated(shard, operation, "1") then return { "repeated" } end
 -- In a concurrent group, the message may have moved to a subgroup.
-local subgroup = get_subgroup_name(group, id)
+local group = requested_group
+local subgroup = get_subgroup_name(requested_group, id)
 if redis.call("EXISTS", prefix .. ":q:" .. subgroup) == 1 then group = subgroup end
 if redis.call("EXISTS", prefix .. ":lock:" .. group) == 1 then return { "leased" } end
 local head = read("LINDEX", prefix .. ":q:" .. group, 0)
@@ -48,7 +51,7 @@ local remaining = redis.call("LLEN", prefix .. ":q:" .. group)
 place_groups(shard, { { group, tier, format_score(shard.now), remaining } })
 increment(prefix .. ":backlog", tier, "-1")
 increment_stat(shard, "dead", 1)
-watch_group(shard, ARGV[1])
+watch_group(shard, requested_group) -- So that the operator can follow the messages that were blocked.
 record_call(shard, operation, "1")
 if remaining > 0 or shard.has_free_slot then wake_worker(shard) end
 return { "ok", remaining }

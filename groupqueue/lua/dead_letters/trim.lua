@@ -10,35 +10,54 @@
 --@include format_int
 --@include increment_stat
 --@include read_durable
---@include get_entry_elements
 --@include record_changes
+--@include read_dead_letters
 local MAX_TRIMMED = 500
 local MAX_READ_BYTES = 4194304
 
-local max_age_ms, max_count = ARGV[1], ARGV[2]
+local max_age_ms = tonumber(ARGV[1])
+local max_count = tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "dead" })
-local dead, size, trimmed = shard.prefix .. ":dead", shard.size.dead, 0
-local excess = max_count ~= "" and size - tonumber(max_count) or 0
-local oldest_ms = max_age_ms ~= "" and shard.now_ms - tonumber(max_age_ms) or 0
-if read_durable(shard) then
-  local ids, bytes = {}, 0
+local dead = shard.prefix .. ":dead"
+local size = shard.size.dead
+local excess = 0
+if max_count then excess = size - max_count end
+local cutoff_ms = 0
+if max_age_ms then cutoff_ms = math.max(0, shard.now_ms - max_age_ms) end
+
+-- A durable queue must also delete the rows of the messages, so it reads each entry for its message id.
+local function trim_durable()
+  local ids = {}
+  local bytes = 0
   while #ids < math.min(size, MAX_TRIMMED) and bytes < MAX_READ_BYTES do
-    local entries = redis.call("XRANGE", dead, "-", "+", "COUNT", "1")
-    if #ids >= excess and tonumber(string.match(entries[1][1], "^%d+")) >= oldest_ms then break end
-    local element = get_entry_elements(entries)[1]
-    redis.call("XDEL", dead, entries[1][1])
-    ids[#ids + 1], bytes = string.sub(element, 1, ID_LENGTH), bytes + #element
+    local oldest = read_dead_letters(shard, "-", "+", 1)[1]
+    local added_ms = tonumber(string.match(oldest.id, "^%d+"))
+    local is_within_limits = #ids >= excess and added_ms >= cutoff_ms
+    if is_within_limits then break end
+    redis.call("XDEL", dead, oldest.id)
+    local element = oldest.fields.element or ""
+    ids[#ids + 1] = string.sub(element, 1, ID_LENGTH)
+    bytes = bytes + #element
   end
   record_changes(shard, "F", ids)
-  trimmed = #ids
+  return #ids
+end
+
+-- Redis stores streams in blocks and only accepts LIMIT when trimming whole blocks ("~"). Trim those first, then the
+-- old entries in the remaining block.
+local function trim_by_age()
+  local trimmed = redis.call("XTRIM", dead, "MINID", "~", format_int(cutoff_ms), "LIMIT", format_int(MAX_TRIMMED))
+  if trimmed > 0 then return trimmed end
+  return redis.call("XTRIM", dead, "MINID", "=", format_int(cutoff_ms))
+end
+
+local trimmed = 0
+if read_durable(shard) then
+  trimmed = trim_durable()
 elseif excess > 0 then
   trimmed = redis.call("XTRIM", dead, "MAXLEN", "=", format_int(size - math.min(excess, MAX_TRIMMED)))
-elseif max_age_ms ~= "" and size > 0 then
-  local oldest = format_int(math.max(0, oldest_ms))
-  -- Redis stores streams in blocks and only accepts LIMIT when trimming whole blocks ("~"). Trim those first,
-  -- then the old entries in the remaining block.
-  trimmed = redis.call("XTRIM", dead, "MINID", "~", oldest, "LIMIT", format_int(MAX_TRIMMED))
-  if trimmed == 0 then trimmed = redis.call("XTRIM", dead, "MINID", "=", oldest) end
+elseif max_age_ms and size > 0 then
+  trimmed = trim_by_age()
 end
 increment_stat(shard, "trimmed", trimmed)
 return { trimmed }

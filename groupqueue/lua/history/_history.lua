@@ -1,4 +1,16 @@
--- Record finished messages for the HISTORY setting. See core/message_history.py for the format of a page.
+-- Record finished messages for the HISTORY setting.
+--
+-- `history` is a sorted set of pages, scored by time in µs. core/message_history.py decodes them:
+--   page   <number of entries> <run>…
+--   run    <entry>… HISTORY_RUN_END <server time in µs> " " <worker>
+--   entry  HISTORY_ENTRY_START, then group, id, outcome, attempts, duration and label, with HISTORY_SEPARATOR between
+-- A call adds its entries as a page with one run. The newest small pages, called the tail, are merged once they have
+-- enough entries, so that a quiet queue's history is as fast to scan as a busy queue's.
+
+-- These bytes never occur in UTF-8.
+--@const HISTORY_RUN_END "\252"
+--@const HISTORY_ENTRY_START "\253"
+--@const HISTORY_SEPARATOR "\254"
 
 --@define open_history
 -- Return the state of the history, or nil if it is off or a key has the wrong type. `limits` is "<count> <age in
@@ -9,18 +21,33 @@ local LIMITS_VALID_MS = 86400000
 local function open_history(shard, limits)
   local stored = redis.pcall("GET", shard.prefix .. ":history:state")
   if type(stored) == "table" then return nil end
-  local size, last_score, tail_score, tail_size, trimmed_ms, confirmed_ms, stored_limits =
+  local size, last_score, tail_score, tail_size, trimmed_ms, stored_confirmed_ms, stored_limits =
     string.match(stored or "", "^(%d+) (%d+) (%d+) (%d+) (%d+) (%d+) (%d+ %d+ [01])$")
-  confirmed_ms = limits and shard.now_ms or tonumber(confirmed_ms) or 0
+  local confirmed_ms = shard.now_ms
+  if not limits then
+    limits = stored_limits
+    confirmed_ms = tonumber(stored_confirmed_ms) or 0
+    if confirmed_ms <= shard.now_ms - LIMITS_VALID_MS then return nil end
+  end
   local key = shard.prefix .. ":history"
-  local pages = confirmed_ms > shard.now_ms - LIMITS_VALID_MS and try_read("ZCARD", key)
-  if not pages then return nil end
-  limits = limits or stored_limits
+  local page_count = try_read("ZCARD", key)
+  if not page_count then return nil end
+  if page_count == 0 then size = "0" end -- The pages may have been deleted without the state.
+
   local max_count, max_age_ms, is_json = string.match(limits, "^(%d+) (%d+) (%d)$")
-  return { key = key, size = pages > 0 and tonumber(size) or 0, last_score = tonumber(last_score) or 0,
-    tail_score = tonumber(tail_score) or 0, tail_size = tonumber(tail_size) or 0,
-    trimmed_ms = tonumber(trimmed_ms) or 0, confirmed_ms = confirmed_ms, limits = limits,
-    max_count = tonumber(max_count), max_age_ms = max_age_ms, is_json = is_json == "1" }
+  return {
+    key = key,
+    size = tonumber(size) or 0, -- The number of entries.
+    last_score = tonumber(last_score) or 0, -- The score of the newest page.
+    tail_score = tonumber(tail_score) or 0, -- The score of the tail's first page.
+    tail_size = tonumber(tail_size) or 0, -- The number of entries in the tail.
+    trimmed_ms = tonumber(trimmed_ms) or 0, -- When trim_history last checked the oldest page.
+    confirmed_ms = confirmed_ms, -- When a worker last sent the limits.
+    limits = limits,
+    max_count = tonumber(max_count),
+    max_age_ms = max_age_ms,
+    is_json = is_json == "1",
+  }
 end
 
 --@define save_history
@@ -39,103 +66,143 @@ local function get_page_size(page)
   return tonumber(digits) or 0, #digits + 1
 end
 
---@define append_history
--- Add `count` encoded entries as a page. The newest small pages (the tail) are merged once they have enough
--- entries, so that a quiet queue's history is as fast to scan as a busy one's.
+--@define take_history_tail
+-- Delete the stored pages of the tail. Return their runs as one string, and their number of entries.
 --@include format_int
 --@include get_page_size
-local MIN_PAGE_SIZE = 64
+local function take_history_tail(history, max_pages)
+  local pages = redis.call("ZRANGE", history.key, format_int(history.tail_score), format_int(history.last_score),
+    "BYSCORE", "LIMIT", "0", max_pages)
+  if #pages > 0 then redis.call("ZREM", history.key, unpack(pages)) end
+  local runs = {}
+  local count = 0
+  for index, page in ipairs(pages) do
+    local size, start = get_page_size(page)
+    runs[index] = string.sub(page, start)
+    count = count + size
+  end
+  return table.concat(runs), count
+end
 
+--@define append_history
+-- Add `count` encoded entries as a page. If that gives the tail enough entries, merge the tail into the new page.
+--@include format_int
+--@lazy take_history_tail
 local function append_history(shard, history, entries, count, worker)
-  history.last_score = math.max(shard.now_us, history.last_score + 1)
-  if history.tail_size == 0 then history.tail_score = history.last_score end
-  history.size, history.tail_size = history.size + count, history.tail_size + count
-  local score, earlier = format_int(history.last_score), {}
+  local MIN_PAGE_SIZE = 64
+  history.last_score = math.max(shard.now_us, history.last_score + 1) -- Scores are unique.
+  local has_tail = history.tail_size > 0
+  if not has_tail then history.tail_score = history.last_score end
+  history.size = history.size + count
+  history.tail_size = history.tail_size + count
+
+  local earlier_runs = ""
+  local earlier_count = 0
   if history.tail_size >= MIN_PAGE_SIZE then
-    if history.tail_size > count then
-      earlier = redis.call("ZRANGE", history.key, format_int(history.tail_score), score, "BYSCORE",
-        "LIMIT", "0", MIN_PAGE_SIZE)
-    end
-    if earlier[1] then redis.call("ZREM", history.key, unpack(earlier)) end
-    for index, page in ipairs(earlier) do
-      local size, start = get_page_size(page)
-      count, earlier[index] = count + size, string.sub(page, start)
-    end
+    if has_tail then earlier_runs, earlier_count = take_history_tail(history, MIN_PAGE_SIZE) end
     history.tail_size = 0
   end
-  redis.call("ZADD", history.key, score,
-    format_int(count) .. table.concat(earlier) .. entries .. "\252" .. format_int(shard.now_us) .. " " .. worker)
+  local page = format_int(earlier_count + count) .. earlier_runs
+    .. entries .. HISTORY_RUN_END .. format_int(shard.now_us) .. " " .. worker
+  redis.call("ZADD", history.key, format_int(history.last_score), page)
 end
 
 --@define trim_history
--- Delete the oldest entries beyond the shard's share of the count and, once a second, pages beyond the age. Up
--- to 1% more is deleted if that avoids rewriting a page.
+-- Delete the oldest entries beyond the shard's share of the count and, once a second, pages beyond the age.
 --@include format_int
 --@include try_read
 --@include get_page_size
-local MAX_TRIMMED_PAGES, TRIM_INTERVAL_MS = 200, 1000
+
+-- Return how many entries this shard may keep. During resharding, use the smaller of the two shard counts.
+local function get_history_share(shard, history)
+  local layout = try_read("GET", shard.prefix .. ":layout") or "" -- See check_layout.
+  local current_shards, previous_shards, phase = string.match(layout, "^%d+ ([1-9]%d*) ?(%d*) ?(%a*)")
+  local shards = tonumber(current_shards) or 1
+  if phase == "listing" or phase == "moving" then shards = math.min(shards, tonumber(previous_shards) or 1) end
+  return math.ceil(history.max_count / shards)
+end
 
 local function trim_history(shard, history)
-  local shards, previous, phase =
-    string.match(try_read("GET", shard.prefix .. ":layout") or "", "^%d+ ([1-9]%d*) ?(%d*) ?(%a*)")
-  shards = tonumber(shards) or 1
-  if phase == "listing" or phase == "moving" then shards = math.min(shards, tonumber(previous) or 1) end
-  local share = math.ceil(history.max_count / shards)
+  local MAX_TRIMMED_PAGES = 200
+  local TRIM_INTERVAL_MS = 1000
+  local share = get_history_share(shard, history)
   if history.size <= share and math.abs(shard.now_ms - history.trimmed_ms) < TRIM_INTERVAL_MS then return end
   history.trimmed_ms = shard.now_ms
+  local cutoff_ms = shard.now - tonumber(history.max_age_ms)
+  local tolerance = share / 100 -- Delete up to 1% too many entries if that avoids rewriting a page.
+
   for _ = 1, MAX_TRIMMED_PAGES do
     local page, score = unpack(redis.call("ZRANGE", history.key, "0", "0", "WITHSCORES"))
     if not page then return end
-    local excess, is_old = history.size - share, tonumber(score) / 1000 < shard.now - tonumber(history.max_age_ms)
+    local excess = history.size - share
+    local is_old = tonumber(score) / 1000 < cutoff_ms
     if excess <= 0 and not is_old then return end
     local size, start = get_page_size(page)
     redis.call("ZREM", history.key, page)
-    if not is_old and size > excess + share / 100 then
-      for _ = 1, excess do start = string.find(page, "\253", start + 1, true) or start end
+    if not is_old and size > excess + tolerance then
+      -- Put the page back without its first `excess` entries.
+      for _ = 1, excess do start = string.find(page, HISTORY_ENTRY_START, start + 1, true) or start end
       redis.call("ZADD", history.key, score, format_int(size - excess) .. string.sub(page, start))
-      size = excess
+      history.size = share
+      return
     end
     history.size = history.size - size
-    if not is_old and history.size <= share then return end
+    if not is_old and history.size <= share then return end -- The next page is newer, so it needn't be read.
   end
 end
 
 --@define record_settled
 -- Record the messages that `settle` removed. `argument` is the limits, followed by the entries that the worker
--- prepared for each settlement; each part ends with byte 251.
+-- prepared for each settlement; each part ends with PART_END.
 --@include open_history
 --@include append_history
 --@include trim_history
 --@include save_history
-local FULL_PAGE_SIZE = 128
+
+-- Remove the entry with the outcome "dead", which is the last of a settlement's entries.
+local function remove_dead_entry(entries)
+  local any_group = "[^" .. HISTORY_SEPARATOR .. "]*"
+  local any_id = "%x*"
+  local pattern = HISTORY_ENTRY_START .. table.concat({ any_group, any_id, "dead", ".*" }, HISTORY_SEPARATOR)
+  local remaining = string.gsub(entries, pattern, "")
+  return remaining
+end
 
 local function record_settled(shard, settlements, argument, worker)
-  local stop = string.find(argument, "\251", 1, true)
-  local history = open_history(shard, string.sub(argument, 1, stop - 1))
+  local PART_END = "\251"
+  local FULL_PAGE_SIZE = 128
+  local part_end = string.find(argument, PART_END, 1, true)
+  local limits = string.sub(argument, 1, part_end - 1)
+  local history = open_history(shard, limits)
   if not history then return end
-  local parts, count = {}, 0
+
+  local page_parts = {}
+  local page_size = 0
   for number, settlement in ipairs(settlements) do
-    local start = stop + 1
-    stop = string.find(argument, "\251", start, true)
-    if shard.removed[number] then
-      local entries = string.sub(argument, start, stop - 1)
-      -- The group halts instead if the dead-letter stream rejects the message.
-      if settlement.outcome == "halt" then entries = string.gsub(entries, "\253[^\254]*\254%x*\254dead\254.*", "") end
-      parts[#parts + 1], count = entries, count + shard.removed[number]
+    local part_start = part_end + 1
+    part_end = string.find(argument, PART_END, part_start, true)
+    local removed = shard.removed[number]
+    if removed then
+      local entries = string.sub(argument, part_start, part_end - 1)
+      -- The worker may have expected a dead letter, but the group halts if the stream rejects the message.
+      if settlement.outcome == "halt" then entries = remove_dead_entry(entries) end
+      page_parts[#page_parts + 1] = entries
+      page_size = page_size + removed
     end
-    if count >= FULL_PAGE_SIZE or (count > 0 and number == #settlements) then
-      append_history(shard, history, table.concat(parts), count, worker)
-      parts, count = {}, 0
+    if page_size >= FULL_PAGE_SIZE then
+      append_history(shard, history, table.concat(page_parts), page_size, worker)
+      page_parts = {}
+      page_size = 0
     end
   end
+  if page_size > 0 then append_history(shard, history, table.concat(page_parts), page_size, worker) end
   trim_history(shard, history)
   save_history(shard, history)
 end
 
 --@define record_removed
--- Record up to 1,000 leading messages that left a group without a handler call, in the history and in their
--- receipts. Call this before clear_head_state, which deletes the attempts of the first. With `is_behind`,
--- they weren't at the front.
+-- Record up to 1,000 messages that left a group without a handler call, in the history and in their receipts.
+-- Unless `is_behind` is set, the first message was the head. Call this before clear_head_state deletes its attempts.
 --@include get_parent_group
 --@include try_read
 --@include open_history
@@ -143,23 +210,40 @@ end
 --@include trim_history
 --@include save_history
 --@include write_receipts
+
+-- Return "<topic>", "<topic>\31<task name>" or "" for an element in the default codec. Its body starts with
+-- `["<topic>"`, and a task's body continues with `,{"task":"<task name>"`.
+local function parse_json_label(element)
+  local LAST_SEARCHED_BYTE = 1100
+  local body = string.sub(element, BODY_START, LAST_SEARCHED_BYTE)
+  local topic, task = string.match(body, '^%["(django%.tasks[.%l]*)",{"task":"([^"\\]+)"')
+  if task then return topic .. "\31" .. task end
+  return string.match(body, '^%["([^"\\]*)"') or ""
+end
+
 local function record_removed(shard, group, elements, outcome, is_behind)
   if #elements == 0 or shard.has_no_records then return end
-  local is_watched, history = try_read("GET", shard.prefix .. ":watched"), open_history(shard)
-  shard.has_no_records = not (is_watched or history)
+  local is_watched = try_read("GET", shard.prefix .. ":watched")
+  local history = open_history(shard)
+  shard.has_no_records = not (is_watched or history) -- Saves these reads for the call's other groups.
   if is_watched then write_receipts(shard, elements, outcome) end
   if not history then return end
-  local attempts = not is_behind and redis.call("HGET", shard.prefix .. ":attempts", group) or "0"
-  local entries, start = {}, "\253" .. (get_parent_group(group) or group)
+
+  local first_attempts = "0"
+  if not is_behind then first_attempts = redis.call("HGET", shard.prefix .. ":attempts", group) or "0" end
+  local name = get_parent_group(group) or group
+  local duration = ""
+  local worker = ""
+  local entries = {}
   for index, element in ipairs(elements) do
     local id = string.sub(element, 1, ID_LENGTH)
+    local attempts = index == 1 and first_attempts or "0"
     -- Only the default codec is known to start with the topic rather than with user data.
-    local body = history.is_json and string.sub(element, BODY_START, 1100) or ""
-    local topic, task = string.match(body, '^%["(django%.tasks[.%l]*)",{"task":"([^"\\]+)"')
-    local label = task and topic .. "\31" .. task or string.match(body, '^%["([^"\\]*)"') or ""
-    entries[index] = table.concat({ start, id, outcome, index == 1 and attempts or "0", "", label }, "\254")
+    local label = history.is_json and parse_json_label(element) or ""
+    local fields = { HISTORY_ENTRY_START .. name, id, outcome, attempts, duration, label }
+    entries[index] = table.concat(fields, HISTORY_SEPARATOR)
   end
-  append_history(shard, history, table.concat(entries), #entries, "")
+  append_history(shard, history, table.concat(entries), #entries, worker)
   trim_history(shard, history)
   save_history(shard, history)
 end

@@ -1,4 +1,5 @@
 -- Keep the outcome of messages that an operator retried, redrove or followed, even without HISTORY.
+-- `receipt:<id>` is "<outcome> <group>". The outcome is empty until the message has finished.
 
 --@define watch_message
 -- Create an empty receipt, which the script that finishes the message fills in.
@@ -23,7 +24,7 @@ local function watch_head(shard, group)
 end
 
 --@define watch_group
--- Create receipts for a group's subgroups and for its first 200 others, within 4 MB.
+-- Create receipts for a group's subgroups and for its first 200 messages, within 4 MB.
 --@include get_subgroups
 --@include reset_read_budget
 --@include read_window
@@ -35,7 +36,8 @@ local function watch_group(shard, group)
     watch_message(shard, group, string.sub(subgroup, -ID_LENGTH))
   end
   reset_read_budget(shard)
-  for position, header in ipairs((read_window(shard, group))) do
+  local headers = read_window(shard, group)
+  for position, header in ipairs(headers) do
     if position > MAX_WATCHED then break end
     if header ~= "" then watch_message(shard, group, header) end
   end
@@ -66,7 +68,10 @@ local function write_receipts(shard, elements, outcome)
     keys[index] = shard.prefix .. ":receipt:" .. string.sub(element, 1, ID_LENGTH)
   end
   for index, receipt in ipairs(redis.call("MGET", unpack(keys))) do
-    if receipt then redis.call("SET", keys[index], outcome .. string.match(receipt, "^%a*(.*)$"), "KEEPTTL") end
+    if receipt then
+      local after_outcome = string.match(receipt, "^%a*(.*)$")
+      redis.call("SET", keys[index], outcome .. after_outcome, "KEEPTTL")
+    end
   end
 end
 
@@ -83,7 +88,13 @@ local function record_acks(shard, settlements, is_watched)
   end
   local ids = {}
   for _, settlement in ipairs(settlements) do
-    local done = settlement.batch_size and tonumber(settlement.done) or settlement.outcome == "ack" and 1 or 0
+    local done = 0
+    if settlement.batch_size then
+      done = tonumber(settlement.done)
+    elseif settlement.outcome == "ack" then
+      done = 1
+    end
+    -- A settlement only has the id of its first message.
     if done == 1 then
       ids[#ids + 1] = settlement.id
     elseif done > 1 then

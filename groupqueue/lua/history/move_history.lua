@@ -15,18 +15,29 @@ local limits = ARGV[1]
 local shard = init_shard(KEYS[1])
 read("ZCARD", shard.prefix .. ":history")
 read("GET", shard.prefix .. ":history:state")
-local history = open_history(shard) or open_history(shard, limits)
+local history = open_history(shard) or open_history(shard, limits) -- Prefer this shard's own limits.
+
+local function add_page(page, score)
+  while redis.call("ZCOUNT", history.key, format_int(score), format_int(score)) > 0 do score = score + 1 end
+  local is_added = redis.call("ZADD", history.key, "NX", format_int(score), page) == 1
+  if is_added then history.size = history.size + get_page_size(page) end
+  history.last_score = math.max(history.last_score, score)
+end
+
+local function delete_page(page)
+  local is_deleted = redis.call("ZREM", history.key, page) == 1
+  if is_deleted then history.size = history.size - get_page_size(page) end
+end
+
 for offset = 2, #ARGV, 2 do
-  local score, page = tonumber(ARGV[offset]), ARGV[offset + 1]
-  local size = get_page_size(page)
+  local score = tonumber(ARGV[offset])
+  local page = ARGV[offset + 1]
   if score then
-    while redis.call("ZCOUNT", history.key, format_int(score), format_int(score)) > 0 do score = score + 1 end
-    history.size = history.size + size * redis.call("ZADD", history.key, "NX", format_int(score), page)
-    history.last_score = math.max(history.last_score, score)
+    add_page(page, score)
   else
-    history.size = history.size - size * redis.call("ZREM", history.key, page)
+    delete_page(page)
   end
 end
-history.tail_size = 0
+history.tail_size = 0 -- Start a new tail, so that append_history doesn't merge the moved pages.
 save_history(shard, history)
 return { "ok" }

@@ -16,23 +16,30 @@
 local RENEW_BELOW_MS = 3600000
 
 local shard = open_shard(KEYS[1], { "scheduled:data" })
-local prefix, checked = shard.prefix, 0
+local prefix = shard.prefix
+local checked = 0
 reset_read_budget(shard)
 
 local function needs_receipt(group, id)
   local key = prefix .. ":receipt:" .. id
   local receipt = try_read("GET", key)
-  if receipt == " " .. group and redis.call("PTTL", key) > RENEW_BELOW_MS then return false end
+  local is_open = receipt == " " .. group -- It has no outcome yet.
+  if is_open and redis.call("PTTL", key) > RENEW_BELOW_MS then return false end
   local scheduled = redis.call("HGET", prefix .. ":scheduled:data", id)
   if scheduled then return parse_scheduled_group(scheduled) == group end
   local position, is_complete = find_in_group(shard, get_lease_name(shard, group, id), id)
-  return position or not (is_complete or (receipt and receipt ~= " " .. group))
+  if position then return true end
+  if is_complete then return false end
+  -- The message may lie beyond the search limits, but that is no reason to discard a recorded outcome.
+  return is_open or not receipt
 end
 
 for offset = 2, #ARGV, 2 do
   if shard.read_budget <= 0 or shard.read_budget_bytes <= 0 then break end
-  shard.read_budget, checked = shard.read_budget - 1, checked + 1
-  local group, id = ARGV[offset], ARGV[offset + 1]
+  shard.read_budget = shard.read_budget - 1
+  checked = checked + 1
+  local group = ARGV[offset]
+  local id = ARGV[offset + 1]
   if #id == ID_LENGTH and needs_receipt(group, id) then watch_message(shard, group, id) end
 end
 return { checked }

@@ -21,7 +21,7 @@ local shard = init_shard(KEYS[1])
 local key = shard.prefix .. ":history"
 
 local function get_oldest_us(page)
-  return tonumber(string.match(page, "\252(%d+)") or "0")
+  return tonumber(string.match(page, HISTORY_RUN_END .. "(%d+)") or "0")
 end
 
 local function may_match(page)

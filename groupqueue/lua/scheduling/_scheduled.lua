@@ -1,4 +1,6 @@
 -- Store scheduled messages and move them to their groups when they are due.
+--
+-- A value of `scheduled:data` is "M<tier><width: 4 digits, or zeros><length of the group: 4 digits><group><element>".
 
 --@define encode_scheduled
 -- Encode a message for `scheduled:data`. `width` may be nil.
@@ -9,7 +11,18 @@ end
 --@define parse_scheduled_group
 -- Return the group name from a `scheduled:data` value; see encode_scheduled.
 local function parse_scheduled_group(data)
-  return string.sub(data, 11, 10 + (tonumber(string.sub(data, 7, 10)) or 0))
+  local LENGTH_START = 7
+  local LENGTH_END = 10
+  local length = tonumber(string.sub(data, LENGTH_START, LENGTH_END)) or 0
+  return string.sub(data, LENGTH_END + 1, LENGTH_END + length)
+end
+
+--@define parse_scheduled_element
+-- Return the element from a `scheduled:data` value.
+--@include parse_scheduled_group
+local function parse_scheduled_element(data)
+  local GROUP_START = 11
+  return string.sub(data, GROUP_START + #parse_scheduled_group(data))
 end
 
 --@define is_scheduled_due
@@ -22,7 +35,7 @@ end
 
 --@define promote
 -- Move a bounded number of due scheduled messages to their groups, earliest first. Return the ms until the
--- next one is due: 0 if due messages remain, -1 if none are scheduled.
+-- next one is due: 0 if due messages remain, WAIT_INDEFINITELY if none are scheduled.
 -- Invariants: the cost does not depend on the number of scheduled messages. Each message is validated first,
 -- because the script may already have written.
 --@include format_int
@@ -30,43 +43,50 @@ end
 --@include append
 --@include try_read
 --@include delete_scheduled
-local MAX_PROMOTED, MAX_PROMOTED_BYTES = 1000, 4194304 -- About 20 ms on a slow server.
+-- These limits allow about 20 ms of work on a slow server.
+local MAX_PROMOTED = 1000
+local MAX_PROMOTED_BYTES = 4194304
 local INITIAL_PROMOTE_READ_SIZE = 16 -- Messages to read before their average size is known.
+local PROMOTE_RETRY_MS = 1000
 
--- Return a scheduled message's group, tier, element and width. Return nil if it has no data, because it is
--- holding or gone. The tier is nil if the message cannot be promoted: its data is corrupt, or its group's list
--- or `wide` has the wrong type.
-local function decode_scheduled(shard, staged, id, data)
-  if not data then return nil end
-  local tier, width, length = string.match(data, "^M([0-4])(%d%d%d%d)(%d%d%d%d)")
-  local group = string.sub(data, 11, 10 + (tonumber(length) or 0))
-  if group == "" or string.sub(data, 11 + #group, 42 + #group) ~= id then tier = nil end
-  if not staged.numbers[group] then
+-- Add a scheduled message to `staged`. Return false if its data is corrupt, or a key that it needs has the wrong type.
+local function stage_scheduled(shard, staged, id, data)
+  local GROUP_START = 11
+  local tier, width, group_length = string.match(data, "^M([0-4])(%d%d%d%d)(%d%d%d%d)")
+  local element_start = GROUP_START + (tonumber(group_length) or 0)
+  local group = string.sub(data, GROUP_START, element_start - 1)
+  local element = string.sub(data, element_start)
+  local is_corrupt = group == "" or string.sub(element, 1, ID_LENGTH) ~= id
+  if is_corrupt then return false end
+
+  if not staged.numbers[group] then -- The first message of its group.
     local key_type = redis.call("TYPE", shard.prefix .. ":q:" .. group).ok
-    if key_type ~= "list" and key_type ~= "none" then tier = nil end
+    if key_type ~= "list" and key_type ~= "none" then return false end
   end
-  if width == "0000" then width = nil end
-  if width and not try_read("HLEN", shard.prefix .. ":wide") then tier = nil end
-  return group, tier, string.sub(data, 11 + #group), width
+  local has_width = width ~= "0000"
+  if has_width and not try_read("HLEN", shard.prefix .. ":wide") then return false end
+
+  local group_index = stage_message(staged, group, tier, element)
+  if has_width then staged.widths[group_index] = format_int(tonumber(width)) end
+  return true
 end
 
 -- Promote ids[start] to ids[stop] and return their size in bytes.
 local function promote_chunk(shard, ids, start, stop)
+  -- `append` describes these fields.
   local staged = { numbers = {}, groups = {}, tiers = "", elements = {}, widths = {}, later_count = #ids - stop }
-  local done, bytes = {}, 0
+  local done = {}
+  local bytes = 0
   for index, data in ipairs(redis.call("HMGET", shard.prefix .. ":scheduled:data", unpack(ids, start, stop))) do
     local id = ids[start + index - 1]
-    local group, tier, element, width = decode_scheduled(shard, staged, id, data)
-    if group and not tier then
-      -- Retry in a second, in case an operator has repaired it.
-      redis.call("ZADD", shard.prefix .. ":scheduled", format_int(shard.now_ms + 1000), id)
-    else
+    if not data then -- The message is gone, or is a holding message and therefore already in its group.
       done[#done + 1] = id
-    end
-    if tier then
-      local group_index = stage_message(staged, group, tier, element)
-      if width then staged.widths[group_index] = format_int(tonumber(width)) end
+    elseif stage_scheduled(shard, staged, id, data) then
+      done[#done + 1] = id
       bytes = bytes + #data
+    else
+      -- Try again later, in case an operator has repaired the damage.
+      redis.call("ZADD", shard.prefix .. ":scheduled", format_int(shard.now_ms + PROMOTE_RETRY_MS), id)
     end
   end
   append(shard, staged, "fair")
@@ -77,16 +97,24 @@ end
 local function promote(shard)
   local scheduled = shard.prefix .. ":scheduled"
   local ids = redis.call("ZRANGE", scheduled, "-inf", format_int(shard.now_ms), "BYSCORE", "LIMIT", 0, MAX_PROMOTED)
-  local promoted, bytes, chunk_size = 0, 0, INITIAL_PROMOTE_READ_SIZE
+  local promoted = 0
+  local bytes = 0
+  local chunk_size = INITIAL_PROMOTE_READ_SIZE
   while promoted < #ids and bytes < MAX_PROMOTED_BYTES do
     local stop = math.min(#ids, promoted + chunk_size)
-    bytes, promoted = bytes + promote_chunk(shard, ids, promoted + 1, stop), stop
-    chunk_size = math.max(1, math.floor((MAX_PROMOTED_BYTES - bytes) * promoted / math.max(1, bytes)))
+    bytes = bytes + promote_chunk(shard, ids, promoted + 1, stop)
+    promoted = stop
+    -- Next, read as many messages of the average size as the limit has room for.
+    local spare_bytes = MAX_PROMOTED_BYTES - bytes
+    chunk_size = math.max(1, math.floor(spare_bytes * promoted / math.max(1, bytes)))
   end
-  -- `claim` skips tiers that were empty when the shard was opened.
-  for tier = 0, promoted > 0 and 4 or -1 do shard.size["ready:" .. tier] = 1 end
-  local earliest = redis.call("ZRANGE", scheduled, 0, 0, "WITHSCORES")[2]
-  return earliest and math.max(0, tonumber(earliest) - shard.now_ms) or -1
+  if promoted > 0 then
+    -- `claim` would skip the tiers that were empty when the shard was opened.
+    for tier = 0, 4 do shard.size["ready:" .. tier] = 1 end
+  end
+  local first_score = redis.call("ZRANGE", scheduled, 0, 0, "WITHSCORES")[2]
+  if not first_score then return WAIT_INDEFINITELY end
+  return math.max(0, tonumber(first_score) - shard.now_ms)
 end
 
 --@define promote_before_publish
@@ -101,7 +129,7 @@ local function promote_before_publish(shard)
     "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
   if not ok then return false end
   local next_ms = promote(opened)
-  shard.flags = opened.flags
+  shard.flags = opened.flags -- Promoting a message with a width sets a flag.
   wake_worker(shard)
   return next_ms == 0
 end
@@ -116,15 +144,16 @@ end
 local function defer_messages(shard, staged)
   local count = 0
   for number, group in ipairs(staged.groups) do
-    local items, tier = staged.elements[number], string.sub(staged.tiers, number, number)
+    local tier = string.sub(staged.tiers, number, number)
     local width = staged.widths and staged.widths[number]
-    for _, element in ipairs(type(items) == "table" and items or { items }) do
+    local elements = staged.elements[number]
+    if type(elements) ~= "table" then elements = { elements } end -- A single message is staged without a list.
+    for _, element in ipairs(elements) do
       local id = string.sub(element, 1, ID_LENGTH)
-      redis.call("ZADD", shard.prefix .. ":scheduled", format_score(shard.now + count / 1000), id)
+      local due = format_score(shard.now + count / 1000)
+      redis.call("ZADD", shard.prefix .. ":scheduled", due, id)
       redis.call("HSET", shard.prefix .. ":scheduled:data", id, encode_scheduled(group, tier, width, element))
-      if shard.move then
-        mark_for_migration(shard, group, "scheduled " .. id, format_score(shard.now + count / 1000))
-      end
+      if shard.move then mark_for_migration(shard, group, "scheduled " .. id, due) end
       count = count + 1
     end
   end
@@ -144,10 +173,9 @@ end
 --@define is_holding
 -- Return whether a message was published with `hold` and is not due yet.
 local function is_holding(shard, element)
+  if shard.size.holding == 0 then return false end
   local id = string.sub(element, 1, ID_LENGTH)
-  if shard.size.holding == 0 or redis.call("HEXISTS", shard.prefix .. ":scheduled:held", id) == 0 then
-    return false
-  end
+  if redis.call("HEXISTS", shard.prefix .. ":scheduled:held", id) == 0 then return false end
   return tonumber(redis.call("ZSCORE", shard.prefix .. ":scheduled", id) or "0") > shard.now_ms
 end
 
@@ -164,5 +192,6 @@ local function apply_hold(shard, group, due)
   if not id or redis.call("HEXISTS", prefix .. ":scheduled:held", id) == 0 then return due end
   if has_flag(shard, "doomed") and redis.call("HEXISTS", prefix .. ":doomed", group) == 1 then return due end
   local holds_until = redis.call("ZSCORE", prefix .. ":scheduled", id)
-  return holds_until and tonumber(holds_until) > tonumber(due) and holds_until or due
+  if holds_until and tonumber(holds_until) > tonumber(due) then return holds_until end
+  return due
 end

@@ -22,9 +22,11 @@
 --@include record_call
 --@include parse_scheduled_group
 --@include record_changes
-local MAX_SEARCHED, SEARCH_CHUNK_SIZE = 1000, 50 -- Small chunks, because messages can be large.
+local MAX_SEARCHED = 1000
+local SEARCH_CHUNK_SIZE = 50 -- Small, because messages can be large.
 
-local id, operation = ARGV[1], ARGV[2]
+local id = ARGV[1]
+local operation = ARGV[2]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
   "scheduled", "scheduled:data", "scheduled:held", "scheduled:dedup", "ready:0", "ready:1",
   "ready:2", "ready:3", "ready:4" })
@@ -32,12 +34,13 @@ local prefix = shard.prefix
 if is_repeated(shard, operation, "1") then return { "repeated" } end
 if shard.move then check_id_route(shard, id) end
 local data = redis.call("HGET", prefix .. ":scheduled:data", id)
-local group = redis.call("HGET", prefix .. ":scheduled:held", id)
+local holding_group = redis.call("HGET", prefix .. ":scheduled:held", id)
 local due = redis.call("ZSCORE", prefix .. ":scheduled", id)
-if not due or not (data or group) then return { "not scheduled" } end
+if not due or not (data or holding_group) then return { "not scheduled" } end
 
 local dedup_key = redis.call("HGET", prefix .. ":scheduled:dedup", id)
 local dedup_record = dedup_key and read("GET", prefix .. ":dedup:" .. dedup_key)
+
 local function finish_cancellation()
   delete_scheduled(shard, { id })
   -- Free the dedup key unless another message has reused it.
@@ -49,42 +52,44 @@ local function finish_cancellation()
   record_call(shard, operation, "1")
 end
 
-if data then
-  finish_cancellation()
-  return { "ok", parse_scheduled_group(data) }
-end
-
--- A holding message is already in its group, and cannot be cancelled once it is due.
-local list = prefix .. ":q:" .. group
-local depth = read("LLEN", list)
-if tonumber(due) <= shard.now_ms then return { "not scheduled" } end
-
-local function find_message()
+-- Return the message's position (1 for the head) and its element, or nil.
+local function find_message(list, depth)
   for start = 0, math.min(depth, MAX_SEARCHED) - 1, SEARCH_CHUNK_SIZE do
     local elements = redis.call("LRANGE", list, start, start + SEARCH_CHUNK_SIZE - 1)
     for index, element in ipairs(elements) do
       if string.sub(element, 1, ID_LENGTH) == id then return start + index, element end
     end
   end
+  return nil
 end
 
-local position, element = find_message()
-if not position then
-  if depth > MAX_SEARCHED then return { "too deep", group } end
-  delete_scheduled(shard, { id }) -- The group was purged.
-  return { "not scheduled" }
+-- A holding message is already in its group, and cannot be cancelled once it is due. Return the script's reply.
+local function cancel_holding(group)
+  local list = prefix .. ":q:" .. group
+  local depth = read("LLEN", list)
+  if tonumber(due) <= shard.now_ms then return { "not scheduled" } end
+  local position, element = find_message(list, depth)
+  if not position then
+    if depth > MAX_SEARCHED then return { "too deep", group } end
+    delete_scheduled(shard, { id }) -- The group was purged.
+    return { "not scheduled" }
+  end
+  local is_head = position == 1
+  if is_head and redis.call("EXISTS", prefix .. ":lock:" .. group) == 1 then return { "not scheduled" } end
+
+  local tier = get_tier(shard, group)
+  redis.call("LREM", list, 1, element)
+  increment(prefix .. ":backlog", tier, "-1")
+  decrement_doomed(shard, group, 1, position)
+  finish_cancellation()
+  if is_head then
+    clear_head_state(shard, { group })
+    place_groups(shard, { { group, tier, format_score(shard.now), depth - 1 } })
+    wake_worker(shard)
+  end
+  return { "ok", group }
 end
-if position == 1 and redis.call("EXISTS", prefix .. ":lock:" .. group) == 1 then
-  return { "not scheduled" }
-end
-local tier = get_tier(shard, group)
-redis.call("LREM", list, 1, element)
-increment(prefix .. ":backlog", tier, "-1")
-decrement_doomed(shard, group, 1, position)
+
+if not data then return cancel_holding(holding_group) end
 finish_cancellation()
-if position == 1 then
-  clear_head_state(shard, { group })
-  place_groups(shard, { { group, tier, format_score(shard.now), depth - 1 } })
-  wake_worker(shard)
-end
-return { "ok", group }
+return { "ok", parse_scheduled_group(data) }

@@ -9,15 +9,23 @@
 -- Invariants: read-only.
 --@include open_shard
 --@include format_int
-local start, limit = tonumber(ARGV[1]), tonumber(ARGV[2])
+local start = tonumber(ARGV[1])
+local limit = tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "scheduled", "scheduled:data", "scheduled:held" })
-local prefix, rows = shard.prefix, {}
+local prefix = shard.prefix
+
+local function read_data(id)
+  local holding_group = shard.size.holding > 0 and redis.call("HGET", prefix .. ":scheduled:held", id)
+  if holding_group then return "H" .. holding_group end
+  return redis.call("HGET", prefix .. ":scheduled:data", id) or ""
+end
+
 local entries = redis.call("ZRANGE", prefix .. ":scheduled", format_int(start),
   format_int(start + limit - 1), "WITHSCORES")
+local rows = {}
 for index = 1, #entries, 2 do
   local id = entries[index]
-  local group = shard.size.holding > 0 and redis.call("HGET", prefix .. ":scheduled:held", id)
-  table.insert(rows, { id, entries[index + 1], group and ("H" .. group)
-    or redis.call("HGET", prefix .. ":scheduled:data", id) or "" })
+  local due = entries[index + 1]
+  table.insert(rows, { id, due, read_data(id) })
 end
 return { shard.size.scheduled, rows }

@@ -16,30 +16,48 @@
 --@include wake_worker
 --@include parse_scheduled_group
 --@include record_changes
-local id, requested_due = ARGV[1], ARGV[2]
+local id = ARGV[1]
+local requested_due = ARGV[2]
 local shard = open_shard(KEYS[1], { "prio", "paused", "scheduled", "scheduled:data",
   "scheduled:held", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
-if shard.move then check_id_route(shard, id) end
-local group = redis.call("HGET", prefix .. ":scheduled:held", id)
-local previous = redis.call("ZSCORE", prefix .. ":scheduled", id)
-local exists = group or redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1
-if not previous or not exists then return { "not scheduled" } end
+local due_ms = tonumber(requested_due)
+if string.sub(requested_due, 1, 1) == "+" then due_ms = shard.now_ms + due_ms end
+local due = format_int(due_ms)
 
-local due = tonumber(requested_due) + (string.sub(requested_due, 1, 1) == "+" and shard.now_ms or 0)
-local depth = group and read("LLEN", prefix .. ":q:" .. group)
--- A holding message is no longer scheduled once it is due or its group has been purged.
-if group and (depth == 0 or tonumber(previous) <= shard.now_ms) then return { "not scheduled" } end
-
-redis.call("ZADD", prefix .. ":scheduled", format_int(due), id)
-record_changes(shard, "S", { id }, format_int(due))
-if shard.move and not group then
-  mark_for_migration(shard, parse_scheduled_group(redis.call("HGET", prefix .. ":scheduled:data", id)),
-    "scheduled " .. id, format_int(due))
+local function store_due_time()
+  redis.call("ZADD", prefix .. ":scheduled", due, id)
+  record_changes(shard, "S", { id }, due)
 end
-local is_waiting = group and redis.call("EXISTS", prefix .. ":lock:" .. group) == 0
-if is_waiting and string.sub(redis.call("LINDEX", prefix .. ":q:" .. group, 0), 1, ID_LENGTH) == id then
-  place_groups(shard, { { group, get_tier(shard, group), format_score(shard.now), depth } })
+
+-- Return whether the message is blocking its group, whose score is then the message's due time.
+local function is_unleased_head(group)
+  if redis.call("EXISTS", prefix .. ":lock:" .. group) == 1 then return false end
+  local head = redis.call("LINDEX", prefix .. ":q:" .. group, 0)
+  return string.sub(head, 1, ID_LENGTH) == id
+end
+
+if shard.move then check_id_route(shard, id) end
+local holding_group = redis.call("HGET", prefix .. ":scheduled:held", id)
+local previous_due = redis.call("ZSCORE", prefix .. ":scheduled", id)
+local exists = holding_group or redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1
+if not previous_due or not exists then return { "not scheduled" } end
+
+if holding_group then
+  local depth = read("LLEN", prefix .. ":q:" .. holding_group)
+  -- A holding message is no longer scheduled once its group has been purged or it is due.
+  if depth == 0 or tonumber(previous_due) <= shard.now_ms then return { "not scheduled" } end
+  store_due_time()
+  if is_unleased_head(holding_group) then
+    -- place_groups postpones the group until its head's new due time.
+    place_groups(shard, { { holding_group, get_tier(shard, holding_group), format_score(shard.now), depth } })
+  end
+else
+  store_due_time()
+  if shard.move then
+    local group = parse_scheduled_group(redis.call("HGET", prefix .. ":scheduled:data", id))
+    mark_for_migration(shard, group, "scheduled " .. id, due)
+  end
 end
 wake_worker(shard)
 return { "ok" }

@@ -42,28 +42,43 @@
 local SCHEDULE_TTL_MS = "2592000000" -- 30 days after the last call.
 local MAX_SKEW_MS = 60000 -- After a failover or resharding, a slower clock must not repeat ticks.
 
-local topic, expression, tick_ms = ARGV[1], ARGV[2], tonumber(ARGV[3])
-local since_ms, late_ms, overlap = tonumber(ARGV[4]), ARGV[5], ARGV[6]
-local arrival, max_depth, group = ARGV[7], tonumber(ARGV[8]), ARGV[9]
-local tier, id, body, operation = ARGV[10], ARGV[11], ARGV[12], ARGV[13]
-local expires_ms, result_ms, message_topic = tonumber(ARGV[14]), ARGV[15], ARGV[16]
+local topic = ARGV[1]
+local expression = ARGV[2]
+local tick_ms = tonumber(ARGV[3])
+local since_ms = tonumber(ARGV[4])
+local late_ms = ARGV[5]
+local overlap = ARGV[6]
+local arrival = ARGV[7]
+local max_depth = tonumber(ARGV[8])
+local group = ARGV[9]
+local tier = ARGV[10]
+local id = ARGV[11]
+local body = ARGV[12]
+local operation = ARGV[13]
+local expires_ms = tonumber(ARGV[14])
+local result_ms = ARGV[15]
+local message_topic = ARGV[16]
 local width = ARGV[17]
 local shard = open_shard(KEYS[1], { "paused" })
-local prefix, now_ms, key = shard.prefix, shard.now_ms, shard.prefix .. ":schedule:" .. topic
-local times, last_ms, last_id, last_group, last_operation =
+local prefix = shard.prefix
+local now_ms = shard.now_ms
+local key = shard.prefix .. ":schedule:" .. topic
+local last_expression, last_ms, last_id, last_group, last_operation =
   unpack(read("HMGET", key, "times", "tick", "id", "group", "operation"))
 last_ms = tonumber(last_ms or "") or 0
 if last_operation == operation then return { "published", now_ms } end -- A retry after a lost reply.
 
+-- Return whether the schedule's previous message is still in a subgroup, among the scheduled messages or in its group.
 local function is_unfinished()
   if not last_id or not last_group then return false end
-  if has_flag(shard, "wide")
-    and redis.call("EXISTS", prefix .. ":q:" .. get_subgroup_name(last_group, last_id)) == 1 then
-    return true
+  if has_flag(shard, "wide") then
+    local subgroup = get_subgroup_name(last_group, last_id)
+    if redis.call("EXISTS", prefix .. ":q:" .. subgroup) == 1 then return true end
   end
+  if redis.call("HEXISTS", prefix .. ":scheduled:data", last_id) == 1 then return true end
+  if redis.call("EXISTS", prefix .. ":q:" .. last_group) == 0 then return false end
   reset_read_budget(shard)
-  return redis.call("HEXISTS", prefix .. ":scheduled:data", last_id) == 1
-    or redis.call("EXISTS", prefix .. ":q:" .. last_group) == 1 and find_position(shard, last_group, last_id) ~= nil
+  return find_position(shard, last_group, last_id) ~= nil
 end
 
 local function get_tick_status()
@@ -71,29 +86,41 @@ local function get_tick_status()
   if tick_ms > now_ms then return "early" end
   if tick_ms <= last_ms and last_ms <= now_ms + MAX_SKEW_MS then return "known" end
   -- A last tick far in the future means that the clock moved backwards. Restart the schedule from now.
-  if last_ms > now_ms or times ~= expression and tick_ms < since_ms then return "new" end
+  if last_ms > now_ms then return "new" end
+  local is_new_schedule = expression ~= last_expression
+  if is_new_schedule and tick_ms < since_ms then return "new" end
   if shard.flags ~= "" and (find_topic_pause(shard, topic) or find_topic_pause(shard, message_topic)) then
     return "paused"
   end
   if late_ms ~= "" and tick_ms < now_ms - tonumber(late_ms) then return "late" end
-  return overlap == "skip" and is_unfinished() and "running" or "published"
+  if overlap == "skip" and is_unfinished() then return "running" end
+  return "published"
 end
 
-local function publish()
-  local list = prefix .. ":q:" .. group
-  read("LLEN", list) -- Type check before the first write.
-  local staged, claimable = { groups = { group }, tiers = tier }, 0
-  local expires = expires_ms > 0 and string.format(TIMESTAMP_FORMAT, now_ms + expires_ms) or NO_EXPIRY
-  staged.elements = { id .. format_int(now_ms) .. expires .. body }
+-- Return the message in the form that `append` takes, and check the types of the keys that it needs.
+local function stage_tick()
+  read("LLEN", prefix .. ":q:" .. group)
+  local expires = NO_EXPIRY
+  if expires_ms > 0 then expires = string.format(TIMESTAMP_FORMAT, now_ms + expires_ms) end
+  local element = id .. format_int(now_ms) .. expires .. body
+  local staged = { groups = { group }, tiers = tier, elements = { element } }
   if width ~= "0" then
     read("HLEN", prefix .. ":wide")
     for number = 0, 4 do read("ZCARD", prefix .. ":ready:" .. format_int(number)) end
     staged.widths = { width }
   end
-  if is_scheduled_due(shard) and promote_before_publish(shard) then
+  return staged
+end
+
+-- Return "published" or "full".
+local function publish()
+  local staged = stage_tick()
+  local claimable = 0
+  local must_follow_scheduled = is_scheduled_due(shard) and promote_before_publish(shard)
+  if must_follow_scheduled then
     defer_messages(shard, staged)
   else
-    if max_depth > 0 and redis.call("LLEN", list) >= max_depth then return "full" end
+    if max_depth > 0 and redis.call("LLEN", prefix .. ":q:" .. group) >= max_depth then return "full" end
     claimable = append(shard, staged, arrival)
   end
   redis.call("HSET", key, "id", id, "group", group, "operation", operation)

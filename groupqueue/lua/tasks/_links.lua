@@ -33,6 +33,7 @@ end
 local function is_target_waiting(shard, id)
   local key = shard.prefix .. ":result:" .. id
   local group = try_read("LINDEX", key, "0")
+  -- A task without a record is waiting if it heads the group that is named after it, or if a database keeps it.
   if not group then return is_task_head(shard, id, id) or is_kept(shard, id) end
   local status = string.match(redis.call("LINDEX", key, "-1"), "^%d+ (%u+) ")
   if status == "SUCCESSFUL" then return false end
@@ -66,14 +67,16 @@ end
 -- Return whether the link must be checked again.
 local function check_link(shard, id)
   local key = shard.prefix .. ":task:" .. id
-  local link, is_merged, group = unpack(try_read("HMGET", key, "link", "merged", "group") or {})
-  if is_merged then -- The mark of a survivor lasts as long as a link to it; see mark_merged.
-    if is_task_head(shard, group or id, id) then return true end -- It may have no record.
-    link = id
+  local target_id, is_merged, group = unpack(try_read("HMGET", key, "link", "merged", "group") or {})
+  if is_merged then
+    -- This task has superseded others (see mark_merged). Its key expires like a link to the task itself.
+    target_id = id
+    -- read_link_target can't find the group of a task that has no record, so look there first.
+    if is_task_head(shard, group or id, id) then return true end
   end
-  if not link then return false end
-  local target = read_link_target(shard, link)
-  if target.id ~= link then -- Shorten the chain.
+  if not target_id then return false end
+  local target = read_link_target(shard, target_id)
+  if target.id ~= target_id then -- Shorten the chain.
     redis.call("HSET", key, "link", target.id)
     if target.is_superseded then redis.call("HSET", key, "kind", "superseded") end
   end
@@ -130,5 +133,5 @@ local function link_tasks(shard, links)
   end
   redis.pcall("RPUSH", prefix .. ":links", unpack(ids))
   redis.call("PEXPIRE", prefix .. ":links", format_int(PENDING_TASK_TTL_MS))
-  shard.link_targets = nil -- Some of them may have become links.
+  shard.link_targets = nil -- The cache of read_link_target may have tasks that have just become links.
 end

@@ -10,7 +10,7 @@
 --@lazy mark_for_migration
 local function mark_merged(shard, group, id)
   local prefix = shard.prefix
-  expire_links(shard, 2) -- More than it adds, so that `links` shrinks.
+  expire_links(shard, 2) -- Check more ids than this call adds, so that `links` shrinks.
   redis.pcall("HSET", prefix .. ":task:" .. id, "group", group, "merged", "1")
   redis.call("PEXPIRE", prefix .. ":task:" .. id, format_int(PENDING_TASK_TTL_MS))
   redis.pcall("RPUSH", prefix .. ":links", id)
@@ -25,7 +25,8 @@ end
 -- Return whether a task's `merged` field may have expired while it was a dead letter, or been lost with Redis's data.
 local function may_have_lost_mark(shard, id)
   if redis.call("EXISTS", shard.prefix .. ":redriven:" .. id) == 1 then return true end
-  local enqueued_ms = tonumber(string.sub(id, 1, 12), 16) or 0
+  local enqueued_ms = tonumber(string.sub(id, 1, 12), 16) or 0 -- A UUIDv7 starts with its time.
+  -- Both fields end with the time of the last such event.
   for _, event in ipairs(redis.call("HMGET", shard.prefix .. ":meta", "loss", "replayed")) do
     local at_ms = string.match(event or "", " (%d+)$")
     if at_ms and enqueued_ms <= tonumber(at_ms) then return true end

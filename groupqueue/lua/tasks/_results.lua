@@ -1,4 +1,11 @@
 -- Read and write stored task results.
+--
+-- A task's record is the list `result:<id>`: its group, its message body, and one entry for each status change. An
+-- entry is "<token> <status> <time in ms> <detail>", where the token identifies the attempt.
+--@const TASK_RECORD_GROUP 1
+--@const TASK_RECORD_BODY 2
+--@const TASK_RECORD_FIRST_ENTRY 3
+
 -- `task:<id>` is kept for at least this long, because a task may run for longer than its result is kept.
 --@const MIN_TASK_TTL_MS 86400000
 -- How long the record of an unfinished task is kept. Must match PENDING_RESULT_RETENTION_SECONDS.
@@ -20,7 +27,8 @@ end
 --@include parse_kept
 local function find_kept_group(shard, id)
   local durable = read_durable(shard)
-  for _, database in ipairs(durable and durable.databases or {}) do
+  if not durable then return nil end
+  for _, database in ipairs(durable.databases) do
     local kept = try_read("HGET", shard.prefix .. ":kept:" .. database, id)
     if kept then
       local _, group = parse_kept(id, kept)
@@ -58,7 +66,7 @@ local function keep_task_record(shard, id)
 end
 
 --@define mark_cancelled
--- Set the `cancel` field of an existing `task:<id>`. All states but the first start the retention of its result.
+-- Set the `cancel` field of an existing `task:<id>`. Any state but "asked" starts the retention of its result.
 --   asked    the task is leased, and has been asked to stop
 --   stopped  it has stopped by raising TaskCancelled
 --   ended    its lease has ended in another way, so it may have taken effect
@@ -67,7 +75,7 @@ end
 local function mark_cancelled(shard, id, state)
   local key = shard.prefix .. ":task:" .. id
   local retention_ms = tonumber(redis.pcall("HGET", key, "retention"))
-  if not retention_ms then return end
+  if not retention_ms then return end -- `cancel_message` sets this field first, if the message is a task.
   redis.call("HSET", key, "cancel", state, "cancelled", format_int(shard.now_ms))
   redis.call("PEXPIRE", key, format_int(math.max(retention_ms, MIN_TASK_TTL_MS)))
   if state ~= "asked" and retention_ms > 0 then
@@ -89,35 +97,48 @@ end
 -- lease has written.
 --@include format_int
 --@include format_start_entry
-local MAX_RECORD_LENGTH = 102
+
+-- Append a change's entry to `record`, after the entry for the start of an attempt if that is missing.
+local function add_task_entries(shard, record, change, latest_token)
+  local now_ms = format_int(shard.now_ms)
+  if change.missing == "start" and latest_token ~= change.token then
+    record[#record + 1] = format_start_entry(shard, change.token, change.holder, change.started_ms)
+  elseif change.missing == "crash" and not record[TASK_RECORD_FIRST_ENTRY] then
+    record[#record + 1] = "0 RUNNING " .. now_ms .. " unknown" -- Neither the token nor the worker is known.
+  end
+  local detail = change.detail
+  if detail == "" then detail = change.holder or "" end
+  record[#record + 1] = change.token .. " " .. change.status .. " " .. now_ms .. " " .. detail
+end
 
 local function write_task_record(shard, record, change)
-  local key, token, stored_length = shard.prefix .. ":result:" .. change.id, change.token, #record
-  local latest_token, latest_status = "0", ""
+  local MAX_RECORD_LENGTH = 102 -- The group, the body and 100 entries.
+  local key = shard.prefix .. ":result:" .. change.id
+  local stored_length = #record
+  local latest_token = "0"
   if stored_length == 0 then
-    record[1], record[2] = change.group, change.body
-  elseif stored_length > 2 then
+    record[TASK_RECORD_GROUP] = change.group
+    record[TASK_RECORD_BODY] = change.body
+  elseif stored_length >= TASK_RECORD_FIRST_ENTRY then
+    local latest_status
     latest_token, latest_status = string.match(record[stored_length], "^(%d+) (%a*) ")
+    local is_stale = tonumber(latest_token or "0") > tonumber(change.token)
+    if is_stale then return true end
+    local is_already_recorded = latest_token == change.token and latest_status == change.status
+    if is_already_recorded then return false end
   end
-  if tonumber(latest_token or "0") > tonumber(token) then return true end
-  if latest_token ~= token or latest_status ~= change.status then
-    local now_ms = format_int(shard.now_ms)
-    if change.missing == "start" and latest_token ~= token then
-      record[#record + 1] = format_start_entry(shard, token, change.holder, change.started_ms)
-    elseif change.missing == "crash" and not record[3] then
-      record[#record + 1] = "0 RUNNING " .. now_ms .. " unknown"
-    end
-    local detail = change.detail ~= "" and change.detail or change.holder or ""
-    record[#record + 1] = token .. " " .. change.status .. " " .. now_ms .. " " .. detail
-  end
-  if #record == stored_length then return false end
+
+  add_task_entries(shard, record, change, latest_token)
   redis.call("RPUSH", key, unpack(record, stored_length + 1))
-  while #record > MAX_RECORD_LENGTH do redis.call("LREM", key, "1", table.remove(record, 3)) end
-  -- An operator may have edited the arguments.
-  if record[2] ~= change.body then
-    record[2] = change.body
+  while #record > MAX_RECORD_LENGTH do
+    local oldest_entry = table.remove(record, TASK_RECORD_FIRST_ENTRY)
+    redis.call("LREM", key, "1", oldest_entry)
+  end
+  -- An operator may have edited the arguments. Replacing the body with LSET would need another ACL permission.
+  if record[TASK_RECORD_BODY] ~= change.body then
+    record[TASK_RECORD_BODY] = change.body
     redis.call("LPOP", key, "2")
-    redis.call("LPUSH", key, change.body, record[1])
+    redis.call("LPUSH", key, change.body, record[TASK_RECORD_GROUP])
   end
   redis.call("PEXPIRE", key, change.ttl_ms)
   return false
@@ -125,7 +146,7 @@ end
 
 --@define record_task_results
 -- Record the successes that settlements carry, before any of their messages is removed. `settlement.task` has:
---   id      the task's message id, followed by "<index> <ttl_ms> <length of detail> <id><detail>" for each
+--   packed  the task's message id, followed by "<index> <ttl_ms> <length of detail> <id><detail>" for each
 --           further task of the lease
 --   index   the message's index in the lease
 --   detail  the encoded return value, or "" if the task has only started
@@ -142,53 +163,91 @@ end
 --@lazy mark_for_migration
 --@lazy reset_read_budget
 --@lazy find_in_group
-local function unpack_tasks(first)
-  local tasks, packed, offset = { first }, first.id, ID_LENGTH + 1
-  first.id = string.sub(packed, 1, ID_LENGTH)
+
+-- Return all the tasks of a settlement, each with `id`, `index`, `detail` and `ttl_ms`.
+local function unpack_tasks(first_task)
+  local packed = first_task.packed
+  first_task.id = string.sub(packed, 1, ID_LENGTH)
+  local tasks = { first_task }
+  local offset = ID_LENGTH + 1
   while offset <= #packed do
-    local index, ttl_ms, length, start = string.match(packed, "^(%d+) (%d+) (%d+) ()", offset)
-    offset = start + ID_LENGTH + tonumber(length)
-    tasks[#tasks + 1] = { id = string.sub(packed, start, start + ID_LENGTH - 1), index = index, ttl_ms = ttl_ms,
-      detail = string.sub(packed, start + ID_LENGTH, offset - 1) }
+    -- The empty capture returns its position.
+    local index, ttl_ms, detail_length, id_start = string.match(packed, "^(%d+) (%d+) (%d+) ()", offset)
+    local detail_start = id_start + ID_LENGTH
+    offset = detail_start + tonumber(detail_length)
+    tasks[#tasks + 1] = {
+      id = string.sub(packed, id_start, detail_start - 1),
+      index = index,
+      detail = string.sub(packed, detail_start, offset - 1),
+      ttl_ms = ttl_ms,
+    }
   end
   return tasks
 end
 
+-- Return a task's element, or nil if it is gone or the lease's first message is no longer the head.
 local function find_task_element(shard, settlement, task)
-  local element = settlement.task.head or try_read("LINDEX", settlement.list, "0")
-  if not element or string.sub(element, 1, ID_LENGTH) ~= settlement.id then return nil end
-  if task.id == settlement.id then return element end
-  element = redis.call("LINDEX", settlement.list, task.index)
+  local head = settlement.task.head or try_read("LINDEX", settlement.list, "0")
+  if not head or string.sub(head, 1, ID_LENGTH) ~= settlement.id then return nil end
+  if task.id == settlement.id then return head end
+  local element = redis.call("LINDEX", settlement.list, task.index)
   if element and string.sub(element, 1, ID_LENGTH) == task.id then return element end
+
   -- Once the lease has expired, a redrive can insert messages after the head.
   if not shard.read_budget then reset_read_budget(shard) end
   local position = find_in_group(shard, settlement.group, task.id)
-  shard.windows = nil -- The settlements are about to change the lists.
-  return position and redis.call("LINDEX", settlement.list, format_int(position - 1))
+  shard.windows = nil -- Clear the cache of read_window, because the settlements are about to change the lists.
+  if not position then return nil end
+  return redis.call("LINDEX", settlement.list, format_int(position - 1))
+end
+
+-- Record the success or the start of one task.
+local function record_task_result(shard, routing, settlement, task, holder)
+  local element = find_task_element(shard, settlement, task)
+  if not element then return end
+  local record = read_task_record(shard, task.id, try_read)
+  if not record then return end
+  local has_finished = task.detail ~= ""
+  if not has_finished and record[TASK_RECORD_FIRST_ENTRY] then
+    -- A start must not follow the outcome of the same attempt.
+    local latest_token = string.match(record[#record], "^%d+")
+    if latest_token == settlement.token then return end
+  end
+
+  local group = get_parent_group(settlement.group) or settlement.group
+  if routing.move then mark_for_migration(routing, group, "key result:" .. task.id) end
+  local change = {
+    id = task.id,
+    group = group,
+    body = string.sub(element, BODY_START),
+    ttl_ms = task.ttl_ms,
+    token = settlement.token,
+    status = has_finished and "SUCCESSFUL" or "RUNNING",
+    detail = task.detail,
+    missing = has_finished and "start" or "",
+    holder = holder,
+  }
+  -- The start defaults to the time of the claim, which only suits the first task of a lease.
+  if task.id ~= settlement.id then change.started_ms = shard.now_ms end
+  write_task_record(shard, record, change)
 end
 
 local function record_task_results(shard, settlements)
-  local with_task, groups = {}, {}
+  local with_task = {}
+  local groups = {}
   for _, settlement in ipairs(settlements) do
-    if settlement.task then with_task[#with_task + 1], groups[#groups + 1] = settlement, settlement.group end
+    if settlement.task then
+      with_task[#with_task + 1] = settlement
+      groups[#groups + 1] = settlement.group
+    end
   end
   local holders = redis.call("HMGET", shard.prefix .. ":holders", unpack(groups))
   -- A fetch has no routing key, so the layout has not been read.
   local routing = { prefix = shard.prefix }
   load_move(routing, try_read("GET", shard.prefix .. ":layout"))
   for index, settlement in ipairs(with_task) do
-    local group = get_parent_group(settlement.group) or settlement.group
     for _, task in ipairs(unpack_tasks(settlement.task)) do
-      local element, has_finished = find_task_element(shard, settlement, task), task.detail ~= ""
-      local record = element and read_task_record(shard, task.id, try_read)
-      -- A start must not follow the outcome of the same attempt.
-      if record and (has_finished or not record[3] or string.match(record[#record], "^%d+") ~= settlement.token) then
-        if routing.move then mark_for_migration(routing, group, "key result:" .. task.id) end
-        write_task_record(shard, record, { id = task.id, group = group, body = string.sub(element, BODY_START),
-          ttl_ms = task.ttl_ms, token = settlement.token, status = has_finished and "SUCCESSFUL" or "RUNNING",
-          detail = task.detail, missing = has_finished and "start" or "", holder = holders[index],
-          started_ms = task.id ~= settlement.id and shard.now_ms })
-      end
+      record_task_result(shard, routing, settlement, task, holders[index])
     end
   end
 end

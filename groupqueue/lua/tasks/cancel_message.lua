@@ -14,6 +14,7 @@
 -- ARGV[10] keeps_merged 0 | 1    1 to leave a task that has superseded other calls
 -- ARGV[11] may_be_merged 0 | 1   1 for a task that coalesces, which is then also left if the shard can't tell
 -- Reply {"ok" | "removed" (a task, by an earlier call) | "leased" | "merged" | "gone" | "more", cursor}
+--   cursor  "<number of leading messages left to search> <version>"; the search restarts if the version has changed
 -- Invariants: see "Cancellation" in README.md. Retries are idempotent. The group is searched backwards, about 2,000
 -- messages or 4 MB per call, so that removing other messages skips nothing.
 --@include open_shard
@@ -42,108 +43,175 @@
 --@include mark_cancelled
 --@lazy mark_for_migration
 --@lazy may_have_lost_mark
+--@include parse_scheduled_element
 local CHUNK_SIZE = 16 -- Small, because messages can be large.
 
-local group, id, retention_ms, may_stop = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4] == "1"
-local source, database, body, cursor, operation = ARGV[5], ARGV[6], ARGV[7], ARGV[8], ARGV[9]
+local group = ARGV[1]
+local id = ARGV[2]
+local retention_ms = ARGV[3]
+local may_stop = ARGV[4] == "1"
+local source = ARGV[5]
+local database = ARGV[6]
+local body = ARGV[7]
+local cursor = ARGV[8]
+local operation = ARGV[9]
 local keeps_merged = ARGV[10] == "1"
 local may_be_merged = ARGV[11] == "1"
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "meta",
   "scheduled", "scheduled:data", "scheduled:dedup", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, name = shard.prefix, get_lease_name(shard, group, id)
-local list, relayed = prefix .. ":q:" .. name, prefix .. ":relayed:" .. database
-if is_repeated(shard, operation, "1") then return { "ok", cursor } end
-if read("HMGET", prefix .. ":task:" .. id, "cancel")[1] == "removed" then return { "removed", cursor } end
-if string.find(read("LINDEX", prefix .. ":result:" .. id, "-1") or "", "^%d+ SUCCESSFUL ") then return { "gone", "" } end
-local is_unsent = source ~= "" and not read("ZSCORE", relayed, id)
-  and not read("HMGET", prefix .. ":kept:" .. database, id)[1]
-if keeps_merged then
-  local may_await_restore = is_unsent and source == "durable"
-  local is_uncertain = may_be_merged and (may_await_restore or may_have_lost_mark(shard, id))
-  if is_uncertain or redis.call("HEXISTS", prefix .. ":task:" .. id, "merged") == 1 then return { "merged", "" } end
-end
--- A redrive shifts the messages, and a sender may append this one behind the cursor.
-local version, depth = (is_unsent and "unsent " or "") .. get_scan_version(shard), read("LLEN", list)
-local dedup_key = redis.call("HGET", prefix .. ":scheduled:dedup", id)
-local dedup_record = dedup_key and read("GET", prefix .. ":dedup:" .. dedup_key)
+local prefix = shard.prefix
+local is_task = retention_ms ~= ""
+local lease_name = get_lease_name(shard, group, id)
+local list = prefix .. ":q:" .. lease_name
+local relayed = prefix .. ":relayed:" .. database
+local task_key = prefix .. ":task:" .. id
 
--- Return the message's position and element, or else the number of messages that are still unread.
-local function search()
+local function has_succeeded()
+  local last_entry = read("LINDEX", prefix .. ":result:" .. id, "-1") or ""
+  return string.find(last_entry, "^%d+ SUCCESSFUL ") ~= nil
+end
+
+-- Return whether the shard has a record of receiving the message from the database.
+local function was_received()
+  return read("ZSCORE", relayed, id) or read("HMGET", prefix .. ":kept:" .. database, id)[1]
+end
+
+-- Return whether the task has superseded other calls, or may have done so before the shard lost that information.
+local function counts_as_merged(is_unsent)
+  if may_be_merged then
+    local may_await_restore = is_unsent and source == "durable"
+    if may_await_restore or may_have_lost_mark(shard, id) then return true end
+  end
+  return redis.call("HEXISTS", task_key, "merged") == 1
+end
+
+-- Return the dedup key that the message occupies while it is scheduled, or nil. Another message may have reused it.
+local function find_dedup_key()
+  local name = redis.call("HGET", prefix .. ":scheduled:dedup", id)
+  if not name then return nil end
+  local key = prefix .. ":dedup:" .. name
+  if string.sub(read("GET", key) or "", 1, ID_LENGTH) ~= id then return nil end
+  return key
+end
+
+-- Search the group. The result has the message's `position` (1 for the head) and `element` if it was found, and
+-- otherwise `unread`, the number of leading messages that are left to search.
+local function search(depth, version)
   local head = redis.call("LINDEX", list, "0")
-  if head and string.sub(head, 1, ID_LENGTH) == id then return 1, head end
-  local unread, cursor_version = string.match(cursor, "^(%d+) (.*)$")
-  unread = cursor_version == version and math.min(tonumber(unread), depth) or depth
+  if head and string.sub(head, 1, ID_LENGTH) == id then return { position = 1, element = head } end
+  local unread = depth
+  local cursor_unread, cursor_version = string.match(cursor, "^(%d+) (.*)$")
+  if cursor_version == version then unread = math.min(tonumber(cursor_unread), depth) end
   reset_read_budget(shard)
   while unread > 0 and shard.read_budget > 0 and shard.read_budget_bytes > 0 do
     local first = math.max(0, unread - CHUNK_SIZE)
     for index, element in ipairs(redis.call("LRANGE", list, format_int(first), format_int(unread - 1))) do
-      if string.sub(element, 1, ID_LENGTH) == id then return first + index, element end
-      shard.read_budget, shard.read_budget_bytes = shard.read_budget - 1, shard.read_budget_bytes - #element
+      if string.sub(element, 1, ID_LENGTH) == id then return { position = first + index, element = element } end
+      shard.read_budget = shard.read_budget - 1
+      shard.read_budget_bytes = shard.read_budget_bytes - #element
     end
     unread = first
   end
-  return unread
+  return { unread = unread }
 end
 
-local function mark(new_state, element)
-  if new_state == "removed" then record_call(shard, operation, "1") end
-  if not retention_ms then return end
-  if retention_ms > 0 then
-    create_task_record(shard, id, group, element and string.sub(element, BODY_START) or body, ARGV[3])
-  end
+-- Store a task's cancellation, so that its result shows it. See mark_cancelled for the states.
+local function mark_task(state, task_body)
+  if tonumber(retention_ms) > 0 then create_task_record(shard, id, group, task_body, retention_ms) end
   if shard.move then mark_for_migration(shard, group, "key task:" .. id) end
-  redis.call("HSET", prefix .. ":task:" .. id, "group", group, "retention", ARGV[3])
-  mark_cancelled(shard, id, new_state)
+  redis.call("HSET", task_key, "group", group, "retention", retention_ms)
+  mark_cancelled(shard, id, state)
 end
 
--- Claims of every release drop an expired message. LSET would need another ACL permission.
-local function expire_leased(position, element)
+-- Cancel a message that the shard hasn't received.
+local function cancel_unsent()
+  local has_row = source ~= "caller"
+  if has_row then
+    -- Record the message as received, so that a sender that has already read the row skips it.
+    redis.call("ZADD", relayed, format_int(-shard.now_ms), id)
+    if source == "durable" then unpack_kept(shard, database, id, group, "finished") end
+    if shard.move then
+      mark_for_migration(shard, group, "relayed " .. id .. database)
+      mark_for_migration(shard, group, "kept " .. id, "+inf")
+    end
+  end
+  record_call(shard, operation, "1")
+  if is_task then mark_task("removed", body) end
+end
+
+local function is_leased(position)
+  return redis.call("EXISTS", prefix .. ":lock:" .. lease_name) == 1 and position <= get_batch_size(shard, lease_name)
+end
+
+-- Ask a leased task to stop. Also expire its message, so that no worker of any version delivers it again.
+local function ask_to_stop(position, element)
+  local task_body = string.sub(element, BODY_START)
+  -- Replacing the element with LSET would need another ACL permission.
   local elements = redis.call("LPOP", list, format_int(position))
-  elements[position] = string.sub(element, 1, PUBLISHED_END) .. CANCELLED_EXPIRY .. string.sub(element, BODY_START)
+  elements[position] = string.sub(element, 1, PUBLISHED_END) .. CANCELLED_EXPIRY .. task_body
   for index = position, 1, -1 do redis.call("LPUSH", list, elements[index]) end
+  mark_task("asked", task_body)
 end
 
-local function remove_from_group(position, element)
-  local tier = get_tier(shard, name)
-  redis.call("LREM", list, position > depth / 2 and "-1" or "1", element)
+local function remove_from_group(position, element, depth)
+  local is_behind = position > 1
+  record_removed(shard, lease_name, { element }, "cancelled", is_behind)
+  local tier = get_tier(shard, lease_name)
+  local direction = position > depth / 2 and "-1" or "1" -- Search from the nearer end.
+  redis.call("LREM", list, direction, element)
   increment(prefix .. ":backlog", tier, "-1")
-  decrement_doomed(shard, name, 1, position)
-  if position > 1 then return end
-  clear_head_state(shard, { name })
-  redis.call("HDEL", prefix .. ":holders", name) -- Left by an expired lease.
-  clear_halt(shard, name)
-  place_groups(shard, { { name, tier, format_score(shard.now), depth - 1 } })
+  decrement_doomed(shard, lease_name, 1, position)
+  if is_behind then return end
+  clear_head_state(shard, { lease_name })
+  redis.call("HDEL", prefix .. ":holders", lease_name) -- Left by an expired lease.
+  clear_halt(shard, lease_name)
+  place_groups(shard, { { lease_name, tier, format_score(shard.now), depth - 1 } })
   wake_worker(shard)
 end
 
-local data = redis.call("HGET", prefix .. ":scheduled:data", id)
-local position, element = 0, data and string.sub(data, 11 + (tonumber(string.sub(data, 7, 10)) or 0))
-if not data then position, element = search() end
-cursor = data and "" or format_int(position) .. " " .. version
-if not element then
-  if position > 0 or not is_unsent then return { position > 0 and "more" or "gone", cursor } end
-  -- A sender that has already read the row skips the message.
-  if source ~= "caller" then redis.call("ZADD", relayed, format_int(-shard.now_ms), id) end
-  if source == "durable" then unpack_kept(shard, database, id, group, "finished") end
-  if shard.move and source ~= "caller" then
-    mark_for_migration(shard, group, "relayed " .. id .. database)
-    mark_for_migration(shard, group, "kept " .. id, "+inf")
-  end
-  mark("removed")
-  return { "ok", cursor }
+-- The last steps for any message that was stored in the shard.
+local function finish_removal(element, dedup_key)
+  delete_scheduled(shard, { id })
+  if dedup_key then redis.call("DEL", dedup_key) end
+  increment_stat(shard, "cancelled", 1)
+  record_changes(shard, "F", { id })
+  record_call(shard, operation, "1")
+  if is_task then mark_task("removed", string.sub(element, BODY_START)) end
 end
-if not data and redis.call("EXISTS", prefix .. ":lock:" .. name) == 1 and position <= get_batch_size(shard, name) then
-  if may_stop and retention_ms then
-    expire_leased(position, element)
-    mark("asked", element)
-  end
-  return { "leased", cursor }
+
+if is_repeated(shard, operation, "1") then return { "ok", cursor } end
+if read("HMGET", task_key, "cancel")[1] == "removed" then return { "removed", cursor } end
+if has_succeeded() then return { "gone", "" } end
+local is_unsent = source ~= "" and not was_received()
+if keeps_merged and counts_as_merged(is_unsent) then return { "merged", "" } end
+
+-- The search must restart if a redrive shifts the messages, or if a sender appends this message behind the cursor.
+local version = get_scan_version(shard)
+if is_unsent then version = "unsent " .. version end
+local depth = read("LLEN", list)
+local dedup_key = find_dedup_key() -- This checks a type, so it precedes the first write.
+
+local scheduled = redis.call("HGET", prefix .. ":scheduled:data", id)
+if scheduled then
+  local element = parse_scheduled_element(scheduled)
+  local is_behind = true
+  record_removed(shard, lease_name, { element }, "cancelled", is_behind)
+  finish_removal(element, dedup_key)
+  return { "ok", "" }
 end
-record_removed(shard, name, { element }, "cancelled", position ~= 1)
-if not data then remove_from_group(position, element) end
-delete_scheduled(shard, { id })
-if dedup_record and string.sub(dedup_record, 1, ID_LENGTH) == id then redis.call("DEL", prefix .. ":dedup:" .. dedup_key) end
-increment_stat(shard, "cancelled", 1)
-record_changes(shard, "F", { id })
-mark("removed", element)
-return { "ok", cursor }
+
+local found = search(depth, version)
+local next_cursor = format_int(found.position or found.unread) .. " " .. version
+if not found.element then
+  if found.unread > 0 then return { "more", next_cursor } end
+  if not is_unsent then return { "gone", next_cursor } end
+  cancel_unsent()
+  return { "ok", next_cursor }
+end
+if is_leased(found.position) then
+  if is_task and may_stop then ask_to_stop(found.position, found.element) end
+  return { "leased", next_cursor }
+end
+remove_from_group(found.position, found.element, depth)
+finish_removal(found.element, dedup_key)
+return { "ok", next_cursor }

@@ -14,11 +14,14 @@
 --@include open_shard
 --@include read
 --@include record_task_results
-local group, token, id = ARGV[1], ARGV[2], ARGV[3]
-local task = { ttl_ms = ARGV[4], index = ARGV[5], id = ARGV[6], detail = ARGV[7] }
+local group = ARGV[1]
+local token = ARGV[2]
+local id = ARGV[3]
+local task = { ttl_ms = ARGV[4], index = ARGV[5], packed = ARGV[6], detail = ARGV[7] }
 local shard = open_shard(KEYS[1], { "paused", "holders" })
 local list = shard.prefix .. ":q:" .. group
-task.head = read("GET", shard.prefix .. ":lock:" .. group) == token and read("LINDEX", list, "0")
+if read("GET", shard.prefix .. ":lock:" .. group) ~= token then return { "stale" } end
+task.head = read("LINDEX", list, "0")
 if not task.head or string.sub(task.head, 1, ID_LENGTH) ~= id then return { "stale" } end
 record_task_results(shard, { { group = group, token = token, id = id, list = list, task = task } })
 return { "ok" }

@@ -29,20 +29,33 @@ local should_read = ARGV[9] == "1"
 local shard = open_shard(KEYS[1], { "paused", "holders" })
 local record = read_task_record(shard, change.id)
 if shard.move then mark_for_migration(shard, change.group, "key result:" .. change.id) end
-if change.missing == "start" or change.detail == "" then
+local needs_holder = change.missing == "start" or change.detail == ""
+if needs_holder then
   change.holder = redis.call("HGET", shard.prefix .. ":holders", get_lease_name(shard, change.group, change.id))
 end
+
+-- Without a record, the message counts as lost if it is neither leased to the caller nor the head.
 local is_lost = false
-if #record == 0 and (change.status == "RUNNING" or change.status == "READY") then
+local is_unfinished = change.status == "RUNNING" or change.status == "READY"
+if is_unfinished and #record == 0 then
   local name = get_lease_name(shard, change.group, change.id)
-  is_lost = try_read("GET", shard.prefix .. ":lock:" .. name) ~= change.token
-    and string.sub(try_read("LINDEX", shard.prefix .. ":q:" .. name, "0") or "", 1, ID_LENGTH) ~= change.id
+  if try_read("GET", shard.prefix .. ":lock:" .. name) ~= change.token then
+    local head = try_read("LINDEX", shard.prefix .. ":q:" .. name, "0") or ""
+    is_lost = string.sub(head, 1, ID_LENGTH) ~= change.id
+  end
 end
+-- This also fills in `record`, which the reply needs even if the message is lost.
 local is_stale = write_task_record(shard, record, change)
 if is_lost then redis.call("DEL", shard.prefix .. ":result:" .. change.id) end
--- A crash is recorded after the settlement that has halted the group.
+
+-- A halted task may run again, so halt_group extends the TTL of its record. A crash is recorded after the halt,
+-- however, in which case write_task_record has just shortened the TTL again.
 if change.status == "FAILED" and is_task_head(shard, change.group, change.id) then
   local lock = shard.prefix .. ":lock:" .. get_lease_name(shard, change.group, change.id)
-  if try_read("GET", lock) ~= change.token then keep_task_record(shard, change.id) end
+  local has_lease_ended = try_read("GET", lock) ~= change.token
+  if has_lease_ended then keep_task_record(shard, change.id) end
 end
-return { is_stale and "stale" or "ok", unpack(should_read and record or {}) }
+
+local status = is_stale and "stale" or "ok"
+if should_read then return { status, unpack(record) } end
+return { status }

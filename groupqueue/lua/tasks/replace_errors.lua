@@ -11,8 +11,6 @@
 --@include init_shard
 --@include format_int
 --@include read_task_record
-local FIRST_ENTRY = 3 -- After the group and the body.
-
 local id = ARGV[1]
 local count = tonumber(ARGV[2])
 local shard = init_shard(KEYS[1])
@@ -30,7 +28,7 @@ end
 
 local record = read_task_record(shard, id)
 local replaced = 0
-for index = FIRST_ENTRY, #record do
+for index = TASK_RECORD_FIRST_ENTRY, #record do
   local replacement = replacements[get_heading(record[index])]
   if replacement then
     record[index] = replacement

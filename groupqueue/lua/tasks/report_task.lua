@@ -13,16 +13,27 @@
 --@include read
 --@include format_int
 --@lazy mark_for_migration
-local id, group, ttl_ms = ARGV[1], ARGV[2], ARGV[3]
-local token, number, progress = ARGV[4], ARGV[5], ARGV[6]
+local id = ARGV[1]
+local group = ARGV[2]
+local ttl_ms = ARGV[3]
+local token = ARGV[4]
+local number = ARGV[5]
+local progress = ARGV[6]
 local shard = init_shard(KEYS[1])
 local key = shard.prefix .. ":task:" .. id
-local stored = read("HMGET", key, "token", "number", "cancel", "merged")
-local is_merged = stored[4] -- If so, expire_links sets the expiry.
-local lead = tonumber(token) - (tonumber(stored[1]) or 0)
-if number ~= "0" and (lead > 0 or (lead == 0 and tonumber(number) > (tonumber(stored[2]) or 0))) then
+local stored_token, stored_number, cancel_state, is_merged =
+  unpack(read("HMGET", key, "token", "number", "cancel", "merged"))
+
+local function is_latest_report()
+  local latest_token = tonumber(stored_token) or 0
+  if tonumber(token) ~= latest_token then return tonumber(token) > latest_token end
+  return tonumber(number) > (tonumber(stored_number) or 0)
+end
+
+if number ~= "0" and is_latest_report() then
   if shard.move then mark_for_migration(shard, group, "key task:" .. id) end
   redis.call("HSET", key, "group", group, "token", token, "number", number, "progress", progress)
+  -- expire_links sets the expiry of a task that has superseded others.
   if not is_merged then redis.call("PEXPIRE", key, format_int(math.max(tonumber(ttl_ms), MIN_TASK_TTL_MS))) end
 end
-return { stored[3] and 1 or 0 }
+return { cancel_state and 1 or 0 }

@@ -18,9 +18,9 @@
 --@include follow_links
 --@include find_kept_group
 --@include parse_scheduled_group
+--@include parse_scheduled_element
 local MAX_SHORT_DEPTH = 16
 local MAX_HOPS = 1000
-local SCHEDULED_HEADER_LENGTH = 10 -- See encode_scheduled.
 
 local id = ARGV[1]
 local shard = open_shard(KEYS[1], { "paused", "errors", "scheduled:data" })
@@ -36,7 +36,7 @@ local function build_record()
   local scheduled = redis.call("HGET", prefix .. ":scheduled:data", id)
   if scheduled then
     group = parse_scheduled_group(scheduled)
-    element = string.sub(scheduled, SCHEDULED_HEADER_LENGTH + #group + 1)
+    element = parse_scheduled_element(scheduled)
   else
     group = find_kept_group(shard, id) or id -- The group of an ungrouped task is named after its id.
     element = try_read("LINDEX", prefix .. ":q:" .. get_lease_name(shard, group, id), 0)
@@ -45,38 +45,61 @@ local function build_record()
   return { group, string.sub(element, BODY_START) }
 end
 
-local record = read_task_record(shard, id)
-if #record == 0 then record = build_record() end
-if not record then return { "unknown", "", "", "", "" } end
-local progress, cancel, cancelled_ms =
-  unpack(try_read("HMGET", prefix .. ":task:" .. id, "progress", "cancel", "cancelled") or {})
+local function has_failed(record)
+  return string.find(record[#record], "^%d+ FAILED ") ~= nil
+end
 
-local function get_location(group)
-  local element = try_read("LINDEX", prefix .. ":q:" .. group, 0) or ""
-  local head = string.sub(element, 1, ID_LENGTH)
-  if head == id then
-    record[2] = string.sub(element, BODY_START) -- An operator may have edited the arguments.
+-- Return "head", "halted", "behind" or "gone". For a head, also update the body in `record`.
+local function locate_message(group, record)
+  local head = try_read("LINDEX", prefix .. ":q:" .. group, 0) or ""
+  local head_id = string.sub(head, 1, ID_LENGTH)
+  if head_id == id then
+    record[TASK_RECORD_BODY] = string.sub(head, BODY_START) -- An operator may have edited the arguments.
     local pause_record = redis.call("HGET", prefix .. ":paused", group) or ""
-    return string.sub(pause_record, 1, 6) == "halted" and "halted" or "head"
+    if string.find(pause_record, "^halted") then return "halted" end
+    return "head"
   end
   -- To keep polling cheap in a long group, assume that a task newer than the head is still waiting unless it has
   -- failed. Otherwise, search the group.
-  local has_failed = string.find(record[#record], "^%d+ FAILED ")
   local is_long = (try_read("LLEN", prefix .. ":q:" .. group) or 0) > MAX_SHORT_DEPTH
-  if is_long and id > head and not has_failed then return "behind" end
+  if is_long and id > head_id and not has_failed(record) then return "behind" end
   if head ~= "" and find_position(shard, group, id) then return "behind" end
-  return redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1 and "behind" or "gone"
+  if redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1 then return "behind" end
+  return "gone"
 end
-local group = get_lease_name(shard, record[1], id)
-local token, last_error = try_read("GET", prefix .. ":lock:" .. group), redis.call("HGET", prefix .. ":errors", group)
-local location = cancel and cancel ~= "asked" and "cancelled" or get_location(group)
--- If its worker died, a claim has dropped the task as expired.
-if cancel and location == "gone" and not string.find(record[#record], "^%d+ FAILED ") then location = "cancelled" end
--- To save a round trip, workers record a first delivery only when it ends.
-if location == "head" and tonumber(token or "") and (try_read("HGET", prefix .. ":attempts", group) or "1") == "1" then
-  local latest = record[3] and record[#record] or ""
-  if string.match(latest, "^%d+") ~= token and not string.find(latest, "^%d+ SUCCESSFUL ") then
-    table.insert(record, format_start_entry(shard, token, try_read("HGET", prefix .. ":holders", group)))
+
+-- Return the reply's `location`. See mark_cancelled for the values of `cancel_state`.
+local function get_location(group, record, cancel_state)
+  if not cancel_state then return locate_message(group, record) end
+  if cancel_state ~= "asked" then return "cancelled" end
+  local location = locate_message(group, record)
+  -- If the task's worker died after the request to stop, a claim has dropped the task as expired.
+  if location == "gone" and not has_failed(record) then return "cancelled" end
+  return location
+end
+
+-- To save a round trip, workers record a first delivery only when it ends. Until then, derive its entry from the lease.
+local function add_missing_start(group, record, token)
+  local deliveries = try_read("HGET", prefix .. ":attempts", group) or "1"
+  if deliveries ~= "1" then return end
+  if record[TASK_RECORD_FIRST_ENTRY] then
+    local latest_entry = record[#record]
+    local is_recorded = string.match(latest_entry, "^%d+") == token
+    if is_recorded or string.find(latest_entry, "^%d+ SUCCESSFUL ") then return end
   end
+  local holder = try_read("HGET", prefix .. ":holders", group)
+  table.insert(record, format_start_entry(shard, token, holder))
 end
+
+local record = read_task_record(shard, id)
+if #record == 0 then record = build_record() end
+if not record then return { "unknown", "", "", "", "" } end
+local progress, cancel_state, cancelled_ms =
+  unpack(try_read("HMGET", prefix .. ":task:" .. id, "progress", "cancel", "cancelled") or {})
+local group = get_lease_name(shard, record[TASK_RECORD_GROUP], id)
+local token = try_read("GET", prefix .. ":lock:" .. group)
+local last_error = redis.call("HGET", prefix .. ":errors", group)
+local location = get_location(group, record, cancel_state)
+local is_leased = tonumber(token or "") ~= nil
+if location == "head" and is_leased then add_missing_start(group, record, token) end
 return { location, token or "", last_error or "", progress or "", cancelled_ms or "", unpack(record) }

@@ -1,6 +1,12 @@
 -- Keep evidence about the crashes and interruptions of a group's head.
 -- `blame:<group>` is "<message id> <token> <stage>/<ending>/<interruptions>"; see worker/blame.py. It outlives its
--- lease, so that the next worker can read it.
+-- lease, so that the next worker can read it. The fields of this record are:
+--   id             the message that the evidence is about
+--   token          the lease under which the record was written
+--   stage          how far the message got in the isolation process, or "timeout", "quarantined" or ""
+--   ending         what it means if that lease is never settled: "unknown", "proven" (the message caused it), or
+--                  "stopping-<crashes so far>" (the worker had been asked to stop)
+--   interruptions  how many of the message's runs were ended by a shutdown or another call's timeout
 
 --@define read_blame
 -- Return a group's record, or nil. A corrupt id may contain spaces.
@@ -10,18 +16,18 @@ local function read_blame(shard, group)
   local id, token, text = string.match(stored, "^(.*) (%d+) (%S+)$")
   if not id then return nil end
   local stage, ending, interruptions = string.match(text, "^(.*)/(.*)/(%d%d?%d?%d?)$")
-  if not stage then -- An earlier release stored only a stage, or a count in its place.
-    ending = "unknown"
-    interruptions = string.match(text, "^interrupted%-(%d)$")
-    if not interruptions then
-      stage = text
-    elseif interruptions == "1" then
-      stage = ""
-    else
-      stage = "quarantined"
-    end
+  if stage then
+    return { id = id, token = token, stage = stage, ending = ending, interruptions = tonumber(interruptions) }
   end
-  return { id = id, token = token, stage = stage, ending = ending, interruptions = tonumber(interruptions or "0") }
+
+  -- Version 0.1 may have stored only a stage, or "interrupted-<count>". A second interruption meant quarantine.
+  local record = { id = id, token = token, stage = text, ending = "unknown", interruptions = 0 }
+  local count = string.match(text, "^interrupted%-(%d)$")
+  if count then
+    record.interruptions = tonumber(count)
+    record.stage = count == "1" and "" or "quarantined"
+  end
+  return record
 end
 
 --@define write_blame
@@ -30,13 +36,13 @@ end
 local BLAME_TTL_MS = "604800000" -- One week.
 
 local function write_blame(shard, group, record)
-  local interruptions = format_int(math.min(record.interruptions, 9999))
+  local interruptions = format_int(math.min(record.interruptions, 9999)) -- read_blame accepts four digits.
   local text = record.id .. " " .. record.token .. " " .. record.stage .. "/" .. record.ending .. "/" .. interruptions
   redis.call("SET", shard.prefix .. ":blame:" .. group, text, "PX", BLAME_TTL_MS)
 end
 
 --@define excuse_lease
--- Store that a record's lease ended without proving anything. A suspect returns to quarantine.
+-- Store that a record's lease ended without proving anything. A message with a stage returns to quarantine.
 --@include write_blame
 local function excuse_lease(shard, group, record)
   if record.stage ~= "" then record.stage = "quarantined" end
@@ -50,9 +56,9 @@ end
 --@include read_blame
 local function clear_blame(shard, group, token)
   local record = read_blame(shard, group)
-  if record and record.token == (token or try_read("GET", shard.prefix .. ":lock:" .. group)) then
-    redis.call("DEL", shard.prefix .. ":blame:" .. group)
-  end
+  if not record then return end
+  token = token or try_read("GET", shard.prefix .. ":lock:" .. group)
+  if record.token == token then redis.call("DEL", shard.prefix .. ":blame:" .. group) end
 end
 
 --@define end_blame
@@ -100,8 +106,9 @@ end
 --@include excuse_lease
 --@include decrement_deliveries
 local function mark_interrupted(row)
-  local padded = string.match(row[LEASE_FAILURES] .. " 0 0 0", "^%d+ %d+ %d+ %d+")
-  row[LEASE_FAILURES] = padded .. " 1"
+  -- The mark is the fifth number of LEASE_FAILURES, so restore the omitted zeros: "2 1700" becomes "2 1700 0 0 1".
+  local first_four = string.match(row[LEASE_FAILURES] .. " 0 0 0", "^%d+ %d+ %d+ %d+")
+  row[LEASE_FAILURES] = first_four .. " 1"
 end
 
 local function review_lease(shard, row)

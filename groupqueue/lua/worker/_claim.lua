@@ -6,8 +6,14 @@
 --@const LEASE_DELIVERIES 3
 -- "<failures> <time of the first> <outages> <time of the first> <1 if interrupted>", without trailing zeros.
 --@const LEASE_FAILURES 4
+--@const LEASE_TIER 5
 --@const LEASE_ELEMENT 6
+-- From here on, a row has the other elements of its batch, one of the two marks below, or nothing.
 --@const LEASE_REST 7
+-- The head must be delivered alone; see extend_batch.
+--@const LEASE_MARK_ISOLATED ""
+-- The head is its group's only message, so the worker needn't call `extend`.
+--@const LEASE_MARK_LAST 0
 
 --@define claim
 -- Lease the heads of due groups to a worker. `request` has these fields:
@@ -17,7 +23,7 @@
 --   free_threads   how many groups the worker can start immediately. Beyond that, it leaves half of the due
 --                  groups if another worker may be waiting; nil disables sharing
 --   batch          the maximum number of messages per lease
---   mark_last      whether to append 0 to a lease of its group's only message, which `extend` can't change
+--   mark_last      whether to use LEASE_MARK_LAST
 --   min_tier       the lowest tier to claim from
 --   preferred      how many of the first claims go to urgent groups; the rest go to the longest-waiting
 --                  groups
@@ -28,7 +34,17 @@
 --   is_isolated    whether to claim quarantined messages instead of due groups
 --   places         an optional table that receives, for each lease, the score that its group had
 -- Return the leases, each {group, token, deliveries, failures, tier, element, …} (see extend_batch), and the
--- ms until the next group is due: 0 if one is due now, -1 if there is none.
+-- ms until the next group is due: 0 if a group is due now, WAIT_INDEFINITELY if there is none.
+-- Claiming adds these fields to `request`:
+--   lock_ttl_ms     visibility_ms as a string
+--   needs_checks    whether flags or rates may restrict a group; see get_lease_limit
+--   counts_in_bulk  whether store_leases counts the deliveries, instead of lease_group
+-- The steps of a claim share these fields of `shard`:
+--   token               the last fencing token that was issued
+--   leased              how many messages have been leased
+--   lease_budget        how many more messages may be leased
+--   lease_budget_bytes  the same in bytes
+--   drop_budget         how many more messages may be dropped as expired, or dead-lettered
 -- Cost: O(log N + max_groups) per tier. Claiming stops after about 4 MB of messages.
 -- Invariants: lock and score change together.
 --@include format_int
@@ -38,7 +54,7 @@
 --@include make_picker
 --@lazy make_suspect_picker
 --@include review_leases
---@lazy get_fair_share
+--@include get_fair_share
 --@lazy handle_damaged_group
 --@include is_expired
 --@lazy drop_expired
@@ -60,31 +76,31 @@ end
 
 -- Like count_delivery for each row, but with two commands for all first deliveries.
 local function count_deliveries(shard, rows)
-  local attempts, groups, fields = shard.prefix .. ":attempts", {}, {}
+  local attempts = shard.prefix .. ":attempts"
+  local groups = {}
   for index, row in ipairs(rows) do groups[index] = row[LEASE_GROUP] end
-  for index, count in ipairs(redis.call("HMGET", attempts, unpack(groups))) do
-    if count then
+  local first_deliveries = {} -- {group, "1", …} for HSET.
+  for index, earlier_deliveries in ipairs(redis.call("HMGET", attempts, unpack(groups))) do
+    if earlier_deliveries then
       count_delivery(shard, rows[index])
     else
-      fields[#fields + 1], fields[#fields + 2] = groups[index], "1"
+      first_deliveries[#first_deliveries + 1] = groups[index]
+      first_deliveries[#first_deliveries + 1] = "1"
     end
   end
-  if fields[1] then redis.call("HSET", attempts, unpack(fields)) end
+  if #first_deliveries > 0 then redis.call("HSET", attempts, unpack(first_deliveries)) end
 end
 
--- Lease a group and return its row. Return nil if it was deferred, was damaged or had an expired head. If
--- `uncounted` is a table, the row is added to it, and the caller must count the delivery.
-local function lease(shard, request, group, tier, uncounted)
-  local prefix, limit, rate, width = shard.prefix, request.batch, nil, nil
-  if request.needs_checks then
-    limit, rate, width = get_lease_limit(shard, request, group, tier)
-    if limit == 0 then return nil end
-    if width then group = start_next(shard, group, tier, width) end
-    if not group then return nil end
+-- Lock a group and return the row of its lease, as for a first delivery. Return nil if the group is damaged or its
+-- head has expired.
+local function lock_head(shard, request, group, tier)
+  local element = redis.pcall("LINDEX", shard.prefix .. ":q:" .. group, "0")
+  local token = format_int(shard.token + 1)
+  local is_locked = false
+  if type(element) == "string" then
+    is_locked = redis.call("SET", shard.prefix .. ":lock:" .. group, token, "PX", request.lock_ttl_ms, "NX")
   end
-  local element, token = redis.pcall("LINDEX", prefix .. ":q:" .. group, "0"), format_int(shard.token + 1)
-  if type(element) ~= "string" or not redis.call("SET", prefix .. ":lock:" .. group, token,
-    "PX", request.visibility, "NX") then
+  if not is_locked then
     handle_damaged_group(shard, group, tier, element)
     return nil
   end
@@ -92,248 +108,248 @@ local function lease(shard, request, group, tier, uncounted)
     drop_expired(shard, group, tier)
     return nil
   end
-  local row = { group, token, 1, "0", tier, element }
-  if uncounted then uncounted[#uncounted + 1] = row else count_delivery(shard, row) end
-  shard.token, shard.lease_budget_bytes = shard.token + 1, shard.lease_budget_bytes - #element
-  limit = math.min(limit, shard.lease_budget)
-  if limit > 1 and not width then extend_batch(shard, request, row, limit) end
-  local count = row[LEASE_REST] == "" and 1 or #row - 5 -- "" marks an isolated head; see extend_batch.
-  shard.lease_budget, shard.leased = shard.lease_budget - count, shard.leased + count
-  if rate then consume_rate(shard, rate, count) end
-  if request.mark_last and redis.call("LLEN", prefix .. ":q:" .. group) == 1
-    and redis.call("EXISTS", prefix .. ":batch:" .. group) == 0 then
-    row[LEASE_REST] = 0
-  end
-  return row, width
+  shard.token = shard.token + 1
+  shard.lease_budget_bytes = shard.lease_budget_bytes - #element
+  local deliveries = 1
+  local failures = "0"
+  return { group, token, deliveries, failures, tier, element }
 end
 
--- Make one pass over the ready sets. Return the ms until the next group is due, and how many groups need
--- another pass because they were skipped or are concurrent.
-local function claim_once(shard, request, leases)
-  local prefix, leased, holders, revisit_count = shard.prefix, {}, {}, 0
-  request.visibility = format_int(request.visibility_ms)
+-- Lease a due group or, if it is concurrent, start and lease its next subgroup. Return the row and whether the group
+-- is concurrent, or nil if nothing can be leased now.
+local function lease_group(shard, request, group, tier)
+  local limit = request.batch
+  local rate, width
+  if request.needs_checks then
+    limit, rate, width = get_lease_limit(shard, request, group, tier)
+    if limit == 0 then return nil end
+  end
+  local is_concurrent = width ~= nil
+  if is_concurrent then
+    group = start_next(shard, group, tier, width)
+    if not group then return nil end
+  end
+  local row = lock_head(shard, request, group, tier)
+  if not row then return nil end
+  if not request.counts_in_bulk then count_delivery(shard, row) end
+
+  local count = 1
+  if limit > 1 and shard.lease_budget > 1 and not is_concurrent then
+    count = count + extend_batch(shard, request, row, math.min(limit, shard.lease_budget))
+  end
+  shard.lease_budget = shard.lease_budget - count
+  shard.leased = shard.leased + count
+  if rate then consume_rate(shard, rate, count) end
+
+  if request.mark_last and redis.call("LLEN", shard.prefix .. ":q:" .. group) == 1 then
+    -- If a crash has left a batch record, the worker must call `extend` to learn that the head is isolated.
+    if redis.call("EXISTS", shard.prefix .. ":batch:" .. group) == 0 then row[LEASE_REST] = LEASE_MARK_LAST end
+  end
+  return row, is_concurrent
+end
+
+-- Store the deadlines and the holder of new leases, and their delivery counts if lease_group hasn't stored them.
+local function store_leases(shard, request, rows)
+  if request.counts_in_bulk then count_deliveries(shard, rows) end
   local deadline = format_int(shard.now_ms + request.visibility_ms)
-  local pick, wait_ms, count_due
+  local members_by_tier = {} -- {deadline, group, …} for ZADD.
+  local holders = {} -- {group, worker, …} for HSET.
+  for index = 1, #rows do
+    local group = rows[index][LEASE_GROUP]
+    local tier = rows[index][LEASE_TIER]
+    local members = members_by_tier[tier] or {}
+    members_by_tier[tier] = members
+    members[#members + 1] = deadline
+    members[#members + 1] = group
+    holders[#holders + 1] = group
+    holders[#holders + 1] = request.worker
+  end
+  for tier, members in pairs(members_by_tier) do
+    redis.call("ZADD", shard.prefix .. ":ready:" .. tier, unpack(members))
+  end
+  redis.call("HSET", shard.prefix .. ":holders", unpack(holders))
+end
+
+-- Make one pass over the ready sets, and append the new rows to `leases`. Return the ms until the next group is due,
+-- and whether another pass may find more, because a group was skipped or is concurrent.
+local function claim_once(shard, request, leases, is_first_pass)
+  local pick, get_wait_ms, count_due
   if request.is_isolated then
-    pick, wait_ms = make_suspect_picker(shard, request)
+    pick, get_wait_ms = make_suspect_picker(shard, request)
   else
-    pick, wait_ms, count_due = make_picker(shard, request)
+    pick, get_wait_ms, count_due = make_picker(shard, request)
+    local is_prefetching = request.free_threads and request.free_threads < request.max_groups
+    if is_first_pass and is_prefetching then request.max_groups = get_fair_share(shard, request, count_due()) end
   end
-  local places = request.places
-  if count_due and request.free_threads and request.free_threads < request.max_groups then
-    local due = count_due()
-    if due <= request.max_groups then
-      request.max_groups = math.max(request.free_threads, get_fair_share(shard, due) or request.max_groups)
-    end
-    request.free_threads = nil -- Only the first pass computes the share.
-  end
-  -- Batches and concurrent groups need their delivery counts at once.
-  local uncounted = request.max_groups > 2 and request.batch == 1 and not request.needs_checks and {}
+  -- Counting in bulk takes two commands. Batches and concurrent groups need their delivery counts at once.
+  request.counts_in_bulk = request.max_groups > 2 and request.batch == 1 and not request.needs_checks
+
+  local new_rows = {}
+  local may_find_more = false
   while #leases < request.max_groups and shard.lease_budget > 0 and shard.lease_budget_bytes > 0 do
-    local group, tier, score = pick(#leases < request.preferred)
+    local prefers_urgent = #leases < request.preferred
+    local group, tier, score = pick(prefers_urgent)
     if not group then break end
-    local row, is_concurrent = lease(shard, request, group, tier, uncounted)
+    local row, is_concurrent = lease_group(shard, request, group, tier)
     if row then
       leases[#leases + 1] = row
-      if places then
-        -- Starting a subgroup requeues its parent at `now`. A subgroup that returns must stay ahead of it.
-        places[#leases] = is_concurrent and tonumber(score) >= shard.now and format_score(shard.now - 0.001) or score
-      end
-      holders[#holders + 1], holders[#holders + 2] = row[LEASE_GROUP], request.worker
-      local members = leased[tier] or {}
-      leased[tier] = members
-      members[#members + 1], members[#members + 2] = deadline, row[LEASE_GROUP]
+      new_rows[#new_rows + 1] = row
+      -- Starting a subgroup requeues its parent at `now`. If the subgroup is given back, it must precede the parent.
+      if is_concurrent and tonumber(score) >= shard.now then score = format_score(shard.now - ONE_MICROSECOND) end
+      if request.places then request.places[#leases] = score end
     end
-    if not row or is_concurrent then revisit_count = revisit_count + 1 end
+    if not row or is_concurrent then may_find_more = true end
   end
-  if uncounted and uncounted[1] then count_deliveries(shard, uncounted) end
-  for tier, members in pairs(leased) do
-    redis.call("ZADD", prefix .. ":ready:" .. tier, unpack(members))
-  end
-  if #holders > 0 then redis.call("HSET", prefix .. ":holders", unpack(holders)) end
-  return wait_ms(), revisit_count
+  if #new_rows > 0 then store_leases(shard, request, new_rows) end
+  return get_wait_ms(), may_find_more
 end
 
--- There can be any number of expired messages, and each pass starts one message per concurrent group. Work
--- beyond these limits stays due and is picked up by the next fetch.
-local MAX_PASSES, MAX_DROPPED, MAX_BYTES, MAX_MESSAGES = 10, 1000, 4194304, 10000
-local MAX_TOKEN = 9000000000000000 -- The year 2255; still exact as a double.
-
-local function claim(shard, request)
-  local leases, wait_ms, revisit_count = {}, -1, 0
-  if has_flag(shard, "stopped") then return leases, wait_ms end
-  shard.drop_budget, shard.lease_budget_bytes, shard.lease_budget, shard.leased =
-    MAX_DROPPED, MAX_BYTES, MAX_MESSAGES, 0
-  request.needs_checks = shard.flags ~= "" or request.group_rate ~= ""
-  local rate = (shard.flags ~= "" or request.queue_rate ~= "") and get_rate(shard, "", request.queue_rate)
-  if rate then
-    shard.lease_budget, wait_ms = get_allowance(shard, rate)
-    if shard.lease_budget == 0 then return leases, wait_ms end
-  end
+-- Set `shard.token` so that the next token is the current time in µs, or else the last token plus one.
+local function load_token(shard, request)
+  local MAX_TOKEN = 9000000000000000 -- The year 2255; still exact as a double.
   local last_token = tonumber(shard.size.fence or "0") or 0
   if last_token > MAX_TOKEN then last_token = 0 end -- Manually edited and too large to increment.
-  if request.max_groups > 0 and last_token > shard.now_us + request.visibility_ms * 1000 then
+  local has_clock_jumped_back = last_token > shard.now_us + request.visibility_ms * 1000
+  if has_clock_jumped_back and request.max_groups > 0 then
     correct_clock_jump(shard, request.visibility_ms, last_token)
   end
   shard.token = math.max(last_token, shard.now_us - 1)
-  for _ = 1, MAX_PASSES do
-    wait_ms, revisit_count = claim_once(shard, request, leases)
-    if revisit_count == 0 or #leases == request.max_groups or shard.drop_budget <= 0 then break end
+end
+
+local function claim(shard, request)
+  -- There can be any number of expired messages, and each pass starts one message per concurrent group. Work
+  -- beyond these limits stays due and is picked up by the next fetch.
+  local MAX_PASSES = 10
+  local MAX_DROPPED = 1000
+  local MAX_MESSAGES = 10000
+  local MAX_BYTES = 4194304
+
+  local leases = {}
+  if has_flag(shard, "stopped") then return leases, WAIT_INDEFINITELY end
+  shard.drop_budget = MAX_DROPPED
+  shard.lease_budget = MAX_MESSAGES
+  shard.lease_budget_bytes = MAX_BYTES
+  shard.leased = 0
+  request.lock_ttl_ms = format_int(request.visibility_ms)
+  -- Most queues have neither flags nor rates, and skip the checks for them.
+  request.needs_checks = shard.flags ~= "" or request.group_rate ~= ""
+  local may_have_queue_rate = shard.flags ~= "" or request.queue_rate ~= ""
+  local queue_rate = may_have_queue_rate and get_rate(shard, WHOLE_QUEUE, request.queue_rate)
+  if queue_rate then
+    local allowed, rate_wait_ms = get_allowance(shard, queue_rate)
+    if allowed == 0 then return leases, rate_wait_ms end
+    shard.lease_budget = allowed
   end
-  if revisit_count > 0 then wait_ms = 0 end
+  load_token(shard, request)
+
+  local wait_ms, may_find_more
+  for pass = 1, MAX_PASSES do
+    wait_ms, may_find_more = claim_once(shard, request, leases, pass == 1)
+    if not may_find_more or #leases == request.max_groups or shard.drop_budget <= 0 then break end
+  end
+  if may_find_more then wait_ms = 0 end
+
   if #leases > 0 then
+    -- Only workers use crash evidence, and they always ask for places.
     if request.places then review_leases(shard, leases) end
     redis.call("SET", shard.prefix .. ":fence", format_int(shard.token))
     increment_stat(shard, "delivered", shard.leased)
-    if rate then consume_rate(shard, rate, shard.leased) end
+    if queue_rate then consume_rate(shard, queue_rate, shard.leased) end
   end
-  if rate and wait_ms == 0 and shard.lease_budget == 0 then
-    local _, next_ms = get_allowance(shard, rate)
-    return leases, next_ms
+  local is_rate_used_up = queue_rate and shard.lease_budget == 0
+  if is_rate_used_up and wait_ms == 0 then
+    local _, rate_wait_ms = get_allowance(shard, queue_rate)
+    return leases, rate_wait_ms
   end
   return leases, wait_ms
 end
 
 --@define make_picker
 -- Read the first max_groups + 1 entries of each ready set and return three functions:
---   pick       returns the next due group, its tier and its score, optionally preferring urgent groups
---   wait_ms    returns the time until an unpicked group is due: 0 for now, -1 if there is none
---   count_due  returns how many of the entries are due
+--   pick         returns the next due group, its tier and its score, optionally preferring urgent groups
+--   get_wait_ms  returns the time until an unpicked group is due: 0 for now, WAIT_INDEFINITELY if there is none
+--   count_due    returns how many of the entries are due
 --@include format_int
 local TIER_NAMES = { [0] = "0", "1", "2", "3", "4" }
 
 local function make_picker(shard, request)
-  local candidates, first, stop = {}, {}, format_int(request.max_groups)
+  local candidates = {} -- For each tier that has groups: {group, score, …}, earliest first.
+  local offsets = {} -- For each of those tiers: the index of the first group that hasn't been picked.
+  local last_rank = format_int(request.max_groups)
   for tier = request.min_tier, 4 do
     local ready = "ready:" .. TIER_NAMES[tier]
     if shard.size[ready] > 0 then
-      candidates[tier], first[tier] = redis.call("ZRANGE", shard.prefix .. ":" .. ready, "0", stop, "WITHSCORES"), 1
+      candidates[tier] = redis.call("ZRANGE", shard.prefix .. ":" .. ready, "0", last_rank, "WITHSCORES")
+      offsets[tier] = 1
     end
   end
+
   -- Return the tier with the longest-waiting group or, with `prefer_highest`, the highest with a due group.
-  local function due_tier(min_tier, prefer_highest)
-    local best, best_due_ms = nil, shard.now
+  local function find_due_tier(min_tier, prefer_highest)
+    local best_tier, best_due_ms
     for tier = 4, min_tier, -1 do
-      local due_ms = candidates[tier] and tonumber(candidates[tier][first[tier] + 1] or "")
-      if due_ms and (due_ms < best_due_ms or (not best and due_ms == best_due_ms)) then
-        best, best_due_ms = tier, due_ms
-        if prefer_highest then return best end
+      local entries = candidates[tier]
+      local due_ms = entries and tonumber(entries[offsets[tier] + 1] or "")
+      if due_ms and due_ms <= shard.now then
+        if prefer_highest then return tier end
+        if not best_tier or due_ms < best_due_ms then
+          best_tier = tier
+          best_due_ms = due_ms
+        end
       end
     end
-    return best
+    return best_tier
   end
-  local function pick(is_preferred)
+
+  local function pick(prefers_urgent)
     local tier
-    if is_preferred then
-      tier = due_tier(math.max(request.threshold, request.min_tier), request.threshold < 0)
+    if prefers_urgent then
+      local prefer_highest = request.threshold < 0
+      tier = find_due_tier(math.max(request.threshold, request.min_tier), prefer_highest)
     end
-    tier = tier or due_tier(request.min_tier)
+    tier = tier or find_due_tier(request.min_tier)
     if not tier then return nil end
-    local offset = first[tier]
-    first[tier] = offset + 2
-    return candidates[tier][offset], TIER_NAMES[tier], candidates[tier][offset + 1]
+    local offset = offsets[tier]
+    offsets[tier] = offset + 2
+    local group = candidates[tier][offset]
+    local score = candidates[tier][offset + 1]
+    return group, TIER_NAMES[tier], score
   end
-  local function wait_ms()
-    local earliest
+
+  local function get_wait_ms()
+    local earliest_ms = math.huge -- Also the score of a paused or halted group.
     for tier, entries in pairs(candidates) do
-      local text = entries[first[tier] + 1]
-      local due_ms = text and text ~= "inf" and tonumber(text)
-      if due_ms and (not earliest or due_ms < earliest) then earliest = due_ms end
+      local score = entries[offsets[tier] + 1]
+      local due_ms = score and tonumber(score)
+      if due_ms and due_ms < earliest_ms then earliest_ms = due_ms end
     end
-    return earliest and math.max(0, math.ceil(earliest - shard.now)) or -1
+    if earliest_ms == math.huge then return WAIT_INDEFINITELY end
+    return math.max(0, math.ceil(earliest_ms - shard.now))
   end
+
   local function count_due()
     local count = 0
     for _, entries in pairs(candidates) do
-      local last = #entries -- Usually all are due, so search from the end.
-      while last > 0 and tonumber(entries[last]) > shard.now do last = last - 2 end
-      count = count + last / 2
+      local score_index = #entries -- Usually all groups are due, so search from the end.
+      while score_index > 0 and tonumber(entries[score_index]) > shard.now do score_index = score_index - 2 end
+      count = count + score_index / 2
     end
     return count
   end
-  return pick, wait_ms, count_due
+
+  return pick, get_wait_ms, count_due
 end
 
 --@define get_fair_share
--- Return how many due groups a worker without enough free threads may claim: half if another worker may be
--- waiting, otherwise nil (no limit). Idle workers consume wake-up signals immediately, so a pending signal
--- means that no worker is waiting.
+-- Return how many groups a prefetching worker may claim. If it would take all the due groups while another worker
+-- may be idle, it gets half of them, but at least enough for its free threads.
 --@include try_read
-local function get_fair_share(shard, due)
-  if try_read("LLEN", shard.prefix .. ":wake") == 0 then return math.floor(due / 2) end
-  return nil
-end
-
---@define extend_batch
--- Add the messages after the head to a lease, appending their elements to `row`.
--- If a worker crashed while holding a batch, its messages are isolated to find the poison message: they are
--- leased one at a time until all are acknowledged or one is dead-lettered. A single "" in place of the extra
--- elements marks an isolated head.
--- Invariants: a redelivered head is never batched. A batch stops before an expired or holding message, and is
--- bounded by `limit` and `shard.lease_budget_bytes`.
---@include try_read
---@include isolate_batch
---@include append_batch
-local function extend_batch(shard, request, row, limit)
-  local record = try_read("GET", shard.prefix .. ":batch:" .. row[LEASE_GROUP])
-  if record and isolate_batch(shard, row[LEASE_GROUP], record) then
-    row[LEASE_REST] = ""
-  elseif row[LEASE_DELIVERIES] <= 1 then
-    append_batch(shard, row, row[LEASE_GROUP], row[LEASE_TOKEN], 1, limit, request.visibility_ms)
-  end
-end
-
---@define isolate_batch
--- Isolate the messages of a batch that an earlier lease left unsettled, by negating the count in its `record`.
--- Return whether the record is valid.
---@include format_int
-local function isolate_batch(shard, group, record)
-  local size = tonumber(string.match(record, "^%-?%d+") or "")
-  if size and size > 0 then redis.call("SET", shard.prefix .. ":batch:" .. group, format_int(-size), "KEEPTTL") end
-  return size ~= nil
-end
-
---@define append_batch
--- Grow a lease from `size` to at most `limit` messages. Append their elements to `row` and return their number.
--- Without a `token`, the messages are only read.
---@include format_int
---@include is_expired
---@include is_holding
---@include get_batch_ttl_ms
-local INITIAL_LEASE_READ_SIZE = 16 -- Messages to read before their average size is known.
-
-local function append_batch(shard, row, group, token, size, limit, visibility_ms)
-  local list, offset = shard.prefix .. ":q:" .. group, #row - size
-  local count, bytes, chunk_size, has_more = size, 0, INITIAL_LEASE_READ_SIZE, true
-  while has_more and count < limit and bytes < shard.lease_budget_bytes do
-    local stop = math.min(limit, count + chunk_size)
-    local elements = redis.call("LRANGE", list, format_int(count), format_int(stop - 1))
-    has_more = #elements == stop - count
-    for _, element in ipairs(elements) do
-      if is_expired(shard, element) or is_holding(shard, element) then
-        has_more = false
-        break
-      end
-      count, bytes = count + 1, bytes + #element
-      row[count + offset] = element
-    end
-    chunk_size = math.max(1, math.floor((shard.lease_budget_bytes - bytes) * (count - size) / (bytes + 1)))
-  end
-  shard.lease_budget_bytes = shard.lease_budget_bytes - bytes
-  if token and count > size then
-    redis.call("SET", shard.prefix .. ":batch:" .. group, format_int(count) .. " " .. token,
-      "PX", get_batch_ttl_ms(visibility_ms))
-  end
-  return count - size
-end
-
---@define get_batch_ttl_ms
--- Return the TTL of `batch:<group>`, which must outlive its lease by a wide margin.
---@include format_int
-local MIN_BATCH_TTL_MS = 3600000
-
-local function get_batch_ttl_ms(visibility_ms)
-  return format_int(math.max(MIN_BATCH_TTL_MS, visibility_ms * 10))
+local function get_fair_share(shard, request, due_count)
+  if due_count > request.max_groups then return request.max_groups end
+  -- Idle workers consume wake-up signals immediately, so a pending signal means that no worker is idle.
+  local may_have_idle_worker = try_read("LLEN", shard.prefix .. ":wake") == 0
+  if not may_have_idle_worker then return request.max_groups end
+  return math.max(request.free_threads, math.floor(due_count / 2))
 end
 
 --@define is_lower_tier_due
@@ -342,8 +358,8 @@ local function is_lower_tier_due(shard, min_tier)
   for tier = 0, min_tier - 1 do
     local ready = "ready:" .. tier
     if shard.size[ready] > 0 then
-      local first = redis.call("ZRANGE", shard.prefix .. ":" .. ready, "0", "0", "WITHSCORES")
-      if first[2] and tonumber(first[2]) <= shard.now then return true end
+      local first_score = redis.call("ZRANGE", shard.prefix .. ":" .. ready, "0", "0", "WITHSCORES")[2]
+      if first_score and tonumber(first_score) <= shard.now then return true end
     end
   end
   return false
@@ -354,7 +370,8 @@ end
 -- learn about new leases from such a fetch.
 --@include read
 local function is_fetch_abandoned(shard, worker, number)
-  if number == "0" then return false end
+  if number == "0" then return false end -- The caller doesn't number its fetches.
   local last_abandoned = read("GET", shard.prefix .. ":turn:" .. worker)
-  return last_abandoned and tonumber(number) <= (tonumber(last_abandoned) or 0)
+  if not last_abandoned then return false end
+  return tonumber(number) <= (tonumber(last_abandoned) or 0)
 end

@@ -3,10 +3,30 @@
 -- Each worker writes an increasing number, its watermark, to the `meta` field `checkpoint <worker>`, and sends
 -- it back as part of its evidence. No other client writes that field, so a missing or smaller watermark proves a
 -- loss, however busy the shard has been since.
+--
+-- The evidence is a string of four numbers, which each heartbeat returns and the next heartbeat sends back:
+--   watermark      the worker's latest watermark
+--   loss_id        the id of the shard's last loss report, or 0
+--   counter_total  see get_counter_total
+--   required       the watermark that the shard must have. It is normally the previous watermark, because in a planned
+--                  failover the latest write may reach the old primary after the promotion
+
+--@define parse_evidence
+-- Return the fields of a worker's evidence, or nil if it has none yet. `counter_total` stays a string.
+local function parse_evidence(text)
+  local watermark, loss_id, counter_total, required = string.match(text, "^(%d+) (%d+) (%S+) (%d+)$")
+  if not watermark then return nil end
+  return {
+    watermark = tonumber(watermark),
+    loss_id = tonumber(loss_id),
+    counter_total = counter_total,
+    required = tonumber(required),
+  }
+end
 
 --@define read_data_loss
--- Return the id of the shard's last loss report, or 0, and when that loss was detected, or 0 if the report is more
--- than a day old. Ids increase even if the clock moves backwards.
+-- Return the id of the shard's last loss report and the time of its detection. Both are 0 if there is no report, and
+-- the time is 0 if the report is more than a day old. Ids increase even if the clock moves backwards.
 --@include try_read
 --@include is_timestamp
 local function read_data_loss(shard)
@@ -23,14 +43,16 @@ end
 --@include is_timestamp
 local function read_watermark(shard, field)
   local number = string.match(redis.call("HGET", shard.prefix .. ":meta", field) or "", "^%d+")
-  return number and is_timestamp(number) and tonumber(number) or 0
+  if not number or not is_timestamp(number) then return 0 end
+  return tonumber(number)
 end
 
 --@define get_counter_total
 -- Return a number that grows with every change to the shard's messages.
 --@include try_read
 local function get_counter_total(shard)
-  local counters, total = try_read("HGETALL", shard.prefix .. ":stats") or {}, 0
+  local counters = try_read("HGETALL", shard.prefix .. ":stats") or {}
+  local total = 0
   for index = 2, #counters, 2 do total = total + (tonumber(counters[index]) or 0) end
   return total
 end
@@ -41,40 +63,56 @@ end
 --@include format_int
 --@include read_data_loss
 --@include read_watermark
-local function check_evidence(shard, worker, evidence)
-  local known_id, settled = string.match(evidence, "^%d+ (%d+) %S+ (%d+)$")
-  if not settled then return 0 end
-  local id, detected_ms = read_data_loss(shard)
-  if id > tonumber(known_id) and detected_ms > 0 then return detected_ms end
-  local stored = math.max(read_watermark(shard, "checkpoint " .. worker), read_watermark(shard, "pruned"))
-  -- Ignore the latest watermark: in a planned failover, it may reach the old primary after the promotion.
-  if stored >= tonumber(settled) then return 0 end
-  local new_id = math.max(shard.now_ms, id + 1, tonumber(known_id) + 1)
+--@include parse_evidence
+local function check_evidence(shard, worker, evidence_text)
+  local evidence = parse_evidence(evidence_text)
+  if not evidence then return 0 end
+  local loss_id, detected_ms = read_data_loss(shard)
+  local is_already_reported = loss_id > evidence.loss_id and detected_ms > 0
+  if is_already_reported then return detected_ms end
+
+  local stored = read_watermark(shard, "checkpoint " .. worker)
+  local pruned = read_watermark(shard, "pruned") -- See prune_watermarks.
+  if math.max(stored, pruned) >= evidence.required then return 0 end
+  local new_id = math.max(shard.now_ms, loss_id + 1, evidence.loss_id + 1)
   redis.call("HSET", shard.prefix .. ":meta", "loss", format_int(new_id) .. " " .. format_int(shard.now_ms))
   return shard.now_ms
 end
 
 --@define renew_evidence
--- Return a worker's next evidence: "<watermark> <id of the last loss report> <sum of the counters> <the
--- settled watermark>". A watermark is settled if it is the first, follows a loss, or a later heartbeat has found it.
--- The watermark only advances when the rest changes, so losing the heartbeats of an idle shard is not reported.
+-- Advance a worker's watermark if the shard has changed, and return the worker's next evidence.
 --@include format_int
 --@include get_counter_total
 --@include read_data_loss
 --@include read_watermark
 --@lazy prune_watermarks
-local function renew_evidence(shard, worker, evidence)
+--@include parse_evidence
+local function format_evidence(watermark, loss_id, counter_total, required)
+  return string.format("%d %d %s %d", watermark, loss_id, counter_total, required)
+end
+
+local function renew_evidence(shard, worker, evidence_text)
+  local previous = parse_evidence(evidence_text) or { watermark = 0 }
   local field = "checkpoint " .. worker
-  local state = string.format("%d %.0f", (read_data_loss(shard)), get_counter_total(shard))
-  local stored, confirmed = read_watermark(shard, field), tonumber(string.match(evidence, "^%d+") or "0")
-  local unchanged = format_int(stored) .. " " .. state
-  if string.match(evidence, "^(.*) %d+$") == unchanged then return unchanged .. " " .. format_int(stored) end
-  if stored == 0 then prune_watermarks(shard) end
+  local loss_id = read_data_loss(shard)
+  local counter_total = string.format("%.0f", get_counter_total(shard))
+  local stored = read_watermark(shard, field)
+
+  -- An idle shard keeps its watermark, so that losing nothing but heartbeats isn't reported.
+  local is_idle = stored == previous.watermark and loss_id == previous.loss_id
+    and counter_total == previous.counter_total
+  if is_idle then return format_evidence(stored, loss_id, counter_total, stored) end
+
+  local is_first = stored == 0
+  if is_first then prune_watermarks(shard) end
   local pruned = read_watermark(shard, "pruned")
-  local watermark = format_int(math.max(shard.now_ms, stored + 1, confirmed + 1, pruned + 1))
-  redis.call("HSET", shard.prefix .. ":meta", field, watermark)
-  local is_routine = stored > 0 and string.match(evidence, "^%d+ (%d+)") == string.match(state, "^%d+")
-  return watermark .. " " .. state .. " " .. (is_routine and format_int(math.min(stored, confirmed)) or watermark)
+  local watermark = math.max(shard.now_ms, stored + 1, previous.watermark + 1, pruned + 1)
+  redis.call("HSET", shard.prefix .. ":meta", field, format_int(watermark))
+
+  local required = math.min(stored, previous.watermark)
+  -- At first and after a loss, there is no earlier watermark to rely on.
+  if is_first or loss_id ~= previous.loss_id then required = watermark end
+  return format_evidence(watermark, loss_id, counter_total, required)
 end
 
 --@define prune_watermarks
@@ -84,17 +122,20 @@ end
 --@include format_int
 --@include read_watermark
 local function prune_watermarks(shard)
-  local RETENTION_MS, MAX_CURSOR_DIGITS = 3600000, 18
-  local meta, highest = shard.prefix .. ":meta", read_watermark(shard, "pruned")
+  local RETENTION_MS = 3600000
+  local MAX_CURSOR_DIGITS = 18
+  local meta = shard.prefix .. ":meta"
+  local highest = read_watermark(shard, "pruned")
   local cursor = string.match(redis.call("HGET", meta, "pruned") or "", " (%d+)$") or "0"
-  local page = redis.call("HSCAN", meta, #cursor <= MAX_CURSOR_DIGITS and cursor or "0", "COUNT", "100")
-  for index = 1, #page[2], 2 do
-    local field = page[2][index]
+  if #cursor > MAX_CURSOR_DIGITS then cursor = "0" end -- Manually edited; HSCAN might reject it.
+  local next_cursor, entries = unpack(redis.call("HSCAN", meta, cursor, "COUNT", "100"))
+  for index = 1, #entries, 2 do
+    local field = entries[index]
     local watermark = string.find(field, "^checkpoint ") and read_watermark(shard, field)
     if watermark and watermark < shard.now_ms - RETENTION_MS then
       highest = math.max(highest, watermark)
       redis.call("HDEL", meta, field)
     end
   end
-  redis.call("HSET", meta, "pruned", format_int(highest) .. " " .. page[1])
+  redis.call("HSET", meta, "pruned", format_int(highest) .. " " .. next_cursor)
 end

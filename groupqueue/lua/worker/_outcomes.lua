@@ -1,4 +1,4 @@
--- Apply the outcomes other than ack, and record failures and errors.
+-- Apply the outcomes other than ack. worker/_settle.lua describes the fields of a settlement.
 
 --@define parse_outcome
 -- Set a settlement's named fields from its `value`:
@@ -66,6 +66,8 @@ end
 --@lazy park_for_pause
 --@lazy settle_cancelled
 --@lazy keep_task_record
+
+-- One function for each outcome, with the same arguments and results as settle_unacked.
 local outcomes = {}
 
 function outcomes.retry(shard, settlement)
@@ -78,8 +80,9 @@ end
 -- The delivery stays counted and no failure is recorded, which is also what a real crash leaves behind.
 function outcomes.crash(shard, settlement)
   record_error(shard, settlement.group, settlement.error, nil, settlement.details)
-  if settlement.batch_size and tonumber(settlement.batch_size) - tonumber(settlement.done) > 1 then
-    isolate_unfinished(shard, settlement)
+  if settlement.batch_size then
+    local unfinished = tonumber(settlement.batch_size) - tonumber(settlement.done)
+    if unfinished > 1 then isolate_unfinished(shard, settlement) end
   end
   return 0, settlement.now + settlement.delay_ms
 end
@@ -90,9 +93,11 @@ function outcomes.release(shard, settlement)
   if kind == "front" then
     local head = redis.call("LINDEX", settlement.list, "0")
     local published = string.match(string.sub(head, PUBLISHED_START, PUBLISHED_END), "^%d+$")
-    return 0, math.min(settlement.now, tonumber(published or "") or settlement.now)
+    if not published then return 0, settlement.now end -- The element is corrupt.
+    return 0, math.min(settlement.now, tonumber(published))
   elseif kind == "unclaim" then
     local score = settlement.claimed_score
+    -- 17 digits reproduce the score exactly, whereas format_score would round it.
     if score and score <= shard.now then settlement.place = string.format("%.17g", score) end
     return 0, settlement.now
   elseif kind == "pause" then
@@ -116,13 +121,15 @@ end
 
 -- Halt a group until an operator resumes it.
 local function halt_group(shard, settlement)
+  local record = "halted " .. format_int(shard.now_ms) .. " " .. settlement.reason
   -- Preserve a pause that was set during the lease by storing it on a second line.
-  local paused = shard.size.paused > 0 and redis.call("HGET", shard.prefix .. ":paused", settlement.group)
-  redis.call("HSET", shard.prefix .. ":paused", settlement.group,
-    "halted " .. format_int(shard.now_ms) .. " " .. settlement.reason .. (paused and "\n" .. paused or ""))
+  local pause = shard.size.paused > 0 and redis.call("HGET", shard.prefix .. ":paused", settlement.group)
+  if pause then record = record .. "\n" .. pause end
+  redis.call("HSET", shard.prefix .. ":paused", settlement.group, record)
+  shard.size.paused = 1 -- So that place_groups looks for the halt.
   record_error(shard, settlement.group, settlement.error, nil, settlement.details)
-  keep_task_record(shard, string.sub(redis.call("LINDEX", settlement.list, "0"), 1, ID_LENGTH))
-  shard.size.paused = 1
+  local head = redis.call("LINDEX", settlement.list, "0")
+  keep_task_record(shard, string.sub(head, 1, ID_LENGTH))
   return 0, settlement.now
 end
 
@@ -151,12 +158,14 @@ function outcomes.dead_group(shard, settlement)
   local parent = get_parent_group(settlement.group) or settlement.group
   local remaining = try_read("LLEN", shard.prefix .. ":q:" .. parent) or 0
   if parent == settlement.group then remaining = remaining - 1 end -- Don't count the head.
+  if remaining <= 0 then return outcomes.dead(shard, settlement) end
+
   -- Journal this first, so that the head is never restored as a dead letter while the rest would run.
-  if remaining > 0 then record_doom(shard, parent, id) end
+  record_doom(shard, parent, id)
   local popped, due = outcomes.dead(shard, settlement)
-  if remaining > 0 and popped == 0 then
-    record_doom(shard, parent, "")
-  elseif remaining > 0 then
+  if popped == 0 then
+    record_doom(shard, parent, "") -- The group has halted instead, so revoke the journal entry.
+  else
     redis.call("HSET", shard.prefix .. ":doomed", parent, format_int(remaining) .. " " .. id)
     set_flag(shard, "doomed", true)
   end
@@ -165,20 +174,21 @@ end
 
 local function settle_unacked(shard, settlement)
   local outcome = settlement.outcome
-  if outcome == "retry" or outcome == "crash" or outcome == "release" then
+  local would_redeliver = outcome == "retry" or outcome == "crash" or outcome == "release"
+  if would_redeliver then
     local head = settlement.head
-    local has_new_head = (settlement.done or "0") ~= "0"
+    local has_new_head = (settlement.done or "0") ~= "0" -- ack_batch_prefix has removed the `done` messages.
     if has_new_head then head = redis.call("LINDEX", settlement.list, "0") or "" end
     local has_stopped = settlement.release_kind == "cancel"
-    if has_stopped or string.sub(head, EXPIRES_START, HEADER_LENGTH) == CANCELLED_EXPIRY then
-      return settle_cancelled(shard, settlement, head, has_stopped)
-    end
+    local is_cancelled = has_stopped or string.sub(head, EXPIRES_START, HEADER_LENGTH) == CANCELLED_EXPIRY
+    if is_cancelled then return settle_cancelled(shard, settlement, head, has_stopped) end
   end
-  return outcomes[settlement.outcome](shard, settlement)
+  return outcomes[outcome](shard, settlement)
 end
 
 --@define settle_cancelled
--- Remove a cancelled head instead of delivering it again. Its worker has a history entry only if the task has stopped.
+-- Remove a cancelled head instead of delivering it again. `has_stopped` means that the task raised TaskCancelled, in
+-- which case its worker has sent a history entry. Otherwise, the entry is written here.
 --@include record_removed
 --@include record_changes
 --@include mark_cancelled
@@ -207,99 +217,11 @@ local function park_for_pause(shard, settlement)
   redis.call("HSETNX", shard.prefix .. ":errors", group, "")
   shard.size.errors = math.max(shard.size.errors, 1)
   record_unhandled(shard, group, settlement.reason)
+
+  -- The group is due no later than its head expires, so that a claim can drop the head.
   local due = settlement.now + settlement.delay_ms
   local head = redis.call("LINDEX", settlement.list, "0")
   local expires_ms = tonumber(string.sub(head, EXPIRES_START, HEADER_LENGTH)) or 0
   if expires_ms > 0 then return math.min(due, expires_ms) end
   return due
-end
-
---@define isolate_unfinished
--- Isolate the unfinished messages of a lease; see extend_batch. Call this after ack_batch_prefix, which deletes
--- the lease's own record. A record that remains already isolates the head, and is kept.
---@include format_int
---@include get_batch_ttl_ms
-local function isolate_unfinished(shard, settlement)
-  local count = math.max(1, tonumber(settlement.batch_size or "1") - tonumber(settlement.done or "0"))
-  local lease_ms = redis.call("PTTL", shard.prefix .. ":lock:" .. settlement.group)
-  redis.call("SET", shard.prefix .. ":batch:" .. settlement.group, format_int(-count),
-    "PX", format_int(tonumber(get_batch_ttl_ms(lease_ms)) + settlement.delay_ms), "NX")
-end
-
---@define increment_failures
--- Increment a group's "<count> <time of the first>" in a hash, and return that time. An entry that is older than
--- `min_since_ms` starts again.
---@include format_int
-local function increment_failures(shard, key, group, min_since_ms)
-  -- Use pcall because `outages` is not type-checked and the script has already written.
-  local stored = redis.pcall("HGET", key, group)
-  local count, since = string.match(type(stored) == "string" and stored or "", "^(%d+) (%d+)$")
-  if not since or tonumber(since) < min_since_ms then
-    count = "0"
-    since = format_int(shard.now_ms)
-  end
-  redis.pcall("HSET", key, group, format_int(tonumber(count) + 1) .. " " .. since)
-  return tonumber(since)
-end
-
---@define record_failure
--- Count a failure of a group's head and return the time of its first failure.
---@include increment_failures
-local function record_failure(shard, group)
-  shard.size.failures = math.max(shard.size.failures, 1)
-  return increment_failures(shard, shard.prefix .. ":failures", group, 0)
-end
-
---@define record_outage
--- Count a transient error. A count from before the head's first failure was left by an older worker.
---@include increment_failures
-local function record_outage(shard, group, first_failure_ms)
-  increment_failures(shard, shard.prefix .. ":outages", group, first_failure_ms)
-end
-
---@define get_failure_count
--- Return the failure count of a group's head as a string.
-local function get_failure_count(shard, group)
-  return string.match(redis.call("HGET", shard.prefix .. ":failures", group) or "", "^%d+") or "0"
-end
-
---@define record_error
--- Store the last error of a group's head. If `topic` is given, also record when the group started waiting for
--- a handler of that topic. The optional `details` are the topic and traceback; the number of stored
--- tracebacks is capped.
---@include format_int
---@include record_unhandled
-local MAX_TRACEBACKS = 10000
-
-local function record_details(shard, group, details)
-  local key = shard.prefix .. ":details"
-  -- Use pcall because `details` is not type-checked and the script has already written.
-  local count = redis.pcall("HLEN", key)
-  if type(count) == "number" and count >= MAX_TRACEBACKS then
-    -- Errors are grouped by their innermost frame.
-    local frame = string.match(details, '^.*(  File "[^\n]*)')
-    details = string.match(details, "^[^\n]*") .. (frame and "\n" .. frame or "")
-  end
-  redis.pcall("HSET", key, group, format_int(shard.now_ms) .. " " .. details)
-end
-
-local function record_error(shard, group, text, topic, details)
-  if (details or "") ~= "" then record_details(shard, group, details) end
-  local is_first = redis.call("HSET", shard.prefix .. ":errors", group, text) == 1
-  shard.size.errors = math.max(shard.size.errors, 1)
-  if topic then
-    record_unhandled(shard, group, topic)
-  elseif not is_first then
-    redis.pcall("HDEL", shard.prefix .. ":unhandled", group)
-  end
-end
-
---@define record_unhandled
--- Record what a parked group is waiting for, keeping the time at which it began to wait.
---@include format_int
-local function record_unhandled(shard, group, reason)
-  local key = shard.prefix .. ":unhandled"
-  local stored = redis.pcall("HGET", key, group)
-  local since = type(stored) == "string" and string.match(stored, "^%d+") or format_int(shard.now_ms)
-  redis.pcall("HSET", key, group, since .. " " .. reason)
 end

@@ -8,7 +8,8 @@
 local QUARANTINE_TTL_MS = "3600000"
 
 local function add_suspect(shard, settlement)
-  local key, head = shard.prefix .. ":quarantine", redis.call("LINDEX", settlement.list, "0")
+  local key = shard.prefix .. ":quarantine"
+  local head = redis.call("LINDEX", settlement.list, "0")
   local published = string.match(string.sub(head, PUBLISHED_START, PUBLISHED_END), "^%d+$") or "0"
   -- The script has already written, so it must not fail on a wrong type.
   if type(redis.pcall("ZCARD", key)) == "table" then redis.call("DEL", key) end
@@ -19,32 +20,56 @@ end
 
 --@define make_suspect_picker
 -- Like make_picker, but pick the oldest quarantined messages, although their groups are parked. Entries are removed
--- when they are picked or found to be outdated. They are read in pages of 100. The next page is only read if
--- this one held nothing but lower tiers; otherwise, the next call continues.
+-- when they are picked or found to be outdated.
 --@include try_read
 --@include get_tier
 --@include format_int
+local SUSPECT_PAGE_SIZE = 100
+
+-- Return the group and tier of an entry, or nil if it is outdated: the message is leased or no longer the head.
+local function locate_suspect(shard, member)
+  local id = string.sub(member, 1, ID_LENGTH)
+  local group = string.sub(member, ID_LENGTH + 1)
+  local head = try_read("LINDEX", shard.prefix .. ":q:" .. group, "0") or ""
+  if string.sub(head, 1, ID_LENGTH) ~= id then return nil end
+  if redis.call("EXISTS", shard.prefix .. ":lock:" .. group) == 1 then return nil end
+  return group, get_tier(shard, group)
+end
+
 local function make_suspect_picker(shard, request)
-  local prefix, index, skipped, has_removed = shard.prefix, 0, 0, false
-  local key = prefix .. ":quarantine"
-  local members = try_read("ZCARD", key) and redis.call("ZRANGE", key, "0", "99") or {}
-  local function pick()
-    while index < #members do
-      index = index + 1
-      local id, group = string.sub(members[index], 1, ID_LENGTH), string.sub(members[index], ID_LENGTH + 1)
-      local is_head = string.sub(try_read("LINDEX", prefix .. ":q:" .. group, "0") or "", 1, ID_LENGTH) == id
-      local tier = is_head and redis.call("EXISTS", prefix .. ":lock:" .. group) == 0 and get_tier(shard, group)
-      if not tier or tonumber(tier) >= request.min_tier then
-        redis.call("ZREM", key, members[index])
-        has_removed = true
-        local score = tier and redis.call("ZSCORE", prefix .. ":ready:" .. tier, group)
-        if score and score ~= "inf" then return group, tier, score end
-      end
-      if index == #members and not has_removed then
-        skipped = skipped + index
-        members, index = redis.call("ZRANGE", key, format_int(skipped), format_int(skipped + 99)), 0
-      end
-    end
+  local key = shard.prefix .. ":quarantine"
+  local unchecked = {} -- The rest of the current page.
+  local next_rank = 0
+  local has_removed = false
+
+  local function read_page()
+    unchecked = redis.call("ZRANGE", key, format_int(next_rank), format_int(next_rank + SUSPECT_PAGE_SIZE - 1))
+    next_rank = next_rank + #unchecked
   end
-  return pick, function() return has_removed and 0 or -1 end
+
+  local function pick()
+    while #unchecked > 0 do
+      local member = table.remove(unchecked, 1)
+      local group, tier = locate_suspect(shard, member)
+      local is_for_other_workers = group and tonumber(tier) < request.min_tier
+      if not is_for_other_workers then
+        redis.call("ZREM", key, member)
+        has_removed = true
+        local score = group and redis.call("ZSCORE", shard.prefix .. ":ready:" .. tier, group)
+        local is_held = score == "inf"
+        if score and not is_held then return group, tier, score end
+      end
+      -- One page per call is enough, unless nothing was removed: the next call would then read the same page.
+      if #unchecked == 0 and not has_removed then read_page() end
+    end
+    return nil
+  end
+
+  local function get_wait_ms()
+    if has_removed then return 0 end -- More entries may follow.
+    return WAIT_INDEFINITELY
+  end
+
+  if try_read("ZCARD", key) then read_page() end
+  return pick, get_wait_ms
 end

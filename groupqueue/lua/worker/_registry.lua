@@ -8,21 +8,31 @@
 --@include format_int
 --@include try_read
 local function record_lost_workers(shard, entries)
-  local RETENTION_MS, MAX_RECORDED = 3600000, 100
-  local key, members = shard.prefix .. ":workers:lost", {}
-  if #entries == 0 or string.sub(shard.prefix, -3) ~= ":0}" or not try_read("ZCARD", key) then return end
+  local RETENTION_MS = 3600000
+  local MAX_RECORDED = 100
+  local key = shard.prefix .. ":workers:lost"
+  local is_shard_zero = string.sub(shard.prefix, -3) == ":0}"
+  if #entries == 0 or not is_shard_zero or not try_read("ZCARD", key) then return end
+
+  local members = {} -- {heartbeat time, worker, …} for ZADD.
   for index = 1, #entries, 2 do
+    local worker = entries[index]
     local seen_ms = tonumber(entries[index + 1])
     if seen_ms > shard.now_ms - RETENTION_MS and seen_ms <= shard.now_ms then
       members[#members + 1] = format_int(seen_ms)
-      members[#members + 1] = entries[index]
+      members[#members + 1] = worker
     end
   end
-  if #members == 0 or redis.call("ZADD", key, "CH", unpack(members)) == 0 then return end
+  if #members == 0 then return end
+  local changed = redis.call("ZADD", key, "CH", unpack(members))
+  if changed == 0 then return end
+
   for index = 1, #members, 2 do
-    local status_key = shard.prefix .. ":worker:" .. members[index + 1]
+    local seen_ms = tonumber(members[index])
+    local worker = members[index + 1]
+    local status_key = shard.prefix .. ":worker:" .. worker
     if try_read("HLEN", status_key) == 0 then redis.call("HSET", status_key, "state", "lost") end
-    redis.call("PEXPIRE", status_key, format_int(tonumber(members[index]) + RETENTION_MS - shard.now_ms))
+    redis.call("PEXPIRE", status_key, format_int(seen_ms + RETENTION_MS - shard.now_ms))
   end
   local excess = redis.call("ZRANGE", key, "0", format_int(-MAX_RECORDED - 1))
   if #excess > 0 then redis.call("ZREM", key, unpack(excess)) end
@@ -32,7 +42,8 @@ end
 --@define store_calls
 -- Replace the report of a worker's running calls. It lasts as long as the record of a lost worker.
 local function store_calls(shard, worker, call_count, report)
-  local RETENTION_MS, key = "3600000", shard.prefix .. ":worker:" .. worker .. ":calls"
+  local RETENTION_MS = "3600000"
+  local key = shard.prefix .. ":worker:" .. worker .. ":calls"
   redis.call("DEL", key)
   redis.call("HSET", key, "count", call_count, "report", report)
   redis.call("PEXPIRE", key, RETENTION_MS)
@@ -68,21 +79,29 @@ end
 --@include format_int
 --@include try_read
 local function sample_peers(shard, worker)
-  local MAX_PEER_SILENCE_MS, MAX_SAMPLED, MAX_MATCHES = 11000, "64", 8
-  local registry, since = shard.prefix .. ":workers", format_int(shard.now_ms - MAX_PEER_SILENCE_MS)
+  local MAX_PEER_SILENCE_MS = 11000
+  local MAX_SAMPLED = "64"
+  local MAX_MATCHES = 8
+  local registry = shard.prefix .. ":workers"
+  local since = format_int(shard.now_ms - MAX_PEER_SILENCE_MS)
   local peer = redis.call("HGET", shard.prefix .. ":worker:" .. worker, "peer")
-  local sampled, matches, behind = 0, 0, {}
+  local sampled = 0
+  local matches = 0
+  local behind = {}
   for _, other in ipairs(redis.call("ZRANGE", registry, "+inf", since, "BYSCORE", "REV", "LIMIT", "0", MAX_SAMPLED)) do
     if other ~= worker then
       local fields = try_read("HMGET", shard.prefix .. ":worker:" .. other, "peer", "behind") or {}
+      local other_peer, behind_shard = unpack(fields)
       sampled = sampled + 1
-      if fields[1] == peer then matches = matches + 1 end
-      if string.find(fields[2] or "", "^%d%d?%d?$") then behind[#behind + 1] = tonumber(fields[2]) end
+      if other_peer == peer then matches = matches + 1 end
+      local is_shard_number = string.find(behind_shard or "", "^%d%d?%d?$")
+      if is_shard_number then behind[#behind + 1] = tonumber(behind_shard) end
       if matches == MAX_MATCHES then break end
     end
   end
   local others = redis.call("ZCOUNT", registry, since, "+inf") - 1
-  return 1 + math.floor(others * matches / math.max(sampled, 1)), behind
+  local other_peers = math.floor(others * matches / math.max(sampled, 1)) -- Extrapolated from the sample.
+  return 1 + other_peers, behind
 end
 
 --@define is_job_claimed
@@ -90,7 +109,9 @@ end
 local function is_job_claimed(shard, id)
   -- Use pcall so that a damaged job cannot break heartbeats.
   local worker = redis.pcall("HGET", shard.prefix .. ":job:" .. id, "worker")
-  return type(worker) == "table" or (worker and redis.call("ZSCORE", shard.prefix .. ":workers", worker) ~= false)
+  if type(worker) == "table" then return true end -- No worker should start a damaged job.
+  if not worker then return false end
+  return redis.call("ZSCORE", shard.prefix .. ":workers", worker) ~= false
 end
 
 --@define get_unclaimed_jobs
@@ -98,9 +119,11 @@ end
 --@include try_read
 --@include is_job_claimed
 local function get_unclaimed_jobs(shard)
-  local jobs, unclaimed = shard.prefix .. ":jobs", {}
+  local jobs = shard.prefix .. ":jobs"
+  local unclaimed = {}
   if (try_read("ZCARD", jobs) or 0) == 0 then return unclaimed end
-  for _, id in ipairs(redis.call("ZRANGE", jobs, "0", "0", "BYSCORE", "LIMIT", "0", "100")) do
+  local UNFINISHED = "0" -- The score of any other job is its end time.
+  for _, id in ipairs(redis.call("ZRANGE", jobs, UNFINISHED, UNFINISHED, "BYSCORE", "LIMIT", "0", "100")) do
     if not is_job_claimed(shard, id) then unclaimed[#unclaimed + 1] = id end
   end
   return unclaimed

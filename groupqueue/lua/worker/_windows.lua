@@ -1,13 +1,17 @@
 -- Track the groups that are parked while messages gather in a handler's window.
+--
+-- A handler with a window wants several messages at once, so a worker parks the group until its head is `window_ms`
+-- old. `gathering:<group>` describes the group's window, and `windows:<topic>` lists the groups that are parked.
 
 --@define parse_timestamps
 -- Return a message's publish and expiry times in ms. The expiry is infinite if there is none.
 local function parse_timestamps(element)
-  if #element < HEADER_LENGTH or string.find(string.sub(element, PUBLISHED_START, HEADER_LENGTH), "%D") then
-    return 0, math.huge
-  end
-  local expires_ms = tonumber(string.sub(element, EXPIRES_START, HEADER_LENGTH))
-  return tonumber(string.sub(element, PUBLISHED_START, PUBLISHED_END)), expires_ms > 0 and expires_ms or math.huge
+  local is_corrupt = #element < HEADER_LENGTH or string.find(string.sub(element, PUBLISHED_START, HEADER_LENGTH), "%D")
+  if is_corrupt then return 0, math.huge end
+  local published_ms = tonumber(string.sub(element, PUBLISHED_START, PUBLISHED_END))
+  local expires = string.sub(element, EXPIRES_START, HEADER_LENGTH)
+  if expires == NO_EXPIRY then return published_ms, math.huge end
+  return published_ms, tonumber(expires)
 end
 
 --@define save_gathering
@@ -30,9 +34,12 @@ local function get_gathering(shard, group)
   local prefix = shard.prefix
   local stored = try_read("GET", prefix .. ":gathering:" .. group) or ""
   local id, due_ms, checked = string.match(stored, "^(%x+) (%d+) (%d+)$")
-  if not id or #checked > 10 or tonumber(due_ms) <= shard.now_ms then return nil end
+  if not id then return nil end
+  if #checked > 10 then return nil end -- Manually edited, and too large for a list index.
+  if tonumber(due_ms) <= shard.now_ms then return nil end
   local ready = prefix .. ":ready:" .. get_tier(shard, group)
-  if tonumber(redis.call("ZSCORE", ready, group) or "0") ~= tonumber(due_ms) then return nil end
+  local score = tonumber(redis.call("ZSCORE", ready, group) or "0")
+  if score ~= tonumber(due_ms) then return nil end
   if redis.call("EXISTS", prefix .. ":lock:" .. group) == 1 then return nil end
   return { id = id, due_ms = tonumber(due_ms), checked = tonumber(checked), ready = ready }
 end
@@ -43,12 +50,16 @@ end
 --@include format_int
 --@include parse_timestamps
 local function shorten_for_expiry(shard, group, window, depth)
-  while window.checked < depth and (window.checked == 0 or shard.read_budget > 0 and shard.read_budget_bytes > 0) do
+  while window.checked < depth do
+    local is_head = window.checked == 0 -- The head is checked whatever the budget.
+    local has_budget = shard.read_budget > 0 and shard.read_budget_bytes > 0
+    if not is_head and not has_budget then return end
     local element = redis.call("LINDEX", shard.prefix .. ":q:" .. group, format_int(window.checked))
     local published_ms, expires_ms = parse_timestamps(element)
     window.due_ms = math.floor(math.min(window.due_ms, (published_ms + expires_ms) / 2))
     window.checked = window.checked + 1
-    shard.read_budget, shard.read_budget_bytes = shard.read_budget - 1, shard.read_budget_bytes - #element
+    shard.read_budget = shard.read_budget - 1
+    shard.read_budget_bytes = shard.read_budget_bytes - #element
   end
 end
 
@@ -62,7 +73,7 @@ local function end_windows(shard, key, groups)
   for index, group in ipairs(groups) do
     local window = get_gathering(shard, group)
     if window then
-      local due = format_score(shard.now - (#groups - index) / 1000)
+      local due = format_score(shard.now - (#groups - index) / 1000) -- 1 µs apart, which keeps the order.
       redis.call("ZADD", window.ready, "XX", apply_hold(shard, group, due), group)
     end
     redis.call("ZREM", key, group)

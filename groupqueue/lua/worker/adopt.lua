@@ -15,31 +15,45 @@
 --@include get_paused_topic
 --@include find_topic_pause
 --@include record_resume
-local cursor, count = ARGV[1], tonumber(ARGV[2])
+local cursor = ARGV[1]
+local count = tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "paused", "errors", "unhandled", "ready:0", "ready:1", "ready:2",
   "ready:3", "ready:4" })
-local prefix, has_handler, adopted = shard.prefix, {}, 0
+local prefix = shard.prefix
+local has_handler = {}
 for number = 1, count do has_handler[ARGV[number + 2]] = true end
-local page = redis.call("HSCAN", prefix .. ":unhandled", cursor, "COUNT", "400")
-for index = 1, #page[2], 2 do
-  local group = page[2][index]
-  local since_ms, topic = string.match(page[2][index + 1], "^(%d+) (.*)$")
-  local paused_topic = topic and get_paused_topic(topic)
-  local is_ready = has_handler[topic] or paused_topic and not find_topic_pause(shard, paused_topic)
-  if is_ready and redis.call("EXISTS", prefix .. ":lock:" .. group) == 0 then
-    redis.call("HDEL", prefix .. ":unhandled", group)
-    if redis.call("HGET", prefix .. ":errors", group) == "" then redis.call("HDEL", prefix .. ":errors", group) end
-    if redis.call("HEXISTS", prefix .. ":paused", group) == 0 then
-      local parent = paused_topic and get_parent_group(group)
-      -- The width may have shrunk, so the subgroup must acquire its slot again.
-      if parent then redis.pcall("ZADD", prefix .. ":places:" .. parent, "XX", "0", group) end
-      if parent then record_resume(shard, "P" .. parent) end -- Retries of any topic may have waited for the slot.
-      redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, group), "XX", "LT",
-        -- since_ms is ahead after a clock jump.
-        format_int(math.min(tonumber(since_ms), shard.now_ms)), group)
-      adopted = adopted + 1
-    end
+
+-- Resume a group if its wait is over, and return whether it became due. `entry` is its value in `unhandled`.
+local function adopt_group(group, entry)
+  -- The reason is the topic that lacks a handler, or names a paused topic.
+  local since_ms, reason = string.match(entry, "^(%d+) (.*)$")
+  if not reason then return false end
+  local paused_topic = get_paused_topic(reason)
+  local has_pause_ended = paused_topic and not find_topic_pause(shard, paused_topic)
+  if not has_handler[reason] and not has_pause_ended then return false end
+  if redis.call("EXISTS", prefix .. ":lock:" .. group) == 1 then return false end
+
+  redis.call("HDEL", prefix .. ":unhandled", group)
+  -- An empty error is the placeholder that park_for_pause stores.
+  if redis.call("HGET", prefix .. ":errors", group) == "" then redis.call("HDEL", prefix .. ":errors", group) end
+  if redis.call("HEXISTS", prefix .. ":paused", group) == 1 then return false end
+
+  local parent = get_parent_group(group)
+  if parent and paused_topic then
+    -- The subgroup kept its slot during the pause. The width may have shrunk, so it must acquire a slot again.
+    redis.pcall("ZADD", prefix .. ":places:" .. parent, "XX", SLOT_NONE, group)
+    -- Retries of any topic may have waited for the slot, so treat this like the end of the parent's pause.
+    record_resume(shard, "P" .. parent)
   end
+  local due_ms = math.min(tonumber(since_ms), shard.now_ms) -- since_ms is ahead after a clock jump.
+  redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, group), "XX", "LT", format_int(due_ms), group)
+  return true
+end
+
+local next_cursor, entries = unpack(redis.call("HSCAN", prefix .. ":unhandled", cursor, "COUNT", "400"))
+local adopted = 0
+for index = 1, #entries, 2 do
+  if adopt_group(entries[index], entries[index + 1]) then adopted = adopted + 1 end
 end
 if adopted > 0 then wake_worker(shard) end
-return { page[1], adopted }
+return { next_cursor, adopted }

@@ -22,40 +22,66 @@
 --@include write_blame
 --@include format_int
 --@include record_error
-local group, token, id = ARGV[1], ARGV[2], ARGV[3]
-local stage, error_text, details = ARGV[4], ARGV[5], ARGV[6]
-local ending, count = ARGV[7], ARGV[8]
+local group = ARGV[1]
+local token = ARGV[2]
+local id = ARGV[3]
+local stage = ARGV[4]
+local error_text = ARGV[5]
+local details = ARGV[6]
+local ending = ARGV[7]
+local count = ARGV[8]
 local shard = open_shard(KEYS[1], { "errors" })
 local prefix = shard.prefix
+
+-- Return the topic and traceback of the group's last error, without their timestamp.
+local function read_details()
+  local values = try_read("HMGET", prefix .. ":details", group) or {}
+  return string.match(values[1] or "", "^%d+ (.*)$") or ""
+end
+
+-- Return the number at the start of the group's entry in a hash, or 0.
+local function read_count(key)
+  local entry = try_read("HGET", key, group) or ""
+  return tonumber(string.match(entry, "^%d+") or "0")
+end
+
+-- A crash is an earlier delivery that didn't end in a failure.
+local function count_crashes()
+  local earlier_deliveries = read_count(prefix .. ":attempts") - 1
+  return math.max(0, earlier_deliveries - read_count(prefix .. ":failures"))
+end
+
+local function choose_ending(stored, new_stage)
+  if new_stage == "timeout" then return "proven" end
+  if ending == "stopping" then return "stopping-" .. format_int(count_crashes()) end
+  local is_already_stopping = stored.token == token and string.find(stored.ending, "^stopping")
+  if ending == "" or is_already_stopping then return stored.ending end
+  return ending
+end
+
+local function update_record(stored)
+  local new_stage = stage ~= "" and stage or stored.stage
+  write_blame(shard, group, {
+    id = id,
+    token = token,
+    stage = new_stage,
+    ending = choose_ending(stored, new_stage),
+    interruptions = tonumber(count) or stored.interruptions,
+  })
+end
+
 local head = try_read("LINDEX", prefix .. ":q:" .. group, "0")
 local is_head = head and string.sub(head, 1, ID_LENGTH) == id
 local has_lease = is_head and try_read("GET", prefix .. ":lock:" .. group) == token
 local stored = read_blame(shard, group)
 if not stored or stored.id ~= id then stored = { stage = "", ending = "unknown", interruptions = 0 } end
 local stored_error = redis.call("HGET", prefix .. ":errors", group)
-local stored_details = stored_error and (try_read("HMGET", prefix .. ":details", group) or {})[1]
+local stored_details = stored_error and read_details() or ""
 
-local function read_count(name)
-  return tonumber(string.match(try_read("HGET", prefix .. name, group) or "", "^%d+") or "0")
+local has_error = error_text ~= ""
+local may_write = has_lease or (is_head and has_error)
+if may_write then
+  if stage ~= "" or ending ~= "" or count ~= "" then update_record(stored) end
+  if has_error then record_error(shard, group, error_text, nil, details) end
 end
-
-local function update_record()
-  local record = { id = id, token = token, stage = stage ~= "" and stage or stored.stage, ending = stored.ending,
-    interruptions = tonumber(count) or stored.interruptions }
-  local is_stopping = stored.token == token and string.find(stored.ending, "^stopping")
-  if record.stage == "timeout" then
-    record.ending = "proven"
-  elseif ending == "stopping" then
-    record.ending = "stopping-" .. format_int(math.max(0, read_count(":attempts") - 1 - read_count(":failures")))
-  elseif ending ~= "" and not is_stopping then
-    record.ending = ending
-  end
-  write_blame(shard, group, record)
-end
-
-if has_lease or (is_head and error_text ~= "") then
-  if stage .. ending .. count ~= "" then update_record() end
-  if error_text ~= "" then record_error(shard, group, error_text, nil, details) end
-end
-return { has_lease and 1 or 0, stored.stage, stored_error or "", string.match(stored_details or "", "^%d+ (.*)$") or "",
-  stored.ending, stored.interruptions }
+return { has_lease and 1 or 0, stored.stage, stored_error or "", stored_details, stored.ending, stored.interruptions }

@@ -10,10 +10,13 @@
 --@lazy promote
 --@include claim
 --@include min_wait
-local worker, visibility_ms, min_tier = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+local worker = ARGV[1]
+local visibility_ms = tonumber(ARGV[2])
+local min_tier = tonumber(ARGV[3])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "scheduled", "fence", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local scheduled_ms = shard.size.scheduled > 0 and promote(shard) or -1
+local scheduled_ms = WAIT_INDEFINITELY
+if shard.size.scheduled > 0 then scheduled_ms = promote(shard) end
 local leases, wait_ms = claim(shard, {
   worker = worker, visibility_ms = visibility_ms, max_groups = 1, batch = 1, queue_rate = "", group_rate = "",
   min_tier = min_tier, preferred = 0, threshold = -1,

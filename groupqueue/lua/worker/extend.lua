@@ -23,58 +23,91 @@
 --@lazy get_rate
 --@lazy get_allowance
 --@lazy consume_rate
-local shard = open_shard(KEYS[1], { "attempts", "paused", "scheduled" })
-local visibility_ms, budget = tonumber(ARGV[1]), tonumber(ARGV[2])
-local default_queue_rate, default_group_rate, count = ARGV[4], ARGV[5], tonumber(ARGV[6])
-local prefix, rows, total = shard.prefix, {}, 0
-shard.lease_budget_bytes = tonumber(ARGV[3])
+local FIXED_ARGUMENTS = 6
+local ARGUMENTS_PER_LEASE = 4
 
+local visibility_ms = tonumber(ARGV[1])
+local max_messages = tonumber(ARGV[2])
+local max_bytes = tonumber(ARGV[3])
+local default_queue_rate = ARGV[4]
+local default_group_rate = ARGV[5]
+local count = tonumber(ARGV[6])
+local shard = open_shard(KEYS[1], { "attempts", "paused", "scheduled" })
+local prefix = shard.prefix
+shard.lease_budget_bytes = max_bytes
+local rows = {}
+local total_added = 0
+
+-- Like get_rate, but faster for a queue that has neither overrides nor a default.
 local function find_rate(group, default)
-  return (shard.flags ~= "" or default ~= "") and get_rate(shard, group, default)
+  if shard.flags == "" and default == "" then return nil end
+  return get_rate(shard, group, default)
 end
 
 local function is_extendable(group)
-  if (try_read("LLEN", prefix .. ":q:" .. group) or 0) < 2 then return false end
+  local depth = try_read("LLEN", prefix .. ":q:" .. group) or 0
+  if depth < 2 then return false end
+  -- A redelivered head is never batched.
   if redis.call("HGET", prefix .. ":attempts", group) ~= "1" then return false end
-  if shard.size.paused == 0 then return true end
+  if shard.size.paused == 0 then return true end -- There are no pauses and no flags.
   if has_flag(shard, "moving") and redis.call("HEXISTS", prefix .. ":moving", group) == 1 then return false end
-  return redis.call("HEXISTS", prefix .. ":paused", group) == 0 and not get_width(shard, group)
+  if redis.call("HEXISTS", prefix .. ":paused", group) == 1 then return false end
+  return not get_width(shard, group) -- A concurrent group has no batches.
 end
 
+-- Add as many messages to a lease as the limits allow, and append its row to the reply.
 local function extend(number, group, token, size, max_size)
-  local rate, row = find_rate(group, default_group_rate), { number }
-  local limit = math.min(max_size, size + budget - total)
+  local limit = math.min(max_size, size + max_messages - total_added)
+  local rate = find_rate(group, default_group_rate)
   if rate then limit = math.min(limit, size + get_allowance(shard, rate)) end
+  local row = { number }
   local added = append_batch(shard, row, group, token, size, limit, visibility_ms)
   if added == 0 then return end
   if rate then consume_rate(shard, rate, added) end
-  total = total + added
+  total_added = total_added + added
   rows[#rows + 1] = row
 end
 
-local queue_rate = find_rate("", default_queue_rate)
-if queue_rate then budget = math.min(budget, (get_allowance(shard, queue_rate))) end
-if has_flag(shard, "stopped") then budget = 0 end
-local keys = {}
-for number = 1, count do
-  keys[number * 2 - 1] = prefix .. ":lock:" .. ARGV[number * 4 + 3]
-  keys[number * 2] = prefix .. ":batch:" .. ARGV[number * 4 + 3]
+-- Return {lock, batch record, …} for all the leases.
+local function read_leases()
+  local keys = {}
+  for number = 1, count do
+    local group = ARGV[FIXED_ARGUMENTS + (number - 1) * ARGUMENTS_PER_LEASE + 1]
+    keys[number * 2 - 1] = prefix .. ":lock:" .. group
+    keys[number * 2] = prefix .. ":batch:" .. group
+  end
+  return redis.call("MGET", unpack(keys))
 end
-local stored = redis.call("MGET", unpack(keys))
+
+local queue_rate = find_rate(WHOLE_QUEUE, default_queue_rate)
+if queue_rate then
+  local allowed = get_allowance(shard, queue_rate)
+  max_messages = math.min(max_messages, allowed)
+end
+if has_flag(shard, "stopped") then max_messages = 0 end
+
+local stored = read_leases()
 for number = 1, count do
-  local group, token, size, max_size = unpack(ARGV, number * 4 + 3, number * 4 + 6)
-  local lock, record = stored[number * 2 - 1], stored[number * 2]
+  local offset = FIXED_ARGUMENTS + (number - 1) * ARGUMENTS_PER_LEASE
+  local group, token, size, max_size = unpack(ARGV, offset + 1, offset + ARGUMENTS_PER_LEASE)
+  local lock = stored[number * 2 - 1]
+  local record = stored[number * 2]
   if lock == token then
-    local own_size = record and string.match(record, "^(%d+) " .. token .. "$")
-    if record and not own_size and size == "1" and isolate_batch(shard, group, record) then
-      rows[#rows + 1] = { number, "" }
-    elseif total < budget and size == (own_size or "1") and is_extendable(group) then
-      extend(number, group, token, tonumber(size), tonumber(max_size))
+    -- A batch record without this lease's token was left by a crash or a split; see worker/_batches.lua.
+    local recorded_size = record and string.match(record, "^(%d+) " .. token .. "$")
+    local is_left_over = record and not recorded_size
+    local is_size_current = size == (recorded_size or "1")
+    if is_size_current then
+      if is_left_over and isolate_batch(shard, group, record) then
+        rows[#rows + 1] = { number, LEASE_MARK_ISOLATED }
+      elseif total_added < max_messages and is_extendable(group) then
+        extend(number, group, token, tonumber(size), tonumber(max_size))
+      end
     end
   end
 end
-if total > 0 then
-  increment_stat(shard, "delivered", total)
-  if queue_rate then consume_rate(shard, queue_rate, total) end
+if total_added > 0 then
+  increment_stat(shard, "delivered", total_added)
+  if queue_rate then consume_rate(shard, queue_rate, total_added) end
 end
 return rows

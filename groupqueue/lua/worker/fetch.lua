@@ -41,72 +41,131 @@
 --@lazy is_lower_tier_due
 --@include is_fetch_abandoned
 --@lazy read_topic_pauses
-local worker, fetch_number, visibility_ms = ARGV[1], ARGV[2], tonumber(ARGV[3])
-local max_groups, free_threads, batch = tonumber(ARGV[4]), tonumber(ARGV[5]), tonumber(ARGV[6])
-local min_tier, preferred, threshold = tonumber(ARGV[7]), tonumber(ARGV[8]), tonumber(ARGV[9])
-local queue_rate, group_rate, settlement_count = ARGV[10], ARGV[11], tonumber(ARGV[12])
-local places, is_isolated = ARGV[13] ~= "0" and {}, ARGV[13] == "2"
+local STILL_PROMOTING = -2
+local FIRST_SETTLEMENT_OFFSET = 14
+
+local worker = ARGV[1]
+local fetch_number = ARGV[2]
+local visibility_ms = tonumber(ARGV[3])
+local max_groups = tonumber(ARGV[4])
+local free_threads = tonumber(ARGV[5])
+local batch = tonumber(ARGV[6])
+local min_tier = tonumber(ARGV[7])
+local preferred = tonumber(ARGV[8])
+local threshold = tonumber(ARGV[9])
+local queue_rate = ARGV[10]
+local group_rate = ARGV[11]
+local settlement_count = tonumber(ARGV[12])
+local wants_places = ARGV[13] ~= "0"
+local is_isolated = ARGV[13] == "2"
+
+-- Decode `count` settlements from ARGV[offset] onwards, and return them and the offset of the next argument. Set
+-- `shard.has_unused` and `shard.has_task_results` if any settlement has these parts.
+local function parse_settlements(shard, offset, count)
+  local settlements = {}
+  for number = 1, count do
+    local settlement = {
+      number = number,
+      outcome = ARGV[offset],
+      group = ARGV[offset + 1],
+      token = ARGV[offset + 2],
+      id = ARGV[offset + 3],
+      -- Preallocate the fields that `settle` sets.
+      list = "", tier = "", now = 0,
+    }
+    offset = offset + 4
+    -- A plain "ack" is the most common outcome, and has nothing more to decode.
+    if settlement.outcome ~= "ack" then
+      local outcome, done, batch_size, unused, ttl_ms, index =
+        string.match(settlement.outcome, "^(%S+) ?(%d*) ?(%S*) ?(%d*) ?(%d*) ?(%d*)$")
+      settlement.outcome = outcome
+      if batch_size ~= "" then
+        settlement.done = done
+        settlement.batch_size = batch_size
+      end
+      if unused ~= "" then
+        settlement.unused = tonumber(unused)
+        shard.has_unused = true
+      end
+      if outcome ~= "ack" then
+        settlement.value = ARGV[offset]
+        settlement.error = ARGV[offset + 1]
+        settlement.details = ARGV[offset + 2]
+        offset = offset + 3
+      end
+      if ttl_ms ~= "" then
+        settlement.task = { packed = ARGV[offset], detail = ARGV[offset + 1], ttl_ms = ttl_ms, index = index,
+          head = false }
+        shard.has_task_results = true
+        offset = offset + 2
+      end
+    end
+    settlements[number] = settlement
+  end
+  return settlements, offset
+end
+
+-- Build the reply, omitting the empty fields at its end.
+local function build_reply(shard, results, leases, wait_ms, places)
+  local has_places = places and #places > 0
+  local has_paused_topics = #leases > 0 and shard.flags ~= "" and read_topic_pauses(shard) ~= ""
+  if not has_places and not has_paused_topics then
+    if not shard.dead_lettered then return { results, leases, wait_ms, shard.expired } end
+    return { results, leases, wait_ms, shard.expired or {}, shard.dead_lettered }
+  end
+  local scores = table.concat(places or {}, " ")
+  local reply = { results, leases, wait_ms, shard.expired or {}, shard.dead_lettered or {}, scores }
+  if has_paused_topics then
+    local topics = string.gsub(read_topic_pauses(shard), "\t[^\n]*", "") -- Keep the first field of each line.
+    reply[#reply + 1] = topics
+  end
+  return reply
+end
+
 local shard = open_shard(KEYS[1], { "attempts", "failures", "errors", "holders", "paused", "fence",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-
-local settlements, offset, has_unused = {}, 14, false
-for number = 1, settlement_count do
-  local settlement = { outcome = ARGV[offset], group = ARGV[offset + 1], token = ARGV[offset + 2],
-    id = ARGV[offset + 3],
-    -- Preallocate the fields that `settle` sets.
-    number = number, list = "", tier = "", now = 0 }
-  offset = offset + 4
-  if settlement.outcome ~= "ack" then
-    local outcome, done, batch_size, unused, ttl_ms, index =
-      string.match(settlement.outcome, "^(%S+) ?(%d*) ?(%S*) ?(%d*) ?(%d*) ?(%d*)$")
-    settlement.outcome = outcome
-    if batch_size ~= "" then settlement.done, settlement.batch_size = done, batch_size end
-    if unused ~= "" then settlement.unused, has_unused = tonumber(unused), true end
-    if outcome ~= "ack" then
-      settlement.value, settlement.error, settlement.details, offset =
-        ARGV[offset], ARGV[offset + 1], ARGV[offset + 2], offset + 3
-    end
-    if ttl_ms ~= "" then
-      settlement.task = { id = ARGV[offset], detail = ARGV[offset + 1], ttl_ms = ttl_ms, index = index, head = false }
-      shard.has_task_results, offset = true, offset + 2
-    end
-  end
-  settlements[number] = settlement
-end
+local settlements, history_offset = parse_settlements(shard, FIRST_SETTLEMENT_OFFSET, settlement_count)
+local history = ARGV[history_offset]
 if max_groups > 0 and is_fetch_abandoned(shard, worker, fetch_number) then max_groups = 0 end
-local history = ARGV[offset]
-if history then shard.removed = {} end
--- Settle before any other write, because it raises an error if `dead` has the wrong type.
-local results = settle(shard, settlements, false)
+
+-- Settle before any other write, because `settle` raises an error if `dead` has the wrong type.
+if history then shard.removed = {} end -- `settle` fills this in for record_settled.
+local results = settle(shard, settlements)
 if history then record_settled(shard, settlements, history, worker) end
-if has_unused and (shard.flags ~= "" or queue_rate ~= "" or group_rate ~= "") then
-  refund_unused(shard, settlements, results, queue_rate, group_rate)
-end
--- Nothing was settled.
+local may_have_rates = shard.flags ~= "" or queue_rate ~= "" or group_rate ~= ""
+if shard.has_unused and may_have_rates then refund_unused(shard, settlements, results, queue_rate, group_rate) end
+-- `settle` only checks the type of `prio` if it accepts a settlement.
 if max_groups > 0 and not shard.tiers_checked then read("HLEN", KEYS[1] .. ":prio") end
-local scheduled_ms = shard.size.scheduled > 0 and not is_isolated and promote(shard) or -1
+
+local scheduled_ms = WAIT_INDEFINITELY
+if shard.size.scheduled > 0 and not is_isolated then scheduled_ms = promote(shard) end
 local is_promoting = max_groups > 0 and scheduled_ms == 0
 if is_promoting then max_groups = 0 end -- Priorities are only known once all due messages are promoted.
+
+local places = wants_places and {}
 local leases, wait_ms = claim(shard, {
-  worker = worker, visibility_ms = visibility_ms, max_groups = max_groups, free_threads = free_threads,
-  batch = math.max(1, batch), mark_last = batch == 0,
-  min_tier = min_tier, preferred = preferred,
-  threshold = threshold, queue_rate = queue_rate, group_rate = group_rate, places = places,
+  worker = worker,
+  visibility_ms = visibility_ms,
+  max_groups = max_groups,
+  free_threads = free_threads,
+  batch = math.max(1, batch),
+  mark_last = batch == 0,
+  min_tier = min_tier,
+  preferred = preferred,
+  threshold = threshold,
+  queue_rate = queue_rate,
+  group_rate = group_rate,
+  places = places,
   is_isolated = is_isolated,
 })
 wait_ms = min_wait(wait_ms, scheduled_ms)
-if wait_ms == 0 or (is_isolated and settlement_count > 0) then
-  wake_worker(shard)
+
+if wait_ms == 0 then
+  wake_worker(shard) -- More work is due.
+elseif is_isolated and settlement_count > 0 then
+  wake_worker(shard) -- An isolation process doesn't claim the next messages of the groups that it has settled.
 elseif min_tier > 0 and is_lower_tier_due(shard, min_tier) then
   wake_worker(shard) -- Another worker must serve the lower tiers.
 end
-if is_promoting then wait_ms = -2 end
-if shard.flags ~= "" and leases[1] and read_topic_pauses(shard) ~= "" then
-  return { results, leases, wait_ms, shard.expired or {}, shard.dead_lettered or {}, table.concat(places or {}, " "),
-    (string.gsub(shard.topic_pauses, "\t[^\n]*", "")) }
-end
-if places and places[1] then
-  return { results, leases, wait_ms, shard.expired or {}, shard.dead_lettered or {}, table.concat(places, " ") }
-end
-if shard.dead_lettered then return { results, leases, wait_ms, shard.expired or {}, shard.dead_lettered } end
-return { results, leases, wait_ms, shard.expired }
+if is_promoting then wait_ms = STILL_PROMOTING end
+return build_reply(shard, results, leases, wait_ms, places)

@@ -14,7 +14,7 @@
 -- Reply {"ok", stored schema version, live workers, groups without a handler, clock jump, {unclaimed job, …},
 --   next evidence, time of a newly detected loss or 0, memory, other workers' tasks}; see worker/_data_loss.lua,
 --   read_memory and share_tasks.
---   The clock jump is in ms, or 0; see correct_clock_jump in worker/_eligibility.lua.
+--   The clock jump is in ms, or 0; see correct_clock_jump in worker/_clock_jumps.lua.
 --   With a `peer` field, two more values follow: peers, {shard, …}; see sample_peers in worker/_registry.lua.
 --   After those comes a summary of snoozing groups if it is time to log one; see review_snoozes.
 -- Invariants: expired registrations are removed, as are those from before a backward clock jump. The first
@@ -39,55 +39,102 @@
 local LINKS_PER_HEARTBEAT = 100
 local MAX_CLOCK_JUMP_MS = 3660 * 86400000 -- Anything further ahead is a manual edit.
 local MAX_SILENT = "100"
+local FIRST_FIELD_OFFSET = 9
 local ALL_FETCHES = "9007199254740992" -- Stored by `recover` when a worker has exited.
 
-local worker, ttl_ms = ARGV[1], ARGV[2]
-local schema, evidence = ARGV[3], ARGV[4]
-local call_count, report = ARGV[5], ARGV[6]
+local worker = ARGV[1]
+local ttl_ms = ARGV[2]
+local schema = ARGV[3]
+local evidence = ARGV[4]
+local call_count = ARGV[5]
+local report = ARGV[6]
 local tasks = ARGV[7]
 local field_count = tonumber(ARGV[8])
-local wants_memory = ARGV[9 + field_count * 2] == "memory"
+local fields_end = FIRST_FIELD_OFFSET + field_count * 2 - 1
+local wants_memory = ARGV[fields_end + 1] == "memory"
 local shard = open_shard(KEYS[1], { "workers", "meta", "fence" })
-local prefix, worker_key = shard.prefix, shard.prefix .. ":worker:" .. worker
-read("HLEN", worker_key)
-redis.call("HSETNX", prefix .. ":meta", "schema", schema)
--- Record workers that have stopped sending heartbeats as lost well before their entries expire, because older
--- versions of groupqueue remove expired entries without recording them.
-local silent_since = format_int(shard.now_ms - math.floor(tonumber(ttl_ms) / 4))
-local silent = redis.call("ZRANGE", prefix .. ":workers", silent_since, "-inf",
-  "BYSCORE", "REV", "LIMIT", "0", MAX_SILENT, "WITHSCORES")
-if #silent > 0 then record_lost_workers(shard, silent) end
-redis.call("ZREMRANGEBYSCORE", prefix .. ":workers", "-inf", format_int(shard.now_ms - tonumber(ttl_ms)))
-local latest = redis.call("ZRANGE", prefix .. ":workers", 0, 0, "REV", "WITHSCORES")[2]
-if latest and tonumber(latest) > shard.now_ms then
-  -- The clock has moved backwards. Claims detect this from the last token, which may be too old, so advance
-  -- it.
-  local last_token = tonumber(shard.size.fence or "0") or 0
-  if is_timestamp(latest, shard.now_ms + MAX_CLOCK_JUMP_MS) and tonumber(latest) * 1000 > last_token then
-    redis.call("SET", prefix .. ":fence", format_int(tonumber(latest) * 1000))
-  end
-  redis.call("ZREMRANGEBYSCORE", prefix .. ":workers", "(" .. format_int(shard.now_ms), "+inf")
+local prefix = shard.prefix
+local registry = prefix .. ":workers"
+local worker_key = prefix .. ":worker:" .. worker
+
+local function expire_workers()
+  -- Record workers that have stopped sending heartbeats as lost well before their entries expire, because version
+  -- 0.1 may remove expired entries without recording them.
+  local silent_since = format_int(shard.now_ms - math.floor(tonumber(ttl_ms) / 4))
+  local silent = redis.call("ZRANGE", registry, silent_since, "-inf",
+    "BYSCORE", "REV", "LIMIT", "0", MAX_SILENT, "WITHSCORES")
+  if #silent > 0 then record_lost_workers(shard, silent) end
+  redis.call("ZREMRANGEBYSCORE", registry, "-inf", format_int(shard.now_ms - tonumber(ttl_ms)))
 end
-if try_read("GET", prefix .. ":turn:" .. worker) ~= ALL_FETCHES then
-  redis.call("ZADD", prefix .. ":workers", format_int(shard.now_ms), worker)
-  redis.call("HSET", worker_key, unpack(ARGV, 9, 8 + field_count * 2))
+
+-- A heartbeat from the future means that the clock has moved backwards.
+local function remove_future_heartbeats()
+  local latest_score = redis.call("ZRANGE", registry, 0, 0, "REV", "WITHSCORES")[2]
+  if not latest_score or tonumber(latest_score) <= shard.now_ms then return end
+  -- Claims detect a jump from the last token. In an idle queue that token may be too old, so advance it.
+  local last_token = tonumber(shard.size.fence or "0") or 0
+  local latest_us = tonumber(latest_score) * 1000
+  if is_timestamp(latest_score, shard.now_ms + MAX_CLOCK_JUMP_MS) and latest_us > last_token then
+    redis.call("SET", prefix .. ":fence", format_int(latest_us))
+  end
+  redis.call("ZREMRANGEBYSCORE", registry, "(" .. format_int(shard.now_ms), "+inf")
+end
+
+local function register_worker()
+  local has_exited = try_read("GET", prefix .. ":turn:" .. worker) == ALL_FETCHES
+  if has_exited then return end
+  redis.call("ZADD", registry, format_int(shard.now_ms), worker)
+  redis.call("HSET", worker_key, unpack(ARGV, FIRST_FIELD_OFFSET, fields_end))
   redis.call("PEXPIRE", worker_key, ttl_ms)
   if report ~= "" then store_calls(shard, worker, call_count, report) end
 end
-if redis.call("EXISTS", prefix .. ":links") == 1 then expire_links(shard, LINKS_PER_HEARTBEAT) end
-local lost_ms = check_evidence(shard, worker, evidence)
-local next_evidence = evidence ~= "" and renew_evidence(shard, worker, evidence) or ""
-local jump_ms = string.match(try_read("GET", prefix .. ":clock") or "", "^%d+ (%d+) ")
-local peers, behind
-for offset = 9, #ARGV, 2 do
-  if ARGV[offset] == "peer" then peers, behind = sample_peers(shard, worker) end
+
+local function has_field(name)
+  for offset = FIRST_FIELD_OFFSET, fields_end, 2 do
+    if ARGV[offset] == name then return true end
+  end
+  return false
 end
-local snoozes = (try_read("ZCARD", prefix .. ":snoozed") or 0) > 0 and review_snoozes(shard) or nil
-if snoozes then peers, behind = peers or 1, behind or {} end
-local unhandled = try_read("HLEN", prefix .. ":unhandled") or 0
-if unhandled > 0 and not may_adopt(shard) then unhandled = 0 end
+
+-- Return the size of the clock jump that correct_clock_jump has recorded, or 0.
+local function read_jump_ms()
+  local jump_ms = string.match(try_read("GET", prefix .. ":clock") or "", "^%d+ (%d+) ")
+  return tonumber(jump_ms or "0")
+end
+
+-- Return the number of groups in `unhandled`, or 0 if it isn't worth calling `adopt`.
+local function count_unhandled()
+  local count = try_read("HLEN", prefix .. ":unhandled") or 0
+  if count > 0 and may_adopt(shard) then return count end
+  return 0
+end
+
+read("HLEN", worker_key) -- Type check before the first write.
+redis.call("HSETNX", prefix .. ":meta", "schema", schema)
+expire_workers()
+remove_future_heartbeats()
+register_worker()
+if redis.call("EXISTS", prefix .. ":links") == 1 then expire_links(shard, LINKS_PER_HEARTBEAT) end
+
+local lost_ms = check_evidence(shard, worker, evidence)
+local next_evidence = ""
+if evidence ~= "" then next_evidence = renew_evidence(shard, worker, evidence) end
+local jump_ms = read_jump_ms()
+
+local peers, behind, snoozes
+if has_field("peer") then peers, behind = sample_peers(shard, worker) end
+if (try_read("ZCARD", prefix .. ":snoozed") or 0) > 0 then snoozes = review_snoozes(shard) end
+if snoozes and not peers then
+  -- A reply ends at its first nil, so the values before the snoozes need placeholders.
+  peers = 1
+  behind = {}
+end
+
+local unhandled = count_unhandled()
 local memory = wants_memory and read_memory() or {}
 local other_tasks = share_tasks(shard, tasks)
-return { "ok", redis.call("HGET", prefix .. ":meta", "schema"), redis.call("ZCARD", prefix .. ":workers"),
-  unhandled, tonumber(jump_ms or "0"), get_unclaimed_jobs(shard),
-  next_evidence, lost_ms, memory, other_tasks, peers, behind, snoozes }
+local stored_schema = redis.call("HGET", prefix .. ":meta", "schema")
+local live_workers = redis.call("ZCARD", registry)
+local unclaimed_jobs = get_unclaimed_jobs(shard)
+return { "ok", stored_schema, live_workers, unhandled, jump_ms, unclaimed_jobs, next_evidence, lost_ms, memory,
+  other_tasks, peers, behind, snoozes }

@@ -11,12 +11,17 @@
 --@include open_shard
 --@include settle
 --@include wake_worker
-local group, token, id = ARGV[1], ARGV[2], ARGV[3]
-local delay_ms, error_text = ARGV[4], ARGV[5]
+local group = ARGV[1]
+local token = ARGV[2]
+local id = ARGV[3]
+local delay_ms = ARGV[4]
+local error_text = ARGV[5]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local settlement = { outcome = "retry", group = group, token = token, id = id, number = 1,
   value = delay_ms, error = error_text }
-local results = settle(shard, { settlement }, true)
-if results[2] > 0 or shard.has_free_slot then wake_worker(shard) end
+local is_strict = true
+local results = settle(shard, { settlement }, is_strict)
+local remaining = results[2]
+if remaining > 0 or shard.has_free_slot then wake_worker(shard) end
 return results

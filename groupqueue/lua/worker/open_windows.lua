@@ -24,49 +24,81 @@
 --@include shorten_for_expiry
 --@include wake_worker
 --@lazy end_windows
-local topic, window_ms, size, is_shared = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), ARGV[4] == "1"
-local queue_rate, group_rate, count = ARGV[5], ARGV[6], tonumber(ARGV[7])
+local FIRST_LEASE_OFFSET = 8
+
+local topic = ARGV[1]
+local window_ms = tonumber(ARGV[2])
+local size = tonumber(ARGV[3])
+local is_shared = ARGV[4] == "1"
+local queue_rate = ARGV[5]
+local group_rate = ARGV[6]
+local count = tonumber(ARGV[7])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "holders", "paused", "scheduled",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, rows, refunds, results = shard.prefix, {}, {}, {}
+local prefix = shard.prefix
 local key = prefix .. ":windows:" .. topic
-local is_usable = try_read("ZCARD", key)
+local is_key_valid = try_read("ZCARD", key) ~= false
 reset_read_budget(shard)
+local placements = {}
+local refunds = {}
+-- No window ends later than this, even if a publish time is in the future after a clock change or a migration.
+local latest_ms = shard.now_ms + window_ms
+-- A lower bound for the number of messages in a shared window.
+local gathered = 0
 
--- A publish time can be in the future after a clock change or a migration.
-local latest_ms, gathered = shard.now_ms + window_ms, 0
-if is_usable and is_shared then
+-- Make the new windows end with those that are already open. Each open window has at least one message.
+local function join_shared_window()
   gathered = redis.call("ZCOUNT", key, format_int(shard.now_ms + 1), "+inf")
-  if gathered > 0 then latest_ms = math.min(latest_ms, tonumber(redis.call("ZRANGE", key, -1, -1, "WITHSCORES")[2])) end
+  if gathered == 0 then return end
+  local last_score = redis.call("ZRANGE", key, -1, -1, "WITHSCORES")[2]
+  latest_ms = math.min(latest_ms, tonumber(last_score))
 end
 
+-- Store a group's window, and add its lease to `placements` and `refunds`. Return false if the group shouldn't wait.
 local function open_window(group, token)
+  if try_read("GET", prefix .. ":lock:" .. group) ~= token then return false end
   local list = prefix .. ":q:" .. group
-  local depth = try_read("GET", prefix .. ":lock:" .. group) == token and try_read("LLEN", list) or 0
-  if depth == 0 or (size > 0 and depth >= size) then return false end
+  local depth = try_read("LLEN", list) or 0
+  local is_full = size > 0 and depth >= size
+  if depth == 0 or is_full then return false end
   local head = redis.call("LINDEX", list, "0")
   local id = string.sub(head, 1, ID_LENGTH)
-  if string.sub(try_read("GET", prefix .. ":gathering:" .. group) or "", 1, ID_LENGTH) == id then return false end
-  local window = { id = id, due_ms = math.min(latest_ms, parse_timestamps(head) + window_ms), checked = 0 }
+  local last_window = try_read("GET", prefix .. ":gathering:" .. group) or ""
+  local has_waited = string.sub(last_window, 1, ID_LENGTH) == id
+  if has_waited then return false end
+
+  local published_ms = parse_timestamps(head)
+  local window = { id = id, due_ms = math.min(latest_ms, published_ms + window_ms), checked = 0 }
   shorten_for_expiry(shard, group, window, depth)
   if window.due_ms <= shard.now_ms then return false end
-  if is_shared then latest_ms, gathered = window.due_ms, gathered + depth end
+  if is_shared then
+    latest_ms = window.due_ms
+    gathered = gathered + depth
+  end
   save_gathering(shard, group, window, window_ms)
   redis.call("ZADD", key, format_int(window.due_ms), group)
-  refunds[#refunds + 1] = { group, get_batch_size(shard, group) }
-  rows[#rows + 1] = { group, get_tier(shard, group), format_int(window.due_ms), depth }
+  refunds[#refunds + 1] = { group = group, count = get_batch_size(shard, group) }
+  placements[#placements + 1] = { group, get_tier(shard, group), format_int(window.due_ms), depth }
   return true
 end
 
+if is_key_valid and is_shared then join_shared_window() end
+local results = {}
 for number = 1, count do
-  results[number] = is_usable and open_window(ARGV[number * 2 + 6], ARGV[number * 2 + 7]) and 1 or 0
+  local offset = FIRST_LEASE_OFFSET + (number - 1) * 2
+  local group = ARGV[offset]
+  local token = ARGV[offset + 1]
+  local is_opened = is_key_valid and open_window(group, token)
+  results[number] = is_opened and 1 or 0
 end
-if #rows == 0 then return results end
+if #placements == 0 then return results end
+
 refund_rates(shard, refunds, queue_rate, group_rate)
-release_leases(shard, rows)
+release_leases(shard, placements)
 redis.call("ZREMRANGEBYSCORE", key, "-inf", format_int(shard.now_ms))
 redis.call("PEXPIRE", key, format_int(window_ms))
 if is_shared and gathered >= size then
+  -- The batch is full. Fewer than `size` groups were waiting, and this call has added at most `count`.
   end_windows(shard, key, redis.call("ZRANGE", key, "0", format_int(size + count)))
 end
 wake_worker(shard) -- Idle workers don't know the new due times.

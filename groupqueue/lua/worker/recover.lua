@@ -24,56 +24,99 @@
 --@include wake_worker
 --@include try_read
 local ABANDONED_FETCH_TTL_MS = "600000" -- Much longer than a command can be in transit.
+local LOWEST_SCORE_US = -999 -- The same as in retry_head.
 
-local worker, after_token, last_fetch = ARGV[1], tonumber(ARGV[2]), ARGV[3]
-local cursor, is_dead, started = ARGV[4], ARGV[5] == "1", ARGV[6]
-local queue_rate, group_rate = ARGV[7], ARGV[8]
+local worker = ARGV[1]
+local after_token = tonumber(ARGV[2])
+local last_fetch = ARGV[3]
+local cursor = ARGV[4]
+local is_dead = ARGV[5] == "1"
+local started = ARGV[6]
+local queue_rate = ARGV[7]
+local group_rate = ARGV[8]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "holders", "paused", "scheduled",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, expired, released, is_started = shard.prefix, {}, {}, {}
+local prefix = shard.prefix
+local is_started = {}
 for token in string.gmatch(started, "%d+") do is_started[token] = true end
 
--- Make each group due just before both its claim and the first group of its tier, in token order. A token is the
--- claim's time in µs. The lowest score is the same as in retry_head.
-local function move_to_front(rows)
-  table.sort(rows, function(first, second) return first.token < second.token end)
-  local front_us = {}
-  for index = #rows, 1, -1 do
-    local row = rows[index]
-    local tier = row[2]
-    if not front_us[tier] then
-      local first_ms = tonumber(redis.call("ZRANGE", prefix .. ":ready:" .. tier, "0", "0", "WITHSCORES")[2] or "")
-      front_us[tier] = math.floor(math.max(-1, math.min(first_ms or shard.now, shard.now)) * 1000 + 0.5)
-    end
-    front_us[tier] = math.max(-999, math.min(front_us[tier], row.token) - 1)
-    row[3] = string.format("%.3f", front_us[tier] / 1000)
+-- Return a group's lease, or nil if it has ended, the worker has received it, or the group is damaged.
+local function read_lease(group)
+  local token = try_read("GET", prefix .. ":lock:" .. group)
+  if not token or (tonumber(token) or 0) <= after_token then return nil end
+  local depth = try_read("LLEN", prefix .. ":q:" .. group)
+  if not depth then return nil end
+  return {
+    group = group,
+    tier = get_tier(shard, group),
+    depth = depth,
+    claimed_us = tonumber(token), -- A token is the claim's time in µs.
+    has_crashed = is_dead and (started == "all" or is_started[token]),
+  }
+end
+
+-- Return the due time of a tier's first group in µs, or the current time if that is earlier.
+local function read_front_us(tier)
+  local first_score = redis.call("ZRANGE", prefix .. ":ready:" .. tier, "0", "0", "WITHSCORES")[2]
+  local front_ms = math.min(tonumber(first_score) or shard.now, shard.now)
+  return math.floor(front_ms * 1000 + 0.5)
+end
+
+-- Return placements that make each group due just before both its claim and the first group of its tier. The groups
+-- keep the order of `leases`.
+local function place_at_front(leases)
+  local placements = {}
+  local front_us_by_tier = {}
+  for index = #leases, 1, -1 do
+    local lease = leases[index]
+    local front_us = front_us_by_tier[lease.tier] or read_front_us(lease.tier)
+    local due_us = math.max(LOWEST_SCORE_US, math.min(front_us, lease.claimed_us) - 1)
+    front_us_by_tier[lease.tier] = due_us
+    local due = string.format("%.3f", due_us / 1000) -- format_score can't format a negative time.
+    placements[index] = { lease.group, lease.tier, due, lease.depth }
   end
+  return placements
 end
 
-local function refund(rows)
-  local refunds = {}
-  for index, row in ipairs(rows) do refunds[index] = { row[1], get_batch_size(shard, row[1]) } end
-  refund_rates(shard, refunds, queue_rate, group_rate)
-end
-
-local page = redis.call("HSCAN", prefix .. ":holders", cursor, "COUNT", "400")
-for index = 1, #page[2], 2 do
-  local group, holder = page[2][index], page[2][index + 1]
-  local token = holder == worker and try_read("GET", prefix .. ":lock:" .. group)
-  if token and (tonumber(token) or 0) > after_token then
-    local depth = try_read("LLEN", prefix .. ":q:" .. group)
-    if depth then
-      table.insert(is_dead and (started == "all" or is_started[token]) and expired or released,
-        { group, get_tier(shard, group), format_score(shard.now - 0.001), depth, token = tonumber(token) })
+local function release_unstarted(leases)
+  table.sort(leases, function(first, second) return first.claimed_us < second.claimed_us end)
+  local placements = place_at_front(leases)
+  local may_have_rates = shard.flags ~= "" or queue_rate ~= "" or group_rate ~= ""
+  if may_have_rates then
+    local refunds = {}
+    for index, lease in ipairs(leases) do
+      refunds[index] = { group = lease.group, count = get_batch_size(shard, lease.group) }
     end
+    refund_rates(shard, refunds, queue_rate, group_rate)
+  end
+  release_leases(shard, placements)
+end
+
+local function end_crashed(leases)
+  local due = format_score(shard.now - ONE_MICROSECOND) -- A subgroup must precede its parent; see offer_slot.
+  local placements = {}
+  for index, lease in ipairs(leases) do placements[index] = { lease.group, lease.tier, due, lease.depth } end
+  end_leases(shard, placements)
+end
+
+local crashed = {}
+local unstarted = {}
+local next_cursor, entries = unpack(redis.call("HSCAN", prefix .. ":holders", cursor, "COUNT", "400"))
+for index = 1, #entries, 2 do
+  local group = entries[index]
+  local holder = entries[index + 1]
+  local lease = holder == worker and read_lease(group)
+  if lease and lease.has_crashed then
+    table.insert(crashed, lease)
+  elseif lease then
+    table.insert(unstarted, lease)
   end
 end
 if last_fetch ~= "0" then
   redis.call("SET", prefix .. ":turn:" .. worker, last_fetch, "PX", ABANDONED_FETCH_TTL_MS)
 end
-move_to_front(released)
-if shard.flags ~= "" or queue_rate ~= "" or group_rate ~= "" then refund(released) end
-release_leases(shard, released)
-end_leases(shard, expired)
-if #expired + #released > 0 then wake_worker(shard) end
-return { page[1], #expired + #released }
+release_unstarted(unstarted)
+end_crashed(crashed)
+local ended = #crashed + #unstarted
+if ended > 0 then wake_worker(shard) end
+return { next_cursor, ended }

@@ -11,23 +11,31 @@
 --@include get_tier
 --@include get_batch_ttl_ms
 --@include try_read
-local visibility_ms, count = ARGV[1], tonumber(ARGV[2])
+local visibility_ms = ARGV[1]
+local count = tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "paused",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, results = shard.prefix, {}
+local prefix = shard.prefix
+local results = {}
 local deadline = format_int(shard.now_ms + tonumber(visibility_ms))
+
+local leased_groups = {}
 for number = 1, count do
-  local group, token = ARGV[number * 2 + 1], ARGV[number * 2 + 2]
-  results[number] = try_read("GET", prefix .. ":lock:" .. group) == token and "ok" or "stale"
-end
-for number = 1, #results do
   local group = ARGV[number * 2 + 1]
-  if results[number] == "ok" then
-    redis.call("PEXPIRE", prefix .. ":lock:" .. group, visibility_ms)
-    redis.call("PEXPIRE", prefix .. ":batch:" .. group, get_batch_ttl_ms(tonumber(visibility_ms)), "GT")
-    if shard.size.paused == 0 or redis.call("HEXISTS", prefix .. ":paused", group) == 0 then
-      redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, group), deadline, group)
-    end
+  local token = ARGV[number * 2 + 2]
+  if try_read("GET", prefix .. ":lock:" .. group) == token then
+    results[number] = "ok"
+    leased_groups[#leased_groups + 1] = group
+  else
+    results[number] = "stale"
   end
+end
+
+local batch_ttl_ms = get_batch_ttl_ms(tonumber(visibility_ms))
+for _, group in ipairs(leased_groups) do
+  redis.call("PEXPIRE", prefix .. ":lock:" .. group, visibility_ms)
+  redis.call("PEXPIRE", prefix .. ":batch:" .. group, batch_ttl_ms, "GT")
+  local is_paused = shard.size.paused > 0 and redis.call("HEXISTS", prefix .. ":paused", group) == 1
+  if not is_paused then redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, group), deadline, group) end
 end
 return results

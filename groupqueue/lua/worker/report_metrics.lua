@@ -10,12 +10,15 @@
 --@include init_shard
 --@include format_int
 --@include try_read
-local MAX_TOPICS, METRICS_TTL_SECONDS = 100, "172800"
+local MAX_TOPICS = 100
+local METRICS_TTL_SECONDS = "172800"
+local OTHER_TOPICS = ""
 
 local count = tonumber(ARGV[1])
 
 local function merge_metrics(stored, reported)
-  local totals, metrics = {}, {}
+  local totals = {}
+  local metrics = {}
   for name, number in string.gmatch((stored or "") .. " " .. reported, "(%w+)=(%d+)") do
     totals[name] = (totals[name] or 0) + tonumber(number)
   end
@@ -23,27 +26,42 @@ local function merge_metrics(stored, reported)
   return table.concat(metrics, " ")
 end
 
+-- The labels that the bucket has, and how many there are of each kind.
+local is_known = {}
+local counts = { names = 0, topics = 0 }
+
+-- Give a label its own field if the bucket has room. Return whether the label has a field.
+local function admit(label)
+  if is_known[label] then return true end
+  local kind = string.find(label, "\31", 1, true) and "names" or "topics"
+  if counts[kind] >= MAX_TOPICS then return false end
+  is_known[label] = true
+  counts[kind] = counts[kind] + 1
+  return true
+end
+
+local function choose_field(label)
+  if admit(label) then return label end
+  local topic = string.match(label, "^[^\31]*")
+  if admit(topic) then return topic end
+  return OTHER_TOPICS
+end
+
 local shard = init_shard(KEYS[1])
 local minute_key = shard.prefix .. ":work:" .. format_int(math.floor(shard.now_ms / 60000))
-local topics = try_read("HGETALL", minute_key)
-local is_known, counts = {}, { names = 0, topics = 0 }
-
-local function admit(label)
-  local kind = string.find(label, "\31", 1, true) and "names" or "topics"
-  if not is_known[label] and counts[kind] < MAX_TOPICS then
-    is_known[label], counts[kind] = true, counts[kind] + 1
-  end
-  return is_known[label] and label
-end
-
-for index = 1, topics and #topics or 0, 2 do
-  if topics[index] ~= "" then admit(topics[index]) end
-end
+local bucket = try_read("HGETALL", minute_key)
 -- Ignore a key of the wrong type: metrics must not interrupt the worker.
-for number = 1, topics and count or 0 do
-  local label, reported = ARGV[number * 2], ARGV[number * 2 + 1]
-  label = admit(label) or admit(string.match(label, "^[^\31]*")) or ""
-  redis.call("HSET", minute_key, label, merge_metrics(redis.call("HGET", minute_key, label), reported))
+if not bucket then return { "ok" } end
+for index = 1, #bucket, 2 do
+  local label = bucket[index]
+  if label ~= OTHER_TOPICS then admit(label) end
 end
-if topics then redis.call("EXPIRE", minute_key, METRICS_TTL_SECONDS) end
+for number = 1, count do
+  local label = ARGV[number * 2]
+  local reported = ARGV[number * 2 + 1]
+  local field = choose_field(label)
+  local stored = redis.call("HGET", minute_key, field)
+  redis.call("HSET", minute_key, field, merge_metrics(stored, reported))
+end
+redis.call("EXPIRE", minute_key, METRICS_TTL_SECONDS)
 return { "ok" }

@@ -1,5 +1,6 @@
 -- supersede: remove the superseded messages of leased groups, and read the next candidates.
 -- Scripts cannot read topics. A worker therefore reads the candidates first, and names the survivor in its next call.
+-- The candidates are the messages after the head that could replace it. The survivor is the candidate that does.
 -- FLAGS allow-oom
 -- KEYS[1] prefix      routing key of the shard
 -- ARGV[1] queue_rate  string   "<interval in µs> <burst>", or "" for no limit
@@ -42,20 +43,31 @@
 --@lazy link_tasks
 --@lazy mark_merged
 --@include is_kept
+local FIRST_LEASE_OFFSET = 4
 local ARGUMENTS_PER_LEASE = 9
 local LINK_COST = 10 -- Linking a task takes this many times the work of removing a message.
 
-local queue_rate, group_rate, count = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local queue_rate = ARGV[1]
+local group_rate = ARGV[2]
+local count = tonumber(ARGV[3])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused", "scheduled",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, rows, superseded, released = shard.prefix, {}, 0, 0
-shard.lease_budget, shard.lease_budget_bytes = 10000, 4194304
+local prefix = shard.prefix
+local rows = {}
+local superseded = 0
+local released = 0
+shard.lease_budget = 10000
+shard.lease_budget_bytes = 4194304
+
+local function is_uuid7(id)
+  return string.sub(id, 13, 13) == "7"
+end
 
 local function is_older(id, published_ms, previous_id, previous_published_ms)
   if published_ms ~= previous_published_ms then return published_ms < previous_published_ms end
   -- Order messages from the same millisecond by id, but only if both ids are UUIDv7. Other clients may use
   -- random ids.
-  return id < previous_id and string.sub(id, 13, 13) == "7" and string.sub(previous_id, 13, 13) == "7"
+  return id < previous_id and is_uuid7(id) and is_uuid7(previous_id)
 end
 
 local function can_supersede(element, previous, any_order)
@@ -68,37 +80,47 @@ local function can_supersede(element, previous, any_order)
   if not is_kept(shard, id) and is_kept(shard, previous_id) then return false end
   -- A delayed or redriven message can be behind a newer one, which it must not replace.
   if not any_order and is_older(id, published_ms, previous_id, previous_published_ms) then return false end
-  return published_ms > previous_published_ms or redis.call("EXISTS", prefix .. ":redriven:" .. id) == 0
+  if published_ms > previous_published_ms then return true end
+  -- The times don't prove that the message is newer. Its position does, unless it was redriven.
+  return redis.call("EXISTS", prefix .. ":redriven:" .. id) == 0
 end
 
+-- Return a lease's row of the reply: its status, and the messages that can each supersede the message before.
 local function read_candidates(request, head)
-  local row, elements = { "ok" }, { head }
-  if request.limit == 0 or get_width(shard, request.group) then return row end
+  local row = { "ok" }
+  if request.limit == 0 then return row end
+  if get_width(shard, request.group) then return row end -- A concurrent group doesn't coalesce.
   local cost = request.kind == "result" and LINK_COST or 1
   local limit = math.min(request.limit, math.floor(shard.lease_budget / cost))
-  local added = append_batch(shard, elements, request.group, nil, 1, 1 + limit)
+  local elements = { head }
+  local token = nil -- Only read the messages, without adding them to the lease.
+  local added = append_batch(shard, elements, request.group, token, #elements, #elements + limit)
   shard.lease_budget = shard.lease_budget - added * cost
   for index = 2, #elements do
     if not can_supersede(elements[index], elements[index - 1], request.any_order) then return row end
     row[index] = elements[index]
   end
-  if added == limit or shard.lease_budget_bytes <= 0 then row[1] = "more" end
+  local has_reached_limit = added == limit or shard.lease_budget_bytes <= 0
+  if has_reached_limit then row[1] = "more" end
   return row
 end
 
+-- Release all the messages of a batch except its head.
 local function shrink_lease(group)
   local extra = get_batch_size(shard, group) - 1
   if extra == 0 then return end
   redis.call("DEL", prefix .. ":batch:" .. group)
-  refund_rates(shard, { { group, extra } }, queue_rate, group_rate)
+  refund_rates(shard, { { group = group, count = extra } }, queue_rate, group_rate)
   released = released + extra
 end
 
+-- Remove the messages before the survivor, and return their elements.
 local function remove_superseded(request)
   local group = request.group
   local position = request.position
   local survivor_id = request.id
   local removed = redis.call("LPOP", prefix .. ":q:" .. group, format_int(position))
+  -- The survivor inherits the time at which the old head was first snoozed.
   local snoozed_ms = take_snooze(shard, group, removed[1])
   if snoozed_ms then redis.call("ZADD", prefix .. ":snoozed", snoozed_ms, survivor_id .. group) end
   record_removed(shard, group, removed, "superseded")
@@ -119,32 +141,41 @@ local function link_to_survivor(group, removed, survivor_id)
   link_tasks(shard, links)
 end
 
+-- Return whether the survivor may still replace the messages before it, which the worker read in an earlier call.
+local function can_replace_head(request, survivor)
+  if is_expired(shard, survivor) then return false end
+  if get_width(shard, request.group) then return false end -- The group has become concurrent.
+  if request.position == 1 then return true end
+  -- A redrive inserts a message after the head, and a cancellation can then move the survivor back to its old
+  -- position. The worker hasn't seen the redriven message, so it must not be removed.
+  local second = redis.call("LINDEX", prefix .. ":q:" .. request.group, "1")
+  return redis.call("EXISTS", prefix .. ":redriven:" .. string.sub(second, 1, ID_LENGTH)) == 0
+end
+
+-- Process one lease, and return its row of the reply.
 local function supersede(request)
   local group = request.group
-  local position = request.position
   local id = request.id
   if try_read("GET", prefix .. ":lock:" .. group) ~= request.token then return { "stale" } end
   shrink_lease(group)
   -- A redrive to the front inserts messages after the leased head.
-  local survivor = try_read("LINDEX", prefix .. ":q:" .. group, format_int(position))
+  local survivor = try_read("LINDEX", prefix .. ":q:" .. group, format_int(request.position))
   if not survivor or string.sub(survivor, 1, ID_LENGTH) ~= id then return { "moved" } end
-  if position > 0 then
-    if is_expired(shard, survivor) or get_width(shard, group) then return { "moved" } end
-    -- A redrive and a cancellation together can leave the survivor in its place. Candidates were never redriven.
-    local second = position > 1 and string.sub(redis.call("LINDEX", prefix .. ":q:" .. group, "1"), 1, ID_LENGTH)
-    if second and redis.call("EXISTS", prefix .. ":redriven:" .. second) == 1 then return { "moved" } end
+  if request.position > 0 then
+    if not can_replace_head(request, survivor) then return { "moved" } end
     local removed = remove_superseded(request)
     if request.kind == "result" then link_to_survivor(group, removed, id) end
     if request.kind ~= "message" then mark_merged(shard, group, id) end
     if request.window_ms > 0 then
-      save_gathering(shard, group, { id = id, due_ms = 0, checked = 0 }, request.window_ms)
+      local ended_window = { id = id, due_ms = 0, checked = 0 } -- Keeps the survivor from waiting again.
+      save_gathering(shard, group, ended_window, request.window_ms)
     end
   end
   return read_candidates(request, survivor)
 end
 
 for number = 1, count do
-  local first = 4 + (number - 1) * ARGUMENTS_PER_LEASE
+  local first = FIRST_LEASE_OFFSET + (number - 1) * ARGUMENTS_PER_LEASE
   local group, token, position, id, limit, window_ms, deliveries, kind, any_order =
     unpack(ARGV, first, first + ARGUMENTS_PER_LEASE - 1)
   rows[number] = supersede({ group = group, token = token, position = tonumber(position), id = id,

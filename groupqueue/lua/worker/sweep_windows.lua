@@ -22,23 +22,20 @@
 --@include wake_worker
 local PAGE_SIZE = 1000 -- At least the largest batch, so that a shared window fits in one page.
 
-local topic, window_ms, size = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
-local is_shared, interval_ms = ARGV[4] == "1", tonumber(ARGV[5])
+local topic = ARGV[1]
+local window_ms = tonumber(ARGV[2])
+local size = tonumber(ARGV[3])
+local is_shared = ARGV[4] == "1"
+local interval_ms = tonumber(ARGV[5])
 local prefix = KEYS[1]
-local key, cursor_key = prefix .. ":windows:" .. topic, prefix .. ":sweep:" .. topic
+local key = prefix .. ":windows:" .. topic
+local cursor_key = prefix .. ":sweep:" .. topic
 local total = try_read("ZCARD", key) or 0
 if total == 0 then return { 0 } end
 local shard = open_shard(KEYS[1], { "prio", "paused", "scheduled",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-if window_ms == 0 then
-  end_windows(shard, key, redis.call("ZRANGE", key, "0", format_int(PAGE_SIZE - 1)))
-  return { math.max(0, total - PAGE_SIZE) }
-end
-local swept_ms, offset = string.match(try_read("GET", cursor_key) or "", "^(%d+) (%d+)$")
-if swept_ms and math.abs(shard.now_ms - tonumber(swept_ms)) < interval_ms then return { total } end
-offset = not is_shared and offset and tonumber(offset) < total and tonumber(offset) or 0
-reset_read_budget(shard)
 
+-- End a window earlier if a message that has arrived since the last check would otherwise expire.
 local function check_new_messages(group, window, depth)
   local due_ms = window.due_ms
   shorten_for_expiry(shard, group, window, depth)
@@ -49,22 +46,47 @@ local function check_new_messages(group, window, depth)
   wake_worker(shard)
 end
 
-local groups = redis.call("ZRANGE", key, format_int(offset), format_int(offset + PAGE_SIZE - 1))
-local ended, gathered = {}, 0
-for _, group in ipairs(groups) do
-  local window = get_gathering(shard, group)
-  local depth = window and try_read("LLEN", prefix .. ":q:" .. group) or 0
-  gathered = gathered + depth
-  if depth == 0 or (size > 0 and depth >= size) then
-    ended[#ended + 1] = group
-  else
-    offset = offset + 1
-    if depth > window.checked then check_new_messages(group, window, depth) end
+-- Return the groups whose windows must end or have already ended, and how many of the checked groups keep waiting.
+local function check_groups(groups)
+  reset_read_budget(shard)
+  local ended = {}
+  local waiting_count = 0
+  local gathered = 0
+  for _, group in ipairs(groups) do
+    local window = get_gathering(shard, group)
+    local depth = 0
+    if window then depth = try_read("LLEN", prefix .. ":q:" .. group) or 0 end
+    gathered = gathered + depth
+    local is_full = size > 0 and depth >= size
+    if depth == 0 or is_full then
+      ended[#ended + 1] = group
+    else
+      waiting_count = waiting_count + 1
+      if depth > window.checked then check_new_messages(group, window, depth) end
+    end
+    -- A shared window needs the total of all its groups, so it can't stop early.
+    local is_over_budget = shard.read_budget <= 0 or shard.read_budget_bytes <= 0
+    if is_over_budget and not is_shared then break end
   end
-  if not is_shared and (shard.read_budget <= 0 or shard.read_budget_bytes <= 0) then break end
+  if is_shared and gathered >= size then ended = groups end
+  return ended, waiting_count
 end
-if is_shared and gathered >= size then ended = groups end
+
+if window_ms == 0 then
+  end_windows(shard, key, redis.call("ZRANGE", key, "0", format_int(PAGE_SIZE - 1)))
+  return { math.max(0, total - PAGE_SIZE) }
+end
+local swept_ms, stored_offset = string.match(try_read("GET", cursor_key) or "", "^(%d+) (%d+)$")
+if swept_ms and math.abs(shard.now_ms - tonumber(swept_ms)) < interval_ms then return { total } end
+local offset = tonumber(stored_offset) or 0
+if is_shared or offset >= total then offset = 0 end
+
+local groups = redis.call("ZRANGE", key, format_int(offset), format_int(offset + PAGE_SIZE - 1))
+local ended, waiting_count = check_groups(groups)
 end_windows(shard, key, ended)
-if offset >= total - #ended then offset = 0 end
-redis.call("SET", cursor_key, format_int(shard.now_ms) .. " " .. format_int(offset), "PX", format_int(window_ms))
-return { total - #ended }
+
+local remaining = total - #ended
+local next_offset = offset + waiting_count -- The ended groups have left the index.
+if next_offset >= remaining then next_offset = 0 end
+redis.call("SET", cursor_key, format_int(shard.now_ms) .. " " .. format_int(next_offset), "PX", format_int(window_ms))
+return { remaining }

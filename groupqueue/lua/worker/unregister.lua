@@ -13,8 +13,11 @@
 --@include check_evidence
 --@lazy record_lost_workers
 --@lazy store_calls
-local worker, is_lost, evidence = ARGV[1], ARGV[2] == "1", ARGV[3]
-local call_count, report = ARGV[4], ARGV[5]
+local worker = ARGV[1]
+local is_lost = ARGV[2] == "1"
+local evidence = ARGV[3]
+local call_count = ARGV[4]
+local report = ARGV[5]
 local shard = open_shard(KEYS[1], { "workers", "meta" })
 local worker_key = shard.prefix .. ":worker:" .. worker
 local seen_ms = redis.call("ZSCORE", shard.prefix .. ":workers", worker)

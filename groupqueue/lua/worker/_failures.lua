@@ -1,0 +1,83 @@
+-- Record the failures and errors of a group's head.
+
+--@define increment_failures
+-- Increment a group's "<count> <time of the first>" in a hash, and return that time. An entry that is older than
+-- `min_since_ms` starts again.
+--@include format_int
+local function increment_failures(shard, key, group, min_since_ms)
+  -- Use pcall because `outages` is not type-checked and the script has already written.
+  local stored = redis.pcall("HGET", key, group)
+  if type(stored) ~= "string" then stored = "" end
+  local count, since = string.match(stored, "^(%d+) (%d+)$")
+  if not since or tonumber(since) < min_since_ms then
+    count = "0"
+    since = format_int(shard.now_ms)
+  end
+  redis.pcall("HSET", key, group, format_int(tonumber(count) + 1) .. " " .. since)
+  return tonumber(since)
+end
+
+--@define record_failure
+-- Count a failure of a group's head and return the time of its first failure.
+--@include increment_failures
+local function record_failure(shard, group)
+  shard.size.failures = math.max(shard.size.failures, 1)
+  return increment_failures(shard, shard.prefix .. ":failures", group, 0)
+end
+
+--@define record_outage
+-- Count a transient error. A count from before the head's first failure was left by an older worker.
+--@include increment_failures
+local function record_outage(shard, group, first_failure_ms)
+  increment_failures(shard, shard.prefix .. ":outages", group, first_failure_ms)
+end
+
+--@define get_failure_count
+-- Return the failure count of a group's head as a string.
+local function get_failure_count(shard, group)
+  return string.match(redis.call("HGET", shard.prefix .. ":failures", group) or "", "^%d+") or "0"
+end
+
+--@define record_error
+-- Store the last error of a group's head. If `topic` is given, also record when the group started waiting for
+-- a handler of that topic. The optional `details` are the topic and traceback; the number of stored
+-- tracebacks is capped.
+--@include format_int
+--@include record_unhandled
+local MAX_TRACEBACKS = 10000
+
+local function record_details(shard, group, details)
+  local key = shard.prefix .. ":details"
+  -- Use pcall because `details` is not type-checked and the script has already written.
+  local count = redis.pcall("HLEN", key)
+  if type(count) == "number" and count >= MAX_TRACEBACKS then
+    -- Keep only the topic and the innermost frame, by which errors are grouped.
+    local topic = string.match(details, "^[^\n]*")
+    local innermost_frame = string.match(details, '^.*(  File "[^\n]*)')
+    details = topic
+    if innermost_frame then details = topic .. "\n" .. innermost_frame end
+  end
+  redis.pcall("HSET", key, group, format_int(shard.now_ms) .. " " .. details)
+end
+
+local function record_error(shard, group, text, topic, details)
+  if (details or "") ~= "" then record_details(shard, group, details) end
+  local is_first = redis.call("HSET", shard.prefix .. ":errors", group, text) == 1
+  shard.size.errors = math.max(shard.size.errors, 1)
+  if topic then
+    record_unhandled(shard, group, topic)
+  elseif not is_first then -- The previous error may have been the lack of a handler.
+    redis.pcall("HDEL", shard.prefix .. ":unhandled", group)
+  end
+end
+
+--@define record_unhandled
+-- Record what a parked group is waiting for, keeping the time at which it began to wait.
+--@include format_int
+local function record_unhandled(shard, group, reason)
+  local key = shard.prefix .. ":unhandled"
+  local stored = redis.pcall("HGET", key, group)
+  local since = type(stored) == "string" and string.match(stored, "^%d+")
+  if not since then since = format_int(shard.now_ms) end
+  redis.pcall("HSET", key, group, since .. " " .. reason)
+end
