@@ -21,3 +21,9 @@
 --@const ONE_MICROSECOND 0.001
 -- Takes the place of a waiting time if no group or message has a due time.
 --@const WAIT_INDEFINITELY -1
+
+-- Kinds of change that a durable queue journals; see append_changes.
+--@const CHANGE_FINISHED "F"
+--@const CHANGE_RESCHEDULED "S"
+--@const CHANGE_REDRIVEN_TO_FRONT "R"
+--@const CHANGE_REDRIVEN_TO_TAIL "T"

@@ -24,6 +24,6 @@ if read_durable(shard) then
   end
 end
 local dropped = redis.call("XDEL", dead, unpack(entry_ids))
-record_changes(shard, "F", message_ids)
+record_changes(shard, CHANGE_FINISHED, message_ids)
 increment_stat(shard, "dropped", dropped)
 return { dropped }

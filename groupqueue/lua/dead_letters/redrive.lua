@@ -135,7 +135,7 @@ local function redrive_group(group, due_ms)
   end
   if not group.is_leased then make_due(group, tier, due_ms) end
   for _, element in ipairs(group.elements) do watch_message(shard, group.name, element) end
-  local change_kind = to_front and "R" or "T"
+  local change_kind = to_front and CHANGE_REDRIVEN_TO_FRONT or CHANGE_REDRIVEN_TO_TAIL
   record_changes(shard, change_kind, group.elements, format_int(shard.now_us))
   if group.width and is_new then set_width(shard, group.name, group.width) end
   increment(prefix .. ":backlog", tier, format_int(#group.elements))

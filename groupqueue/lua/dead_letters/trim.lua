@@ -39,7 +39,7 @@ local function trim_durable()
     ids[#ids + 1] = string.sub(element, 1, ID_LENGTH)
     bytes = bytes + #element
   end
-  record_changes(shard, "F", ids)
+  record_changes(shard, CHANGE_FINISHED, ids)
   return #ids
 end
 

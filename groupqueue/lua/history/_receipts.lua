@@ -84,7 +84,7 @@ end
 local function record_acks(shard, settlements, is_watched)
   local function record(elements)
     if is_watched then write_receipts(shard, elements, "handled") end
-    record_changes(shard, "F", elements)
+    record_changes(shard, CHANGE_FINISHED, elements)
   end
   local ids = {}
   for _, settlement in ipairs(settlements) do

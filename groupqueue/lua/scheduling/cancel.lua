@@ -48,7 +48,7 @@ local function finish_cancellation()
     redis.call("DEL", prefix .. ":dedup:" .. dedup_key)
   end
   increment_stat(shard, "cancelled", 1)
-  record_changes(shard, "F", { id })
+  record_changes(shard, CHANGE_FINISHED, { id })
   record_call(shard, operation, "1")
 end
 

@@ -27,7 +27,7 @@ local due = format_int(due_ms)
 
 local function store_due_time()
   redis.call("ZADD", prefix .. ":scheduled", due, id)
-  record_changes(shard, "S", { id }, due)
+  record_changes(shard, CHANGE_RESCHEDULED, { id }, due)
 end
 
 -- Return whether the message is blocking its group, whose score is then the message's due time.

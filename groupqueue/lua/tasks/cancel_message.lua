@@ -174,7 +174,7 @@ local function finish_removal(element, dedup_key)
   delete_scheduled(shard, { id })
   if dedup_key then redis.call("DEL", dedup_key) end
   increment_stat(shard, "cancelled", 1)
-  record_changes(shard, "F", { id })
+  record_changes(shard, CHANGE_FINISHED, { id })
   record_call(shard, operation, "1")
   if is_task then mark_task("removed", string.sub(element, BODY_START)) end
 end

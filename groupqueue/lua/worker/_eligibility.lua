@@ -80,7 +80,7 @@ local function drop_expired(shard, group, tier)
     elements[dropped] = element
   end
   record_removed(shard, group, elements, "expired")
-  record_changes(shard, "F", elements)
+  record_changes(shard, CHANGE_FINISHED, elements)
   shard.drop_budget = shard.drop_budget - dropped
   clear_head_state(shard, { group })
   end_leases(shard, { { group, tier, format_score(shard.now), redis.call("LLEN", list) } })

@@ -196,7 +196,7 @@ local function settle_cancelled(shard, settlement, head, has_stopped)
   settlement.outcome = "cancel"
   settlement.is_recorded = not has_stopped
   if not has_stopped then record_removed(shard, settlement.group, { head }, "cancelled") end
-  record_changes(shard, "F", { head })
+  record_changes(shard, CHANGE_FINISHED, { head })
   mark_cancelled(shard, string.sub(head, 1, ID_LENGTH), has_stopped and "stopped" or "ended")
   redis.call("LPOP", settlement.list)
   return 1, settlement.now

@@ -125,7 +125,7 @@ local function remove_superseded(request)
   if snoozed_ms then redis.call("ZADD", prefix .. ":snoozed", snoozed_ms, survivor_id .. group) end
   record_removed(shard, group, removed, "superseded")
   local is_task = request.kind ~= "message"
-  record_changes(shard, "F", removed, is_task and survivor_id or "")
+  record_changes(shard, CHANGE_FINISHED, removed, is_task and survivor_id or "")
   clear_head_state(shard, { group })
   redis.call("HSET", prefix .. ":attempts", group, request.deliveries)
   increment(prefix .. ":backlog", get_tier(shard, group), format_int(-position))
