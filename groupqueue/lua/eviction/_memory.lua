@@ -13,7 +13,8 @@ local function read_memory()
 end
 
 --@define read_eviction
--- Return {when results were last evicted, the age in ms from which they were}, or {0, 0} if none were within a day.
+-- Return {the time of the last eviction, the minimum age in ms of the results that it deleted}, or {0, 0} if no results
+-- were evicted within a day.
 --@include try_read
 local EVICTION_REPORT_MS = 86400000
 

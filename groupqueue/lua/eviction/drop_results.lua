@@ -14,7 +14,7 @@ local ids = ARGV[1]
 local cutoff_ms = tonumber(ARGV[2])
 local is_eviction = ARGV[3] == "1"
 local shard = open_results(KEYS[1])
-read("HLEN", shard.prefix .. ":meta")
+read("HLEN", shard.prefix .. ":meta") -- Check the type before the first write.
 local deleted = 0
 for id in string.gmatch(ids, "%S+") do
   local task = read_finished_task(shard, id, cutoff_ms)

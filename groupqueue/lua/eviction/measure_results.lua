@@ -18,7 +18,8 @@ if type(info) ~= "string" then info = "" end
 local list_overhead_bytes = string.find(info, "redis_version:7.0.", 1, true) and QUICKLIST_BYTES or 0
 local is_libc = string.find(info, "mem_allocator:libc", 1, true)
 
--- jemalloc, the usual allocator, has four size classes for each power of two.
+-- Round a size up to what the allocator reserves. jemalloc, the usual allocator, has four size classes for each power
+-- of two: …, 128, 160, 192, 224, 256, 320, …
 local function round_allocation(bytes)
   if is_libc then return bytes end
   local step = 16
@@ -26,6 +27,7 @@ local function round_allocation(bytes)
   return math.ceil(bytes / step) * step
 end
 
+-- Estimate the size of a list or small hash. Redis packs its items into nodes, and allocates each node separately.
 local function measure(key, items)
   if not items or #items == 0 then return 0 end
   local total = KEY_OVERHEAD_BYTES + #key
@@ -45,7 +47,8 @@ local bytes = 0
 for name in string.gmatch(names, "%S+") do
   local key = KEYS[1] .. ":" .. name
   if string.find(name, "^result:") then
-    bytes = bytes + list_overhead_bytes + measure(key, try_read("LRANGE", key, "0", "101"))
+    local record = try_read("LRANGE", key, "0", "101") -- The whole record; see read_task_record.
+    bytes = bytes + list_overhead_bytes + measure(key, record)
   else
     bytes = bytes + measure(key, try_read("HGETALL", key))
   end

@@ -15,7 +15,9 @@ local shard = open_results(KEYS[1])
 local next_cursor, keys = unpack(redis.call("SCAN", cursor, "MATCH", shard.prefix .. ":*", "COUNT", PAGE_SIZE))
 local found = {}
 for _, key in ipairs(keys) do
-  local family, id = string.match(key, "^(%l+):(%x+)$", #shard.prefix + 2)
+  local name = string.sub(key, #shard.prefix + 2)
+  local family, id = string.match(name, "^(%l+):(%x+)$")
+  -- A task with both keys is only reported for `result:<id>`.
   local is_link_or_progress = family == "task" and redis.call("EXISTS", shard.prefix .. ":result:" .. id) == 0
   if family == "result" or is_link_or_progress then
     local task = read_finished_task(shard, id, cutoff_ms)

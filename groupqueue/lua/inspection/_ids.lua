@@ -9,51 +9,64 @@
 --@include try_read
 --@include get_lease_name
 --@include read_dead_letters
+local IDS_PER_READ = 32
+
+local function collect_id(shard, ids, element)
+  table.insert(ids, string.sub(element, 1, ID_LENGTH))
+  shard.read_budget = shard.read_budget - 1
+  shard.read_budget_bytes = shard.read_budget_bytes - #element
+end
+
+-- There is a reader for each source. It adds the next ids of one item to `ids`, and returns the item's next cursor,
+-- or nil if the item is finished.
+local id_readers = {}
+
+-- Look for one message outside its group's list: among the scheduled messages, and in a subgroup.
+function id_readers.messages(shard, ids, group, id)
+  local is_scheduled = redis.call("HEXISTS", shard.prefix .. ":scheduled:data", id) == 1
+  if is_scheduled or get_lease_name(shard, group, id) ~= group then collect_id(shard, ids, id) end
+  return nil
+end
+
+-- Read a group's list backwards, so that removing heads between two calls skips nothing. The cursor is the number
+-- of unread messages at the front, or "" for all.
+function id_readers.groups(shard, ids, group, cursor)
+  local list = shard.prefix .. ":q:" .. group
+  local unread = tonumber(cursor)
+  if not unread then unread = try_read("LLEN", list) or 0 end
+  if unread == 0 then return nil end
+  local first = math.max(0, unread - IDS_PER_READ)
+  local elements = redis.call("LRANGE", list, format_int(first), format_int(unread - 1))
+  if #elements == 0 then return "" end -- The list has shrunk: continue at its new end.
+  for _, element in ipairs(elements) do collect_id(shard, ids, element) end
+  if first == 0 then return nil end
+  return format_int(first)
+end
+
+-- Read the dead letters. The cursor is the id of the last entry that was read, or "".
+function id_readers.dead(shard, ids, _, cursor)
+  local start = cursor == "" and "-" or "(" .. cursor
+  local entries = read_dead_letters(shard, start, "+", IDS_PER_READ)
+  for _, entry in ipairs(entries) do
+    if entry.fields.element then collect_id(shard, ids, entry.fields.element) end
+  end
+  if #entries < IDS_PER_READ then return nil end
+  local last_entry_id = entries[#entries][1]
+  return last_entry_id
+end
+
 local function read_id_page(shard, source, count, offset)
-  local PAGE_SIZE = 32
-  local prefix, ids = shard.prefix, {}
   reset_read_budget(shard)
-
-  local function collect(element)
-    ids[#ids + 1] = string.sub(element, 1, ID_LENGTH)
-    shard.read_budget = shard.read_budget - 1
-    shard.read_budget_bytes = shard.read_budget_bytes - #element
-  end
-
-  -- Each reader returns the next cursor, or nil when its item is finished.
-  local readers = {}
-
-  function readers.messages(group, id)
-    if redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1 or get_lease_name(shard, group, id) ~= group then
-      collect(id)
-    end
-  end
-
-  function readers.groups(group, cursor)
-    local list = prefix .. ":q:" .. group
-    local unread = tonumber(cursor) or try_read("LLEN", list) or 0
-    if unread == 0 then return nil end
-    local first = math.max(0, unread - PAGE_SIZE)
-    local elements = redis.call("LRANGE", list, format_int(first), format_int(unread - 1))
-    for _, element in ipairs(elements) do collect(element) end
-    if #elements == 0 then return "" end -- The list has shrunk: continue at its new end.
-    return first > 0 and format_int(first) or nil
-  end
-
-  function readers.dead(_, cursor)
-    local start = cursor == "" and "-" or "(" .. cursor
-    local entries = read_dead_letters(shard, start, "+", PAGE_SIZE)
-    for _, entry in ipairs(entries) do
-      if entry.fields.element then collect(entry.fields.element) end
-    end
-    return #entries == PAGE_SIZE and entries[#entries][1] or nil
-  end
-
-  local reader = readers[source]
-  local finished, cursor = 0, nil
+  local reader = id_readers[source]
+  local ids = {}
+  local finished = 0
+  local next_cursor -- Set while the current item is partly read.
   while finished < count and shard.read_budget > 0 and shard.read_budget_bytes > 0 do
-    cursor = reader(ARGV[offset + 2 * finished], cursor or ARGV[offset + 1 + 2 * finished])
-    if not cursor then finished = finished + 1 end
+    local item_offset = offset + 2 * finished
+    local group = ARGV[item_offset]
+    local cursor = next_cursor or ARGV[item_offset + 1]
+    next_cursor = reader(shard, ids, group, cursor)
+    if not next_cursor then finished = finished + 1 end
   end
-  return { get_scan_version(shard), ids, finished, cursor or "" }
+  return { get_scan_version(shard), ids, finished, next_cursor or "" }
 end

@@ -33,122 +33,248 @@
 --@include get_subgroups
 --@include get_paused_topic
 --@include read_blame
--- Return how many slots are kept for a paused topic, and one of their entries in `unhandled`.
-local function count_paused_slots(shard, group)
-  local subgroups, count, found = has_flag(shard, "topics") and get_subgroups(shard, group, "1") or {}, 0, nil
-  for _, entry in ipairs(subgroups[1] and redis.call("HMGET", shard.prefix .. ":unhandled", unpack(subgroups)) or {}) do
-    if get_paused_topic(entry or "") then count, found = count + 1, found or entry end
+--@include is_in_quarantine
+--@include read_flagged_field
+local function read_group_field(shard, hash, group)
+  return redis.call("HGET", shard.prefix .. ":" .. hash, group) or ""
+end
+
+local function add_lease_fields(shard, summary)
+  local lock_key = shard.prefix .. ":lock:" .. summary.group
+  summary.token = read("GET", lock_key) or ""
+  if summary.token == "" then
+    summary.left_ms = 0
+    summary.holder = ""
+    summary.heard_ms = ""
+  else
+    summary.left_ms = redis.call("PTTL", lock_key)
+    summary.holder = read_group_field(shard, "holders", summary.group)
+    summary.heard_ms = read("ZSCORE", shard.prefix .. ":workers", summary.holder) or ""
   end
-  return count, found
+end
+
+-- Describe the group's first message. Call add_lease_fields first.
+local function add_head_fields(shard, summary)
+  local prefix = shard.prefix
+  local group = summary.group
+  local head = read("LINDEX", prefix .. ":q:" .. group, 0) or ""
+  local id = string.sub(head, 1, ID_LENGTH)
+  summary.head = string.sub(head, 1, HEADER_LENGTH)
+  summary.deliveries = string.match(read_group_field(shard, "attempts", group), "^%d+") or ""
+  summary.failures = get_failure_count(shard, group)
+
+  local blame = read_blame(shard, group) -- The record may be about an earlier head.
+  summary.interruptions = 0
+  if blame and blame.id == id then summary.interruptions = blame.interruptions end
+
+  summary.is_quarantined = 0
+  local is_leased = summary.token ~= ""
+  if not is_leased and is_in_quarantine(shard, group, id) then summary.is_quarantined = 1 end
+
+  summary.is_holding = 0
+  if shard.size.holding > 0 then summary.is_holding = redis.call("HEXISTS", prefix .. ":scheduled:held", id) end
+end
+
+local function add_error_fields(shard, summary)
+  summary.error = read_group_field(shard, "errors", summary.group)
+  summary.error_kind = normalize_error(summary.error)
+  summary.unhandled = read_group_field(shard, "unhandled", summary.group)
+  -- The entries of both `details` and `unhandled` start with the line "<ms> <topic>".
+  local details
+  if summary.error ~= "" then details = read("HGET", shard.prefix .. ":details", summary.group) end
+  details = details or summary.unhandled
+  summary.topic = string.match(details, "^%d+ ([^\n]*)") or ""
+  summary.origin = get_error_origin(summary.error, details)
+end
+
+-- Return the `unhandled` entries of the subgroups that keep their slots while they wait for a paused topic.
+local function read_paused_subgroups(shard, group)
+  if not has_flag(shard, "topics") then return {} end
+  local subgroups = get_subgroups(shard, group, SLOT_IN_FLIGHT)
+  if #subgroups == 0 then return {} end
+  local entries = {}
+  for _, entry in ipairs(redis.call("HMGET", shard.prefix .. ":unhandled", unpack(subgroups))) do
+    if entry and get_paused_topic(entry) then table.insert(entries, entry) end
+  end
+  return entries
+end
+
+-- Count the subgroups of a concurrent group. Call add_error_fields first.
+local function add_slot_fields(shard, summary)
+  local width = get_width(shard, summary.group)
+  summary.width = width or 0
+  summary.started = 0
+  summary.in_flight = 0
+  summary.halted = 0
+  if not width then return end
+  local slots_key = shard.prefix .. ":places:" .. summary.group
+  local started = try_read("ZCARD", slots_key)
+  if not started then return end -- The key has the wrong type.
+  local paused_entries = read_paused_subgroups(shard, summary.group)
+  summary.started = started
+  summary.in_flight = redis.call("ZCOUNT", slots_key, SLOT_IN_FLIGHT, SLOT_IN_FLIGHT) - #paused_entries
+  summary.halted = redis.call("ZCOUNT", slots_key, SLOT_HALTED, SLOT_HALTED)
+  -- Show a topic's pause on the concurrent group, although only its subgroups are parked.
+  if #paused_entries > 0 then summary.unhandled = paused_entries[1] end
 end
 
 local function describe_group(shard, group, tier, due)
-  local prefix = shard.prefix
-  local function field(name)
-    return redis.call("HGET", prefix .. ":" .. name, group) or ""
-  end
   tier = tier or get_tier(shard, group)
-  due = due or redis.call("ZSCORE", prefix .. ":ready:" .. tier, group) or ""
-  local token = read("GET", prefix .. ":lock:" .. group) or ""
-  local head = read("LINDEX", prefix .. ":q:" .. group, 0) or ""
-  local is_leased = token ~= ""
-  local holder = is_leased and field("holders") or ""
-  local last_error, unhandled = field("errors"), field("unhandled")
-  local details = last_error ~= "" and read("HGET", prefix .. ":details", group) or unhandled
-  local width, slots_key = get_width(shard, group), prefix .. ":places:" .. group
-  local started = width and try_read("ZCARD", slots_key)
-  local paused_slots, pause_entry = 0, nil
-  if started then paused_slots, pause_entry = count_paused_slots(shard, group) end
-  local id, blame = string.sub(head, 1, ID_LENGTH), read_blame(shard, group)
-  local is_quarantined = not is_leased and type(redis.pcall("ZSCORE", prefix .. ":quarantine", id .. group)) == "string"
-  return {
-    interruptions = blame and blame.id == id and blame.interruptions or 0,
-    is_quarantined = is_quarantined and 1 or 0,
-    group = group, tier = tier, due = due, depth = read("LLEN", prefix .. ":q:" .. group),
-    head = string.sub(head, 1, HEADER_LENGTH), token = token,
-    left_ms = is_leased and redis.call("PTTL", prefix .. ":lock:" .. group) or 0,
-    holder = holder, heard_ms = is_leased and read("ZSCORE", prefix .. ":workers", holder) or "",
-    deliveries = string.match(field("attempts"), "^%d+") or "", failures = get_failure_count(shard, group),
-    error = last_error, error_kind = normalize_error(last_error), topic = string.match(details, "^%d+ ([^\n]*)") or "",
-    origin = get_error_origin(last_error, details), unhandled = pause_entry or unhandled, paused = field("paused"),
-    rate = has_flag(shard, "rates") and field("rates") or "", free_us = get_next_allowed_us(shard, group),
-    is_holding = shard.size.holding > 0 and redis.call("HEXISTS", prefix .. ":scheduled:held", id) or 0,
-    width = width or 0, started = started or 0,
-    in_flight = started and redis.call("ZCOUNT", slots_key, "1", "1") - paused_slots or 0,
-    halted = started and redis.call("ZCOUNT", slots_key, "3", "3") or 0,
-  }
+  due = due or redis.call("ZSCORE", shard.prefix .. ":ready:" .. tier, group)
+  local summary = { group = group, tier = tier, due = due or "" }
+  add_lease_fields(shard, summary)
+  add_head_fields(shard, summary)
+  add_error_fields(shard, summary)
+  add_slot_fields(shard, summary)
+  summary.depth = read("LLEN", shard.prefix .. ":q:" .. group)
+  summary.paused = read_group_field(shard, "paused", group)
+  summary.free_us = get_next_allowed_us(shard, group)
+  summary.rate = read_flagged_field(shard, "rates", "rates", group)
+  return summary
+end
+
+--@define is_in_quarantine
+-- Return whether `quarantine` lists a message. The key is only an index, so a wrong type counts as "not listed".
+local function is_in_quarantine(shard, group, id)
+  local score = redis.pcall("ZSCORE", shard.prefix .. ":quarantine", id .. group)
+  return type(score) == "string"
+end
+
+--@define read_flagged_field
+-- Return a hash field that only applies while a queue flag is set, or "" if the flag or the field is missing.
+--@include has_flag
+local function read_flagged_field(shard, flag, hash, field)
+  if not has_flag(shard, flag) then return "" end
+  return redis.call("HGET", shard.prefix .. ":" .. hash, field) or ""
+end
+
+--@define count_held_groups
+-- Return the number of paused or halted groups. The caller must name `paused` in open_shard.
+local function count_held_groups(shard)
+  if shard.flags == "" then return shard.size.paused end
+  return shard.size.paused - 1 -- One field holds the queue's flags.
 end
 
 --@define normalize_error
 -- Return the first line of an error with numbers, ids and addresses replaced by `#`, so that similar errors
--- can be grouped.
-local MAX_BYTES = 300
+-- can be grouped. For example, "order 17 timed out at 10.0.0.1:80" becomes "order # timed out at #".
+local MAX_ERROR_KIND_BYTES = 300
 
 local function normalize_error(text)
-  local kind = string.sub(string.match(text, "^[^\n]*"), 1, MAX_BYTES)
+  local first_line = string.match(text, "^[^\n]*")
+  local kind = string.sub(first_line, 1, MAX_ERROR_KIND_BYTES)
   if not string.find(kind, "%d") then return kind end
   kind = string.gsub(kind, "%f[%w]%a*%d%w*", "#") -- Words that contain a digit.
-  return (string.gsub(kind, "#[%x%-.:,#]*#", "#")) -- Sequences of such words, as in a UUID.
+  kind = string.gsub(kind, "#[%x%-.:,#]*#", "#") -- Sequences of such words, as in a UUID.
+  return kind
 end
 
 --@define get_error_origin
 -- Return an error's class and the innermost frame of its traceback, as in "KeyError at shop/handlers.py:17", or
 -- "" if there is no traceback. The path is shortened because it can differ between hosts and releases.
-local LAST_FRAME_BYTES, locations = 400, {}
+local FRAME_PREFIX = '  File "'
+local LAST_FRAME_BYTES = 400
+local locations_by_frame = {} -- A cache, because many groups tend to fail in the same place.
+
+-- Return the rest of the line after a traceback's last FRAME_PREFIX, or nil if it has no frames.
+local function find_last_frame(traceback)
+  -- A plain search is much faster than a pattern. Try near the end first, to skip the outer frames.
+  local start = string.find(traceback, FRAME_PREFIX, -LAST_FRAME_BYTES, true)
+  if not start then start = string.find(traceback, FRAME_PREFIX, 1, true) end
+  if not start then return nil end
+  local path_start
+  while start do
+    path_start = start + #FRAME_PREFIX
+    start = string.find(traceback, FRAME_PREFIX, path_start, true)
+  end
+  local line_end = string.find(traceback, "\n", path_start, true) or #traceback
+  return string.sub(traceback, path_start, line_end)
+end
+
+-- Keep a path's last two components: "/srv/app/shop/handlers.py" becomes "shop/handlers.py".
+local function shorten_path(path)
+  -- Match in reverse, because Lua would try a pattern that is anchored at the end from every position.
+  local reversed_end = string.match(string.reverse(path), "^[^/\\]*.?[^/\\]*")
+  return string.reverse(reversed_end)
+end
 
 local function get_error_origin(text, details)
-  -- A plain search near the end is much faster than a pattern.
-  local start = string.find(details, '  File "', -LAST_FRAME_BYTES, true) or string.find(details, '  File "', 1, true)
-  local last
-  while start do last, start = start, string.find(details, '  File "', start + 8, true) end
-  if not last then return "" end
-  local frame = string.sub(details, last + 8, string.find(details, "\n", last, true) or -1)
-  if not locations[frame] then
+  local frame = find_last_frame(details)
+  if not frame then return "" end
+  if not locations_by_frame[frame] then
     local path, line = string.match(frame, '^([^"]*)", line (%d+)')
     if not path then return "" end
-    locations[frame] = " at " .. string.reverse(string.match(string.reverse(path), "^[^/\\]*.?[^/\\]*")) .. ":" .. line
+    locations_by_frame[frame] = shorten_path(path) .. ":" .. line
   end
-  return string.match(text, "^[^:%s]*") .. locations[frame]
+  local error_class = string.match(text, "^[^:%s]*")
+  return error_class .. " at " .. locations_by_frame[frame]
 end
 
 --@define get_unhandled_topics
--- Return up to 100 topics that have no handler, each as a flattened {topic, groups, since_ms}. Also return
--- the earliest time, by tier, at which a group was parked for that reason, and {topic, groups, …} for the groups
--- that a pause has parked.
+-- Summarise the groups that are parked because their head's topic has no handler or is paused. Return:
+--   topics         up to 100 topics without a handler, most groups first, each a flattened {topic, groups, since_ms}
+--   since_by_tier  tier → the earliest since_ms of the topics whose longest-parked group is in that tier
+--   pause_counts   {paused topic, parked groups, …}
 --@include get_paused_topic
 --@include flatten
 --@include get_tier
-local MAX_GROUPS, MAX_TOPICS = 10000, 100
+--@include each_pair
+local MAX_UNHANDLED_GROUPS = 10000
+local MAX_UNHANDLED_TOPICS = 100
+
+-- Add a group to the tally of scan_unhandled, given its entry in `unhandled`.
+local function count_parked_group(tally, group, entry)
+  local since, topic = string.match(entry, "^(%d+) (.*)$")
+  if not topic then return end -- The entry is corrupt.
+  local paused_topic = get_paused_topic(entry)
+  if paused_topic then
+    tally.pause_counts[paused_topic] = (tally.pause_counts[paused_topic] or 0) + 1
+    return
+  end
+  local since_ms = tonumber(since)
+  local summary = tally.by_topic[topic]
+  if not summary then
+    summary = { topic = topic, groups = 0, since_ms = since_ms, oldest_group = group }
+    tally.by_topic[topic] = summary
+    table.insert(tally.summaries, summary)
+  end
+  summary.groups = summary.groups + 1
+  if since_ms < summary.since_ms then
+    summary.since_ms = since_ms
+    summary.oldest_group = group
+  end
+end
+
+local function scan_unhandled(shard)
+  local tally = {
+    summaries = {}, -- A list of {topic, groups, since_ms, oldest_group}, for the topics without a handler.
+    by_topic = {}, -- The same summaries, by topic.
+    pause_counts = {}, -- The number of groups, by paused topic.
+  }
+  local cursor = "0"
+  local scanned = 0
+  repeat
+    local entries
+    cursor, entries = unpack(redis.call("HSCAN", shard.prefix .. ":unhandled", cursor, "COUNT", "1000"))
+    for group, entry in each_pair(entries) do
+      count_parked_group(tally, group, entry)
+      scanned = scanned + 1
+    end
+  until cursor == "0" or scanned >= MAX_UNHANDLED_GROUPS
+  return tally
+end
 
 local function get_unhandled_topics(shard)
-  local by_topic, topics, since_by_tier, paused, cursor, scanned = {}, {}, {}, {}, "0", 0
-  repeat
-    local page = redis.call("HSCAN", shard.prefix .. ":unhandled", cursor, "COUNT", "1000")
-    cursor = page[1]
-    for index = 1, #page[2], 2 do
-      local since_ms, topic = string.match(page[2][index + 1], "^(%d+) (.*)$")
-      local paused_topic = topic and get_paused_topic(topic)
-      if paused_topic then paused[paused_topic], topic = (paused[paused_topic] or 0) + 1, nil end
-      local summary = topic and by_topic[topic]
-      since_ms, scanned = tonumber(since_ms), scanned + 1
-      if topic and not summary then
-        summary = { topic = topic, groups = 0, since_ms = since_ms, first = page[2][index] }
-        by_topic[topic], topics[#topics + 1] = summary, summary
-      end
-      if topic then summary.groups = summary.groups + 1 end
-      if topic and since_ms < summary.since_ms then
-        summary.since_ms, summary.first = since_ms, page[2][index]
-      end
-    end
-  until cursor == "0" or scanned >= MAX_GROUPS
-  table.sort(topics, function(a, b) return a.groups > b.groups end)
-  local rows = {}
-  for index, summary in ipairs(topics) do
-    local tier = get_tier(shard, summary.first)
-    since_by_tier[tier] = math.min(since_by_tier[tier] or summary.since_ms, summary.since_ms)
-    if index <= MAX_TOPICS then
-      rows[index] = flatten({ topic = summary.topic, groups = summary.groups, since_ms = summary.since_ms })
+  local tally = scan_unhandled(shard)
+  table.sort(tally.summaries, function(a, b) return a.groups > b.groups end)
+  local topics = {}
+  local since_by_tier = {}
+  for _, summary in ipairs(tally.summaries) do
+    local tier = get_tier(shard, summary.oldest_group)
+    since_by_tier[tier] = math.min(since_by_tier[tier] or math.huge, summary.since_ms)
+    if #topics < MAX_UNHANDLED_TOPICS then
+      table.insert(topics, flatten({ topic = summary.topic, groups = summary.groups, since_ms = summary.since_ms }))
     end
   end
-  return rows, since_by_tier, flatten(paused)
+  return { topics = topics, since_by_tier = since_by_tier, pause_counts = flatten(tally.pause_counts) }
 end

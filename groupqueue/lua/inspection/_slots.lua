@@ -8,7 +8,7 @@ local function count_free_slots(shard, group)
   local width = get_width(shard, group)
   local slots_key = shard.prefix .. ":places:" .. group
   if not width or not try_read("ZCARD", slots_key) then return nil end
-  return math.max(0, width - redis.call("ZCOUNT", slots_key, "1", "1"))
+  return math.max(0, width - redis.call("ZCOUNT", slots_key, SLOT_IN_FLIGHT, SLOT_IN_FLIGHT))
 end
 
 --@define is_waiting_for_slot
@@ -18,29 +18,33 @@ end
 --@include get_parent_group
 local function is_waiting_for_slot(shard, group)
   local parent = get_parent_group(group)
-  if count_free_slots(shard, parent or group) ~= 0 then return false end
+  local is_full = count_free_slots(shard, parent or group) == 0
+  if not is_full then return false end
   if not parent then return true end
   -- A subgroup whose lease has expired still has its slot.
-  return redis.call("ZSCORE", shard.prefix .. ":places:" .. parent, group) ~= "1"
+  return redis.call("ZSCORE", shard.prefix .. ":places:" .. parent, group) ~= SLOT_IN_FLIGHT
 end
 
 --@define count_runnable
--- Return how many calls could start now, given the number of due groups and subgroups. Beyond about 500 concurrent
--- groups or 2,000 subgroups, each due one counts as one call.
+-- Return how many calls could start now. `due_count` counts one call for each due group and subgroup, but a concurrent
+-- group can start as many calls as it has free slots, which may be more or fewer. To bound the cost, only about 500
+-- concurrent groups and 2,000 subgroups are corrected.
 --@include count_free_slots
 --@include get_subgroups
 --@include get_tier
 --@include has_flag
 --@include try_read
+--@include each_pair
 local MAX_CONCURRENT_GROUPS = "500"
 local MAX_EXAMINED_SUBGROUPS = 2000
-local STATES_WITHOUT_SLOT = { "0", "2" } -- See offer_slot.
+local STATES_WITHOUT_SLOT = { SLOT_NONE, SLOT_WAITING }
 
 local function is_group_due(shard, group)
   local score = redis.call("ZSCORE", shard.prefix .. ":ready:" .. get_tier(shard, group), group)
   return score and score ~= "inf" and tonumber(score) <= shard.now
 end
 
+-- Count a concurrent group's subgroups that are due and need a slot.
 local function count_due_retries(shard, group, budget)
   local count = 0
   for _, state in ipairs(STATES_WITHOUT_SLOT) do
@@ -58,9 +62,9 @@ local function count_runnable(shard, due_count)
   if not has_flag(shard, "wide") then return due_count end
   local count = due_count
   local budget = { subgroups = MAX_EXAMINED_SUBGROUPS }
-  local widths = redis.call("HSCAN", prefix .. ":wide", "0", "COUNT", MAX_CONCURRENT_GROUPS)[2]
-  for index = 1, #widths, 2 do
-    local group = widths[index]
+  local _, widths = unpack(redis.call("HSCAN", prefix .. ":wide", "0", "COUNT", MAX_CONCURRENT_GROUPS))
+  for group in each_pair(widths) do
+    -- `waiting` is the number of messages that want a slot, and `already_counted` is their share of `due_count`.
     local waiting = count_due_retries(shard, group, budget)
     local already_counted = waiting
     if is_group_due(shard, group) then

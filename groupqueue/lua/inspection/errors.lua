@@ -7,53 +7,94 @@
 --   rows  one string, which is much faster to parse than nested arrays. Byte 253 separates the rows and byte 254
 --         their fields; neither occurs in UTF-8. The fields are group, topic, error, error kind, origin (see
 --         get_error_origin) and the times of the halt, the first failure and the last. Unknown values are "".
--- Invariants: read-only. Groups that wait for a paused topic or a handler are in `errors` too, because every release
--- deletes their state through it. They aren't listed or counted, and a call skips about MAX_SKIPPED of them at most.
+-- Invariants: read-only. Groups that wait for a paused topic or a handler are in `errors` too, because workers of every
+-- version only delete an `unhandled` entry together with an `errors` entry. These groups aren't listed or counted, and
+-- a call skips about MAX_SKIPPED of them at most.
 --@include open_shard
 --@include format_int
 --@include normalize_error
 --@include get_error_origin
-local CHUNK_SIZE, MAX_SKIPPED = 500, 20000
+--@include each_pair
+local CHUNK_SIZE = 500
+local MAX_SKIPPED = 20000
+local FIELD_SEPARATOR = "\254"
+local ROW_SEPARATOR = "\253"
 
-local cursor, limit = ARGV[1], tonumber(ARGV[2])
+local first_cursor = ARGV[1]
+local limit = tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "errors", "details", "unhandled", "failures", "paused" })
-local names, texts, kinds, rows, skipped = {}, {}, {}, {}, 0
+local kinds_by_error = {} -- A cache, because many groups tend to have the same error.
 
-local function read_fields(name, groups, start)
-  if shard.size[name] == 0 then return {} end
-  local stop = math.min(start + CHUNK_SIZE - 1, #groups)
-  return redis.call("HMGET", shard.prefix .. ":" .. name, unpack(groups, start, stop))
+-- Return the values of `groups` in a hash, at the same indexes. Missing values are false or nil.
+local function read_fields(hash, groups)
+  local values = {}
+  if shard.size[hash] == 0 then return values end
+  for start = 1, #groups, CHUNK_SIZE do
+    local stop = math.min(start + CHUNK_SIZE - 1, #groups)
+    local chunk = redis.call("HMGET", shard.prefix .. ":" .. hash, unpack(groups, start, stop))
+    for index = 1, #chunk do values[start + index - 1] = chunk[index] end
+  end
+  return values
 end
 
-local function add_row(group, text, details, failures, paused)
-  local last_ms, topic = string.match(details or "", "^(%d+) ([^\n]*)")
-  kinds[text] = kinds[text] or normalize_error(text)
-  rows[#rows + 1] = group .. "\254" .. (topic or "") .. "\254" .. text .. "\254" .. kinds[text]
-    .. "\254" .. get_error_origin(text, details or "") .. "\254" .. (string.match(paused or "", "^halted (%d+)") or "")
-    .. "\254" .. (string.match(failures or "", " (%d+)$") or "") .. "\254" .. (last_ms or "")
-end
-
-repeat
-  local count = format_int(math.max(limit - #names, math.min(limit, CHUNK_SIZE)))
-  local page, groups, unhandled = redis.call("HSCAN", shard.prefix .. ":errors", cursor, "COUNT", count), {}, nil
-  cursor = page[1]
-  for index = 1, #page[2] / 2 do groups[index] = page[2][index * 2 - 1] end
-  for index, group in ipairs(groups) do
-    local offset = (index - 1) % CHUNK_SIZE + 1
-    if offset == 1 then unhandled = read_fields("unhandled", groups, index) end
-    if unhandled[offset] then
-      skipped = skipped + 1
-    else
-      names[#names + 1], texts[#texts + 1] = group, page[2][index * 2]
+-- Scan `errors`. Return the next cursor, a list of the failing groups, and a table of the errors by group.
+local function find_failing_groups(cursor)
+  local failing = {}
+  local errors = {}
+  local skipped = 0
+  repeat
+    -- Don't let the pages become tiny near the limit, because most of a page may be skipped.
+    local min_page_size = math.min(limit, CHUNK_SIZE)
+    local page_size = math.max(limit - #failing, min_page_size)
+    local entries
+    cursor, entries = unpack(redis.call("HSCAN", shard.prefix .. ":errors", cursor, "COUNT", format_int(page_size)))
+    local groups = {}
+    for group, text in each_pair(entries) do
+      groups[#groups + 1] = group
+      errors[group] = text
     end
-  end
-until cursor == "0" or skipped == 0 or skipped >= MAX_SKIPPED or #names >= limit
-for start = 1, #names, CHUNK_SIZE do
-  local details, failures, paused =
-    read_fields("details", names, start), read_fields("failures", names, start), read_fields("paused", names, start)
-  for index = start, math.min(start + CHUNK_SIZE - 1, #names) do
-    local offset = index - start + 1
-    add_row(names[index], texts[index], details[offset], failures[offset], paused[offset])
+    local unhandled = read_fields("unhandled", groups)
+    for index, group in ipairs(groups) do
+      if unhandled[index] then
+        skipped = skipped + 1
+      else
+        failing[#failing + 1] = group
+      end
+    end
+    -- Further pages are only read to make up for skipped groups.
+    local needs_more = skipped > 0 and #failing < limit
+  until cursor == "0" or not needs_more or skipped >= MAX_SKIPPED
+  return cursor, failing, errors
+end
+
+-- The last three arguments are the group's entries in the hashes with those names, or "".
+local function format_row(group, text, details, failures, paused)
+  if not kinds_by_error[text] then kinds_by_error[text] = normalize_error(text) end
+  local last_failure_ms, topic = string.match(details, "^(%d+) ([^\n]*)")
+  local first_failure_ms = string.match(failures, " (%d+)$")
+  local halted_ms = string.match(paused, "^halted (%d+)")
+  return group
+    .. FIELD_SEPARATOR .. (topic or "")
+    .. FIELD_SEPARATOR .. text
+    .. FIELD_SEPARATOR .. kinds_by_error[text]
+    .. FIELD_SEPARATOR .. get_error_origin(text, details)
+    .. FIELD_SEPARATOR .. (halted_ms or "")
+    .. FIELD_SEPARATOR .. (first_failure_ms or "")
+    .. FIELD_SEPARATOR .. (last_failure_ms or "")
+end
+
+local next_cursor, groups, errors = find_failing_groups(first_cursor)
+local rows = {}
+-- Work in chunks, so that few tracebacks are in memory at a time.
+for start = 1, #groups, CHUNK_SIZE do
+  local stop = math.min(start + CHUNK_SIZE - 1, #groups)
+  local chunk = { unpack(groups, start, stop) }
+  local details = read_fields("details", chunk)
+  local failures = read_fields("failures", chunk)
+  local paused = read_fields("paused", chunk)
+  for index, group in ipairs(chunk) do
+    rows[#rows + 1] = format_row(group, errors[group], details[index] or "", failures[index] or "", paused[index] or "")
   end
 end
-return { math.max(0, shard.size.errors - shard.size.unhandled), cursor, shard.now_ms, table.concat(rows, "\253") }
+local total = math.max(0, shard.size.errors - shard.size.unhandled)
+return { total, next_cursor, shard.now_ms, table.concat(rows, ROW_SEPARATOR) }

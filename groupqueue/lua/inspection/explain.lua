@@ -25,49 +25,88 @@
 --@include read
 --@include try_read
 --@include describe_group
---@include has_flag
 --@include get_next_allowed_us
 --@include get_purge_cutoff
 --@include get_subgroups
 --@include read_topic_pauses
 --@include flatten
-local group, remote_holder = ARGV[1], ARGV[2]
+--@include each_pair
+--@include read_flagged_field
+--@include format_purge_cutoff
+local MAX_CHECKED_WORKERS = 200
+
+local group = ARGV[1]
+local remote_holder = ARGV[2]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
   "unhandled", "details", "workers", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
-local row = describe_group(shard, group)
-local tier, due = row.tier, row.due
-local ahead, above = 0, 0
-if row.token == "" and tonumber(due) and tonumber(due) <= shard.now then
+
+-- Return the reply's `ahead` and `above`. Both are 0 unless the group is due and waiting for a worker.
+local function count_competing_groups(summary)
+  local due_ms = tonumber(summary.due)
+  local is_due = due_ms and due_ms <= shard.now
+  local is_leased = summary.token ~= ""
+  if is_leased or not is_due then return 0, 0 end
   local now = string.format("%.3f", shard.now)
-  for _, other in ipairs({ "0", "1", "2", "3", "4" }) do
-    ahead = ahead + redis.call("ZCOUNT", prefix .. ":ready:" .. other, "-inf", "(" .. due)
-    if other > tier then
-      above = above + redis.call("ZCOUNT", prefix .. ":ready:" .. other, "-inf", now)
+  local ahead = 0
+  local above = 0
+  for _, tier in ipairs({ "0", "1", "2", "3", "4" }) do
+    local ready_key = prefix .. ":ready:" .. tier
+    ahead = ahead + redis.call("ZCOUNT", ready_key, "-inf", "(" .. summary.due)
+    if tier > summary.tier then above = above + redis.call("ZCOUNT", ready_key, "-inf", now) end
+  end
+  return ahead, above
+end
+
+-- Return whether the JSON in a worker's `running` field may name the group.
+local function may_name_group(running)
+  if running == "" then return false end
+  -- Special characters may be escaped there, so a name that has any matches every busy worker.
+  if string.find(group, "[^%w%-_.:/@ ]") then return true end
+  return string.find(running, '"' .. group .. '"', 1, true) ~= nil
+end
+
+local function find_workers_running_group()
+  local workers = {}
+  local heartbeats = redis.call("ZRANGE", prefix .. ":workers", 0, MAX_CHECKED_WORKERS - 1, "WITHSCORES")
+  for id, seen_ms in each_pair(heartbeats) do
+    local key = prefix .. ":worker:" .. id
+    if may_name_group(read("HGET", key, "running") or "") then
+      table.insert(workers, flatten({ id = id, seen_ms = seen_ms, fields = read("HGETALL", key) }))
     end
   end
+  return workers
 end
-local holder = remote_holder ~= "" and remote_holder or row.holder
-local busy_workers = {}
-local workers = redis.call("ZRANGE", prefix .. ":workers", 0, 199, "WITHSCORES")
-for index = 1, #workers, 2 do
-  local key = prefix .. ":worker:" .. workers[index]
-  local running = read("HGET", key, "running") or ""
-  -- Names with special characters are escaped in `running`, so they match every busy worker.
-  if running ~= "" and (string.find(group, "[^%w%-_.:/@ ]") or string.find(running, '"' .. group .. '"', 1, true)) then
-    busy_workers[#busy_workers + 1] =
-      flatten({ id = workers[index], seen_ms = workers[index + 1], fields = read("HGETALL", key) })
-  end
+
+local function read_registration(worker)
+  if worker == "" then return {} end
+  return read("HGETALL", prefix .. ":worker:" .. worker)
 end
+
+local summary = describe_group(shard, group)
+local ahead, above = count_competing_groups(summary)
+local holder = summary.holder
+local heard_ms = ""
+if remote_holder ~= "" then
+  holder = remote_holder
+  heard_ms = redis.call("ZSCORE", prefix .. ":workers", remote_holder) or ""
+end
+local cutoff = get_purge_cutoff(shard, group)
+local halted_subgroup = get_subgroups(shard, group, SLOT_HALTED)[1] or ""
 return flatten({
-  cutoff = table.concat(get_purge_cutoff(shard, group), ":"),
+  now_ms = shard.now_ms,
+  group = flatten(summary),
+  ahead = ahead,
+  above = above,
+  holder = read_registration(holder),
+  heard_ms = heard_ms,
+  stopped = read_flagged_field(shard, "stopped", "meta", "stopped"),
   topic_pauses = read_topic_pauses(shard),
+  queue_free_us = get_next_allowed_us(shard, ""),
+  doomed = read_flagged_field(shard, "doomed", "doomed", group),
+  details = redis.call("HGET", prefix .. ":details", group) or "",
+  cutoff = format_purge_cutoff(cutoff),
   last_token = try_read("GET", prefix .. ":fence") or "",
-  halted_id = string.sub(get_subgroups(shard, group, "3")[1] or "", -ID_LENGTH),
-  at_it = busy_workers, now_ms = shard.now_ms, group = flatten(row), ahead = ahead, above = above,
-  holder = holder ~= "" and read("HGETALL", prefix .. ":worker:" .. holder) or {},
-  heard_ms = remote_holder ~= "" and redis.call("ZSCORE", prefix .. ":workers", holder) or "",
-  stopped = has_flag(shard, "stopped") and redis.call("HGET", prefix .. ":meta", "stopped") or "",
-  queue_free_us = get_next_allowed_us(shard, ""), details = redis.call("HGET", prefix .. ":details", group) or "",
-  doomed = has_flag(shard, "doomed") and redis.call("HGET", prefix .. ":doomed", group) or "",
+  halted_id = string.sub(halted_subgroup, -ID_LENGTH), -- A subgroup's name ends in its message's id.
+  at_it = find_workers_running_group(),
 })

@@ -15,30 +15,50 @@
 --@include describe_group
 --@include flatten
 --@include get_parent_group
-local source, cursor, page_size = ARGV[1], ARGV[2], ARGV[3]
-local pattern, text, limit = ARGV[4], ARGV[5], tonumber(ARGV[6])
+--@include each_pair
+local source = ARGV[1]
+local cursor = ARGV[2]
+local page_size = ARGV[3]
+local pattern = ARGV[4]
+local text = ARGV[5]
+local limit = tonumber(ARGV[6])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
   "unhandled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix_matches, other_matches, rows, omitted, lowered = {}, {}, {}, 0, string.lower(text)
-local page = redis.call("HSCAN", shard.prefix .. ":" .. source, cursor, "MATCH", pattern, "COUNT", page_size)
+local lowercase_text = string.lower(text)
 
-local function add(group) rows[#rows + 1] = flatten(describe_group(shard, group)) end
+local function is_partial_match(group)
+  if group == "" then return false end -- The empty field of `paused` holds the queue's flags.
+  local is_exact = group == text or group == lowercase_text
+  return not is_exact and not get_parent_group(group)
+end
 
+-- Return the partial matches on a page of the scan, beginning with the names that start with the text.
+local function sort_matches(entries)
+  local matches = {}
+  local other_matches = {}
+  for group in each_pair(entries) do
+    if is_partial_match(group) then
+      local starts_with_text = string.lower(string.sub(group, 1, #text)) == lowercase_text
+      table.insert(starts_with_text and matches or other_matches, group)
+    end
+  end
+  for _, group in ipairs(other_matches) do table.insert(matches, group) end
+  return matches
+end
+
+local rows = {}
+local function add_row(group)
+  table.insert(rows, flatten(describe_group(shard, group)))
+end
+
+-- The first page of a search has the exact matches. They may not exist, so they don't count towards the limit.
 if source == "prio" and cursor == "0" then
-  add(text)
-  if lowered ~= text then add(lowered) end
+  add_row(text)
+  if lowercase_text ~= text then add_row(lowercase_text) end
 end
-local max_rows = #rows + limit -- Exact matches may not exist, so they do not count towards the limit.
-for index = 1, #page[2], 2 do
-  local group = page[2][index]
-  if group ~= "" and group ~= text and group ~= lowered and not get_parent_group(group) then
-    local matches = string.lower(string.sub(group, 1, #text)) == lowered and prefix_matches or other_matches
-    if #matches < limit then matches[#matches + 1] = group else omitted = omitted + 1 end
-  end
-end
-for _, matches in ipairs({ prefix_matches, other_matches }) do
-  for _, group in ipairs(matches) do
-    if #rows < max_rows then add(group) else omitted = omitted + 1 end
-  end
-end
-return { shard.now_ms, shard.size[source], page[1], omitted, rows }
+local source_key = shard.prefix .. ":" .. source
+local next_cursor, entries = unpack(redis.call("HSCAN", source_key, cursor, "MATCH", pattern, "COUNT", page_size))
+local matches = sort_matches(entries)
+local shown = math.min(limit, #matches)
+for index = 1, shown do add_row(matches[index]) end
+return { shard.now_ms, shard.size[source], next_cursor, #matches - shown, rows }

@@ -9,13 +9,16 @@
 --@include open_shard
 --@include describe_group
 --@include flatten
-local cursor, limit = ARGV[1], ARGV[2]
+--@include each_pair
+--@include count_held_groups
+local cursor = ARGV[1]
+local limit = ARGV[2]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
-  "unhandled",  "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local page = redis.call("HSCAN", shard.prefix .. ":paused", cursor, "COUNT", limit)
+  "unhandled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
+local next_cursor, entries = unpack(redis.call("HSCAN", shard.prefix .. ":paused", cursor, "COUNT", limit))
 local rows = {}
-for index = 1, #page[2], 2 do
+for group in each_pair(entries) do
   -- The empty field holds the queue's flags.
-  if page[2][index] ~= "" then table.insert(rows, flatten(describe_group(shard, page[2][index]))) end
+  if group ~= "" then table.insert(rows, flatten(describe_group(shard, group))) end
 end
-return { shard.now_ms, shard.size.paused - (shard.flags ~= "" and 1 or 0), page[1], rows }
+return { shard.now_ms, count_held_groups(shard), next_cursor, rows }

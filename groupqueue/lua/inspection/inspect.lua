@@ -37,7 +37,6 @@
 --@include read
 --@include try_read
 --@include describe_group
---@include has_flag
 --@include get_next_allowed_us
 --@include flatten
 --@include get_tier
@@ -48,138 +47,221 @@
 --@include count_runnable
 --@include read_topic_pauses
 --@lazy get_unhandled_topics
-local MAX_SCANNED, MAX_IN_FRONT = 2000, 100
+--@include each_pair
+--@include read_flagged_field
+local MAX_SCANNED = 2000
+local MAX_IN_FRONT = 100
 
-local limit, max_workers = tonumber(ARGV[1]), ARGV[2]
+local limit = tonumber(ARGV[1])
+local max_workers = ARGV[2]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "backlog", "stats", "workers", "dead", "scheduled", "unhandled",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
 local now = string.format("%.3f", shard.now)
-local TIER_NAMES = { [0] = "0", "1", "2", "3", "4" }
 
--- Count the leases per tier and describe the longest-running ones.
-local leased, leased_held, is_leased, rows, cursor, scanned = {}, {}, {}, {}, "0", 0
-repeat
-  local page = redis.call("HSCAN", prefix .. ":holders", cursor, "COUNT", "500")
-  cursor = page[1]
-  for index = 1, #page[2], 2 do
-    local group = page[2][index]
-    local token = read("GET", prefix .. ":lock:" .. group)
-    scanned = scanned + 1
-    if token then
-      local tier = get_tier(shard, group)
-      local due = redis.call("ZSCORE", prefix .. ":ready:" .. tier, group) or ""
-      leased[tier] = (leased[tier] or 0) + 1
-      is_leased[group] = true
-      if due == "inf" then leased_held[tier] = (leased_held[tier] or 0) + 1 end
-      table.insert(rows, { tonumber(token) or 0, group, tier, due })
+-- Scan `holders` for active leases.
+local function scan_leases()
+  local leases = {
+    list = {}, -- {group, token, tier, due} for each lease.
+    has_group = {},
+    count_by_tier = {},
+    held_by_tier = {}, -- The number of leased groups that are also paused.
+    scanned = 0,
+  }
+  local cursor = "0"
+  repeat
+    local holders
+    cursor, holders = unpack(redis.call("HSCAN", prefix .. ":holders", cursor, "COUNT", "500"))
+    for group in each_pair(holders) do
+      leases.scanned = leases.scanned + 1
+      local token = read("GET", prefix .. ":lock:" .. group)
+      if token then -- An expired lease is still in `holders`.
+        local tier = get_tier(shard, group)
+        local due = redis.call("ZSCORE", prefix .. ":ready:" .. tier, group) or ""
+        table.insert(leases.list, { group = group, token = tonumber(token) or 0, tier = tier, due = due })
+        leases.has_group[group] = true
+        leases.count_by_tier[tier] = (leases.count_by_tier[tier] or 0) + 1
+        if due == "inf" then leases.held_by_tier[tier] = (leases.held_by_tier[tier] or 0) + 1 end
+      end
+    end
+  until cursor == "0" or leases.scanned >= MAX_SCANNED
+  return leases
+end
+
+-- Describe the groups with the longest-running leases, which have the lowest tokens.
+local function describe_oldest_leases(leases)
+  table.sort(leases.list, function(a, b) return a.token < b.token end)
+  local rows = {}
+  for index = 1, math.min(limit, #leases.list) do
+    local lease = leases.list[index]
+    rows[index] = flatten(describe_group(shard, lease.group, lease.tier, lease.due))
+  end
+  return rows
+end
+
+-- Return {group, score, …} for a tier's first `count` groups in a range of scores.
+local function read_ready(tier, min_score, max_score, count)
+  local ready_key = prefix .. ":ready:" .. tier
+  return redis.call("ZRANGE", ready_key, min_score, max_score, "BYSCORE", "LIMIT", 0, count, "WITHSCORES")
+end
+
+-- Add to `rows` up to `limit` unleased groups from a reply of read_ready.
+local function add_unleased(rows, tier, entries, leases)
+  local added = 0
+  for group, due in each_pair(entries) do
+    if added == limit then break end
+    if not leases.has_group[group] then
+      table.insert(rows, flatten(describe_group(shard, group, tier, due)))
+      added = added + 1
     end
   end
-until cursor == "0" or scanned >= MAX_SCANNED
-table.sort(rows, function(a, b) return a[1] < b[1] end)
-local leased_rows = {}
-for index = 1, math.min(limit, #rows) do
-  leased_rows[index] = flatten(describe_group(shard, rows[index][2], rows[index][3], rows[index][4]))
 end
 
-local tiers, waiting, parked, held = {}, {}, {}, {}
--- Collect the unleased groups in a score range. Read `extra` more entries to make up for leased ones.
-local function collect(output, tier, min_score, max_score, extra)
-  local entries = redis.call("ZRANGE", prefix .. ":ready:" .. tier, min_score, max_score, "BYSCORE",
-    "LIMIT", 0, limit + extra, "WITHSCORES")
-  local count = 0
-  for index = 1, #entries, 2 do
-    if count == limit then break end
-    if not is_leased[entries[index]] then
-      table.insert(output, flatten(describe_group(shard, entries[index], tier, entries[index + 1])))
-      count = count + 1
+-- Return when a tier's longest-waiting group became due, or nil. `due_entries` lists the tier's first due groups.
+local function get_oldest_due_ms(tier, due_entries)
+  local _, first_score = unpack(due_entries, 1, 2)
+  if not first_score then return nil end
+  if tonumber(first_score) > 0 then return tonumber(first_score) end
+  -- Groups published with arrival "front" have the score 0, so use the publish times of their heads instead.
+  local _, first_ordinary_score = unpack(read_ready(tier, "(0", now, 1))
+  local oldest_ms = tonumber(first_ordinary_score or now)
+  local in_front = redis.call("ZRANGE", prefix .. ":ready:" .. tier, "-inf", 0, "BYSCORE", "LIMIT", 0, MAX_IN_FRONT)
+  for _, group in ipairs(in_front) do
+    local head = read("LINDEX", prefix .. ":q:" .. group, 0) or ""
+    local published_ms = tonumber(string.sub(head, PUBLISHED_START, PUBLISHED_END))
+    if published_ms then oldest_ms = math.min(oldest_ms, published_ms) end
+  end
+  return oldest_ms
+end
+
+-- Return an item of the reply's `tiers`.
+local function summarize_tier(tier, due_entries, leases, unhandled)
+  local ready_key = prefix .. ":ready:" .. tier
+  local due_since_ms = get_oldest_due_ms(tier, due_entries) or shard.now
+  -- Groups without a handler are parked, but still count towards the waiting time.
+  local unhandled_since_ms = unhandled.since_by_tier[tier] or shard.now
+  local wait_ms = shard.now - math.min(due_since_ms, unhandled_since_ms)
+  return {
+    tier = tonumber(tier),
+    groups = redis.call("ZCARD", ready_key),
+    due = redis.call("ZCOUNT", ready_key, "-inf", now),
+    leased = leases.count_by_tier[tier] or 0,
+    held = redis.call("ZCOUNT", ready_key, "+inf", "+inf") - (leases.held_by_tier[tier] or 0),
+    messages = tonumber(redis.call("HGET", prefix .. ":backlog", tier)) or 0,
+    wait_ms = math.max(0, math.floor(wait_ms)),
+  }
+end
+
+-- Return the reply's `tiers`, `waiting` and `parked`, and the number of due groups in all tiers.
+local function inspect_ready_sets(leases, unhandled)
+  local ready = { tiers = {}, waiting = {}, parked = {}, due_count = 0 }
+  for _, tier in ipairs({ "4", "3", "2", "1", "0" }) do
+    local due_entries = read_ready(tier, "-inf", now, limit)
+    local summary = summarize_tier(tier, due_entries, leases, unhandled)
+    table.insert(ready.tiers, flatten(summary))
+    ready.due_count = ready.due_count + summary.due
+    add_unleased(ready.waiting, tier, due_entries, leases)
+    -- Leased groups have scores in the future too, so read enough entries to make up for them.
+    local future_entries = read_ready(tier, "(" .. now, "(+inf", limit + summary.leased)
+    add_unleased(ready.parked, tier, future_entries, leases)
+  end
+  return ready
+end
+
+-- Return the names of the halted and the paused groups, and where the scan stopped. This reads `paused` rather than
+-- the ready sets, which have no empty groups.
+local function scan_held()
+  local held = { halted = {}, paused = {}, cursor = "0" }
+  repeat
+    local next_cursor, entries = unpack(redis.call("HSCAN", prefix .. ":paused", held.cursor, "COUNT", "500"))
+    held.cursor = next_cursor
+    for group, record in each_pair(entries) do
+      local is_halted = string.sub(record, 1, 6) == "halted"
+      -- The empty field holds the queue's flags.
+      if group ~= "" then table.insert(is_halted and held.halted or held.paused, group) end
+    end
+  until held.cursor == "0" or #held.halted + #held.paused >= MAX_SCANNED
+  return held
+end
+
+-- Describe up to `limit` held groups. Halted groups come first, since they need an operator's attention.
+local function describe_held(held)
+  local rows = {}
+  for _, groups in ipairs({ held.halted, held.paused }) do
+    for _, group in ipairs(groups) do
+      if #rows >= limit then return rows end
+      table.insert(rows, flatten(describe_group(shard, group)))
     end
   end
-  return entries
+  return rows
 end
 
--- Return when a tier's longest-waiting group became due. Groups published with arrival "front" have the score
--- 0, so use their head's publish time instead, for up to 100 of them.
-local function get_oldest_due_ms(ready, oldest)
-  local oldest_ms = tonumber(oldest or "")
-  if not oldest_ms or oldest_ms > 0 then return oldest_ms end
-  local since = tonumber(redis.call("ZRANGE", ready, "(0", now, "BYSCORE", "LIMIT", 0, 1, "WITHSCORES")[2] or now)
-  for _, group in ipairs(redis.call("ZRANGE", ready, "-inf", 0, "BYSCORE", "LIMIT", 0, MAX_IN_FRONT)) do
-    local head = read("LINDEX", prefix .. ":q:" .. group, 0)
-    since = math.min(since, tonumber(string.sub(head or "", PUBLISHED_START, PUBLISHED_END)) or since)
+local function list_workers()
+  local workers = {}
+  local heartbeats = redis.call("ZRANGE", prefix .. ":workers", "-inf", "+inf", "BYSCORE",
+    "LIMIT", "0", max_workers, "WITHSCORES")
+  for id, seen_ms in each_pair(heartbeats) do
+    local fields = read("HGETALL", prefix .. ":worker:" .. id)
+    table.insert(workers, flatten({ id = id, seen_ms = seen_ms, fields = fields }))
   end
-  return since
+  return workers
 end
 
--- Groups without a handler are parked but still count towards the waiting time.
-local topics, since_by_tier, pause_counts = {}, {}, {}
-if shard.size.unhandled > 0 then topics, since_by_tier, pause_counts = get_unhandled_topics(shard) end
-local total_due = 0
-for tier = 4, 0, -1 do
-  local name = TIER_NAMES[tier]
-  local ready = prefix .. ":ready:" .. name
-  local due = collect(waiting, name, "-inf", now, 0)
-  collect(parked, name, "(" .. now, "(+inf", leased[name] or 0)
-  local since = math.min(get_oldest_due_ms(ready, due[2]) or math.huge, since_by_tier[name] or math.huge)
-  local due_count = redis.call("ZCOUNT", ready, "-inf", now)
-  total_due = total_due + due_count
-  table.insert(tiers, flatten({
-    tier = tier, groups = redis.call("ZCARD", ready), due = due_count,
-    leased = leased[name] or 0, held = redis.call("ZCOUNT", ready, "+inf", "+inf") - (leased_held[name] or 0),
-    messages = tonumber(redis.call("HGET", prefix .. ":backlog", name) or "0") or 0,
-    wait_ms = since < math.huge and math.max(0, math.floor(shard.now - since)) or 0,
-  }))
-end
-
--- Read `paused` directly, because empty groups are not in a ready set. List halted groups first, since they
--- need an operator's attention.
-local halted, paused = {}, {}
-cursor = "0"
-repeat
-  local page = redis.call("HSCAN", prefix .. ":paused", cursor, "COUNT", "500")
-  cursor = page[1]
-  for index = 1, #page[2], 2 do
-    local is_halted = string.sub(page[2][index + 1], 1, 6) == "halted"
-    local group = page[2][index]
-    -- The empty field holds the queue's flags.
-    if group ~= "" then table.insert(is_halted and halted or paused, group) end
+local function list_lost_workers()
+  local workers = {}
+  local heartbeats = try_read("ZRANGE", prefix .. ":workers:lost", "+inf", "-inf", "BYSCORE", "REV",
+    "LIMIT", "0", max_workers, "WITHSCORES") or {}
+  for id, seen_ms in each_pair(heartbeats) do
+    local fields = try_read("HGETALL", prefix .. ":worker:" .. id) or {}
+    -- Skip a worker whose status has expired, or that has registered again.
+    if #fields > 0 and not redis.call("ZSCORE", prefix .. ":workers", id) then
+      table.insert(workers, flatten({ id = id, seen_ms = seen_ms, fields = fields }))
+    end
   end
-until cursor == "0" or #halted + #paused >= MAX_SCANNED
-for index = 1, math.min(limit, #halted + #paused) do
-  held[index] = flatten(describe_group(shard, halted[index] or paused[index - #halted]))
+  return workers
 end
 
-local workers = {}
-local registered = redis.call("ZRANGE", prefix .. ":workers", "-inf", "+inf", "BYSCORE", "LIMIT", "0", max_workers,
-  "WITHSCORES")
-for index = 1, #registered, 2 do
-  table.insert(workers, flatten({ id = registered[index], seen_ms = registered[index + 1],
-    fields = read("HGETALL", prefix .. ":worker:" .. registered[index]) }))
+local function count_live_workers()
+  if shard.size.workers == 0 then return 0 end
+  local min_score = string.format("(%.0f", shard.now_ms - HEARTBEAT_TIMEOUT_MS)
+  return redis.call("ZCOUNT", prefix .. ":workers", min_score, "+inf")
 end
-local lost_workers = {}
-local lost = try_read("ZRANGE", prefix .. ":workers:lost", "+inf", "-inf", "BYSCORE", "REV", "LIMIT", "0", max_workers,
-  "WITHSCORES") or {}
-for index = 1, #lost, 2 do
-  local fields = try_read("HGETALL", prefix .. ":worker:" .. lost[index]) or {}
-  if #fields > 0 and not redis.call("ZSCORE", prefix .. ":workers", lost[index]) then
-    table.insert(lost_workers, flatten({ id = lost[index], seen_ms = lost[index + 1], fields = fields }))
-  end
-end
+
+local leases = scan_leases()
+local unhandled = { topics = {}, since_by_tier = {}, pause_counts = {} }
+if shard.size.unhandled > 0 then unhandled = get_unhandled_topics(shard) end
+local ready = inspect_ready_sets(leases, unhandled)
+local held = scan_held()
 local _, data_lost_ms = read_data_loss(shard)
 return flatten({
-  lost_workers = lost_workers, data_lost_ms = data_lost_ms, replayed = count_replayed(shard),
-  scheduled = shard.size.scheduled, topic_pauses = read_topic_pauses(shard), pause_counts = pause_counts,
-  eviction = read_eviction(shard),
+  now_ms = shard.now_ms,
+  tiers = ready.tiers,
+  waiting = ready.waiting,
+  leased = describe_oldest_leases(leases),
+  parked = ready.parked,
+  held = describe_held(held),
+  workers = list_workers(),
+  lost_workers = list_lost_workers(),
+  worker_count = shard.size.workers,
+  workers_alive = count_live_workers(),
+  counters = redis.call("HGETALL", prefix .. ":stats"),
+  leases_seen = leases.scanned,
+  halted = #held.halted,
+  held_cursor = held.cursor,
+  dead_letters = shard.size.dead,
+  scheduled = shard.size.scheduled,
   overdue = redis.call("ZCOUNT", prefix .. ":scheduled", "-inf", now),
-  runnable = count_runnable(shard, total_due),
-  now_ms = shard.now_ms, tiers = tiers, waiting = waiting, leased = leased_rows, parked = parked, held = held,
-  workers = workers, counters = redis.call("HGETALL", prefix .. ":stats"), leases_seen = scanned,
-  halted = #halted, held_cursor = cursor, dead_letters = shard.size.dead, snoozed = summarize_snoozes(shard),
-  stopped = has_flag(shard, "stopped") and redis.call("HGET", prefix .. ":meta", "stopped") or "",
-  rate = has_flag(shard, "rates") and redis.call("HGET", prefix .. ":rates", "") or "", unhandled = topics,
-  queue_free_us = get_next_allowed_us(shard, ""), last_token = try_read("GET", prefix .. ":fence") or "",
-  worker_count = shard.size.workers, workers_alive = shard.size.workers > 0
-    and redis.call("ZCOUNT", prefix .. ":workers", string.format("(%.0f", shard.now_ms - HEARTBEAT_TIMEOUT_MS),
-      "+inf") or 0,
+  runnable = count_runnable(shard, ready.due_count),
+  stopped = read_flagged_field(shard, "stopped", "meta", "stopped"),
+  rate = read_flagged_field(shard, "rates", "rates", ""),
+  queue_free_us = get_next_allowed_us(shard, ""),
+  unhandled = unhandled.topics,
+  topic_pauses = read_topic_pauses(shard),
+  pause_counts = unhandled.pause_counts,
+  snoozed = summarize_snoozes(shard),
+  last_token = try_read("GET", prefix .. ":fence") or "",
+  data_lost_ms = data_lost_ms,
+  replayed = count_replayed(shard),
+  eviction = read_eviction(shard),
 })

@@ -18,37 +18,107 @@
 --@include get_parent_group
 --@include get_snooze_member
 --@include get_tier
-local MAX_FAILED_GROUPS = 1000
 --@include is_waiting_for_slot
-local MAX_GROUPS, MAX_ERROR_PAGES, MAX_HEAD_BYTES, MAX_READ_BYTES = 100, 20, 16384, 16777216
+--@include each_pair
+local MAX_GROUPS = 100
+local MAX_FAILED_GROUPS = 1000
+local MAX_ERROR_PAGES = 20
+local MAX_HEAD_BYTES = 16384
+local MAX_READ_BYTES = 16777216
 
 local age_ms = tonumber(ARGV[1])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
   "unhandled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, rows, seen, bytes = shard.prefix, {}, {}, 0
+local prefix = shard.prefix
+local rows = {}
+local is_examined = {}
+local bytes_read = 0
 
-local function examine(group, is_first)
-  if not group or seen[group] or (bytes > MAX_READ_BYTES and not is_first) then return end
+-- Return a group's first message, or "".
+local function read_head(group)
   local head = try_read("LINDEX", prefix .. ":q:" .. group, "0") or ""
-  local published_ms = tonumber(string.sub(head, PUBLISHED_START, PUBLISHED_END)) or shard.now_ms
-  seen[group], bytes = true, bytes + #head
-  if head == "" or (shard.now_ms - published_ms < age_ms and not is_first) then return end
-  local tail = redis.call("LINDEX", prefix .. ":q:" .. group, "-1")
-  bytes = bytes + #tail
-  rows[#rows + 1] = { flatten(describe_group(shard, group)), string.sub(tail, 1, HEADER_LENGTH),
-    tonumber(try_read("ZSCORE", prefix .. ":deep", group) or "0"), #head <= MAX_HEAD_BYTES and head or "" }
+  bytes_read = bytes_read + #head
+  return head
 end
 
-local function read_first(name, ...)
+local function add_row(group, head)
+  local tail = redis.call("LINDEX", prefix .. ":q:" .. group, "-1")
+  bytes_read = bytes_read + #tail
+  local summary = flatten(describe_group(shard, group))
+  local recorded_depth = tonumber(try_read("ZSCORE", prefix .. ":deep", group) or "0")
+  if #head > MAX_HEAD_BYTES then head = "" end
+  table.insert(rows, { summary, string.sub(tail, 1, HEADER_LENGTH), recorded_depth, head })
+end
+
+-- Report a group regardless of its head's age and of the byte limit.
+local function report(group)
+  if is_examined[group] then return end
+  is_examined[group] = true
+  local head = read_head(group)
+  if head ~= "" then add_row(group, head) end
+end
+
+-- Report a group if its head was published at least age_ms ago.
+local function report_if_old(group)
+  if is_examined[group] or bytes_read > MAX_READ_BYTES then return end
+  is_examined[group] = true
+  local head = read_head(group)
+  if head == "" then return end
+  local published_ms = tonumber(string.sub(head, PUBLISHED_START, PUBLISHED_END)) or shard.now_ms
+  if shard.now_ms - published_ms >= age_ms then add_row(group, head) end
+end
+
+-- Run ZRANGE on one of the shard's keys. A key of the wrong type counts as empty.
+local function read_range(name, ...)
   local key = prefix .. ":" .. name
-  return try_read("ZCARD", key) and redis.call("ZRANGE", key, ...) or {}
+  if not try_read("ZCARD", key) then return {} end
+  return redis.call("ZRANGE", key, ...)
+end
+
+local function report_longest_waiting(tier)
+  -- Groups at the front have the score 0 and are claimed in order of name, so the last one waits longest.
+  local last_in_front = read_range("ready:" .. tier, "0", "-inf", "BYSCORE", "REV", "LIMIT", "0", "1")[1]
+  if last_in_front then report(last_in_front) end
+  -- Of the other due groups, report the first that only lacks a worker.
+  local due = read_range("ready:" .. tier, "(0", format_score(shard.now), "BYSCORE", "LIMIT", "0", MAX_GROUPS)
+  for _, group in ipairs(due) do
+    if not is_waiting_for_slot(shard, group) then
+      report(group)
+      break
+    end
+  end
+end
+
+local function examine_timed_out_groups()
+  local cursor = "0"
+  local timeouts = 0
+  for _ = 1, MAX_ERROR_PAGES do
+    local errors
+    cursor, errors = unpack(redis.call("HSCAN", prefix .. ":errors", cursor, "COUNT", "1000"))
+    for group, text in each_pair(errors) do
+      if timeouts < MAX_GROUPS and string.find(text, "^HandlerTimeout: ") then
+        timeouts = timeouts + 1
+        report_if_old(group)
+      end
+    end
+    if cursor == "0" then break end
+  end
+end
+
+-- Examine the groups on the first page of a hash, and the parents of any subgroups among them.
+local function examine_groups_in(hash)
+  local _, entries = unpack(redis.call("HSCAN", prefix .. ":" .. hash, "0", "COUNT", MAX_GROUPS))
+  for group in each_pair(entries) do
+    report_if_old(group)
+    local parent = get_parent_group(group)
+    if parent then report_if_old(parent) end
+  end
 end
 
 local function is_snoozing(group)
-  if redis.call("EXISTS", prefix .. ":snoozed") == 0 or bytes > MAX_READ_BYTES then return false end
-  local head = try_read("LINDEX", prefix .. ":q:" .. group, "0") or ""
-  bytes = bytes + #head
-  return try_read("ZSCORE", prefix .. ":snoozed", get_snooze_member(shard, group, head))
+  if redis.call("EXISTS", prefix .. ":snoozed") == 0 or bytes_read > MAX_READ_BYTES then return false end
+  local member = get_snooze_member(shard, group, read_head(group))
+  return try_read("ZSCORE", prefix .. ":snoozed", member) ~= false
 end
 
 local function is_backing_off(group)
@@ -57,56 +127,42 @@ local function is_backing_off(group)
   return due and tonumber(due) > shard.now
 end
 
--- Return nil unless the group's head first failed at least age_ms ago, and is still being retried.
+-- Return a "failing message" of the reply, given the entry of a group or subgroup in `failures`. Return nil unless its
+-- head first failed at least age_ms ago, and is still being retried.
 local function describe_failing(group, failures)
   local first_ms = tonumber(string.match(failures, " (%d+)$") or "")
   if not first_ms or shard.now_ms - first_ms < age_ms then return nil end
-  local name = get_parent_group(group) or group
-  local pauses = redis.call("HMGET", prefix .. ":paused", group, name)
-  if pauses[1] or pauses[2] then return nil end
+  local reported_name = get_parent_group(group) or group
+  local own_pause, parent_pause = unpack(redis.call("HMGET", prefix .. ":paused", group, reported_name))
+  if own_pause or parent_pause then return nil end
   if redis.call("HEXISTS", prefix .. ":unhandled", group) == 1 or is_snoozing(group) then return nil end
-  local last_ms, label = string.match(try_read("HGET", prefix .. ":details", group) or "", "^(%d+) ([^\n]*)")
-  -- A retry that is due or running may succeed, so its time doesn't count.
-  local until_ms = tonumber(last_ms or "") or first_ms
+
+  local details = try_read("HGET", prefix .. ":details", group) or ""
+  local last_ms, label = string.match(details, "^(%d+) ([^\n]*)")
+  -- A retry that is due or running may succeed, so the time since the last failure only counts during a backoff.
+  local until_ms = tonumber(last_ms or first_ms)
   if is_backing_off(group) then until_ms = shard.now_ms end
-  return { name, label or "", try_read("LLEN", prefix .. ":q:" .. group) or 0, first_ms, until_ms - first_ms }
+  local depth = try_read("LLEN", prefix .. ":q:" .. group) or 0
+  return { reported_name, label or "", depth, first_ms, until_ms - first_ms }
 end
 
-for tier = 0, 4 do
-  -- Groups at the front have the score 0 and are claimed in order of name, so the last one waits longest.
-  examine(read_first("ready:" .. tier, "0", "-inf", "BYSCORE", "REV", "LIMIT", "0", "1")[1], true)
-  local due = read_first("ready:" .. tier, "(0", format_score(shard.now), "BYSCORE", "LIMIT", "0", MAX_GROUPS)
-  for _, group in ipairs(due) do
-    if not is_waiting_for_slot(shard, group) then
-      examine(group, true)
-      break
-    end
+local function list_failing_messages()
+  local messages = {}
+  local _, entries = unpack(redis.call("HSCAN", prefix .. ":failures", "0", "COUNT", MAX_FAILED_GROUPS))
+  for group, failures in each_pair(entries) do
+    local message = describe_failing(group, failures)
+    if message then table.insert(messages, message) end
   end
+  return messages
 end
-local cursor, timeouts = "0", 0
-for _ = 1, MAX_ERROR_PAGES do
-  local page = redis.call("HSCAN", prefix .. ":errors", cursor, "COUNT", "1000")
-  for index = 2, #page[2], 2 do
-    if string.sub(page[2][index], 1, 16) == "HandlerTimeout: " and timeouts < MAX_GROUPS then
-      timeouts = timeouts + 1
-      examine(page[2][index - 1])
-    end
-  end
-  cursor = page[1]
-  if cursor == "0" then break end
+
+for tier = 0, 4 do report_longest_waiting(tier) end
+examine_timed_out_groups()
+for _, id_and_group in ipairs(read_range("quarantine", 0, MAX_GROUPS - 1)) do
+  report_if_old(string.sub(id_and_group, ID_LENGTH + 1))
 end
-for _, member in ipairs(read_first("quarantine", 0, MAX_GROUPS - 1)) do examine(string.sub(member, ID_LENGTH + 1)) end
-for _, group in ipairs(read_first("deep", 0, MAX_GROUPS - 1, "REV")) do examine(group) end
-for _, name in ipairs({ "holders", "paused" }) do
-  local page = redis.call("HSCAN", prefix .. ":" .. name, "0", "COUNT", MAX_GROUPS)[2]
-  for index = 1, #page, 2 do
-    examine(page[index])
-    examine(get_parent_group(page[index]))
-  end
-end
-local failing = {}
-local failed = redis.call("HSCAN", prefix .. ":failures", "0", "COUNT", MAX_FAILED_GROUPS)[2]
-for index = 1, #failed, 2 do
-  failing[#failing + 1] = describe_failing(failed[index], failed[index + 1])
-end
-return { shard.now_ms, rows, failing }
+local largest_groups = read_range("deep", 0, MAX_GROUPS - 1, "REV")
+for _, group in ipairs(largest_groups) do report_if_old(group) end
+examine_groups_in("holders")
+examine_groups_in("paused")
+return { shard.now_ms, rows, list_failing_messages() }

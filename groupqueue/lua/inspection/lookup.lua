@@ -16,13 +16,20 @@
 --@include read
 --@include parse_scheduled_group
 --@include read_dead_letters
+--@include each_pair
 -- Reading a message costs about as much as scanning this many bytes of history.
-local SCHEDULED_COST_BYTES, DEAD_COST_BYTES = 1000, 2500
+local SCHEDULED_COST_BYTES = 1000
+local DEAD_COST_BYTES = 2500
 local CHUNK_SIZE = 64 -- Covers the pages that append_history may merge between two calls.
 local MIN_ID_LENGTH = 8
 
-local group, text, limit, max_bytes = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
-local scheduled_cursor, dead_cursor, history_cursor = ARGV[5], ARGV[6], ARGV[7]
+local group = ARGV[1]
+local text = ARGV[2]
+local limit = tonumber(ARGV[3])
+local max_bytes = tonumber(ARGV[4])
+local scheduled_cursor = ARGV[5]
+local dead_cursor = ARGV[6]
+local history_cursor = ARGV[7]
 local shard = open_shard(KEYS[1], { "scheduled", "scheduled:data", "dead" })
 local prefix = shard.prefix
 
@@ -30,27 +37,38 @@ local function contains_text(value)
   return text ~= "" and string.find(string.lower(value), text, 1, true)
 end
 
-local function classify(name, id)
-  if name == group then return "exact" end
-  local is_id = #text >= MIN_ID_LENGTH
-    and (string.sub(id, 1, #text) == text or string.sub(id, ID_LENGTH - #text + 1, ID_LENGTH) == text)
-  return (is_id or contains_text(name)) and "partial"
+local function matches_id(id)
+  if #text < MIN_ID_LENGTH then return false end
+  return string.sub(id, 1, #text) == text or string.sub(id, ID_LENGTH - #text + 1, ID_LENGTH) == text
 end
 
--- Each reader passes the matches in one chunk to `add`, and returns the next cursor and the bytes read.
+-- Return the kind of match that a message is: "exact", "partial" or nil. `id` may be a whole element.
+local function classify(message_group, id)
+  if message_group == group then return "exact" end
+  if matches_id(id) or contains_text(message_group) then return "partial" end
+  return nil
+end
+
+-- Each reader calls add(kind, row) for the matches in one chunk. It returns the next cursor, or "" at the end, and
+-- the cost of the chunk in bytes.
 local function read_scheduled(cursor, add)
-  local page, bytes = redis.call("HSCAN", prefix .. ":scheduled:data", cursor, "COUNT", CHUNK_SIZE), 0
-  for index = 1, #page[2], 2 do
-    local id, data = page[2][index], page[2][index + 1]
+  local next_cursor, entries = unpack(redis.call("HSCAN", prefix .. ":scheduled:data", cursor, "COUNT", CHUNK_SIZE))
+  local bytes = 0
+  for id, data in each_pair(entries) do
     local kind = classify(parse_scheduled_group(data), id)
-    if kind then add(kind, { id, redis.call("ZSCORE", prefix .. ":scheduled", id) or "0", data }) end
+    if kind then
+      local due = redis.call("ZSCORE", prefix .. ":scheduled", id) or "0"
+      add(kind, { id, due, data })
+    end
     bytes = bytes + #data + SCHEDULED_COST_BYTES
   end
-  return page[1] == "0" and "" or page[1], bytes
+  if next_cursor == "0" then return "", bytes end
+  return next_cursor, bytes
 end
 
 local function read_dead(cursor, add)
-  local entries, bytes, next_cursor = read_dead_letters(shard, cursor, "-", CHUNK_SIZE, true)
+  local newest_first = true
+  local entries, bytes, next_cursor = read_dead_letters(shard, cursor, "-", CHUNK_SIZE, newest_first)
   for _, entry in ipairs(entries) do
     local kind = classify(entry.fields.group or "", entry.fields.element or "")
     if kind then add(kind, entry) end
@@ -61,37 +79,55 @@ end
 local function read_history(cursor, add)
   local pages = redis.call("ZRANGE", prefix .. ":history", cursor, "-inf", "BYSCORE", "REV",
     "LIMIT", "0", CHUNK_SIZE, "WITHSCORES")
-  local needle, bytes = "\253" .. group .. "\254", 0
-  for index = 1, #pages, 2 do
-    local page = pages[index]
-    if group == "" or string.find(page, needle, 1, true) then
+  local group_field = "\253" .. group .. "\254" -- How an entry starts; see core/message_history.py.
+  local bytes = 0
+  local last_score
+  for page, score in each_pair(pages) do
+    if group == "" or string.find(page, group_field, 1, true) then
       add("exact", page)
     elseif contains_text(page) then
       add("partial", page)
     end
     bytes = bytes + #page
+    last_score = score
   end
-  return #pages == 2 * CHUNK_SIZE and "(" .. pages[#pages] or "", bytes
+  local is_last_chunk = #pages / 2 < CHUNK_SIZE
+  if is_last_chunk then return "", bytes end
+  return "(" .. last_score, bytes
 end
 
+-- Read a source until it ends, has cost max_bytes or has too many exact matches. Return its part of the reply.
 local function scan(reader, cursor)
-  local rows, counts, bytes = {}, { exact = 0, partial = 0 }, 0
+  local rows = {}
+  local counts = { exact = 0, partial = 0 }
   local function add(kind, row)
     counts[kind] = counts[kind] + 1
-    if counts[kind] <= limit or group == "" then rows[#rows + 1] = row end
+    -- Without a group, the caller wants every page of the history, so nothing before the cursor may be omitted.
+    if counts[kind] <= limit or group == "" then table.insert(rows, row) end
   end
+
+  local bytes = 0
   while cursor ~= "" and bytes < max_bytes and counts.exact <= limit do
     local chunk_bytes
     cursor, chunk_bytes = reader(cursor, add)
     bytes = bytes + chunk_bytes
   end
-  return { cursor, counts.exact + counts.partial - #rows, rows }
+  local omitted = counts.exact + counts.partial - #rows
+  return { cursor, omitted, rows }
 end
 
-local oldest_us, limits
-if history_cursor ~= "" and read("ZCARD", prefix .. ":history") > 0 then
-  oldest_us = string.match(redis.call("ZRANGE", prefix .. ":history", "0", "0")[1], "\252(%d+)")
-  limits = string.match(read("GET", prefix .. ":history:state") or "", " (%d+ %d+ [01])$")
+-- Return the time of the history's oldest entry in µs, and the history's limits. Unknown values are "".
+local function describe_history()
+  if history_cursor == "" or read("ZCARD", prefix .. ":history") == 0 then return "", "" end
+  local oldest_page = redis.call("ZRANGE", prefix .. ":history", "0", "0")[1]
+  local oldest_us = string.match(oldest_page, "\252(%d+)") -- Byte 252 precedes a time; see core/message_history.py.
+  local state = read("GET", prefix .. ":history:state") or ""
+  local limits = string.match(state, " (%d+ %d+ [01])$") -- The state ends with the limits; see open_history.
+  return oldest_us or "", limits or ""
 end
-return { shard.now_ms, oldest_us or "", limits or "", scan(read_scheduled, scheduled_cursor),
-  scan(read_dead, dead_cursor), scan(read_history, history_cursor) }
+
+local oldest_us, history_limits = describe_history()
+local scheduled = scan(read_scheduled, scheduled_cursor)
+local dead = scan(read_dead, dead_cursor)
+local history = scan(read_history, history_cursor)
+return { shard.now_ms, oldest_us, history_limits, scheduled, dead, history }

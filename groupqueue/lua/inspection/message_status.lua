@@ -16,33 +16,46 @@
 --@include get_lease_name
 --@include get_batch_size
 --@include get_failure_count
+--@include is_halted_group
 local shard = open_shard(KEYS[1], { "failures", "errors", "paused", "scheduled:data" })
 local prefix = shard.prefix
 reset_read_budget(shard)
 
-local function get_status(group, id)
-  group = get_lease_name(shard, group, id)
-  local position, is_complete = find_in_group(shard, group, id)
-  if not position then
-    if redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1 then return "waiting", "" end
-    local outcome, owner = string.match(try_read("GET", prefix .. ":receipt:" .. id) or "", "^(%a+) (.*)$")
-    return owner == group and outcome or is_complete and "gone" or "unknown", ""
-  end
+-- Return the status of a message that wasn't found in its group. `is_complete` says whether all of the group was read.
+local function get_missing_status(group, id, is_complete)
+  if redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1 then return "waiting" end
+  local receipt = try_read("GET", prefix .. ":receipt:" .. id) or ""
+  local outcome, receipt_group = string.match(receipt, "^(%a+) (.*)$")
+  if receipt_group == group then return outcome end
+  return is_complete and "gone" or "unknown"
+end
+
+-- Return the status of the message at a position in its group, where 1 is the head.
+local function get_queued_status(group, position)
   local is_leased = redis.call("EXISTS", prefix .. ":lock:" .. group) == 1
-  local status = is_leased and position <= get_batch_size(shard, group) and "trying" or "waiting"
-  if position > 1 then return status, "" end
-  if status == "waiting" then
-    local pause_record = redis.call("HGET", prefix .. ":paused", group) or ""
-    status = string.sub(pause_record, 1, 6) == "halted" and "halted"
-      or get_failure_count(shard, group) ~= "0" and "retried" or status
-  end
-  return status, redis.call("HGET", prefix .. ":errors", group) or ""
+  if is_leased and position <= get_batch_size(shard, group) then return "trying" end
+  if position > 1 then return "waiting" end
+  if is_halted_group(shard, group) then return "halted" end
+  if get_failure_count(shard, group) ~= "0" then return "retried" end
+  return "waiting"
+end
+
+-- Return {status, last error}.
+local function describe_message(group, id)
+  local name = get_lease_name(shard, group, id)
+  local position, is_complete = find_in_group(shard, name, id)
+  if not position then return { get_missing_status(name, id, is_complete), "" } end
+  local last_error = ""
+  if position == 1 then last_error = redis.call("HGET", prefix .. ":errors", name) or "" end -- Only a head has one.
+  return { get_queued_status(name, position), last_error }
 end
 
 local statuses = {}
 for offset = 2, #ARGV, 2 do
   if shard.read_budget <= 0 or shard.read_budget_bytes <= 0 then break end
   shard.read_budget = shard.read_budget - 1
-  statuses[#statuses + 1] = { get_status(ARGV[offset], ARGV[offset + 1]) }
+  local group = ARGV[offset]
+  local id = ARGV[offset + 1]
+  table.insert(statuses, describe_message(group, id))
 end
 return statuses

@@ -11,19 +11,31 @@
 --@include read
 --@include try_read
 --@include get_width
-local group, start, limit = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+local group = ARGV[1]
+local start = tonumber(ARGV[2])
+local limit = tonumber(ARGV[3])
 local shard = open_shard(KEYS[1], { "paused" })
 local prefix = shard.prefix
-local list, slots_key, stop = prefix .. ":q:" .. group, prefix .. ":places:" .. group, start + limit - 1
-local depth, started, elements = read("LLEN", list), 0, {}
-if get_width(shard, group) then started = try_read("ZCARD", slots_key) or 0 end
-if start < started then
-  for _, name in ipairs(redis.call("ZRANGE", slots_key, format_int(start), format_int(stop))) do
-    elements[#elements + 1] = read("LINDEX", prefix .. ":q:" .. name, 0) or nil
+local list = prefix .. ":q:" .. group
+local slots_key = prefix .. ":places:" .. group
+local list_length = read("LLEN", list)
+local subgroup_count = 0
+if get_width(shard, group) then subgroup_count = try_read("ZCARD", slots_key) or 0 end
+
+-- The positions count the subgroups first, which have one message each, and then the group's own list.
+local stop = start + limit - 1
+local elements = {}
+if start < subgroup_count then
+  for _, subgroup in ipairs(redis.call("ZRANGE", slots_key, format_int(start), format_int(stop))) do
+    local element = read("LINDEX", prefix .. ":q:" .. subgroup, 0)
+    if element then table.insert(elements, element) end
   end
 end
-if stop >= started then
-  local waiting = redis.call("LRANGE", list, format_int(math.max(0, start - started)), format_int(stop - started))
-  for _, element in ipairs(waiting) do elements[#elements + 1] = element end
+if stop >= subgroup_count then
+  local list_start = math.max(0, start - subgroup_count)
+  local list_stop = stop - subgroup_count
+  for _, element in ipairs(redis.call("LRANGE", list, format_int(list_start), format_int(list_stop))) do
+    table.insert(elements, element)
+  end
 end
-return { depth + started, elements }
+return { subgroup_count + list_length, elements }

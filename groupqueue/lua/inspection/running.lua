@@ -9,12 +9,15 @@
 -- Invariants: read-only.
 --@include open_shard
 --@include try_read
-local bytes_left, count = tonumber(ARGV[1]), tonumber(ARGV[2])
+local bytes_left = tonumber(ARGV[1])
+local count = tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], {})
 local rows = {}
 for index = 1, count do
-  local status_key = shard.prefix .. ":worker:" .. ARGV[2 + index]
-  local call_count, report = try_read("HGET", status_key .. ":calls", "count"), nil
+  local worker = ARGV[2 + index]
+  local status_key = shard.prefix .. ":worker:" .. worker
+  local call_count = try_read("HGET", status_key .. ":calls", "count")
+  local report
   if not call_count then
     report = try_read("HGET", status_key, "running")
   elseif bytes_left > 0 then

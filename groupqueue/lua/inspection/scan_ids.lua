@@ -12,6 +12,9 @@
 -- Invariants: read-only. A call stops after about 2,000 messages or 4 MB.
 --@include open_shard
 --@include read_id_page
-local source, count = ARGV[1], tonumber(ARGV[2])
+local FIRST_ITEM_OFFSET = 3
+
+local source = ARGV[1]
+local count = tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "paused", "dead", "scheduled:data" })
-return read_id_page(shard, source, count, 3)
+return read_id_page(shard, source, count, FIRST_ITEM_OFFSET)

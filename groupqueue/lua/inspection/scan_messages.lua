@@ -18,89 +18,129 @@
 --@include try_read
 --@include parse_scheduled_group
 --@include read_dead_letters
+--@include is_halted_group
+--@include each_pair
 local CHUNK_SIZE = 8 -- Small, because messages can be large.
+local SCHEDULED_HEADER_LENGTH = 10 -- What precedes the group and the element; see encode_scheduled.
 local HASHES = { halted = ":paused", queued = ":prio", scheduled = ":scheduled:data" }
 
-local source, limit = ARGV[1], tonumber(ARGV[2])
-local cursor, following = ARGV[3], ARGV[4]
-local name, unread = ARGV[5], tonumber(ARGV[6])
+local source = ARGV[1]
+local limit = tonumber(ARGV[2])
+-- Where the scan stands. A call can stop within a page of a hash, and even within one group's list.
+local position = { cursor = ARGV[3], following = ARGV[4], name = ARGV[5], unread = tonumber(ARGV[6]) }
 local shard = open_shard(KEYS[1], { "prio", "paused", "dead", "scheduled:data" })
-local prefix, rows = shard.prefix, {}
+local prefix = shard.prefix
+local rows = {}
 reset_read_budget(shard)
 
 local function has_room()
   return #rows < limit and shard.read_budget > 0 and shard.read_budget_bytes > 0
 end
 
-local function add(group, element, entry)
-  rows[#rows + 1] = { group, element, entry or "" }
+local function get_chunk_size()
+  return math.min(CHUNK_SIZE, limit - #rows)
+end
+
+local function add_row(group, element, entry_id)
+  table.insert(rows, { group, element, entry_id or "" })
   shard.read_budget_bytes = shard.read_budget_bytes - #element
 end
 
-local function pause_scan()
-  return { rows, { cursor, following, name, unread } }
-end
-
+-- Read dead letters while there is room. Return whether the scan is finished.
 local function scan_dead_letters()
+  local newest_first = true
   while has_room() do
-    local count = math.min(CHUNK_SIZE, limit - #rows)
-    local start = cursor == "0" and "+" or "(" .. cursor
-    local entries, _, has_more = read_dead_letters(shard, start, "-", count, true)
+    local start = position.cursor == "0" and "+" or "(" .. position.cursor
+    local entries, _, has_more = read_dead_letters(shard, start, "-", get_chunk_size(), newest_first)
     for _, entry in ipairs(entries) do
-      cursor = entry[1]
-      add(entry.fields.group or "", entry.fields.element or "", cursor)
+      local entry_id = entry[1]
+      add_row(entry.fields.group or "", entry.fields.element or "", entry_id)
+      position.cursor = entry_id
     end
-    if not has_more then return { rows } end
+    if not has_more then return true end
   end
-  return pause_scan()
+  return false
 end
 
--- Read the messages that `name` refers to, among the first `count` of a list. Return how many are still unread.
-local function read_messages(count)
-  shard.read_budget = shard.read_budget - 1
-  if source == "scheduled" then
-    local data = redis.call("HGET", prefix .. ":scheduled:data", name) or ""
-    local group = parse_scheduled_group(data)
-    add(group, string.sub(data, 11 + #group))
-    return 0
+local function read_scheduled(id)
+  local data = redis.call("HGET", prefix .. ":scheduled:data", id) or ""
+  local group = parse_scheduled_group(data)
+  add_row(group, string.sub(data, SCHEDULED_HEADER_LENGTH + #group + 1))
+end
+
+-- Read the first `unread` messages of a group, backwards, while there is room. Return how many are still unread.
+local function read_group(group, unread)
+  local list = prefix .. ":q:" .. group
+  local first = 0
+  local stop = math.min(unread, try_read("LLEN", list) or 0)
+  -- The head of a halted group belongs to the source "halted", and every other message belongs to "queued".
+  local halted_messages = is_halted_group(shard, group) and 1 or 0
+  if source == "halted" then
+    stop = math.min(stop, halted_messages)
+  else
+    first = halted_messages
   end
-  local list = prefix .. ":q:" .. name
-  local halted = string.sub(redis.call("HGET", prefix .. ":paused", name) or "", 1, 6) == "halted" and 1 or 0
-  local first = source == "queued" and halted or 0
-  count = math.min(count, try_read("LLEN", list) or 0, source == "halted" and halted or count)
-  while count > first do
-    if not has_room() then return count end
-    local start = math.max(first, count - math.min(CHUNK_SIZE, limit - #rows))
-    local elements = redis.call("LRANGE", list, format_int(start), format_int(count - 1))
-    for index = #elements, 1, -1 do add(name, elements[index]) end
-    count = start
+  while stop > first do
+    if not has_room() then return stop end
+    local start = math.max(first, stop - get_chunk_size())
+    local elements = redis.call("LRANGE", list, format_int(start), format_int(stop - 1))
+    for index = #elements, 1, -1 do add_row(group, elements[index]) end
+    stop = start
   end
   return 0
 end
 
-local function scan_hash()
-  if unread > 0 then unread = read_messages(unread) end
-  while has_room() do
-    -- Read one bucket at a time, so that a later call finds the same names at this cursor.
-    local page, names = redis.call("HSCAN", prefix .. HASHES[source], cursor, "COUNT", "1"), {}
-    if page[1] ~= following then name = "" end
-    following = page[1]
-    for index = 1, #page[2], 2 do
-      if page[2][index] > name then names[#names + 1] = page[2][index] end
-    end
-    table.sort(names)
-    for _, next_name in ipairs(names) do
-      if not has_room() then return pause_scan() end
-      name = next_name
-      unread = read_messages(math.huge)
-      if unread > 0 then return pause_scan() end
-    end
-    if following == "0" then return { rows } end
-    cursor, name = following, ""
-    shard.read_budget = shard.read_budget - 1
+-- Read the scheduled message or the group that `position.name` names, and update `position.unread`.
+local function read_current_name()
+  shard.read_budget = shard.read_budget - 1
+  if source == "scheduled" then
+    read_scheduled(position.name)
+    position.unread = 0
+  else
+    position.unread = read_group(position.name, position.unread)
   end
-  return pause_scan()
 end
 
-if source == "dead" then return scan_dead_letters() end
-return scan_hash()
+-- Return the names at the current cursor that come after `position.name`, in order. Update `position.following`.
+local function list_remaining_names()
+  -- Read one bucket of the hash at a time, so that a later call finds the same names at this cursor.
+  local following, entries = unpack(redis.call("HSCAN", prefix .. HASHES[source], position.cursor, "COUNT", "1"))
+  -- If the page ends elsewhere than in the previous call, the hash has changed and the page may have other names.
+  -- Start the page again, so that none are skipped.
+  if following ~= position.following then position.name = "" end
+  position.following = following
+  local names = {}
+  for name in each_pair(entries) do
+    if name > position.name then table.insert(names, name) end
+  end
+  table.sort(names)
+  return names
+end
+
+-- Read the messages of each name in the source's hash while there is room. Return whether the scan is finished.
+local function scan_hash()
+  if position.unread > 0 then read_current_name() end -- The previous call stopped within this group.
+  while has_room() do
+    for _, name in ipairs(list_remaining_names()) do
+      if not has_room() then return false end
+      position.name = name
+      position.unread = math.huge -- All of its messages.
+      read_current_name()
+      if position.unread > 0 then return false end
+    end
+    if position.following == "0" then return true end
+    position.cursor = position.following
+    position.name = ""
+    shard.read_budget = shard.read_budget - 1 -- Even an empty page costs a step.
+  end
+  return false
+end
+
+local is_finished
+if source == "dead" then
+  is_finished = scan_dead_letters()
+else
+  is_finished = scan_hash()
+end
+if is_finished then return { rows } end
+return { rows, { position.cursor, position.following, position.name, position.unread } }

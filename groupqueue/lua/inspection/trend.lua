@@ -15,60 +15,85 @@
 --@include init_shard
 --@include format_int
 --@include try_read
+--@include each_pair
 local MAX_SCANNED = 10000
-local row_count, last = tonumber(ARGV[1]), tonumber(ARGV[2])
-local step, should_count_halted = tonumber(ARGV[3]), ARGV[4] == "1"
-local should_read_topics = ARGV[5] == "1"
-local shard = init_shard(KEYS[1])
+local FIRST_LABEL_OFFSET = 6
 
-local function sum_counters(first)
-  local totals, fields = {}, {}
-  for minute = first, first + step - 1 do
-    local counters = try_read("HGETALL", shard.prefix .. ":stats:" .. format_int(minute)) or {}
-    if step == 1 then return counters end
-    for index = 1, #counters, 2 do
-      local name = counters[index]
-      totals[name] = (totals[name] or 0) + (tonumber(counters[index + 1]) or 0)
+local row_count = tonumber(ARGV[1])
+local last_minute = tonumber(ARGV[2])
+local step = tonumber(ARGV[3])
+local should_count_halted = ARGV[4] == "1"
+local should_read_topics = ARGV[5] == "1"
+local labels = { unpack(ARGV, FIRST_LABEL_OFFSET) }
+local shard = init_shard(KEYS[1])
+local prefix = shard.prefix
+
+local function read_counters(minute)
+  return try_read("HGETALL", prefix .. ":stats:" .. format_int(minute)) or {}
+end
+
+-- Return {counter, total, …} for the `step` minutes that begin with `first_minute`.
+local function sum_counters(first_minute)
+  if step == 1 then return read_counters(first_minute) end
+  local totals = {}
+  for minute = first_minute, first_minute + step - 1 do
+    for name, value in each_pair(read_counters(minute)) do
+      totals[name] = (totals[name] or 0) + (tonumber(value) or 0)
     end
   end
+  local fields = {}
   for name, total in pairs(totals) do
-    fields[#fields + 1] = name
-    fields[#fields + 1] = format_int(total)
+    table.insert(fields, name)
+    table.insert(fields, format_int(total))
   end
   return fields
 end
 
+-- Return the row that begins at a minute, in one of the two formats that the header describes.
+local function read_row(minute)
+  local metrics_key = prefix .. ":work:" .. format_int(minute)
+  if #labels > 0 then
+    local metrics = try_read("HMGET", metrics_key, unpack(labels)) or {}
+    for index = 1, #metrics do metrics[index] = metrics[index] or "" end
+    return table.concat(metrics, " ")
+  end
+  local topics = {}
+  if should_read_topics then topics = try_read("HGETALL", metrics_key) or {} end
+  return { minute, sum_counters(minute), topics }
+end
+
+local function count_backlog()
+  local tier_counts = try_read("HMGET", prefix .. ":backlog", "0", "1", "2", "3", "4") or {}
+  local total = 0
+  for _, count in ipairs(tier_counts) do total = total + (tonumber(count) or 0) end
+  return total
+end
+
 local function count_halted_messages()
-  local total, scanned, cursor = 0, 0, "0"
+  local total = 0
+  local scanned = 0
+  local cursor = "0"
   repeat
-    local page = try_read("HSCAN", shard.prefix .. ":paused", cursor, "COUNT", "500") or { "0", {} }
-    cursor = page[1]
-    scanned = scanned + #page[2] / 2
-    for index = 1, #page[2], 2 do
-      if string.sub(page[2][index + 1], 1, 6) == "halted" then
-        total = total + (try_read("LLEN", shard.prefix .. ":q:" .. page[2][index]) or 0)
+    local page = try_read("HSCAN", prefix .. ":paused", cursor, "COUNT", "500")
+    if not page then break end -- The key has the wrong type.
+    local entries
+    cursor, entries = unpack(page)
+    for group, record in each_pair(entries) do
+      scanned = scanned + 1
+      if string.sub(record, 1, 6) == "halted" then
+        total = total + (try_read("LLEN", prefix .. ":q:" .. group) or 0)
       end
     end
   until cursor == "0" or scanned >= MAX_SCANNED
   return total
 end
 
-local messages, minutes = 0, {}
-for _, number in ipairs(try_read("HMGET", shard.prefix .. ":backlog", "0", "1", "2", "3", "4") or {}) do
-  messages = messages + (tonumber(number or "0") or 0)
-end
-if last == 0 then last = math.floor(shard.now_ms / 60000) end
-last = last - last % step
-
-local function read_labels(minute)
-  local values = try_read("HMGET", shard.prefix .. ":work:" .. format_int(minute), unpack(ARGV, 6)) or {}
-  for index = 1, #values do values[index] = values[index] or "" end
-  return table.concat(values, " ")
-end
-
-for minute = last - (row_count - 1) * step, last, step do
-  minutes[#minutes + 1] = #ARGV > 5 and read_labels(minute) or { minute, sum_counters(minute),
-    should_read_topics and try_read("HGETALL", shard.prefix .. ":work:" .. format_int(minute)) or {} }
-end
-return { shard.now_ms, messages, minutes, try_read("HLEN", shard.prefix .. ":scheduled:data") or 0,
-  should_count_halted and count_halted_messages() or 0 }
+if last_minute == 0 then last_minute = math.floor(shard.now_ms / 60000) end
+-- Rows begin at multiples of the step, so that they cover the same minutes in every call.
+local last_start = last_minute - last_minute % step
+local first_start = last_start - (row_count - 1) * step
+local rows = {}
+for minute = first_start, last_start, step do table.insert(rows, read_row(minute)) end
+local scheduled = try_read("HLEN", prefix .. ":scheduled:data") or 0
+local halted = should_count_halted and count_halted_messages() or 0
+return { shard.now_ms, count_backlog(), rows, scheduled, halted }

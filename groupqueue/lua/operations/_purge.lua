@@ -1,28 +1,61 @@
 -- Identify and delete the messages of a group.
 
 --@define get_purge_cutoff
--- Describe a group's current messages for `purge_to_cutoff`, as a list of numbers:
---   1  the length of its list
---   2  a checksum of the last message's id
---   3  a checksum of its first 1,000 subgroups
---   4  the shard's redrive count
---   5  the version of the shard layout
+-- Describe a group's current messages, so that `purge_to_cutoff` can later tell them apart from newer messages:
+--   depth               the length of its list
+--   last_checksum       a checksum of the last message's id
+--   subgroups_checksum  a checksum of its first 1,000 subgroups
+--   redriven            the shard's redrive count, as a string
+--   layout_version      the version of the shard layout, as a string
 --@include read
 --@include try_read
---@include format_int
 --@include get_subgroups
 --@include checksum_id
 local function get_purge_cutoff(shard, group)
-  local prefix, started = shard.prefix, 0
+  local prefix = shard.prefix
   local list = prefix .. ":q:" .. group
+  local subgroups_checksum = 0
   for _, subgroup in ipairs(get_subgroups(shard, group)) do
-    started = started + checksum_id(string.sub(subgroup, -ID_LENGTH))
+    local id = string.sub(subgroup, -ID_LENGTH)
+    subgroups_checksum = subgroups_checksum + checksum_id(id)
   end
-  local redriven = try_read("HMGET", prefix .. ":stats", "redriven") or {}
+  local counters = try_read("HMGET", prefix .. ":stats", "redriven") or {}
+  local redriven = counters[1] or ""
+  local layout = try_read("GET", prefix .. ":layout") or ""
   return {
-    format_int(read("LLEN", list)), format_int(checksum_id(read("LINDEX", list, -1) or "")), format_int(started),
-    string.match(redriven[1] or "", "^%d+") or "0",
-    string.match(try_read("GET", prefix .. ":layout") or "", "^%d+") or "0",
+    depth = read("LLEN", list),
+    last_checksum = checksum_id(read("LINDEX", list, -1) or ""),
+    subgroups_checksum = subgroups_checksum,
+    redriven = string.match(redriven, "^%d+") or "0",
+    layout_version = string.match(layout, "^%d+") or "0",
+  }
+end
+
+--@define format_purge_cutoff
+-- Encode the result of get_purge_cutoff for the caller.
+--@include format_int
+local function format_purge_cutoff(cutoff)
+  return table.concat({
+    format_int(cutoff.depth),
+    format_int(cutoff.last_checksum),
+    format_int(cutoff.subgroups_checksum),
+    cutoff.redriven,
+    cutoff.layout_version,
+  }, ":")
+end
+
+--@define parse_purge_cutoff
+-- Decode the result of format_purge_cutoff. Return nil if it is malformed.
+local function parse_purge_cutoff(text)
+  local depth, last_checksum, subgroups_checksum, redriven, layout_version =
+    string.match(text, "^(%d+):(%d+):(%d+):(%d+):(%d+)$")
+  if not depth then return nil end
+  return {
+    depth = tonumber(depth),
+    last_checksum = tonumber(last_checksum),
+    subgroups_checksum = tonumber(subgroups_checksum),
+    redriven = redriven,
+    layout_version = layout_version,
   }
 end
 
@@ -47,7 +80,8 @@ end
 --@include format_int
 local function delete_group(shard, group)
   local prefix = shard.prefix
-  local tier, depth = get_tier(shard, group), try_read("LLEN", prefix .. ":q:" .. group) or 0
+  local tier = get_tier(shard, group)
+  local depth = try_read("LLEN", prefix .. ":q:" .. group) or 0
   redis.call("UNLINK", prefix .. ":q:" .. group)
   clear_group_state(shard, group, tier)
   if depth > 0 then increment(prefix .. ":backlog", tier, format_int(-depth)) end

@@ -2,34 +2,55 @@
 
 --@define retry_head
 -- Make an unleased group or subgroup the first of its tier. A halt is lifted and resets the head's attempts.
--- The score is just below the current first one rather than 0, which would also overtake the other tiers and
--- report the message's age as the queue's lag.
 --@include watch_head
 --@include get_tier
 --@include clear_head_state
 --@include get_parent_group
---@include get_width
---@include offer_slot
 --@include apply_hold
 --@include delete_pause
+--@include offer_all_slots
+local MIN_RETRY_SCORE = -0.999 -- The integrity check rejects lower scores; see is_valid_due_time.
+
+-- Return a score that is due, and just below the first score of a ready set. The score 0 would also overtake the other
+-- tiers, and report the message's age as the queue's lag.
+local function get_front_score(shard, ready_key)
+  local _, first_score = unpack(redis.call("ZRANGE", ready_key, "0", "0", "WITHSCORES"))
+  local first_ms = tonumber(first_score) or shard.now
+  local due_ms = math.min(first_ms, shard.now) - ONE_MICROSECOND
+  return string.format("%.3f", math.max(MIN_RETRY_SCORE, due_ms)) -- format_score can't format a negative score.
+end
+
 local function retry_head(shard, group)
   watch_head(shard, group)
-  local prefix, parent = shard.prefix, get_parent_group(group)
-  local ready = prefix .. ":ready:" .. get_tier(shard, group)
-  if delete_pause(shard, group) then
+  local ready_key = shard.prefix .. ":ready:" .. get_tier(shard, group)
+  local was_held = delete_pause(shard, group)
+  if was_held then
     clear_head_state(shard, { group })
-    for _ = 1, get_width(shard, group) or 0 do
-      if not offer_slot(shard, group) then break end
-    end
+    offer_all_slots(shard, group)
   end
-  if parent then redis.call("ZADD", prefix .. ":places:" .. parent, "XX", "0", group) end
-  local first_ms = tonumber(redis.call("ZRANGE", ready, "0", "0", "WITHSCORES")[2] or "") or shard.now
-  local due = string.format("%.3f", math.max(-0.999, math.min(first_ms, shard.now) - 0.001))
-  redis.call("ZADD", ready, "XX", apply_hold(shard, group, due), group)
+  local parent = get_parent_group(group)
+  -- A subgroup requests a slot when it is next claimed.
+  if parent then redis.call("ZADD", shard.prefix .. ":places:" .. parent, "XX", SLOT_NONE, group) end
+  local due = apply_hold(shard, group, get_front_score(shard, ready_key))
+  redis.call("ZADD", ready_key, "XX", due, group)
+end
+
+--@define offer_all_slots
+-- Offer each slot of a concurrent group after a pause or halt, during which no slots were offered.
+--@include get_width
+--@include offer_slot
+local function offer_all_slots(shard, group)
+  local width = get_width(shard, group)
+  if not width then return end
+  for _ = 1, width do
+    local had_waiting_subgroup = offer_slot(shard, group)
+    if not had_waiting_subgroup then break end
+  end
 end
 
 --@define is_halted_group
 -- Return whether a group or subgroup is halted.
 local function is_halted_group(shard, group)
-  return string.sub(redis.call("HGET", shard.prefix .. ":paused", group) or "", 1, 6) == "halted"
+  local record = redis.call("HGET", shard.prefix .. ":paused", group) or ""
+  return string.sub(record, 1, 6) == "halted"
 end

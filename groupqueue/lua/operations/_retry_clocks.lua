@@ -1,40 +1,68 @@
 -- Restart the time limits of failing messages after an operator has prevented their attempts.
+--
+-- A retry policy can limit the time since a message first failed. Without a restart, a pause longer than that limit
+-- would exhaust the message at its next failure. A resume can affect any number of messages, so it only stores its
+-- time in `resumed:<name>`, and each message applies that time when it is next claimed.
 
 --@define record_resume
--- Record the end of a stop ("S"), a topic's pause ("N<topic>") or a group's pause ("P<group>"). Any number of
--- messages can be affected, so each applies the record at its next claim. During resharding, one may be in transit.
+-- Record the end of a stop ("S"), a topic's pause ("N<topic>") or a group's pause ("P<group>").
 --@include format_int
+local RESUME_TTL_SECONDS = "604800" -- One week.
+
 local function record_resume(shard, name)
+  -- Only failing messages need the record. During resharding, such a message may be on its way to this shard.
   if not shard.move and redis.call("EXISTS", shard.prefix .. ":failures") == 0 then return end
-  redis.call("SET", shard.prefix .. ":resumed:" .. name, format_int(shard.now_ms), "EX", "604800")
+  redis.call("SET", shard.prefix .. ":resumed:" .. name, format_int(shard.now_ms), "EX", RESUME_TTL_SECONDS)
 end
 
 --@define read_failures
--- Return a head's `failures` entry, followed by its `outages` entry if it has one, or "0". Times before the last
--- resume that concerns the head are first moved up to it.
+-- Return a head's `failures` entry, followed by its `outages` entry if it has one, or "0" if it hasn't failed. Each
+-- entry is "<count> <time of the first>". A time before the head's last resume is replaced with the time of that
+-- resume, both in the result and in Redis.
 --@include format_int
 --@include try_read
 --@include get_parent_group
+local MAX_RESUME_KEYS = 4 -- For the queue, the group, the topic and the task. A corrupt label could add more.
+
+-- Return when the queue, a group, or the topic or task of the group's head was last resumed, or 0.
 local function get_resumed_ms(shard, group)
-  local family, latest_ms = shard.prefix .. ":resumed:", 0
-  local keys = { family .. "S", family .. "P" .. (get_parent_group(group) or group) }
-  local label = string.match(try_read("HGET", shard.prefix .. ":details", group) or "", "^%d+ ([^\n]*)")
-  for topic in string.gmatch(label or "", "[^\31]+") do keys[#keys + 1] = family .. "N" .. topic end
-  for _, text in ipairs(redis.call("MGET", unpack(keys, 1, math.min(#keys, 4)))) do
-    latest_ms = math.max(latest_ms, tonumber(string.match(text or "", "^%d+$") or "0"))
+  local key_prefix = shard.prefix .. ":resumed:"
+  local queue_key = key_prefix .. "S"
+  local group_key = key_prefix .. "P" .. (get_parent_group(group) or group)
+  local keys = { queue_key, group_key }
+  -- The details start with "<ms> <label>". A label is "<topic>" or "<topic>\31<task>", and either name can be paused.
+  local details = try_read("HGET", shard.prefix .. ":details", group) or ""
+  local label = string.match(details, "^%d+ ([^\n]*)") or ""
+  for name in string.gmatch(label, "[^\31]+") do
+    if #keys < MAX_RESUME_KEYS then keys[#keys + 1] = key_prefix .. "N" .. name end
   end
-  return math.min(latest_ms, shard.now_ms)
+  local latest_ms = 0
+  for _, stored in ipairs(redis.call("MGET", unpack(keys))) do
+    if stored and string.find(stored, "^%d+$") then latest_ms = math.max(latest_ms, tonumber(stored)) end
+  end
+  return math.min(latest_ms, shard.now_ms) -- The clock may have moved backwards.
 end
 
 local function read_failures(shard, group)
-  local entries, first_ms, resumed_ms = {}, nil, nil
-  for _, name in ipairs({ ":failures", ":outages" }) do
-    local count, since = string.match(try_read("HGET", shard.prefix .. name, group) or "", "^(%d+) (%d+)$")
-    -- An older `outages` entry is left over from an earlier head; see record_outage.
-    if not count or tonumber(since) < (first_ms or 0) then break end
-    first_ms, resumed_ms = tonumber(since), resumed_ms or get_resumed_ms(shard, group)
-    entries[#entries + 1] = count .. " " .. (first_ms < resumed_ms and format_int(resumed_ms) or since)
-    if first_ms < resumed_ms then redis.call("HSET", shard.prefix .. name, group, entries[#entries]) end
+  local failures_key = shard.prefix .. ":failures"
+  local failures = try_read("HGET", failures_key, group) or ""
+  local failure_count, first_failure_ms = string.match(failures, "^(%d+) (%d+)$")
+  if not failure_count then return "0" end
+  local resumed_ms = get_resumed_ms(shard, group)
+  if tonumber(first_failure_ms) < resumed_ms then
+    failures = failure_count .. " " .. format_int(resumed_ms)
+    redis.call("HSET", failures_key, group, failures)
   end
-  return entries[1] and table.concat(entries, " ") or "0"
+
+  local outages_key = shard.prefix .. ":outages"
+  local outages = try_read("HGET", outages_key, group) or ""
+  local outage_count, first_outage_ms = string.match(outages, "^(%d+) (%d+)$")
+  if not outage_count then return failures end
+  -- An entry from before the first failure is left over from an earlier head; see record_outage.
+  if tonumber(first_outage_ms) < tonumber(first_failure_ms) then return failures end
+  if tonumber(first_outage_ms) < resumed_ms then
+    outages = outage_count .. " " .. format_int(resumed_ms)
+    redis.call("HSET", outages_key, group, outages)
+  end
+  return failures .. " " .. outages
 end

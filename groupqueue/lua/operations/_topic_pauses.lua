@@ -2,15 +2,17 @@
 
 --@define read_topic_pauses
 -- Return the `meta` field `topics`, which has "\n<topic>\t<ms>\t<user>\t<reason>" for each paused topic. Every shard
--- has a copy. The caller must first name `paused` in open_shard.
+-- has a copy. The result is cached for the rest of the call. The caller must first name `paused` in open_shard.
 --@include has_flag
 local function read_topic_pauses(shard)
-  shard.topic_pauses = shard.topic_pauses
-    or has_flag(shard, "topics") and redis.call("HGET", shard.prefix .. ":meta", "topics") or ""
+  if shard.topic_pauses then return shard.topic_pauses end
+  local stored = has_flag(shard, "topics") and redis.call("HGET", shard.prefix .. ":meta", "topics")
+  shard.topic_pauses = stored or ""
   return shard.topic_pauses
 end
 
 --@define write_topic_pauses
+-- Replace the text that read_topic_pauses returns.
 --@include set_flag
 local function write_topic_pauses(shard, text)
   if text == "" then
@@ -28,11 +30,13 @@ end
 local function find_topic_pause(shard, topic)
   local text = read_topic_pauses(shard)
   local offset = string.find(text, "\n" .. topic .. "\t", 1, true)
-  return offset and string.match(text, "^\n[^\n]*", offset), offset
+  if not offset then return nil end
+  local line = string.match(text, "^\n[^\n]*", offset)
+  return line, offset
 end
 
 --@define add_topic_pauses
--- Add the lines of those topics that aren't paused yet.
+-- Add `lines`, which have the format of read_topic_pauses. Skip any topic that is already paused.
 --@include read_topic_pauses
 --@include write_topic_pauses
 --@include find_topic_pause
@@ -49,16 +53,21 @@ local function get_paused_topic(entry)
 end
 
 --@define may_adopt
--- Return false if the first page of `unhandled` only has groups whose topic is still paused, so that a pause doesn't
--- make every heartbeat scan them all. Other groups among them resume when their parking ends.
+-- Return whether `adopt` may find a parked group to resume. This is false if the first page of `unhandled` only has
+-- groups whose topic is still paused, so that a pause doesn't make every heartbeat scan all of its groups. A group on a
+-- later page that could be adopted then waits until it is due again.
 --@include get_paused_topic
 --@include find_topic_pause
+--@include each_pair
 local function may_adopt(shard)
+  -- Fill the cache of read_topic_pauses directly, because a heartbeat doesn't read the queue's flags.
   shard.topic_pauses = redis.call("HGET", shard.prefix .. ":meta", "topics")
   if not shard.topic_pauses then return true end
-  local entries = redis.call("HSCAN", shard.prefix .. ":unhandled", "0", "COUNT", "100")[2]
-  for index = 2, #entries, 2 do
-    if not find_topic_pause(shard, get_paused_topic(entries[index]) or "") then return true end
+  local _, entries = unpack(redis.call("HSCAN", shard.prefix .. ":unhandled", "0", "COUNT", "100"))
+  for _, entry in each_pair(entries) do
+    local topic = get_paused_topic(entry)
+    local is_still_paused = topic and find_topic_pause(shard, topic)
+    if not is_still_paused then return true end
   end
   return false
 end

@@ -8,23 +8,34 @@
 -- Reply {next cursor or "", {{entry id, {field, value, …}}, …}}
 -- Invariants: read-only. A call scans at most 1,000 entries.
 --@include open_shard
+--@include each_pair
 local MAX_SEARCHED = 1000
 
-local target, from, limit, digest = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
+local target = ARGV[1]
+local from = ARGV[2]
+local limit = tonumber(ARGV[3])
+local digest = ARGV[4]
 local shard = open_shard(KEYS[1], { "log" })
+
+-- Return whether an entry names the target, or is a bulk action whose `groups` may include it.
 local function has_target(fields)
-  for index = 1, #fields, 2 do
-    local name, value = fields[index], fields[index + 1]
+  for name, value in each_pair(fields) do
     if name == "target" and value == target then return true end
     if name == "groups" and (value == "*" or string.find(value, digest, 1, true)) then return true end
   end
   return false
 end
 
-local matches, page_size = {}, target == "" and limit or MAX_SEARCHED
-local page = redis.call("XREVRANGE", shard.prefix .. ":log", from, "-", "COUNT", page_size)
-for _, entry in ipairs(page) do
-  if target == "" or has_target(entry[2]) then matches[#matches + 1] = entry end
-  if #matches == limit then return { "(" .. entry[1], matches } end
+local is_filtered = target ~= ""
+local page_size = is_filtered and MAX_SEARCHED or limit
+local entries = redis.call("XREVRANGE", shard.prefix .. ":log", from, "-", "COUNT", page_size)
+local matches = {}
+local next_cursor = ""
+for _, entry in ipairs(entries) do
+  local entry_id, fields = unpack(entry)
+  next_cursor = "(" .. entry_id -- The parenthesis excludes this entry.
+  if not is_filtered or has_target(fields) then table.insert(matches, entry) end
+  if #matches == limit then return { next_cursor, matches } end
 end
-return { #page == page_size and "(" .. page[#page][1] or "", matches }
+if #entries < page_size then next_cursor = "" end -- The log has no older entries.
+return { next_cursor, matches }

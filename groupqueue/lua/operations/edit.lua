@@ -19,21 +19,28 @@
 --@include record_call
 --@include watch_group
 --@include record_changes
-local group, id = ARGV[1], ARGV[2]
-local old_body, new_body, operation = ARGV[3], ARGV[4], ARGV[5]
+local group = ARGV[1]
+local id = ARGV[2]
+local old_body = ARGV[3]
+local new_body = ARGV[4]
+local operation = ARGV[5]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 if is_repeated(shard, operation, "1") then return { "repeated" } end
 local name = get_lease_name(shard, group, id)
-if name ~= group then read("ZCARD", shard.prefix .. ":places:" .. group) end
+local is_subgroup = name ~= group
+-- retry_head updates a subgroup's slot, so check the type of that key before the first write.
+if is_subgroup then read("ZCARD", shard.prefix .. ":places:" .. group) end
 local list = shard.prefix .. ":q:" .. name
 local head = read("LINDEX", list, 0)
-if not head or string.sub(head, 1, ID_LENGTH) ~= id or not is_halted_group(shard, name) then return { "not halted" } end
+local is_head = head and string.sub(head, 1, ID_LENGTH) == id
+if not is_head or not is_halted_group(shard, name) then return { "not halted" } end
 if string.sub(head, BODY_START) ~= old_body then return { "changed" } end
 if is_expired(shard, head) then return { "expired" } end
+
 redis.call("LPOP", list) -- LSET would need another ACL permission.
 redis.call("LPUSH", list, string.sub(head, 1, HEADER_LENGTH) .. new_body)
-record_changes(shard, "E", { id }, new_body)
+record_changes(shard, "E", { id }, new_body) -- A durable queue must edit its kept row too.
 retry_head(shard, name)
 watch_group(shard, group)
 record_call(shard, operation, "1")

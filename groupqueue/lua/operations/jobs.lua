@@ -9,18 +9,24 @@
 --@include read_hash
 --@include flatten
 --@include read
-local job_id, cursor = ARGV[1], ARGV[2]
+local job_id = ARGV[1]
+local cursor = ARGV[2]
 local shard = open_shard(KEYS[1], { "jobs" })
-local prefix, page, rows = shard.prefix, { "0", {} }, {}
-local ids = { job_id }
-if job_id == "" then
-  ids = redis.call("ZRANGE", prefix .. ":jobs", "0", "99")
-else
-  page = read("HSCAN", prefix .. ":followed:" .. job_id, cursor, "COUNT", "500")
-end
-for _, id in ipairs(ids) do
-  if read("HLEN", prefix .. ":job:" .. id) > 0 then
-    rows[#rows + 1] = { id, flatten(read_hash(prefix .. ":job:" .. id)) }
+local prefix = shard.prefix
+
+-- Return {{id, {field, value, …}}, …} for the jobs that haven't expired.
+local function read_jobs(ids)
+  local rows = {}
+  for _, id in ipairs(ids) do
+    local job_key = prefix .. ":job:" .. id
+    if read("HLEN", job_key) > 0 then table.insert(rows, { id, flatten(read_hash(job_key)) }) end
   end
+  return rows
 end
-return { page[1], rows, page[2] }
+
+if job_id == "" then
+  local ids = redis.call("ZRANGE", prefix .. ":jobs", "0", "99") -- `submit_job` keeps at most 100 jobs.
+  return { "0", read_jobs(ids), {} }
+end
+local next_cursor, messages = unpack(read("HSCAN", prefix .. ":followed:" .. job_id, cursor, "COUNT", "500"))
+return { next_cursor, read_jobs({ job_id }), messages }

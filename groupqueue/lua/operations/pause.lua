@@ -13,7 +13,9 @@
 --@include is_repeated
 --@include record_call
 --@include record_control
-local group, reason, operation = ARGV[1], ARGV[2], ARGV[3]
+local group = ARGV[1]
+local reason = ARGV[2]
+local operation = ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "paused",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix

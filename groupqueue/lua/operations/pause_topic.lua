@@ -18,13 +18,17 @@
 --@include add_topic_pauses
 local MAX_PAUSED_TOPICS = 100
 
-local topic, user, reason, operation = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
+local topic = ARGV[1]
+local user = ARGV[2]
+local reason = ARGV[3]
+local operation = ARGV[4]
 local shard = open_shard(KEYS[1], { "paused", "meta" })
 if is_repeated(shard, operation, "1") then return { "repeated" } end
 if find_topic_pause(shard, topic) then return { "already" } end
-local _, count = string.gsub(read_topic_pauses(shard), "\n", "")
-if count >= MAX_PAUSED_TOPICS then return { "full" } end
-add_topic_pauses(shard, "\n" .. table.concat({ topic, format_int(shard.now_ms), user, reason }, "\t"))
+local _, paused_count = string.gsub(read_topic_pauses(shard), "\n", "") -- Each paused topic has a line.
+if paused_count >= MAX_PAUSED_TOPICS then return { "full" } end
+local line = "\n" .. table.concat({ topic, format_int(shard.now_ms), user, reason }, "\t")
+add_topic_pauses(shard, line)
 record_control(shard, "N", false)
 record_call(shard, operation, "1")
 return { "ok" }

@@ -16,32 +16,31 @@
 --@include try_read
 --@include get_subgroups
 --@include delete_scheduled
+--@include each_pair
 local MAX_SCANNED = 1000
 
 local count = tonumber(ARGV[1])
+local groups = { unpack(ARGV, 2, count + 1) }
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, groups, messages = shard.prefix, 0, 0
-for number = 1, count do read("LLEN", prefix .. ":q:" .. ARGV[number + 1]) end
+local prefix = shard.prefix
+local is_purged = {} -- The groups and subgroups that this call has deleted.
+local purged_subgroups = 0
 
 -- Delete the scheduling records of holding messages in purged groups.
-local function delete_holds(is_purged)
-  local ids, cursor, scanned = {}, "0", 0
+local function delete_holds()
+  local ids = {}
+  local cursor = "0"
+  local scanned = 0
   repeat
-    local page = redis.call("HSCAN", prefix .. ":scheduled:held", cursor, "COUNT", "500")
-    cursor = page[1]
-    for index = 1, #page[2], 2 do
+    local entries
+    cursor, entries = unpack(redis.call("HSCAN", prefix .. ":scheduled:held", cursor, "COUNT", "500"))
+    for id, group in each_pair(entries) do
       scanned = scanned + 1
-      if is_purged[page[2][index + 1]] and #ids < MAX_SCANNED then table.insert(ids, page[2][index]) end
+      if is_purged[group] and #ids < MAX_SCANNED then table.insert(ids, id) end
     end
   until cursor == "0" or scanned >= MAX_SCANNED
   delete_scheduled(shard, ids)
-end
-
-local is_purged, scanned = {}, 0
-local function purge_group(group)
-  is_purged[group] = true
-  return delete_group(shard, group)
 end
 
 -- A manually added member would keep `places:<group>` from ever being deleted.
@@ -51,19 +50,33 @@ local function delete_stray_slots(parent)
   for _, member in ipairs(redis.call("ZRANGE", slots_key, "0", MAX_SCANNED - 1)) do
     if get_parent_group(member) ~= parent then redis.call("ZREM", slots_key, member) end
   end
-  offer_slot(shard, parent)
+  offer_slot(shard, parent) -- If no members remain, this deletes the group's width and tier.
 end
 
-for number = 1, count do
-  local group = ARGV[number + 1]
-  local depth = purge_group(group)
+-- Delete a group and its subgroups, and return the number of their messages.
+local function purge_group(group)
+  local deleted = delete_group(shard, group)
+  is_purged[group] = true
   for _, subgroup in ipairs(get_subgroups(shard, group)) do
-    if scanned == MAX_SCANNED then break end
-    scanned, depth = scanned + 1, depth + purge_group(subgroup)
+    if purged_subgroups == MAX_SCANNED then break end
+    deleted = deleted + delete_group(shard, subgroup)
+    is_purged[subgroup] = true
+    purged_subgroups = purged_subgroups + 1
   end
   delete_stray_slots(group)
-  if depth > 0 then groups, messages = groups + 1, messages + depth end
+  return deleted
 end
-if shard.size.holding > 0 then delete_holds(is_purged) end
+
+-- Check the type of every list before the first write.
+for _, group in ipairs(groups) do read("LLEN", prefix .. ":q:" .. group) end
+
+local non_empty_groups = 0
+local messages = 0
+for _, group in ipairs(groups) do
+  local deleted = purge_group(group)
+  messages = messages + deleted
+  if deleted > 0 then non_empty_groups = non_empty_groups + 1 end
+end
+if shard.size.holding > 0 then delete_holds() end
 increment_stat(shard, "purged", messages)
-return { groups, messages }
+return { non_empty_groups, messages }

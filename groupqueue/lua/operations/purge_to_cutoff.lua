@@ -4,11 +4,11 @@
 -- ARGV[1] group      string
 -- ARGV[2] cutoff     string  from `explain`; see get_purge_cutoff
 -- ARGV[3] operation  string  unique id, used to detect retries
--- Reply {messages deleted}; 0 if the messages can no longer be told apart from later ones, or if both
---   are too many to separate in one call
--- Invariants: only a redrive inserts messages before the last one, so without a redrive everything up to that
--- message is covered by the cutoff. The search for it reads at most 1,000 messages or 4 MB. The scheduling
--- records of holding messages beyond the first 1,000 are removed when they are due.
+-- Reply {messages deleted}; 0 if the messages can no longer be told apart from later messages, or if there are too
+--   many of both kinds to separate them in one call
+-- Invariants: the cutoff identifies the group's last message at the time, and "covers" everything up to that message.
+-- Only a redrive can insert other messages before it. The search for it reads at most 1,000 messages or 4 MB. The
+-- scheduling records of holding messages beyond the first 1,000 are removed when they are due.
 --@include open_shard
 --@include format_int
 --@include format_score
@@ -29,77 +29,125 @@
 --@include wake_worker
 --@include is_repeated
 --@include record_call
-local MAX_SEARCHED, MAX_SEARCHED_BYTES = 1000, 4194304
-local MAX_MOVED, MAX_MOVED_BYTES = 10000, 33554432
+--@include parse_purge_cutoff
+local MAX_SEARCHED = 1000
+local MAX_SEARCHED_BYTES = 4194304
+local MAX_MOVED = 10000
+local MAX_MOVED_BYTES = 33554432
+local PUSH_CHUNK_SIZE = 1000
 
-local group, cutoff, operation = ARGV[1], ARGV[2], ARGV[3]
+local group = ARGV[1]
+local cutoff = parse_purge_cutoff(ARGV[2])
+local operation = ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, list = shard.prefix, shard.prefix .. ":q:" .. group
-if is_repeated(shard, operation, "1") then return { redis.call("GET", prefix .. ":publisher:" .. operation) } end
-local old_depth, old_last, old_started, old_redriven, old_layout =
-  string.match(cutoff, "^(%d+):(%d+):(%d+):(%d+):(%d+)$")
-local depth, _, started, redriven, layout = unpack(get_purge_cutoff(shard, group))
-if layout ~= old_layout then return { 0 } end
-depth, old_depth = tonumber(depth), tonumber(old_depth)
+local prefix = shard.prefix
+local list = prefix .. ":q:" .. group
+if is_repeated(shard, operation, "1") then
+  -- The first call stored its reply as its sequence number; see the end of this script.
+  return { redis.call("GET", prefix .. ":publisher:" .. operation) }
+end
+local current = get_purge_cutoff(shard, group) -- The same fields as `cutoff`, but as they are now.
+if not cutoff or cutoff.layout_version ~= current.layout_version then return { 0 } end
 
 -- Return how many messages of the list are covered, or nil if that is unknown.
 local function count_covered()
-  if old_depth == 0 then return started == old_started and 0 or nil end
-  local last, bytes = math.min(depth, old_depth), 0
-  for position = last, math.max(1, last - MAX_SEARCHED + 1), -1 do
+  if cutoff.depth == 0 then
+    -- The cutoff only covers subgroups. If they have changed, one of them may hold a later message.
+    if current.subgroups_checksum ~= cutoff.subgroups_checksum then return nil end
+    return 0
+  end
+  -- Search for the cutoff's last message. Every finished head has moved it one position towards the front.
+  local highest_position = math.min(current.depth, cutoff.depth)
+  local lowest_position = math.max(1, highest_position - MAX_SEARCHED + 1)
+  local bytes = 0
+  for position = highest_position, lowest_position, -1 do
     local element = redis.call("LINDEX", list, format_int(position - 1))
-    if checksum_id(element) == tonumber(old_last) then return position end
+    if checksum_id(element) == cutoff.last_checksum then return position end
     bytes = bytes + #element
     if bytes > MAX_SEARCHED_BYTES then break end
   end
   return nil
 end
 
-local count, subgroups, ids = count_covered(), get_subgroups(shard, group), {}
-if not count then return { 0 } end
-reset_read_budget(shard)
-for position, header in ipairs((read_window(shard, group))) do
-  if position <= count then ids[position] = string.sub(header, 1, ID_LENGTH) end
+-- Return the ids of the first `count` messages, or of as many as one call may read.
+local function read_first_ids(count)
+  reset_read_budget(shard)
+  local headers = read_window(shard, group)
+  local ids = {}
+  for position = 1, math.min(count, #headers) do
+    ids[position] = string.sub(headers[position], 1, ID_LENGTH)
+  end
+  return ids
 end
 
+-- `names` are message ids or subgroups, whose names end in an id.
 local function any_redriven(names)
   for _, name in ipairs(names) do
     if redis.call("EXISTS", prefix .. ":redriven:" .. string.sub(name, -ID_LENGTH)) == 1 then return true end
   end
   return false
 end
--- During resharding, the cutoff may hold the redrive count of another shard.
-if (redriven ~= old_redriven or shard.move) and (#ids < count or any_redriven(ids) or any_redriven(subgroups)) then
-  return { 0 }
+
+-- Return whether a redrive since the cutoff may have put a message among the messages that would be deleted.
+local function may_include_redriven(covered, ids, subgroups)
+  -- During resharding, equal counts prove nothing, because the cutoff may have been read from another shard.
+  if current.redriven == cutoff.redriven and not shard.move then return false end
+  if #ids < covered then return true end -- There are too many messages to check.
+  return any_redriven(ids) or any_redriven(subgroups)
 end
 
--- LTRIM would need another ACL permission, so pop the covered messages or rebuild the list from the later ones.
-local moved = math.min(count, depth - count)
-if moved > MAX_MOVED or (moved > 0 and moved * #redis.call("LINDEX", list, "-1") > MAX_MOVED_BYTES) then
-  return { 0 }
+-- Return whether trim_list would have to read too many messages or bytes.
+local function is_too_large_to_trim(covered)
+  local moved = math.min(covered, current.depth - covered)
+  if moved == 0 then return false end
+  if moved > MAX_MOVED then return true end
+  local estimated_message_bytes = #redis.call("LINDEX", list, "-1")
+  return moved * estimated_message_bytes > MAX_MOVED_BYTES
 end
-local function remove_covered()
-  if moved == count then return redis.call("LPOP", list, format_int(count)) end
-  local later = redis.call("LRANGE", list, format_int(count), format_int(depth - 1))
+
+-- LTRIM would need another ACL permission, so either pop the covered messages or rebuild the list from the later
+-- messages, whichever are fewer.
+local function trim_list(covered)
+  if covered <= current.depth - covered then
+    redis.call("LPOP", list, format_int(covered))
+    return
+  end
+  local later = redis.call("LRANGE", list, format_int(covered), format_int(current.depth - 1))
   redis.call("UNLINK", list)
-  for start = 1, #later, 1000 do redis.call("RPUSH", list, unpack(later, start, math.min(start + 999, #later))) end
+  for start = 1, #later, PUSH_CHUNK_SIZE do
+    local stop = math.min(start + PUSH_CHUNK_SIZE - 1, #later)
+    redis.call("RPUSH", list, unpack(later, start, stop))
+  end
 end
 
-if count > 0 then
+-- Delete the covered messages of the list, with the head's lease and state. Any later messages become due.
+local function delete_covered(covered, ids)
   local tier = get_tier(shard, group)
-  remove_covered()
+  trim_list(covered)
   if shard.size.holding > 0 then delete_scheduled(shard, ids) end
   redis.call("DEL", prefix .. ":lock:" .. group, prefix .. ":batch:" .. group, prefix .. ":blame:" .. group)
   redis.call("HDEL", prefix .. ":holders", group)
   clear_head_state(shard, { group })
   clear_halt(shard, group)
-  decrement_doomed(shard, group, count)
-  place_groups(shard, { { group, tier, format_score(shard.now), depth - count } })
-  increment(prefix .. ":backlog", tier, format_int(-count))
+  decrement_doomed(shard, group, covered)
+  local remaining = current.depth - covered
+  place_groups(shard, { { group, tier, format_score(shard.now), remaining } })
+  increment(prefix .. ":backlog", tier, format_int(-covered))
 end
-if count < depth then wake_worker(shard) end
-for _, subgroup in ipairs(subgroups) do count = count + delete_group(shard, subgroup) end
-increment_stat(shard, "purged", count)
-if count > 0 then record_call(shard, operation, format_int(count)) end
-return { count }
+
+local covered = count_covered()
+if not covered then return { 0 } end
+local ids = read_first_ids(covered)
+-- Subgroups come from the front of the list, so all of them are covered too.
+local subgroups = get_subgroups(shard, group)
+if may_include_redriven(covered, ids, subgroups) or is_too_large_to_trim(covered) then return { 0 } end
+
+if covered > 0 then delete_covered(covered, ids) end
+if covered < current.depth then wake_worker(shard) end
+local deleted = covered
+for _, subgroup in ipairs(subgroups) do deleted = deleted + delete_group(shard, subgroup) end
+increment_stat(shard, "purged", deleted)
+-- Store the count in place of a sequence number, so that a retry can give the same reply.
+if deleted > 0 then record_call(shard, operation, format_int(deleted)) end
+return { deleted }

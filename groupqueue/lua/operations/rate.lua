@@ -24,52 +24,73 @@
 --@include record_call
 --@include record_control
 --@include wake_worker
-local group, rate = ARGV[1], ARGV[2]
-local cursor, operation = ARGV[3], ARGV[4]
+--@include each_pair
+local group = ARGV[1]
+local rate = ARGV[2]
+local cursor = ARGV[3]
+local operation = ARGV[4]
 local shard = open_shard(KEYS[1], { "prio", "paused", "rates", "scheduled", "ready:0", "ready:1",
   "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
-local previous = redis.call("HGET", prefix .. ":rates", group) or ""
-local is_new = cursor == "0" and previous ~= rate
-local deferred_until_us -- When groups deferred by the previous rate would have been due.
 
-if is_new then
+local function store_rate()
   if shard.move then mark_for_migration(shard, group) end
   if rate == "" then
     redis.call("HDEL", prefix .. ":rates", group)
   else
     redis.call("HSET", prefix .. ":rates", group, rate)
   end
-  record_control(shard, "R" .. group, rate == "")
+  local is_removed = rate == ""
+  record_control(shard, "R" .. group, is_removed)
   set_flag(shard, "rates", redis.call("HLEN", prefix .. ":rates") > 0)
   redis.pcall("HSET", prefix .. ":meta", "rated", format_int(shard.now_ms)) -- See apply_controls.
-  -- The new rate starts with a full burst.
-  deferred_until_us = tonumber(get_next_allowed_us(shard, group))
-  redis.call("DEL", prefix .. ":tat:" .. group)
-else
-  deferred_until_us = tonumber(try_read("GET", prefix .. ":publisher:" .. operation) or "")
 end
-if not (is_new or deferred_until_us) then return { previous, "0" } end
 
-local function cancel_deferral(name)
-  local ready = prefix .. ":ready:" .. get_tier(shard, name)
-  local due = redis.call("ZSCORE", ready, name)
-  if due and math.abs(tonumber(due) * 1000 - deferred_until_us) < 1 then
-    redis.call("ZADD", ready, "XX", apply_hold(shard, name, format_score(shard.now)), name)
+-- Make a group or subgroup due if the previous rate deferred it. Its score then equals the time of that deferral to
+-- the microsecond, which sets it apart from a backoff or a lease.
+local function cancel_deferral(name, deferred_until_us)
+  local ready_key = prefix .. ":ready:" .. get_tier(shard, name)
+  local due_ms = tonumber(redis.call("ZSCORE", ready_key, name))
+  if due_ms and math.abs(due_ms * 1000 - deferred_until_us) < 1 then
+    redis.call("ZADD", ready_key, "XX", apply_hold(shard, name, format_score(shard.now)), name)
   end
 end
-local next_cursor, slots_key = "0", prefix .. ":places:" .. group
-if deferred_until_us then
-  cancel_deferral(group)
-  if has_flag(shard, "wide") and try_read("ZCARD", slots_key) then
-    local page = redis.call("ZSCAN", slots_key, cursor, "COUNT", "500")
-    next_cursor = page[1]
-    for index = 1, #page[2], 2 do
-      if get_parent_group(page[2][index]) == group then cancel_deferral(page[2][index]) end
-    end
+
+-- Cancel the deferrals of the group and of a page of its subgroups. Return the next cursor.
+local function cancel_deferrals(deferred_until_us)
+  cancel_deferral(group, deferred_until_us)
+  local slots_key = prefix .. ":places:" .. group
+  if not has_flag(shard, "wide") or not try_read("ZCARD", slots_key) then return "0" end
+  local next_cursor, slots = unpack(redis.call("ZSCAN", slots_key, cursor, "COUNT", "500"))
+  for member in each_pair(slots) do
+    -- Ignore manually added members.
+    if get_parent_group(member) == group then cancel_deferral(member, deferred_until_us) end
   end
-  -- Store the time for later pages and for retries of this call.
-  if is_new and next_cursor ~= "0" then record_call(shard, operation, format_int(deferred_until_us)) end
+  return next_cursor
 end
-wake_worker(shard)
-return { previous, next_cursor }
+
+-- Handle the first call of a change. Return the next cursor.
+local function start_change()
+  store_rate()
+  local deferred_until_us = tonumber(get_next_allowed_us(shard, group))
+  redis.call("DEL", prefix .. ":tat:" .. group) -- The new rate starts with a full burst.
+  local next_cursor = "0"
+  if deferred_until_us then next_cursor = cancel_deferrals(deferred_until_us) end
+  -- With `tat` deleted, continue_change needs a copy of the time. It takes the place of a sequence number.
+  if next_cursor ~= "0" then record_call(shard, operation, format_int(deferred_until_us)) end
+  wake_worker(shard)
+  return next_cursor
+end
+
+-- Handle a later page of a change, or a retry of its first call. Return the next cursor.
+local function continue_change()
+  local deferred_until_us = tonumber(try_read("GET", prefix .. ":publisher:" .. operation))
+  if not deferred_until_us then return "0" end -- The change needed only one call, or the rate was already set.
+  local next_cursor = cancel_deferrals(deferred_until_us)
+  wake_worker(shard)
+  return next_cursor
+end
+
+local previous = redis.call("HGET", prefix .. ":rates", group) or ""
+if cursor == "0" and previous ~= rate then return { previous, start_change() } end
+return { previous, continue_change() }

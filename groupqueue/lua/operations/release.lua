@@ -18,23 +18,35 @@
 --@include is_repeated
 --@include record_call
 --@include watch_group
-local group, expected_token = ARGV[1], ARGV[2]
-local max_token, operation = ARGV[3], ARGV[4]
+local group = ARGV[1]
+local expected_token = ARGV[2]
+local max_token = tonumber(ARGV[3]) or math.huge
+local operation = ARGV[4]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "holders", "paused", "scheduled",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
 if is_repeated(shard, operation, "1") then return { "repeated" } end
-local rows, released_token = {}, ""
-local function find_lease(name)
-  local token = read("GET", prefix .. ":lock:" .. name)
-  if not token or (expected_token ~= "" and expected_token ~= token) then return end
-  if (tonumber(token) or 0) > (tonumber(max_token) or math.huge) then return end
-  released_token = token
-  local depth = read("LLEN", prefix .. ":q:" .. name)
-  table.insert(rows, { name, get_tier(shard, name), format_score(shard.now - 0.001), depth })
+
+local function should_release(token)
+  if expected_token ~= "" and token ~= expected_token then return false end
+  local is_too_new = (tonumber(token) or 0) > max_token
+  return not is_too_new
 end
-find_lease(group)
-for _, subgroup in ipairs(get_subgroups(shard, group, "1")) do find_lease(subgroup) end
+
+local names = get_subgroups(shard, group, SLOT_IN_FLIGHT)
+table.insert(names, 1, group)
+-- Just before now, so that a released subgroup precedes the messages of its group that haven't started.
+local due = format_score(shard.now - ONE_MICROSECOND)
+local rows = {}
+local released_token
+for _, name in ipairs(names) do
+  local token = read("GET", prefix .. ":lock:" .. name)
+  if token and should_release(token) then
+    local depth = read("LLEN", prefix .. ":q:" .. name)
+    table.insert(rows, { name, get_tier(shard, name), due, depth })
+    released_token = token
+  end
+end
 if #rows == 0 then return { "not leased" } end
 release_leases(shard, rows)
 watch_group(shard, group)

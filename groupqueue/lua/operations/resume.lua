@@ -15,44 +15,57 @@
 --@include apply_hold
 --@include get_subgroups
 --@include get_parent_group
---@include get_width
---@include offer_slot
 --@include wake_worker
 --@include is_repeated
 --@include record_call
 --@include delete_pause
 --@include watch_group
 --@include watch_head
-local group, halted_ms, operation = ARGV[1], ARGV[2], ARGV[3]
+--@include offer_all_slots
+local group = ARGV[1]
+local halted_ms = ARGV[2]
+local operation = ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
 if is_repeated(shard, operation, "1") then return { "repeated" } end
-local previous_state
-local function resume_group(name, now)
+
+-- Make a held group or subgroup due at `due_ms`. Return "paused" or "halted", or nil if it was neither.
+local function resume_group(name, due_ms)
   local record = delete_pause(shard, name)
-  if not record then return end
-  local kind = string.match(record, "^%a+")
-  local lease_ms, due = redis.call("PTTL", prefix .. ":lock:" .. name), format_score(now)
-  due = lease_ms > 0 and format_int(shard.now_ms + lease_ms) or apply_hold(shard, name, due)
-  if kind == "halted" then clear_head_state(shard, { name }) end
-  redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, name), "XX", due, name)
+  if not record then return nil end
+  local state = string.match(record, "^%a+") or "paused" -- A manually edited record may not start with its state.
+  local lease_left_ms = redis.call("PTTL", prefix .. ":lock:" .. name)
+  local score
+  if lease_left_ms > 0 then
+    score = format_int(shard.now_ms + lease_left_ms) -- A leased group isn't due before its deadline.
+  else
+    score = apply_hold(shard, name, format_score(due_ms))
+  end
+  if state == "halted" then clear_head_state(shard, { name }) end
+  redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, name), "XX", score, name)
   watch_head(shard, name)
-  previous_state = previous_state or kind or "paused" -- A manually edited record may have no kind.
+  return state
 end
-local stored = halted_ms ~= "" and redis.call("HGET", prefix .. ":paused", group)
-if halted_ms ~= "" and string.match(stored or "", "^halted (%d+)") ~= halted_ms then return { "not paused" } end
-resume_group(group, shard.now)
-for _, halted in ipairs(get_subgroups(shard, group, "3")) do
-  resume_group(halted, shard.now - 0.001)
-  redis.call("ZADD", prefix .. ":places:" .. group, "0", halted)
+
+if halted_ms ~= "" then
+  local record = redis.call("HGET", prefix .. ":paused", group) or ""
+  if string.match(record, "^halted (%d+)") ~= halted_ms then return { "not paused" } end
 end
+
+local previous_state = resume_group(group, shard.now)
+for _, subgroup in ipairs(get_subgroups(shard, group, SLOT_HALTED)) do
+  -- Just before now, so that the subgroup precedes the messages of its group that haven't started.
+  local subgroup_state = resume_group(subgroup, shard.now - ONE_MICROSECOND)
+  redis.call("ZADD", prefix .. ":places:" .. group, SLOT_NONE, subgroup)
+  previous_state = previous_state or subgroup_state
+end
+-- If the caller named a subgroup, its slot state must stop being SLOT_HALTED too.
 local parent = get_parent_group(group)
-if parent then redis.call("ZADD", prefix .. ":places:" .. parent, "XX", "0", group) end
+if parent then redis.call("ZADD", prefix .. ":places:" .. parent, "XX", SLOT_NONE, group) end
 if not previous_state then return { "not paused" } end
-for _ = 1, get_width(shard, parent or group) or 0 do
-  if not offer_slot(shard, parent or group) then break end
-end
+
+offer_all_slots(shard, parent or group)
 watch_group(shard, group)
 record_call(shard, operation, "1")
 wake_worker(shard)

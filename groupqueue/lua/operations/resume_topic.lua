@@ -13,13 +13,16 @@
 --@include read_topic_pauses
 --@include write_topic_pauses
 --@include find_topic_pause
-local topic, operation = ARGV[1], ARGV[2]
+local topic = ARGV[1]
+local operation = ARGV[2]
 local shard = open_shard(KEYS[1], { "paused", "meta" })
 if is_repeated(shard, operation, "1") then return { "repeated" } end
 local line, offset = find_topic_pause(shard, topic)
 if not line then return { "not paused" } end
 local text = read_topic_pauses(shard)
-write_topic_pauses(shard, string.sub(text, 1, offset - 1) .. string.sub(text, offset + #line))
+local lines_before = string.sub(text, 1, offset - 1)
+local lines_after = string.sub(text, offset + #line)
+write_topic_pauses(shard, lines_before .. lines_after)
 record_control(shard, "N", true)
 record_resume(shard, "N" .. topic)
 record_call(shard, operation, "1")

@@ -23,7 +23,9 @@
 --@include watch_group
 local MAX_RETRIED = 1000
 
-local group, operation, failed_ms = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local group = ARGV[1]
+local operation = ARGV[2]
+local failed_ms = tonumber(ARGV[3])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
@@ -33,6 +35,7 @@ if redis.call("HEXISTS", prefix .. ":paused", group) == 1 and not is_halted_grou
 end
 local next_allowed_us = tonumber(get_next_allowed_us(shard, group))
 
+-- Return whether a group or subgroup is halted, failing or parked, and isn't waiting for a lease, hold or rate limit.
 local function is_retryable(name)
   local head = read("LINDEX", prefix .. ":q:" .. name, 0)
   if not head or redis.call("EXISTS", prefix .. ":lock:" .. name) == 1 then return false end
@@ -40,27 +43,41 @@ local function is_retryable(name)
   local due_ms = tonumber(redis.call("ZSCORE", prefix .. ":ready:" .. get_tier(shard, name), name) or "")
   if not due_ms or is_holding(shard, head) then return false end
   local is_parked = due_ms > shard.now
-  if is_parked and math.floor(due_ms * 1000 + 0.5) == next_allowed_us then return false end
+  local due_us = math.floor(due_ms * 1000 + 0.5)
+  local is_rate_limited = is_parked and due_us == next_allowed_us
+  if is_rate_limited then return false end
+  if redis.call("HEXISTS", prefix .. ":errors", name) == 1 then return true end
   -- A concurrent group without an error is only parked while it waits for a slot.
-  return redis.call("HEXISTS", prefix .. ":errors", name) == 1 or (is_parked and not get_width(shard, name))
+  return is_parked and not get_width(shard, name)
 end
 
+-- Return whether the group is waiting to retry a failure that happened at or before failed_ms.
 local function is_backing_off()
-  local last_ms = tonumber(string.match(try_read("HGET", prefix .. ":details", group) or "", "^%d+") or "")
-  return last_ms and last_ms <= failed_ms and not is_halted_group(shard, group)
-    and not try_read("HGET", prefix .. ":unhandled", group)
+  local details = try_read("HGET", prefix .. ":details", group) or ""
+  local last_failure_ms = tonumber(string.match(details, "^%d+"))
+  if not last_failure_ms or last_failure_ms > failed_ms then return false end
+  if is_halted_group(shard, group) then return false end
+  local waits_for_topic = try_read("HGET", prefix .. ":unhandled", group) -- It is paused or has no handler.
+  return not waits_for_topic
 end
 
-local names = {}
-local sources = failed_ms and { is_backing_off() and { group } or {} }
-  or { { group }, get_subgroups(shard, group, "3"), get_subgroups(shard, group, "0") }
-for _, candidates in ipairs(sources) do
+local names = {} -- The group and subgroups to retry, in the order in which they should run.
+local function add_retryable(candidates)
   for _, name in ipairs(candidates) do
     if #names < MAX_RETRIED and is_retryable(name) then table.insert(names, name) end
   end
 end
+
+if not failed_ms then
+  add_retryable({ group })
+  add_retryable(get_subgroups(shard, group, SLOT_HALTED))
+  add_retryable(get_subgroups(shard, group, SLOT_NONE))
+elseif is_backing_off() then
+  add_retryable({ group })
+end
 watch_group(shard, group) -- Even if a worker has just started the retry, the caller may follow its outcome.
 if #names == 0 then return { "not retryable" } end
+-- In reverse, because each name goes ahead of the names that were retried before it.
 for index = #names, 1, -1 do retry_head(shard, names[index]) end
 record_call(shard, operation, "1")
 wake_worker(shard)

@@ -16,14 +16,19 @@
 --@include has_flag
 --@include get_parent_group
 --@include wake_worker
-local group, tier, cursor = ARGV[1], ARGV[2], ARGV[3]
+--@include each_pair
+local group = ARGV[1]
+local tier = ARGV[2]
+local cursor = ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "paused", "ready:0", "ready:1", "ready:2", "ready:3",
   "ready:4" })
 local prefix = shard.prefix
-local exists, has_moved
+local exists = false -- Whether this call has found the group or any of its subgroups.
+local has_moved = false -- Whether any of them was in another tier.
+
 local function move(name)
   local depth = try_read("LLEN", prefix .. ":q:" .. name) or 0
-  -- Also set if all messages are in subgroups.
+  -- A concurrent group has a tier even if its list is empty, while it has messages in subgroups.
   local stored_tier = redis.call("HGET", prefix .. ":prio", name)
   if depth == 0 and not stored_tier then return end
   local previous = get_tier(shard, name, stored_tier)
@@ -31,22 +36,28 @@ local function move(name)
   redis.call("HSET", prefix .. ":prio", name, tier)
   if previous == tier then return end
   has_moved = true
-  if depth == 0 then return end
+  if depth == 0 then return end -- An empty group isn't in a ready set.
   local due = redis.call("ZSCORE", prefix .. ":ready:" .. previous, name)
   redis.call("ZREM", prefix .. ":ready:" .. previous, name)
   redis.call("ZADD", prefix .. ":ready:" .. tier, due or format_int(shard.now_ms), name)
   increment(prefix .. ":backlog", previous, format_int(-depth))
   increment(prefix .. ":backlog", tier, format_int(depth))
 end
-read("LLEN", prefix .. ":q:" .. group)
-move(group)
-local next_cursor, slots_key = "0", prefix .. ":places:" .. group
-if has_flag(shard, "wide") and try_read("ZCARD", slots_key) then
-  local page = redis.call("ZSCAN", slots_key, cursor, "COUNT", "500")
-  next_cursor = page[1]
-  for index = 1, #page[2], 2 do
-    if get_parent_group(page[2][index]) == group then move(page[2][index]) end
+
+-- Move a page of the group's subgroups. Return the next cursor.
+local function move_subgroups()
+  local slots_key = prefix .. ":places:" .. group
+  if not has_flag(shard, "wide") or not try_read("ZCARD", slots_key) then return "0" end
+  local next_cursor, slots = unpack(redis.call("ZSCAN", slots_key, cursor, "COUNT", "500"))
+  for member in each_pair(slots) do
+    -- Ignore manually added members.
+    if get_parent_group(member) == group then move(member) end
   end
+  return next_cursor
 end
+
+read("LLEN", prefix .. ":q:" .. group) -- Check the type before the first write.
+move(group)
+local next_cursor = move_subgroups()
 if has_moved then wake_worker(shard) end
 return { exists and "ok" or "empty", next_cursor }

@@ -15,6 +15,8 @@
 local operation = ARGV[1]
 local shard = open_shard(KEYS[1], { "paused", "meta" })
 if is_repeated(shard, operation, "1") then return { "repeated" } end
+-- Record the start even if this shard isn't stopped. Otherwise, a durable queue could still give a new shard the stop
+-- that it has mirrored from shard 0; see apply_controls.
 record_control(shard, "S", true)
 if not has_flag(shard, "stopped") then return { "not stopped" } end
 redis.call("HDEL", shard.prefix .. ":meta", "stopped")

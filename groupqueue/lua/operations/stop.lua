@@ -12,7 +12,8 @@
 --@include is_repeated
 --@include record_call
 --@include record_control
-local reason, operation = ARGV[1], ARGV[2]
+local reason = ARGV[1]
+local operation = ARGV[2]
 local shard = open_shard(KEYS[1], { "paused", "meta" })
 if is_repeated(shard, operation, "1") then return { "repeated" } end
 if has_flag(shard, "stopped") then return { "already" } end

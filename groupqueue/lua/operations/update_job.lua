@@ -13,33 +13,43 @@
 --@include format_int
 --@include read
 --@include is_job_claimed
-local FINAL_STATES, FOLLOWED_TTL_SECONDS = { stopped = true, done = true, failed = true }, "2592000"
+local FINAL_STATES = { stopped = true, done = true, failed = true }
+local FOLLOWED_TTL_SECONDS = "2592000"
+local FIRST_MESSAGE_OFFSET = 6
 
-local id, worker, state = ARGV[1], ARGV[2], ARGV[3]
-local progress, error_text = ARGV[4], ARGV[5]
+local id = ARGV[1]
+local worker = ARGV[2]
+local state = ARGV[3]
+local progress = ARGV[4]
+local error_text = ARGV[5]
 local shard = open_shard(KEYS[1], { "jobs", "workers" })
 local prefix = shard.prefix
-local job, followed = prefix .. ":job:" .. id, prefix .. ":followed:" .. id
-read("HLEN", followed)
-local stored_state, holder = unpack(read("HMGET", job, "state", "worker"))
+local job_key = prefix .. ":job:" .. id
+local followed_key = prefix .. ":followed:" .. id
+read("HLEN", followed_key) -- Check the type before the first write.
+local stored_state, holder = unpack(read("HMGET", job_key, "state", "worker"))
 if not stored_state then
   redis.call("ZREM", prefix .. ":jobs", id) -- The job has expired.
   return { "ended", "" }
 end
-if worker ~= "" and worker ~= holder and is_job_claimed(shard, id) then return { "taken" } end
--- Keep the progress that the worker made before it noticed the stop.
-if progress ~= "" and (worker == holder or not FINAL_STATES[stored_state]) then
-  redis.call("HSET", job, "progress", progress, "error", error_text)
-end
-if FINAL_STATES[stored_state] then return { "ended", stored_state } end
-if worker ~= "" then redis.call("HSET", job, "worker", worker) end
-if state ~= "" then redis.call("HSET", job, "state", state) end
+
+local is_worker = worker ~= ""
+local is_holder = worker == holder
+if is_worker and not is_holder and is_job_claimed(shard, id) then return { "taken" } end
+local has_ended = FINAL_STATES[stored_state]
+-- After an operator has stopped the job, its worker may still report the progress that it made before it noticed.
+local may_report = is_holder or not has_ended
+if progress ~= "" and may_report then redis.call("HSET", job_key, "progress", progress, "error", error_text) end
+if has_ended then return { "ended", stored_state } end
+
+if is_worker then redis.call("HSET", job_key, "worker", worker) end
+if state ~= "" then redis.call("HSET", job_key, "state", state) end
 if FINAL_STATES[state] then
-  redis.call("HSET", job, "ended", format_int(shard.now_ms))
+  redis.call("HSET", job_key, "ended", format_int(shard.now_ms))
   redis.call("ZADD", prefix .. ":jobs", format_int(shard.now_ms), id)
-  redis.call("DEL", followed)
-elseif #ARGV > 5 then
-  redis.call("HSET", followed, unpack(ARGV, 6))
-  redis.call("EXPIRE", followed, FOLLOWED_TTL_SECONDS)
+  redis.call("DEL", followed_key)
+elseif #ARGV >= FIRST_MESSAGE_OFFSET then
+  redis.call("HSET", followed_key, unpack(ARGV, FIRST_MESSAGE_OFFSET))
+  redis.call("EXPIRE", followed_key, FOLLOWED_TTL_SECONDS)
 end
 return { "ok" }
