@@ -69,7 +69,7 @@ class Site(QueueHelper):
             script = load(*args)
             source = script.source.replace('redis.call("TIME")', now)
             # Keys still expire in real time, so the integrity check can't compare the two clocks.
-            source = source.replace("local due = not state.paused and", "local due = false and")
+            source = source.replace("math.abs(difference_ms) > TOLERANCE_MS", "false")
             sha = hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()
             return Script(script.name, source, sha)
 

@@ -12,58 +12,66 @@
 --@include find_faults
 --@include reset_read_budget
 --@include read_window
---@include is_in_window
 --@include has_valid_header
 --@include is_dead_letter
 --@include read_dead_letters
 --@include get_subgroup_name
 --@include format_int
-local kind, count = ARGV[1], tonumber(ARGV[2])
+--@include new_fault
+--@include find_in_window
+local DAY_MS = 86400000 -- Tolerance for a server clock that has moved backwards.
+
+local kind = ARGV[1]
+local count = tonumber(ARGV[2])
+local names = { unpack(ARGV, 3, count + 2) }
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "doomed", "wide",
   "rates", "backlog", "stats", "meta", "fence", "dead", "scheduled", "scheduled:data", "scheduled:held",
   "scheduled:dedup", "workers", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 reset_read_budget(shard)
 
+-- Check a group's first messages. Report each duplicate, but only the first malformed message.
 local function check_list(group)
-  local faults, is_seen, invalid_count = {}, {}, 0
-  for position, header in ipairs((read_window(shard, group))) do
+  local faults = {}
+  local is_seen = {}
+  local has_malformed = false
+  local headers = read_window(shard, group)
+  for position, header in ipairs(headers) do
     local id = string.sub(header, 1, ID_LENGTH)
     if not has_valid_header(header) then
-      if invalid_count == 0 then table.insert(faults, { "bad-message", format_int(position - 1) }) end
-      invalid_count = invalid_count + 1
+      if not has_malformed then table.insert(faults, new_fault("bad-message", format_int(position - 1))) end
+      has_malformed = true
     elseif is_seen[id] then
-      table.insert(faults, { "twice-in-group", id })
+      table.insert(faults, new_fault("twice-in-group", id))
     end
     is_seen[id] = true
   end
   return faults
 end
 
-local DAY_MS = 86400000 -- Tolerance for a server clock that has moved backwards.
-
-local function check_dead_letter(entry)
-  local record = read_dead_letters(shard, entry, entry, 1)[1]
-  if not record then return {} end -- Redriven or deleted since the scan.
-  local dead_letter, faults = record.fields, {}
-  if tonumber(string.match(entry, "^%d+")) > shard.now_ms + DAY_MS then
-    table.insert(faults, { "late-letter", "" })
-  end
-  if not is_dead_letter(dead_letter) then
-    table.insert(faults, { "bad-letter", "" })
+local function check_dead_letter(entry_id)
+  local entry = read_dead_letters(shard, entry_id, entry_id, 1)[1]
+  if not entry then return {} end -- Redriven or deleted since the scan.
+  local faults = {}
+  local added_ms = tonumber(string.match(entry_id, "^%d+"))
+  if added_ms > shard.now_ms + DAY_MS then table.insert(faults, new_fault("late-letter")) end
+  if not is_dead_letter(entry.fields) then
+    table.insert(faults, new_fault("bad-letter"))
     return faults
   end
-  local id = string.sub(dead_letter.element, 1, ID_LENGTH)
-  local is_started = redis.call("EXISTS", shard.prefix .. ":q:" .. get_subgroup_name(dead_letter.group, id)) == 1
-  if is_started or is_in_window(shard, dead_letter.group, id) then
-    table.insert(faults, { "dead-and-alive", id .. " " .. dead_letter.group })
+  local group = entry.fields.group
+  local id = string.sub(entry.fields.element, 1, ID_LENGTH)
+  local is_in_subgroup = redis.call("EXISTS", shard.prefix .. ":q:" .. get_subgroup_name(group, id)) == 1
+  if is_in_subgroup or find_in_window(shard, group, id) == "present" then
+    table.insert(faults, new_fault("dead-and-alive", id .. " " .. group))
   end
   return faults
 end
 
-local checked, rows = 0, {}
-for number = 1, count do
+local checked = 0
+local rows = {}
+for _, name in ipairs(names) do
   if shard.read_budget <= 0 or shard.read_budget_bytes <= 0 then break end
-  local name, faults = ARGV[number + 2], nil
+  local faults
   if kind == "list" then
     faults = check_list(name)
   elseif kind == "letter" then
@@ -71,7 +79,7 @@ for number = 1, count do
   else
     faults = find_faults(shard, kind, name)
   end
-  for _, fault in ipairs(faults) do table.insert(rows, { fault[3] or name, fault[1], fault[2] }) end
+  for _, fault in ipairs(faults) do table.insert(rows, { fault.subject or name, fault.code, fault.detail }) end
   checked = checked + 1
 end
 return { checked, rows }

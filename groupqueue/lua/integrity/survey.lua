@@ -22,80 +22,125 @@
 --@include find_invalid_value
 --@include read
 --@include try_read
+--@include each_pair
 -- Sources whose members are always returned: they are not groups, or need checking even if they have
 -- messages.
 local UNFILTERED_SOURCES = { scheduled = true, workers = true, places = true }
 
-local source, cursor, limit = ARGV[1], ARGV[2], ARGV[3]
+local source = ARGV[1]
+local cursor = ARGV[2]
+local limit = ARGV[3]
 local shard = open_shard(KEYS[1], {})
 local prefix = shard.prefix
-local faults, names, concurrent_groups, messages = {}, {}, {}, 0
+local reply = { cursor = "0", faults = {}, names = {}, messages = 0, backlog = "", wide = {} }
 
-local function collect_group(group)
-  if group == "" then return nil end -- The empty field holds the queue's flags.
-  local depth = try_read("LLEN", prefix .. ":q:" .. group)
-  messages = messages + (depth or 0)
-  if depth == 0 then table.insert(names, group) end
+local function add_fault(name, code, detail)
+  table.insert(reply.faults, { name, code, detail })
+end
+
+-- Check the expiry and the value of a key that has the expected type.
+local function check_contents(name, expected)
+  local key = prefix .. ":" .. name
+  if expected.must_expire and redis.call("PTTL", key) == PTTL_NEVER_EXPIRES then add_fault(name, "no-expiry", "") end
+  local invalid_value = find_invalid_value(shard, name, expected.family)
+  if invalid_value then add_fault(name, "bad-value", invalid_value) end
+  if expected.family == "stats" then
+    for _, counter in ipairs(find_invalid_counters(key)) do
+      add_fault(name, "bad-counter", counter.name .. " " .. counter.value)
+    end
+  end
+end
+
+-- If the key "<family>:<group>" shows that a group needs checking, add the group to the reply.
+local function collect_group_of_key(family, group)
+  if family == "q" then
+    table.insert(reply.names, group)
+  elseif family == "lock" then
+    -- A group with messages is collected for its list instead.
+    if redis.call("EXISTS", prefix .. ":q:" .. group) == 0 then table.insert(reply.names, group) end
+  elseif family == "places" then
+    table.insert(reply.wide, group)
+  end
 end
 
 local function check_key(name)
-  local key = prefix .. ":" .. name
-  local actual = redis.call("TYPE", key).ok
-  if actual == "none" then return nil end
-  local expected, expires, family, suffix = classify_key(name)
+  local actual_type = redis.call("TYPE", prefix .. ":" .. name).ok
+  if actual_type == "none" then return end
+  local expected = classify_key(name)
   if not expected then
-    table.insert(faults, { name, "unknown-key", actual })
-    return nil
-  end
-  if actual ~= expected then
-    table.insert(faults, { name, "wrong-type", actual })
-    return nil
-  end
-  if expires and redis.call("PTTL", key) == -1 then table.insert(faults, { name, "no-expiry", "" }) end
-  local value = find_invalid_value(shard, name, family)
-  if value then table.insert(faults, { name, "bad-value", value }) end
-  if family == "stats" then
-    for _, counter in ipairs(find_invalid_counters(key)) do
-      table.insert(faults, { name, "bad-counter", table.concat(counter, " ") })
-    end
-  elseif family == "q" or (family == "lock" and redis.call("EXISTS", prefix .. ":q:" .. suffix) == 0) then
-    table.insert(names, suffix)
-  elseif family == "places" then
-    table.insert(concurrent_groups, suffix)
+    add_fault(name, "unknown-key", actual_type)
+  elseif actual_type ~= expected.type then
+    add_fault(name, "wrong-type", actual_type)
+  else
+    check_contents(name, expected)
+    collect_group_of_key(expected.family, expected.suffix)
   end
 end
 
--- Read a page of a hash or sorted set and return the next cursor.
+-- Check a page of the shard's keys. Return the next cursor.
+local function scan_keys()
+  local escaped_prefix = string.gsub(prefix, "[%*%?%[%]\\]", "\\%0") -- These characters are special in MATCH.
+  local next_cursor, keys = unpack(redis.call("SCAN", cursor, "MATCH", escaped_prefix .. ":*", "COUNT", limit))
+  for _, key in ipairs(keys) do
+    local name = string.sub(key, #prefix + 2)
+    check_key(name)
+  end
+  return next_cursor
+end
+
+-- Collect a page of the dead letters' entry ids. Return the next cursor.
+local function scan_dead_letters()
+  local start = cursor == "0" and "-" or cursor
+  local entries = read("XRANGE", prefix .. ":dead", start, "+", "COUNT", limit)
+  local entry_id
+  for _, entry in ipairs(entries) do
+    entry_id = entry[1]
+    table.insert(reply.names, entry_id)
+  end
+  if #entries < tonumber(limit) then return "0" end
+  return "(" .. entry_id
+end
+
+-- Count a group's messages, and collect the group if it has none. scan_keys finds the other groups by their lists.
+local function collect_if_empty(group)
+  if group == "" then return end -- The empty field holds the queue's flags or rate.
+  local depth = try_read("LLEN", prefix .. ":q:" .. group)
+  if not depth then return end -- scan_keys reports the wrong type.
+  reply.messages = reply.messages + depth
+  if depth == 0 then table.insert(reply.names, group) end
+end
+
+-- Collect names from a page of the hash or sorted set that `source` names. Return the next cursor.
 local function scan_members()
   local key = prefix .. ":" .. source
-  local page = classify_key(source) == "zset" and read("ZSCAN", key, cursor, "COUNT", limit)
-    or read("HSCAN", key, cursor, "COUNT", limit)
-  for index = 1, #page[2], 2 do
-    if UNFILTERED_SOURCES[string.match(source, "^%a+")] then
-      table.insert(names, page[2][index])
+  local expected = classify_key(source)
+  local page
+  if expected and expected.type == "zset" then
+    page = read("ZSCAN", key, cursor, "COUNT", limit)
+  else
+    page = read("HSCAN", key, cursor, "COUNT", limit)
+  end
+  local next_cursor, entries = unpack(page)
+  local first_word = string.match(source, "^%a+") -- "scheduled:data" counts as "scheduled".
+  for member in each_pair(entries) do
+    if UNFILTERED_SOURCES[first_word] then
+      table.insert(reply.names, member)
     else
-      collect_group(page[2][index])
+      collect_if_empty(member)
     end
   end
-  return page[1]
+  return next_cursor
 end
 
-local next_cursor, backlog = "0", ""
 if source == "own" then
-  for name in pairs(KEY_TYPES) do check_key(name) end
+  for name in pairs(KEY_TYPES) do check_key(name) end -- The section classify_key defines KEY_TYPES.
 elseif source == "keys" then
-  local pattern = string.gsub(prefix, "[%*%?%[%]\\]", "\\%0") .. ":*"
-  local page = redis.call("SCAN", cursor, "MATCH", pattern, "COUNT", limit)
-  next_cursor = page[1]
-  for _, key in ipairs(page[2]) do check_key(string.sub(key, #prefix + 2)) end
+  reply.cursor = scan_keys()
 elseif source == "dead" then
-  local entries = read("XRANGE", prefix .. ":dead", cursor == "0" and "-" or cursor, "+", "COUNT", limit)
-  for index, dead_letter in ipairs(entries) do names[index] = dead_letter[1] end
-  if #entries == tonumber(limit) then next_cursor = "(" .. names[#names] end
+  reply.cursor = scan_dead_letters()
 else
-  next_cursor = scan_members()
+  reply.cursor = scan_members()
   local tier = string.match(source, "^ready:(%d)$")
-  backlog = tier and redis.call("HGET", prefix .. ":backlog", tier) or ""
+  if tier then reply.backlog = redis.call("HGET", prefix .. ":backlog", tier) or "" end
 end
-return flatten({ cursor = next_cursor, faults = faults, names = names, messages = messages, backlog = backlog,
-  wide = concurrent_groups })
+return flatten(reply)

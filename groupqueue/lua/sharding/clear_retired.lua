@@ -9,19 +9,29 @@
 --@include read
 --@include classify_key
 --@include get_primary_id
-local prefix, layout, cursor = KEYS[1], ARGV[1], ARGV[2]
+-- If the shard is used again, these keys keep its layout version and tokens increasing, and detect repeated calls.
 local PRESERVED = { layout = true, meta = true, fence = true, clock = true, publisher = true }
-local COUNTED = { prio = true, scheduled = true, dead = true }
+local DELETED_LAST = { prio = true, scheduled = true, dead = true }
+
+local prefix = KEYS[1]
+local layout = ARGV[1]
+local cursor = ARGV[2]
 if read("GET", prefix .. ":layout") ~= layout then return { "" } end
 
-local primary = get_primary_id()
-local position = string.match(cursor, "^" .. primary .. " (%d+)$") or "0"
-local page = redis.call("SCAN", position, "MATCH", prefix .. ":*", "COUNT", "1000")
-for _, key in ipairs(page[2]) do
-  local name = string.sub(key, #prefix + 2)
-  local key_type, _, family = classify_key(name)
-  if key_type and not PRESERVED[family or name] and not COUNTED[name] then redis.call("UNLINK", key) end
+local function should_delete_now(name)
+  local known_key = classify_key(name)
+  if not known_key then return false end -- Not one of groupqueue's keys.
+  return not PRESERVED[known_key.family or name] and not DELETED_LAST[name]
 end
-if page[1] ~= "0" then return { primary .. " " .. page[1] } end
-for name in pairs(COUNTED) do redis.call("UNLINK", prefix .. ":" .. name) end
+
+-- The cursor is "<primary id> <SCAN cursor>", because a SCAN cursor is only valid on the server that returned it.
+local primary_id = get_primary_id()
+local scan_cursor = string.match(cursor, "^" .. primary_id .. " (%d+)$") or "0"
+local next_cursor, keys = unpack(redis.call("SCAN", scan_cursor, "MATCH", prefix .. ":*", "COUNT", "1000"))
+for _, key in ipairs(keys) do
+  local name = string.sub(key, #prefix + 2)
+  if should_delete_now(name) then redis.call("UNLINK", key) end
+end
+if next_cursor ~= "0" then return { primary_id .. " " .. next_cursor } end
+for name in pairs(DELETED_LAST) do redis.call("UNLINK", prefix .. ":" .. name) end
 return { "" }

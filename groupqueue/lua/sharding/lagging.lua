@@ -6,17 +6,23 @@
 -- Invariants: read-only. At most 10,000 workers are checked.
 --@include open_shard
 --@include read
+--@include each_pair
 
 local required_shards = tonumber(ARGV[1])
-local shard, lagging = open_shard(KEYS[1], { "workers" }), {}
-local workers = redis.call("ZRANGE", shard.prefix .. ":workers", "0", "9999", "REV", "WITHSCORES")
-for offset = 1, #workers, 2 do
-  local pid, shards = unpack(read("HMGET", shard.prefix .. ":worker:" .. workers[offset], "pid", "shards"))
-  -- A worker without sharding support could claim a migrating group, so it counts until its registration
-  -- expires.
-  local is_behind = not shards
-    or (tonumber(shards) or 0) < required_shards
-      and tonumber(workers[offset + 1]) > shard.now_ms - HEARTBEAT_TIMEOUT_MS
-  if pid and is_behind then lagging[#lagging + 1] = workers[offset] end
+local shard = open_shard(KEYS[1], { "workers" })
+
+local function is_lagging(worker, heartbeat_ms)
+  local pid, shards = unpack(read("HMGET", shard.prefix .. ":worker:" .. worker, "pid", "shards"))
+  if not pid then return false end -- The registration has expired.
+  -- A worker without sharding support could claim a migrating group, so it counts even without recent heartbeats.
+  if not shards then return true end
+  local is_alive = heartbeat_ms > shard.now_ms - HEARTBEAT_TIMEOUT_MS
+  return is_alive and (tonumber(shards) or 0) < required_shards
+end
+
+local lagging = {}
+local heartbeats = redis.call("ZRANGE", shard.prefix .. ":workers", "0", "9999", "REV", "WITHSCORES")
+for worker, heartbeat_ms in each_pair(heartbeats) do
+  if is_lagging(worker, tonumber(heartbeat_ms)) then table.insert(lagging, worker) end
 end
 return lagging

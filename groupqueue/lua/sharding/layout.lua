@@ -1,8 +1,7 @@
 -- layout: read the shard layout, optionally replacing it with a newer one.
 -- FLAGS allow-oom
 -- KEYS[1] prefix     routing key of the shard
--- ARGV[1] newer      string  layout to store if its version is higher, or ""; see check_layout in
---                            sharding/_routing.lua
+-- ARGV[1] newer      string  layout to store if its version is higher, or ""; sharding/_routing.lua has the format
 -- ARGV[2] if_unused  string  layout to store if the shard has no layout, workers or message history, or ""
 -- Reply {the shard's layout, or ""}
 -- Invariants: versions only increase. A shard with a layout has schema 2, which stops workers that do not
@@ -10,35 +9,54 @@
 --@include open_shard
 --@include read
 --@include set_flag
-local proposed, if_unused = ARGV[1], ARGV[2]
+local proposed = ARGV[1]
+local if_unused = ARGV[2]
 local shard = open_shard(KEYS[1], { "meta", "stats", "prio", "paused", "workers" })
-local key, size = shard.prefix .. ":layout", shard.size
-local stored = read("GET", key) or ""
-local function parse_version(layout) return tonumber(string.match(layout, "^%d+") or "0") end
+local prefix = shard.prefix
+local meta_key = prefix .. ":meta"
 
-local is_unused = stored == "" and size.stats + size.prio + size.paused + size.workers == 0
-if proposed == "" and is_unused then proposed = if_unused end
-if parse_version(proposed) <= parse_version(stored) then return { stored } end
-redis.call("SET", key, proposed)
-if not string.find(proposed, "moving$") then
-  -- Keys other than `move` only remain if a failover lost the final steps.
+local function parse_version(layout)
+  return tonumber(string.match(layout, "^%d+") or "0")
+end
+
+-- Delete the state of the last migration. Keys other than `move` only remain if a failover lost its final steps.
+local function clear_migration()
   for _, name in ipairs({ "move", "moving", "leaving", "parcel" }) do
-    redis.call("UNLINK", shard.prefix .. ":" .. name)
+    redis.call("UNLINK", prefix .. ":" .. name)
   end
   set_flag(shard, "moving", false)
 end
-if is_unused and string.find(proposed, "ing$") and redis.call("HEXISTS", shard.prefix .. ":meta", "mirrored") == 0 then
-  redis.call("HSET", shard.prefix .. ":move", "listed", "complete")
-end
-local number, shards = string.match(shard.prefix, "(%d+)}$"), string.match(proposed, " (%d+)")
-if tonumber(number or "0") >= tonumber(shards) and not string.find(proposed, "ing$") then
-  -- The shard is retired. Clear its stop, pauses and rates, which could be outdated if it is reused.
-  redis.call("HDEL", shard.prefix .. ":meta", "stopped", "topics")
+
+-- Delete the shard's stop, pauses, rates and workers, which could be outdated if the shard is used again.
+local function retire_shard()
+  redis.call("HDEL", meta_key, "stopped", "topics")
   for _, name in ipairs({ "paused", "rates", "workers" }) do
-    redis.call("DEL", shard.prefix .. ":" .. name)
+    redis.call("DEL", prefix .. ":" .. name)
   end
 end
-if (redis.call("HGET", shard.prefix .. ":meta", "schema") or "1") == "1" then
-  redis.call("HSET", shard.prefix .. ":meta", "schema", "2")
+
+local stored = read("GET", prefix .. ":layout") or ""
+local has_data = shard.size.stats + shard.size.prio + shard.size.paused + shard.size.workers > 0
+local is_unused = stored == "" and not has_data
+if proposed == "" and is_unused then proposed = if_unused end
+if parse_version(proposed) <= parse_version(stored) then return { stored } end
+redis.call("SET", prefix .. ":layout", proposed)
+
+local shard_count = tonumber(string.match(proposed, " (%d+)"))
+local phase = string.match(proposed, "%a+$")
+-- Only the moving phase needs the state of the phase before it.
+if phase ~= "moving" then clear_migration() end
+if phase == "listing" or phase == "moving" then
+  -- An unused shard has nothing to migrate, so skip its scan. However, if a durable queue has mirrored the shard's
+  -- controls, there may be `removed:` keys; see record_control.
+  if is_unused and redis.call("HEXISTS", meta_key, "mirrored") == 0 then
+    redis.call("HSET", prefix .. ":move", "listed", LIST_COMPLETE)
+  end
+else
+  local shard_number = tonumber(string.match(prefix, "(%d+)}$") or "0")
+  if shard_number >= shard_count then retire_shard() end
 end
+
+local schema = redis.call("HGET", meta_key, "schema") or "1"
+if schema == "1" then redis.call("HSET", meta_key, "schema", "2") end
 return { proposed }

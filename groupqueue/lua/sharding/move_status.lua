@@ -9,5 +9,5 @@
 local cursor = ARGV[1]
 local shard = open_shard(KEYS[1], { "prio", "scheduled", "dead", "moving" })
 local layout = read("GET", shard.prefix .. ":layout") or ""
-local page = redis.call("HSCAN", shard.prefix .. ":moving", cursor, "COUNT", "1000")
-return { layout, shard.size.prio, shard.size.scheduled, shard.size.dead, page[1], page[2] }
+local next_cursor, moving = unpack(redis.call("HSCAN", shard.prefix .. ":moving", cursor, "COUNT", "1000"))
+return { layout, shard.size.prio, shard.size.scheduled, shard.size.dead, next_cursor, moving }

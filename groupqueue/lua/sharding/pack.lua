@@ -4,104 +4,184 @@
 -- ARGV[1] delivered     integer  number of the last batch accepted by `unpack`, or 0
 -- ARGV[2] offset        integer  groups to skip because they are still leased
 -- ARGV[3] pause_leased  0 | 1    whether to block further claims of leased groups
--- ARGV[4] replicated    0 | 1    whether to mark a group as drained one batch before it leaves; see
---                                locate_group
+-- ARGV[4] replicated    0 | 1    whether the shard has replicas, so that a handover needs an intent
 -- Reply {groups remaining, leased groups on this page, batch number, target shard, {value, …}}
 --   The values are the rows for `unpack`, and are empty if there is nothing to send yet. The first number is
 --   -1 if the groups must be listed first.
 -- Invariants: there is one batch at a time, and it is returned until it is delivered. Claims are blocked for
 -- 100 groups at a time, and each group migrates once its lease ends. Publishers append here until the whole
 -- group has arrived. They only wait while its last part is in transit, at most one second per batch.
+--
+-- A group takes these steps, each in a later batch than the step before; see also sharding/_migration.lua:
+--   1. Its data is packed, in as many batches as it needs. With its last part, the group is closed to publishers.
+--   2. Once that part is delivered and nothing has been added, the group is "drained". If the shard has replicas,
+--      one batch only records the intent to hand the group over.
+--   3. The group is handed over: this shard redirects its calls, and the target shard allows claims.
+-- If the next call is late, the group reopens, and any new data returns it to step 1.
 --@include open_shard
 --@include format_int
 --@include set_flag
 --@include get_subgroups
---@include is_token
 --@include is_scheduled_due
 --@lazy promote_before_publish
 --@include mark_dead_letters
 --@include pack_group
 --@include get_primary_id
 --@include read_durable
-local CHUNK_SIZE, CLOSED_MS, MAX_VALUES, MAX_BYTES = 100, 1000, 3000, 4194304
+--@include get_last_token
+--@include each_pair
+local GROUPS_PER_BATCH = 100
+local MAX_VALUES = 3000
+local MAX_BYTES = 4194304
+local CLOSED_MS = 1000
+local NOT_LISTED = -1
 
-local delivered, start = ARGV[1], ARGV[2]
-local pause_leased, replicated = ARGV[3], ARGV[4]
+local delivered_number = ARGV[1]
+local offset = tonumber(ARGV[2])
+local should_pause_leased = ARGV[3] == "1"
+local has_replicas = ARGV[4] == "1"
 local shard = open_shard(KEYS[1], { "prio", "holders", "paused", "fence", "dead", "scheduled", "scheduled:data",
   "leaving", "moving", "move", "parcel", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, leased = shard.prefix, 0
-local leaving, moving, move, key = prefix .. ":leaving", prefix .. ":moving", prefix .. ":move", prefix .. ":parcel"
-local primary = replicated == "1" and get_primary_id()
-local number, target = unpack(redis.call("HMGET", move, "parcel", "target"))
-if shard.move.is_listing then return { -1, 0, "0", "0", {} } end
+if shard.move.is_listing then return { NOT_LISTED, 0, "0", "0", {} } end
+local prefix = shard.prefix
+local leaving_key = prefix .. ":leaving"
+local moving_key = prefix .. ":moving"
+local move_key = prefix .. ":move"
+local batch_key = prefix .. ":parcel"
+local primary_id = has_replicas and get_primary_id()
 
--- Each row is stored before its source data is deleted, so an error loses nothing.
-local batch = { length = 0, bytes = 0, ids = {} }
+local stored_number, stored_target = unpack(redis.call("HMGET", move_key, "parcel", "target"))
+local batch = {
+  number = stored_number,
+  target = stored_target,
+  -- The other fields only describe a batch that this call fills.
+  length = 0, -- The number of values.
+  bytes = 0,
+  ids = {}, -- The scheduled messages and tasks in transit; see check_id_route.
+  leased = 0, -- The number of groups that were left out because they are leased.
+}
+
+-- Append a row, preceded by its length. It is written to Redis at once, so that an error later in the script doesn't
+-- lose data that has been removed from its group.
 function batch.add(...)
-  batch.length = redis.call("RPUSH", key, format_int(select("#", ...)), ...)
+  local row_length = select("#", ...)
+  batch.length = redis.call("RPUSH", batch_key, format_int(row_length), ...)
   for _, value in ipairs({ ... }) do batch.bytes = batch.bytes + #value end
 end
-function batch.has_room() return batch.length < MAX_VALUES and batch.bytes < MAX_BYTES end
+
+function batch.has_room()
+  return batch.length < MAX_VALUES and batch.bytes < MAX_BYTES
+end
 
 local function is_in_flight(group)
-  for _, subgroup in ipairs(get_subgroups(shard, group, "1")) do
+  for _, subgroup in ipairs(get_subgroups(shard, group, SLOT_IN_FLIGHT)) do
     if redis.call("EXISTS", prefix .. ":lock:" .. subgroup) == 1 then return true end
   end
   return redis.call("EXISTS", prefix .. ":lock:" .. group) == 1
 end
 
-local function migrate_group(group)
-  if is_in_flight(group) then
-    leased = leased + 1
-    return pause_leased == "1" and redis.call("HSET", moving, group, "leased")
-  end
-  local has_started = tonumber(redis.call("HGET", moving, group) or "")
-  redis.call("HSET", moving, group, "0")
-  batch.add("arriving", group, is_token(shard, shard.size.fence or "") and shard.size.fence or "0")
-  local initial_length = batch.length
-  local is_packed = pack_group(shard, batch, group)
-  if not is_packed and batch.length == initial_length then return end
-  local was_drained = redis.call("HDEL", move, "drained " .. group) == 1
-  if not is_packed then return end
-  local is_drained = has_started and batch.length == initial_length
-  if not is_drained or (primary and not was_drained) then
-    if is_drained then redis.call("HSET", move, "drained " .. group, primary) end
-    return redis.call("HSET", moving, group, format_int(shard.now_ms + CLOSED_MS))
-  end
+-- Make publishers wait. Otherwise, a busy group would have new messages for every batch, and never be drained.
+local function close_group(group)
+  redis.call("HSET", moving_key, group, format_int(shard.now_ms + CLOSED_MS))
+end
+
+local function hand_over(group)
   batch.add("arrived", group)
-  redis.call("HDEL", moving, group)
-  redis.call("ZREM", leaving, group)
+  redis.call("HDEL", moving_key, group)
+  redis.call("ZREM", leaving_key, group)
+end
+
+-- Delete the intent to hand a group over, and return whether there was one.
+local function take_intent(group)
+  return redis.call("HDEL", move_key, "drained " .. group) == 1
+end
+
+-- Take an unleased group through the next of the steps that the header lists.
+local function migrate_group(group)
+  -- Once a group has been in a batch, its value in `moving` is a number: MOVING_OPEN or a time.
+  local was_in_earlier_batch = tonumber(redis.call("HGET", moving_key, group) or "") ~= nil
+  redis.call("HSET", moving_key, group, MOVING_OPEN)
+  batch.add("arriving", group, get_last_token(shard))
+  local length_before = batch.length
+  local is_fully_packed = pack_group(shard, batch, group)
+  local had_data = batch.length > length_before
+
+  if not is_fully_packed then
+    -- The batch is full. New data cancels an intent, but a mere lack of room doesn't.
+    if had_data then take_intent(group) end
+    return
+  end
+  local had_intent = take_intent(group)
+  local is_drained = was_in_earlier_batch and not had_data
+  if not is_drained then
+    close_group(group)
+  elseif has_replicas and not had_intent then
+    redis.call("HSET", move_key, "drained " .. group, primary_id)
+    close_group(group)
+  else
+    hand_over(group)
+  end
+end
+
+-- Do the work that must precede packing. Return whether it is finished; if not, the next call continues it.
+local function prepare_groups()
+  -- Scheduled messages that are due must join their groups first, so that later messages don't overtake them.
+  if is_scheduled_due(shard) then
+    local has_more_due = promote_before_publish(shard)
+    if has_more_due then return false end
+  end
+  -- Workers don't mark the dead letters that they add, so mark any that are new since the scan.
+  return mark_dead_letters(shard)
+end
+
+local function start_batch(target)
+  -- Derive the number from the clock, so that a new primary that missed the last batches doesn't reuse their numbers.
+  local previous_number = tonumber(batch.number or "0")
+  batch.number = format_int(math.max(shard.now_us, previous_number + 1))
+  batch.target = format_int(tonumber(target))
+  redis.call("HSET", move_key, "parcel", batch.number, "target", batch.target)
+  set_flag(shard, "moving", true)
+  if read_durable(shard) then
+    -- Let the target detect that it has lost a batch; see unpackers.follows.
+    local last_sent = redis.call("HGET", move_key, "sent " .. batch.target) or "0"
+    batch.add("follows", last_sent, format_int(shard.number))
+  end
 end
 
 local function fill_batch()
-  local entries = redis.call("ZRANGE", leaving, start, format_int(tonumber(start) + CHUNK_SIZE - 1), "WITHSCORES")
-  if #entries == 0 or (is_scheduled_due(shard) and promote_before_publish(shard)) or not mark_dead_letters(shard) then
-    return
-  end
-  -- Derive the number from the clock, so that a new primary that missed the last batches does not reuse
-  -- theirs.
-  number, target = format_int(math.max(shard.now_us, tonumber(number or "0") + 1)), format_int(tonumber(entries[2]))
-  redis.call("HSET", move, "parcel", number, "target", target)
-  set_flag(shard, "moving", true)
-  if read_durable(shard) then
-    batch.add("follows", redis.call("HGET", move, "sent " .. target) or "0", format_int(shard.number))
-  end
+  local last_rank = offset + GROUPS_PER_BATCH - 1
+  local leaving = redis.call("ZRANGE", leaving_key, format_int(offset), format_int(last_rank), "WITHSCORES")
+  if #leaving == 0 then return end
+  if not prepare_groups() then return end
+
+  -- A group's score is its target shard. A batch goes to a single shard, so the first group decides.
+  local first_target = leaving[2]
+  start_batch(first_target)
   local header_length = batch.length
-  for offset = 1, #entries, 2 do
-    if entries[offset + 1] == entries[2] and batch.has_room() then migrate_group(entries[offset]) end
+  for group, target in each_pair(leaving) do
+    if target ~= first_target or not batch.has_room() then break end
+    if is_in_flight(group) then
+      batch.leased = batch.leased + 1
+      if should_pause_leased then redis.call("HSET", moving_key, group, MOVING_LEASED) end
+    else
+      migrate_group(group)
+    end
   end
   if batch.length > header_length then
-    redis.call("HSET", move, "sent " .. target, number)
+    redis.call("HSET", move_key, "sent " .. batch.target, batch.number)
   else
-    redis.call("DEL", key)
+    redis.call("DEL", batch_key) -- All of the groups are leased, so there is nothing to send.
   end
-  set_flag(shard, "moving", redis.call("HLEN", moving) > 0)
+  set_flag(shard, "moving", redis.call("HLEN", moving_key) > 0)
 end
 
-if shard.size.parcel == 0 or number == delivered then
-  redis.call("DEL", key)
+local has_undelivered_batch = shard.size.parcel > 0 and batch.number ~= delivered_number
+if not has_undelivered_batch then
+  redis.call("DEL", batch_key)
   fill_batch()
-  redis.call("HSET", move, "ids", table.concat(batch.ids, " "))
+  redis.call("HSET", move_key, "ids", table.concat(batch.ids, " "))
 end
-return { redis.call("ZCARD", leaving), leased, number or "0", target or "0",
-  redis.call("LRANGE", key, "0", format_int(2 * MAX_VALUES)) }
+local groups_left = redis.call("ZCARD", leaving_key)
+-- This reads the whole batch, whose last rows can exceed MAX_VALUES.
+local values = redis.call("LRANGE", batch_key, "0", format_int(2 * MAX_VALUES))
+return { groups_left, batch.leased, batch.number or "0", batch.target or "0", values }

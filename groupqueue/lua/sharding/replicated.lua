@@ -7,16 +7,21 @@
 -- Invariants: shards are only added until the record is cleared, so a resumed run still waits for a replica
 -- that has disappeared.
 --@include open_shard
-local added, should_clear = ARGV[1], ARGV[2] == "1"
-local meta = open_shard(KEYS[1], { "meta" }).prefix .. ":meta"
+local added = ARGV[1]
+local should_clear = ARGV[2] == "1"
+local shard = open_shard(KEYS[1], { "meta" })
+local meta_key = shard.prefix .. ":meta"
 if should_clear then
-  redis.call("HDEL", meta, "replicated")
+  redis.call("HDEL", meta_key, "replicated")
   return {}
 end
-local shards, seen = {}, {}
-for number in string.gmatch((redis.call("HGET", meta, "replicated") or "") .. " " .. added, "%d+") do
-  if not seen[number] then table.insert(shards, number) end
-  seen[number] = true
+
+local recorded = redis.call("HGET", meta_key, "replicated") or ""
+local numbers = {}
+local is_seen = {}
+for number in string.gmatch(recorded .. " " .. added, "%d+") do
+  if not is_seen[number] then table.insert(numbers, number) end
+  is_seen[number] = true
 end
-if #shards > 0 then redis.call("HSET", meta, "replicated", table.concat(shards, " ")) end
-return shards
+if #numbers > 0 then redis.call("HSET", meta_key, "replicated", table.concat(numbers, " ")) end
+return numbers

@@ -3,18 +3,22 @@
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] commit  0 | 1  0 prepares; 1 commits, and is sent once replicas have acknowledged the preparation
 -- Reply {"ok"} | {"unlisted"}: the list is incomplete, or the seal was not prepared
--- Invariants: a failover never reopens the list. A new primary treats a prepared seal as committed, see check_layout.
+-- Invariants: a failover never reopens the list. A new primary treats a prepared seal as committed; see load_move.
+-- sharding/_migration.lua describes the protocol.
 --@include open_shard
 --@include is_listed
 --@include get_primary_id
 local should_commit = ARGV[1] == "1"
 local shard = open_shard(KEYS[1], { "move" })
-local move = shard.prefix .. ":move"
-local listed = redis.call("HGET", move, "listed")
-if not is_listed(listed) or (should_commit and listed == "complete") then return { "unlisted" } end
+local move_key = shard.prefix .. ":move"
+local listed = redis.call("HGET", move_key, "listed")
+if not is_listed(listed) then return { "unlisted" } end
+
+local needs_preparing = listed == LIST_COMPLETE
 if should_commit then
-  redis.call("HSET", move, "listed", "all")
-elseif listed == "complete" then
-  redis.call("HSET", move, "listed", "prepared " .. get_primary_id())
+  if needs_preparing then return { "unlisted" } end -- A failover has lost the preparation.
+  redis.call("HSET", move_key, "listed", LIST_SEALED)
+elseif needs_preparing then
+  redis.call("HSET", move_key, "listed", "prepared " .. get_primary_id())
 end
 return { "ok" }

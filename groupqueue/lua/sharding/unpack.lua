@@ -4,7 +4,7 @@
 -- ARGV[1] sender  integer  source shard
 -- ARGV[2] number  integer  batch number; 0 for rows that are safe to apply twice
 -- then per value: value; each row consists of its length, kind, name and values.
--- See unpack_row in sharding/_migration.lua.
+-- See unpack_row in sharding/_unpacking.lua.
 -- Reply {"ok"} | {"repeated"} | {"later"} if due scheduled messages must be promoted first
 -- Invariants: a batch is applied once. A group is not claimed until it has fully arrived. Fencing tokens only
 -- increase.
@@ -18,40 +18,73 @@
 --@include is_scheduled_due
 --@lazy promote_before_publish
 --@include unpack_row
-local sender, number = ARGV[1], tonumber(ARGV[2])
+local FIRST_ROW_OFFSET = 3
+
+local sender = ARGV[1]
+local number = tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "outages", "errors", "unhandled",
   "details", "paused", "rates", "doomed", "wide", "meta", "fence", "dead", "scheduled", "scheduled:data",
   "scheduled:held", "scheduled:dedup", "moving", "move", "ready:0", "ready:1", "ready:2", "ready:3",
   "ready:4" })
 local prefix = shard.prefix
-if number > 0 and number <= tonumber(redis.call("HGET", prefix .. ":move", sender) or "0") then
-  return { "repeated" }
+
+-- Split the remaining arguments into {{kind, values}, …}.
+local function parse_rows()
+  local rows = {}
+  local offset = FIRST_ROW_OFFSET
+  while offset < #ARGV do
+    local row_end = offset + tonumber(ARGV[offset])
+    table.insert(rows, { kind = ARGV[offset + 1], values = { unpack(ARGV, offset + 2, row_end) } })
+    offset = row_end + 1
+  end
+  return rows
 end
 
-local rows, offset = {}, 3
-while offset < #ARGV do
-  local row = { unpack(ARGV, offset + 1, offset + tonumber(ARGV[offset])) }
-  if row[1] == "group" then read("LLEN", prefix .. ":q:" .. row[2]) end
-  if row[1] == "lane" then read("ZCARD", prefix .. ":places:" .. row[3]) end
-  if row[1] == "relayed" then read("ZCARD", prefix .. ":" .. row[2]) end
-  rows[#rows + 1], offset = row, offset + #row + 1
+-- Raise an error if a row would add to a key of the wrong type. open_shard has checked the keys with fixed names.
+local function check_key_type(row)
+  if row.kind == "group" then
+    local group = unpack(row.values)
+    read("LLEN", prefix .. ":q:" .. group)
+  elseif row.kind == "lane" then
+    local _, parent = unpack(row.values)
+    read("ZCARD", prefix .. ":places:" .. parent)
+  elseif row.kind == "relayed" then
+    local name = unpack(row.values)
+    read("ZCARD", prefix .. ":" .. name)
+  end
 end
-if number > 0 and is_scheduled_due(shard) and promote_before_publish(shard) then return { "later" } end
 
-shard.due = {}
+local function add_to_ready_set(group, due)
+  local ready_key = prefix .. ":ready:" .. get_tier(shard, group)
+  if redis.call("HEXISTS", prefix .. ":paused", group) == 1 then
+    redis.call("ZADD", ready_key, "+inf", group)
+  else
+    -- A group that arrives in several batches keeps the score that came with its head.
+    redis.call("ZADD", ready_key, "NX", apply_hold(shard, group, due), group)
+  end
+end
+
+local is_from_pack = number > 0
+if is_from_pack then
+  local last_received = tonumber(redis.call("HGET", prefix .. ":move", sender) or "0")
+  if number <= last_received then return { "repeated" } end
+end
+local rows = parse_rows()
+for _, row in ipairs(rows) do check_key_type(row) end
+-- As in a publish, the arriving messages must not overtake scheduled messages that are already due.
+if is_from_pack and is_scheduled_due(shard) then
+  local has_more_due = promote_before_publish(shard)
+  if has_more_due then return { "later" } end
+end
+
+shard.due = {} -- unpack_row adds the due time of each group that receives messages.
 for _, row in ipairs(rows) do unpack_row(shard, row) end
+-- Each of these flags says whether the hash of the same name has entries.
 for _, flag in ipairs({ "moving", "rates", "doomed", "wide" }) do
   set_flag(shard, flag, redis.call("HLEN", prefix .. ":" .. flag) > 0)
 end
-for group, due in pairs(shard.due) do
-  local ready = prefix .. ":ready:" .. get_tier(shard, group)
-  if redis.call("HEXISTS", prefix .. ":paused", group) == 1 then
-    redis.call("ZADD", ready, "+inf", group)
-  else
-    redis.call("ZADD", ready, "NX", apply_hold(shard, group, due), group)
-  end
-end
-if number > 0 then
+for group, due in pairs(shard.due) do add_to_ready_set(group, due) end
+if is_from_pack then
   redis.call("HSET", prefix .. ":move", sender, format_int(number))
   wake_worker(shard)
 end

@@ -566,14 +566,11 @@ def test_all_repairable_faults_are_tested():
 
 def test_key_types_match_readme():
     code = lua_files.read_code("@classify_key")
-    fixed, families = code.split("KEY_FAMILIES")[:2]
-    known = {
-        name or quoted: kind
-        for name, quoted, kind in re.findall(r'(?:(\w+)|\["([\w:]+)"\]) = "(\w+)"', fixed)
-    }
-    known |= {f"{name}:": kind for name, kind in re.findall(r'(\w+) = \{ "(\w+)"', families)}
-    for condition, kind in re.findall(r'if (name == .*?) then return "(\w+)"', code):
-        known |= dict.fromkeys(re.findall(r'"([\w:]+)"', condition), kind)
+    known: dict[str, str] = {}
+    for table, entries in re.findall(r"(KEY|FAMILY)_TYPES = \{(.*?)\}", code, re.DOTALL):
+        suffix = ":" if table == "FAMILY" else ""
+        for key, kind in re.findall(r'([\w:]+)(?:"\])? = "(\w+)"', entries):
+            known[key + suffix] = kind
     listed: dict[str, str] = {}
     for row in lua_files.table("Keys"):
         name = re.sub(r"<.*", "", row[0].strip("`"))
