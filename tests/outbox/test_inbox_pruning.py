@@ -100,6 +100,20 @@ def test_redelivery_restarts_retention_period(monkeypatch: pytest.MonkeyPatch) -
     assert recorded() == {message_id}
 
 
+def test_fence_row_has_the_time_of_its_last_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    handler("t", once=True)(lambda delivery: None)
+    fill(1)
+    run_until_empty()
+
+    tomorrow_ms = inbox_queries.now_ms() + 86_400_000
+    monkeypatch.setattr(inbox_queries, "now_ms", lambda: tomorrow_ms)
+    fill(1)
+    run_until_empty()
+
+    assert HandledMessages.objects.get().handled_ms >= tomorrow_ms
+
+
 @pytest.mark.parametrize("move", ["redrive", "skip", "start", "promote"])
 def test_record_is_kept_if_message_moves_during_scan(
     move: str, default_client: redis.Redis

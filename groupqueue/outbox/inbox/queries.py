@@ -218,7 +218,6 @@ def refresh(using: str, queue: str, message_ids: Collection[str]) -> None:
     )
 
 
-@cache
 def _get_fence_ms(queue: str) -> int:
     """Round the time up, so that most updates of a busy group's fence row change no index."""
     step_ms = max(1, min(MAX_FENCE_STEP_MS, round(conf.get_config(queue).inbox_retention * 10)))
