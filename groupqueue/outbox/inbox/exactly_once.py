@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from typing import Any
 
 from asgiref.sync import sync_to_async
@@ -93,8 +93,9 @@ def call_once(
             idle_seconds,
             verifies_lease=verifies_lease,
         )
-        with contextlib.suppress(_Conflict), attempt as new:
-            return handler(new) if new else None
+        # After a conflict, the next attempt skips the messages that the other worker has handled.
+        with contextlib.suppress(_Conflict), attempt as unhandled:
+            return handler(unhandled) if unhandled else None
     raise _repeated_conflict(argument)
 
 
@@ -122,11 +123,12 @@ async def acall_once(
             idle_seconds,
             verifies_lease=verifies_lease,
         )
-        new = await sync_to_async(attempt.__enter__)()
+        # This spells out `with attempt`, because entering and leaving it run blocking queries.
+        unhandled = await sync_to_async(attempt.__enter__)()
         end = sync_to_async(attempt.__exit__)
         with contextlib.suppress(_Conflict):
             try:
-                value = await handler(new) if new else None
+                value = await handler(unhandled) if unhandled else None
             except BaseException as error:
                 await end(type(error), error, error.__traceback__)
                 raise
@@ -142,7 +144,11 @@ def _repeated_conflict(argument: Delivery | list[Delivery]) -> StaleLease:
 
 
 def _get_readers(first_read: Reader | None) -> list[Reader]:
-    return [first_read or inbox_queries.read, *[inbox_queries.read] * (MAX_TRIES - 1)]
+    """Return the function that reads the inbox for each attempt."""
+    readers: list[Reader] = [inbox_queries.read] * MAX_TRIES
+    if first_read:
+        readers[0] = first_read
+    return readers
 
 
 @contextlib.contextmanager
@@ -159,7 +165,7 @@ def _attempt(  # noqa: PLR0917
 ) -> Iterator[Delivery | list[Delivery] | None]:
     """Open a transaction and yield the messages that haven't been handled yet, if any.
 
-    The same transaction records them in the inbox as handled.
+    The same transaction records them in the inbox as handled. See `call_once` for the arguments.
     """
     deliveries = _as_list(argument)
     first = deliveries[0]
@@ -170,35 +176,28 @@ def _attempt(  # noqa: PLR0917
             raise StaleLease(first.lease)
 
     with autocommit(using):
-        state = read(using, deliveries)
-        if _has_committed_since(using, deliveries, state):
-            state = inbox_queries.read(using, deliveries)
-        if state.fences:
-            _check_fences(deliveries, state)
+        state = _read_inbox(using, deliveries, read)
         # A batch can contain an id twice if a publisher sent it again.
         by_id = {delivery.id: delivery for delivery in deliveries}
         new = [delivery for delivery in by_id.values() if delivery.id not in state.handled_ids]
-        if repeated := state.handled_ids.intersection(by_id):
-            # On a server, a single statement leaves no transaction open if this host dies.
-            is_sqlite = connections[using].vendor == "sqlite"
-            with handler_transaction(using, has_lease) if is_sqlite else contextlib.nullcontext():
-                inbox_queries.refresh(using, first.queue, repeated)
-            # A failure in the rest of the batch must not count against already handled messages.
-            for delivery in deliveries:
-                if delivery.id in repeated:
-                    delivery.acknowledge()
+        repeated_ids = state.handled_ids.intersection(by_id)
+        if repeated_ids:
+            _skip_repeated(using, deliveries, repeated_ids, has_lease)
         if not new:
             on_commit()
             yield None
             return
+
         once_database.set(using)
-        is_handled = is_recorded = False
+        # These show where an error came from: the handler, the inbox write, or anything later.
+        has_handler_returned = False
+        is_recorded = False
         try:
             with handler_transaction(using, has_lease, on_commit):
                 # Pass a copy, because a batch handler may modify the list.
                 yield list(new) if isinstance(argument, list) else new[0]
                 check_lease()
-                is_handled = True
+                has_handler_returned = True
                 inbox_queries.record(using, new, state.fences, idle_seconds)
                 is_recorded = True
                 if verifies_lease:
@@ -207,17 +206,46 @@ def _attempt(  # noqa: PLR0917
         except BaseException as error:
             on_error()
             for delivery in new:
-                delivery.take_back()
+                delivery.take_back()  # Undo any acknowledge() by the handler.
             # A race with another worker may violate the handler's constraints before the inbox's.
-            may_conflict = isinstance(error, IntegrityError) and not is_recorded
-            if may_conflict and inbox_queries.read(using, deliveries) != state:
-                raise _Conflict from error
-            if may_conflict and is_handled:
-                text = f"the inbox rejected a write, but seems unchanged. {STALE_READS_HINT}"
-                raise IntegrityError(text) from error
+            if isinstance(error, IntegrityError) and not is_recorded:
+                if inbox_queries.read(using, deliveries) != state:
+                    raise _Conflict from error
+                if has_handler_returned:
+                    text = f"the inbox rejected a write, but seems unchanged. {STALE_READS_HINT}"
+                    raise IntegrityError(text) from error
             raise
         finally:
             once_database.set("")
+
+
+def _read_inbox(using: str, deliveries: list[Delivery], read: Reader) -> inbox_queries.State:
+    """Return the state of the inbox, or raise Snooze or StaleLease if the handler mustn't run."""
+    state = read(using, deliveries)
+    if _has_committed_since(using, deliveries, state):
+        state = inbox_queries.read(using, deliveries)
+    if state.fences:
+        _check_fences(deliveries, state)
+    return state
+
+
+def _skip_repeated(
+    using: str,
+    deliveries: list[Delivery],
+    repeated_ids: Collection[str],
+    has_lease: Callable[[], bool],
+) -> None:
+    """Acknowledge the messages that have already been handled, and extend their records' life."""
+    queue = deliveries[0].queue
+    if connections[using].vendor == "sqlite":
+        with handler_transaction(using, has_lease):  # This waits for SQLite's write lock.
+            inbox_queries.refresh(using, queue, repeated_ids)
+    else:  # On a server, a single statement leaves no transaction open if this host dies.
+        inbox_queries.refresh(using, queue, repeated_ids)
+    # A failure in the rest of the batch must not count against already handled messages.
+    for delivery in deliveries:
+        if delivery.id in repeated_ids:
+            delivery.acknowledge()
 
 
 def _has_committed_since(
@@ -227,15 +255,17 @@ def _has_committed_since(
 
     Snooze if its transaction is still open, because the handler would only wait for its locks.
     """
-    # An open transaction has written the first unhandled message of each of its leases.
-    heads = {
-        delivery.lease_key: delivery
-        for delivery in reversed(deliveries)
-        if delivery.deliveries > 1 and delivery.id not in state.handled_ids
-    }
+    # Such a transaction has recorded the first unhandled message of each of its leases, so only
+    # those messages need a probe.
+    heads = {}
+    for delivery in reversed(deliveries):  # A lease's first message is assigned last.
+        is_redelivery = delivery.deliveries > 1
+        if is_redelivery and delivery.id not in state.handled_ids:
+            heads[delivery.lease_key] = delivery
     has_committed = False
     for delivery in heads.values():
-        if (is_recorded := inbox_queries.probe(using, delivery)) is None:
+        is_recorded = inbox_queries.probe(using, delivery)
+        if is_recorded is None:  # The record is locked.
             log.warning(
                 "Group %r is waiting for an earlier delivery's transaction in database %r to end."
                 " If that worker's host is down, terminate its database session",
@@ -249,7 +279,8 @@ def _has_committed_since(
                 },
             )
             raise Snooze(SNOOZE_SECONDS[connections[using].vendor])
-        has_committed |= is_recorded
+        if is_recorded:
+            has_committed = True
     return has_committed
 
 

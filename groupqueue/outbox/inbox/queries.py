@@ -1,7 +1,11 @@
 """SQL queries for the inbox, which records the messages that `once` handlers have handled.
 
 The inbox has one record per message. It also has one "fence row" per group, which stores the lease
-under which the group's last transaction was committed.
+under which the group's last transaction was committed. A transaction only updates a fence row if it
+is as the transaction read it, so of two workers that handle a group at once, only one commits.
+
+"Older workers" are those of releases that predate the records. They detect a redelivery by the ids
+in the fence row, and can run alongside newer workers during an upgrade.
 
 No write sends model signals. A project's catch-all `post_save` receiver might otherwise publish a
 new message for every message that is handled.
@@ -43,7 +47,7 @@ _ON_CONFLICT = (
     "ON CONFLICT (queue, group_key) DO UPDATE SET token = excluded.token, recorded_token ="
     " excluded.token, message_ids = excluded.message_ids, handled_ms = excluded.handled_ms"
 )
-# Given a list of keys, PostgreSQL may scan all of the queue's fence rows.
+# LATERAL looks up each key. Given a list of keys, PostgreSQL may scan all of the queue's fences.
 _READ_POSTGRESQL = (
     "SELECT fence.* FROM unnest(%s::text[]) AS input (key), LATERAL"
     f" (SELECT group_key, token, message_ids, recorded_token FROM {_FENCES}"
@@ -85,18 +89,22 @@ class State(NamedTuple):
 
 
 class _FenceWrite(NamedTuple):
+    """The new values of a fence row. Instances sort by key."""
+
     key: str
+    """The digest of `lease_key`."""
     lease_key: bytes
     token: int
     message_ids: str
     expected: Fence | None
+    """The values that the row must still have, or None if it must not exist yet."""
 
 
 def read(using: str, deliveries: Sequence[Delivery]) -> State:
     """Read the inbox state for several messages from the same queue, in a single query."""
     queue = deliveries[0].queue
     message_ids = [delivery.id for delivery in deliveries]
-    lease_keys = {
+    lease_keys = {  # By their digests, which the column `group_key` stores.
         queries.get_digest(lease_key): lease_key
         for batch in _by_lease_key(deliveries).values()
         for lease_key in _possible_lease_keys(batch[0])
@@ -111,10 +119,17 @@ def read(using: str, deliveries: Sequence[Delivery]) -> State:
         settings = sql.LOOKUP if len(message_ids) == 1 else sql.INDEXED
         rows = sql.select(using, _READ_POSTGRESQL, values, settings)
     else:
-        parts = _select_fences(using, queue, lease_keys), _select_records(using, queue, message_ids)
-        rows = sql.select(using, *sql.union(using, parts))
-    fences = {lease_keys[row[0]]: Fence(*row[1:]) for row in rows if row[0]}
-    stored_ids = {message_id for row in rows for message_id in row[2].split()}
+        select_fences = _select_fences(using, queue, lease_keys)
+        select_records = _select_records(using, queue, message_ids)
+        rows = sql.select(using, *sql.union(using, [select_fences, select_records]))
+
+    # The result mixes fence rows with records. A record has one id, and its other columns are NULL.
+    fences = {}
+    stored_ids: set[str] = set()
+    for group_key, token, ids, recorded_token in rows:
+        stored_ids.update(ids.split())
+        if group_key:
+            fences[lease_keys[group_key]] = Fence(token, ids, recorded_token)
     return State(fences, stored_ids.intersection(message_ids))
 
 
@@ -135,30 +150,29 @@ def record(
             since `fences` was read.
     """
     queue = deliveries[0].queue
-    writes, groups, inherited = [], {}, {}
+    writes = []
+    groups_by_id: dict[str, bytes] = {}  # The records to insert.
+    handled_by_older_workers: dict[str, bytes] = {}
     for lease_key, batch in _by_lease_key(deliveries).items():
-        first, fence, ids = batch[0], fences.get(lease_key), [delivery.id for delivery in batch]
-        groups.update(dict.fromkeys(ids, _group_bytes(first)))
-        if fence:
-            previous = set(fence.message_ids.split())
-            # Older workers expect the handled ids of the current lease here.
-            ids[:0] = [message_id for message_id in first.leased_ids if message_id in previous]
-            if fence.recorded_token != fence.token:
-                # An older worker wrote the row that is replaced, so its ids may have no records.
-                inherited.update(dict.fromkeys(previous, _group_bytes(first)))
-        key = queries.get_digest(lease_key)
-        writes.append(_FenceWrite(key, lease_key, first.fencing_token, " ".join(ids), fence))
-    for chunk in chunked(list(inherited), MAX_ROWS_PER_QUERY):
-        stored = sql.select(using, *_select_records(using, queue, chunk))
-        missing = set(chunk).difference(row[2] for row in stored)
-        groups.update({message_id: inherited[message_id] for message_id in missing})
-    arguments = using, queue, sorted(writes), sorted(groups.items())
-    is_postgresql = connections[using].vendor == "postgresql"
-    if not (
-        _write_postgresql(*arguments, idle_seconds)
-        if is_postgresql
-        else _write_portable(*arguments)
-    ):
+        fence = fences.get(lease_key)
+        group = _group_bytes(batch[0])
+        writes.append(_build_fence_write(lease_key, batch, fence))
+        for delivery in batch:
+            groups_by_id[delivery.id] = group
+        # If an older worker wrote the fence row, replacing it may erase the only trace of its ids.
+        if fence and fence.recorded_token != fence.token:
+            for message_id in fence.message_ids.split():
+                handled_by_older_workers[message_id] = group
+    if handled_by_older_workers:
+        groups_by_id |= _omit_recorded(using, queue, handled_by_older_workers)
+
+    writes.sort()
+    records = sorted(groups_by_id.items())
+    if connections[using].vendor == "postgresql":
+        is_written = _write_postgresql(using, queue, writes, records, idle_seconds)
+    else:
+        is_written = _write_portable(using, queue, writes, records)
+    if not is_written:
         raise IntegrityError("another worker handled a message in this group at the same time")
 
 
@@ -168,26 +182,18 @@ def probe(using: str, delivery: Delivery) -> bool | None:
     A transaction can stay open, or finish its commit, after its client has died. A plain query
     can't see its record, but its lock shows. The wait is brief, since many groups may be affected.
     """
-    vendor, key = connections[using].vendor, queries.get_queue_key(delivery.queue)
+    vendor = connections[using].vendor
     if vendor not in ("postgresql", "mysql"):
         return False  # SQLite's transactions end with the process.
     try:
         if vendor == "mysql":
             query, values = _select_records(using, delivery.queue, [delivery.id])
             return bool(sql.select(using, f"{query} FOR UPDATE NOWAIT", values))
-        with query_timeout(connections[using]), transaction.atomic(using=using):
-            limit = _limit_idle_time(TIMEOUT_SECONDS)
-            sql.insert(using, f"SELECT set_config('lock_timeout', '100ms', true), {limit}", [])
-            values = [delivery.id, _group_bytes(delivery), key, now_ms()]
-            sql.insert(using, f"{_INSERT_RECORDS} VALUES (%s, %s, %s, %s)", values)
-            transaction.set_rollback(True, using=using)
-    except IntegrityError:  # It may also be due to the primary key.
-        return delivery.id in read(using, [delivery]).handled_ids
+        return _probe_postgresql(using, delivery)
     except OperationalError as error:
         if classify(error) is ErrorKind.LOCK_TIMEOUT:
             return None
         raise
-    return False
 
 
 def record_superseded(using: str, delivery: Delivery, message_ids: Collection[str]) -> None:
@@ -197,7 +203,9 @@ def record_superseded(using: str, delivery: Delivery, message_ids: Collection[st
         "group_name": _group_bytes(delivery),
     }
     for chunk in chunked(list(message_ids), MAX_ROWS_PER_QUERY):
-        records = [InboxRecord(message_id=name, seen_ms=now_ms(), **fields) for name in chunk]
+        records = [
+            InboxRecord(message_id=message_id, seen_ms=now_ms(), **fields) for message_id in chunk
+        ]
         with query_timeout(connections[using]):
             InboxRecord.objects.using(using).bulk_create(records, ignore_conflicts=True)
 
@@ -218,9 +226,55 @@ def refresh(using: str, queue: str, message_ids: Collection[str]) -> None:
     )
 
 
+def _build_fence_write(
+    lease_key: bytes, batch: Sequence[Delivery], fence: Fence | None
+) -> _FenceWrite:
+    """Return the values that replace `fence` once a batch of one lease has been handled."""
+    first = batch[0]
+    ids = [delivery.id for delivery in batch]
+    if fence:
+        # Older workers expect the row to list all of the lease's handled messages, including
+        # those of its earlier transactions.
+        previous_ids = set(fence.message_ids.split())
+        still_leased = [message_id for message_id in first.leased_ids if message_id in previous_ids]
+        ids = still_leased + ids
+    key = queries.get_digest(lease_key)
+    return _FenceWrite(key, lease_key, first.fencing_token, " ".join(ids), fence)
+
+
+def _omit_recorded(using: str, queue: str, groups_by_id: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return a copy of the mapping without the messages that already have a record."""
+    unrecorded = dict(groups_by_id)
+    for chunk in chunked(list(groups_by_id), MAX_ROWS_PER_QUERY):
+        for _, _, message_id, _ in sql.select(using, *_select_records(using, queue, chunk)):
+            unrecorded.pop(message_id, None)
+    return unrecorded
+
+
+def _probe_postgresql(using: str, delivery: Delivery) -> bool:
+    """Find out whether a message has a record, by inserting one and rolling it back.
+
+    If another transaction has inserted the record but not committed it, this raises a lock timeout.
+    """
+    queue_key = queries.get_queue_key(delivery.queue)
+    try:
+        with query_timeout(connections[using]), transaction.atomic(using=using):
+            limit = _limit_idle_time(TIMEOUT_SECONDS)
+            sql.insert(using, f"SELECT set_config('lock_timeout', '100ms', true), {limit}", [])
+            values = [delivery.id, _group_bytes(delivery), queue_key, now_ms()]
+            sql.insert(using, f"{_INSERT_RECORDS} VALUES (%s, %s, %s, %s)", values)
+            transaction.set_rollback(True, using=using)
+    except IntegrityError:
+        # Confirm the cause. The primary key can conflict too, if its sequence has been reset.
+        return delivery.id in read(using, [delivery]).handled_ids
+    return False
+
+
 def _get_fence_ms(queue: str) -> int:
     """Round the time up, so that most updates of a busy group's fence row change no index."""
-    step_ms = max(1, min(MAX_FENCE_STEP_MS, round(conf.get_config(queue).inbox_retention * 10)))
+    retention_ms = conf.get_config(queue).inbox_retention * 1000
+    # Rounding up extends the row's retention, so limit it to 1% of that.
+    step_ms = max(1, min(MAX_FENCE_STEP_MS, round(retention_ms / 100)))
     return math.ceil(now_ms() / step_ms) * step_ms
 
 
@@ -239,6 +293,7 @@ def _select_fences(using: str, queue: str, keys: Collection[str]) -> sql.Fragmen
 
 
 def _select_records(using: str, queue: str, message_ids: Collection[str]) -> sql.Fragment:
+    """Return a query for the recorded ids, padded with NULL to the columns of `_select_fences`."""
     condition, values = sql.is_in(using, "message_id", message_ids)
     query = (
         f"SELECT NULL, NULL, {sql.as_text(using, 'message_id')}, NULL"
@@ -254,10 +309,14 @@ def _write_portable(
     for write in writes:
         if not sql.insert(using, *_fence_statement(using, queue, write)):
             return False
-    common = (queries.get_queue_key(queue), now_ms())
+    queue_key = queries.get_queue_key(queue)
+    seen_ms = now_ms()
     for chunk in chunked(records, MAX_ROWS_PER_QUERY):
-        query = f"{_INSERT_RECORDS} VALUES {', '.join(['(%s, %s, %s, %s)'] * len(chunk))}"
-        sql.insert(using, query, [value for row in chunk for value in (*row, *common)])
+        placeholders = ", ".join(["(%s, %s, %s, %s)"] * len(chunk))
+        values: list[object] = []
+        for message_id, group in chunk:
+            values += [message_id, group, queue_key, seen_ms]
+        sql.insert(using, f"{_INSERT_RECORDS} VALUES {placeholders}", values)
     return True
 
 
@@ -268,41 +327,51 @@ def _write_postgresql(
     records: Sequence[tuple[str, bytes]],
     idle_seconds: float | None,
 ) -> bool:
-    """Like `_write_portable`, but in one statement."""
-    common = (queries.get_queue_key(queue), now_ms())
-    condition = _limit_idle_time(idle_seconds) if idle_seconds else "true"
+    """Like `_write_portable`, but in one statement.
+
+    The statement writes the fence rows that are unchanged, and inserts the records only if all of
+    them were. A row count of 0 therefore means a conflict.
+    """
+    queue_key = queries.get_queue_key(queue)
+    seen_ms = now_ms()
+    # This condition is always true. It sets the timeout without another round trip.
+    set_timeout = _limit_idle_time(idle_seconds) if idle_seconds else "true"
     if len(records) == 1:  # Planning the general statement costs more than running this one.
-        fences, values = _fence_statement(using, queue, writes[0])
-        rows = f"SELECT %s, %s, %s, %s FROM fences WHERE {condition}"
-        values += [*records[0], *common]
+        write_fences, values = _fence_statement(using, queue, writes[0])
+        new_records = f"SELECT %s, %s, %s, %s FROM fences WHERE {set_timeout}"
+        [(message_id, group)] = records
+        values += [message_id, group, queue_key, seen_ms]
     else:
-        fences, values = _upsert_statement(queue, writes)
-        rows = (
+        write_fences, values = _upsert_statement(queue, writes)
+        new_records = (
             "SELECT id, decode(name, 'hex'), %s, %s"
             " FROM unnest(%s::text[], %s::text[]) AS input (id, name)"
-            f" WHERE (SELECT {condition}) AND (SELECT count(*) FROM fences) = %s"
+            f" WHERE (SELECT {set_timeout}) AND (SELECT count(*) FROM fences) = %s"
         )
-        ids, groups = zip(*records, strict=True)
-        values += [*common, to_array(ids), to_array(map(bytes.hex, groups)), len(writes)]
-    query = f"WITH fences AS ({fences} RETURNING 1) {_INSERT_RECORDS} {rows}"
+        ids = to_array([message_id for message_id, _group in records])
+        groups = to_array([group.hex() for _message_id, group in records])
+        values += [queue_key, seen_ms, ids, groups, len(writes)]
+    query = f"WITH fences AS ({write_fences} RETURNING 1) {_INSERT_RECORDS} {new_records}"
     return sql.insert(using, query, values) > 0
 
 
 def _fence_statement(using: str, queue: str, write: _FenceWrite) -> sql.Fragment:
+    """Return a statement that writes a fence row, unless it has changed since it was read."""
     values = [
         write.token,
-        write.token,
+        write.token,  # `recorded_token`
         write.message_ids,
         _get_fence_ms(queue),
         queries.get_stored_name(queue),
         write.key,
     ]
     insert = f"{_INSERT_FENCES} VALUES (%s, %s, %s, %s, %s, %s, %s)"
-    if write.expected is None:
+    if write.expected is None:  # If the row has been inserted since, this raises IntegrityError.
         return insert, [*values, write.lease_key]
     expected = [write.expected.token, write.expected.message_ids]
     condition = f"{_FENCES}.token = %s AND {_FENCES}.message_ids = %s"
-    if connections[using].vendor == "postgresql":  # An UPDATE would depend on the planner.
+    if connections[using].vendor == "postgresql":
+        # ON CONFLICT always uses the unique index, whereas an UPDATE might scan the table.
         return f"{insert} {_ON_CONFLICT} WHERE {condition}", [*values, write.lease_key, *expected]
     query = (
         f"UPDATE {sql.scan(using, HandledMessages, 'gq_handled_group')} SET token = %s,"
@@ -317,7 +386,6 @@ def _upsert_statement(queue: str, writes: Sequence[_FenceWrite]) -> tuple[str, l
 
     Rows that have changed since they were read are skipped.
     """
-    keys, lease_keys, tokens, ids, _ = zip(*writes, strict=True)
     query = (
         f"{_INSERT_FENCES} SELECT token, token, ids, %s, %s, key, decode(place, 'hex')"
         " FROM unnest(%s::bigint[], %s::text[], %s::text[], %s::text[])"
@@ -326,9 +394,17 @@ def _upsert_statement(queue: str, writes: Sequence[_FenceWrite]) -> tuple[str, l
     values = [
         _get_fence_ms(queue),
         queries.get_stored_name(queue),
-        *map(to_array, (tokens, ids, keys, map(bytes.hex, lease_keys))),
+        to_array([write.token for write in writes]),
+        to_array([write.message_ids for write in writes]),
+        to_array([write.key for write in writes]),
+        to_array([write.lease_key.hex() for write in writes]),
     ]
-    expected = [f"{key} {fence.token} {fence.message_ids}" for key, *_, fence in writes if fence]
+    # ON CONFLICT can't refer to `input`, so it looks for the existing row in a list of strings.
+    expected = [
+        f"{write.key} {write.expected.token} {write.expected.message_ids}"
+        for write in writes
+        if write.expected
+    ]
     if expected:
         query += (
             f" {_ON_CONFLICT}"
@@ -340,7 +416,10 @@ def _upsert_statement(queue: str, writes: Sequence[_FenceWrite]) -> tuple[str, l
 
 
 def _possible_lease_keys(delivery: Delivery) -> tuple[bytes, bytes]:
-    # Older workers only write fence rows, whose key depends on whether the group was concurrent.
+    """Return the lease keys that a message has in an ordinary group and in a concurrent group.
+
+    Its group may have been of the other kind when an older worker recorded it in a fence row.
+    """
     group = _group_bytes(delivery)
     return group, group + SUBGROUP_SEPARATOR + delivery.id.encode()
 

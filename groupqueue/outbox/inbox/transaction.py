@@ -10,6 +10,7 @@ from django.db import OperationalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.transaction import TransactionManagementError
 
+from groupqueue.database.connection_patches import disable_automatic_close, restore_automatic_close
 from groupqueue.database.query_timeouts import query_timeout
 
 MAX_LOCK_WAIT_SECONDS = 60.0
@@ -57,7 +58,10 @@ def handler_transaction(
     blocks = connection.atomic_blocks
     # A TestCase's transaction never commits, so the end of the block stands in for a commit.
     is_test = bool(blocks) and all(getattr(block, "_from_testcase", False) for block in blocks)
-    timeout = None  # ExitStack would cost a short handler over 1%.
+    # After a connection error, the rollback needs a time limit: if it fails, Django reconnects to a
+    # server that may still be silent. The limit must begin inside atomic() and end outside it, so
+    # it is entered and left by hand. An ExitStack would cost a short handler over 1%.
+    rollback_timeout = None
     try:
         with transaction.atomic(using=using), _prevent_close(connection):
             if on_commit and not is_test:
@@ -67,13 +71,12 @@ def handler_transaction(
             try:
                 yield
             except OperationalError:
-                # If the rollback fails, Django reconnects to a server that may still be silent.
-                timeout = query_timeout(connection)
-                timeout.__enter__()
+                rollback_timeout = query_timeout(connection)
+                rollback_timeout.__enter__()
                 raise
     except BaseException as error:
-        if timeout:
-            timeout.__exit__(type(error), error, error.__traceback__)
+        if rollback_timeout:
+            rollback_timeout.__exit__(type(error), error, error.__traceback__)
         raise
     if on_commit and is_test:
         on_commit()
@@ -83,7 +86,7 @@ def handler_transaction(
 def _prevent_close(connection: BaseDatabaseWrapper) -> Iterator[None]:
     # close_old_connections() closes any connection that is in a transaction. It is commonly called
     # by handlers and by libraries such as Channels.
-    vars(connection)["close_if_unusable_or_obsolete"] = lambda: None
+    disable_automatic_close(connection)
     try:
         yield
     except Exception:
@@ -95,7 +98,7 @@ def _prevent_close(connection: BaseDatabaseWrapper) -> Iterator[None]:
             " its transaction was rolled back"
         ) from None
     finally:
-        vars(connection).pop("close_if_unusable_or_obsolete", None)
+        restore_automatic_close(connection)
 
 
 def _take_write_lock(connection: BaseDatabaseWrapper, has_lease: Callable[[], bool]) -> None:
@@ -111,11 +114,9 @@ def _take_write_lock(connection: BaseDatabaseWrapper, has_lease: Callable[[], bo
             with connection.cursor() as cursor:
                 cursor.execute(_EMPTY_WRITE)
         except OperationalError as error:
-            if (
-                "database is locked" not in str(error)
-                or not has_lease()
-                or time.monotonic() > deadline
-            ):
+            if "database is locked" not in str(error):
+                raise
+            if not has_lease() or time.monotonic() > deadline:
                 raise
             time.sleep(0.01)  # Avoid a busy loop if the connection's timeout is 0.
         else:
