@@ -1,38 +1,53 @@
 -- Restore the stops, pauses and rate limits that a durable queue mirrors in its database.
--- docs/internals/durability.md has the protocol.
+-- outbox/durable/controls.py explains the protocol.
+--
+-- A control's name is "S" (the stop), "N" (all paused topics), "P<group>" (a pause) or "R<group>" (a rate limit,
+-- which is the queue's if the group is empty).
+-- A mirror token is "<time: 12 hex digits><random digits><suffix>"; see get_mirror_token_suffix.
 
 --@define has_controls
 -- Return whether the shard has all controls that were mirrored with `mirror_token`. The `meta` field
--- `controls <database>` lists the token that was last known to be saved, and the later ones. If even the first is
--- later than `mirror_token`, it is the database that has gone back in time.
+-- `controls <database>` lists the token that was last known to be saved, and then any later tokens. The result is
+-- true for "", which means that the shard has never been mirrored.
 local function has_controls(shard, database, mirror_token)
+  local TIME_DIGITS = 12
   local tokens = redis.call("HGET", shard.prefix .. ":meta", "controls " .. database) or ""
-  return string.find(tokens, mirror_token, 1, true) ~= nil
-    or string.sub(tokens, 1, 12) > string.sub(mirror_token, 1, 12)
+  if string.find(tokens, mirror_token, 1, true) then return true end
+  -- If even the shard's oldest token is newer, the database has gone back in time, and the shard has lost nothing.
+  return string.sub(tokens, 1, TIME_DIGITS) > string.sub(mirror_token, 1, TIME_DIGITS)
 end
 
 --@define get_mirror_token_suffix
--- Return the end of the mirror tokens that are valid for groups' controls, or "" during resharding. A control that
--- is lost between two shards leaves both tokens intact, so a token only covers the groups of its own layout.
+-- Return "-<version of the shard layout>", or "" during resharding. A group's control can be lost on its way between
+-- two shards that both keep their tokens, so a token only covers groups' controls if it has the current suffix.
 --@include try_read
 local function get_mirror_token_suffix(shard)
   local layout = try_read("GET", shard.prefix .. ":layout") or "0"
-  return string.find(layout, "ing$") and "" or "-" .. string.match(layout, "^%d*")
+  local is_resharding = string.find(layout, "ing$") -- The layout ends with its phase, such as "listing" or "moving".
+  if is_resharding then return "" end
+  return "-" .. string.match(layout, "^%d*")
 end
 
 --@define record_control
 -- Record that an operator has set or removed the control `name`, such as "P<group>", so that a removal isn't taken for
--- a loss after resharding. A new shard has no token yet, so every queue with a layout has these records.
+-- a loss after resharding.
 --@include try_read
 --@lazy mark_for_migration
 local function record_control(shard, name, is_removed)
+  local WEEK_SECONDS = "604800"
   local key = "removed:" .. name
   if not is_removed then return redis.call("DEL", shard.prefix .. ":" .. key) end
-  if redis.call("EXISTS", shard.prefix .. ":layout") == 1
-    or (try_read("HMGET", shard.prefix .. ":meta", "mirrored") or {})[1] then
-    redis.call("SET", shard.prefix .. ":" .. key, "", "EX", "604800")
-    if shard.move then mark_for_migration(shard, string.sub(name, 2), "key " .. key) end
+  -- Only a queue with a mirror needs the record. A new shard can't know whether there is one, so a sharded queue
+  -- always gets the record.
+  local is_sharded = redis.call("EXISTS", shard.prefix .. ":layout") == 1
+  if not is_sharded then
+    local fields = try_read("HMGET", shard.prefix .. ":meta", "mirrored")
+    local is_mirrored = fields and fields[1]
+    if not is_mirrored then return end
   end
+  redis.call("SET", shard.prefix .. ":" .. key, "", "EX", WEEK_SECONDS)
+  local group = string.sub(name, 2)
+  if shard.move then mark_for_migration(shard, group, "key " .. key) end
 end
 
 --@define delete_pause
@@ -43,7 +58,9 @@ local function delete_pause(shard, group)
   local record = redis.call("HGET", shard.prefix .. ":paused", group)
   if not record then return end
   redis.call("HDEL", shard.prefix .. ":paused", group)
-  if string.find("\n" .. record, "\npaused") then
+  -- The record has a line for the halt and a line for the pause. Only the pause is a control.
+  local has_pause = string.find("\n" .. record, "\npaused")
+  if has_pause then
     record_control(shard, "P" .. group, true)
     record_resume(shard, "P" .. group)
   end
@@ -64,50 +81,93 @@ end
 --@include set_flag
 --@lazy mark_for_migration
 --@lazy add_topic_pauses
-local function restore_pause(shard, group, record)
+
+-- Pause a group, unless it is already paused. A halted group's pause goes on the second line of its record.
+local function restore_pause(shard, group, pause)
   local paused = shard.prefix .. ":paused"
   local current = redis.call("HGET", paused, group)
-  if current and (string.sub(current, 1, 6) ~= "halted" or string.find(current, "\n")) then return end
-  redis.call("HSET", paused, group, current and current .. "\n" .. record or record)
+  local record = pause
+  if current then
+    local is_only_halted = string.sub(current, 1, 6) == "halted" and not string.find(current, "\n")
+    if not is_only_halted then return end
+    record = current .. "\n" .. pause
+  end
+  redis.call("HSET", paused, group, record)
   redis.call("ZADD", shard.prefix .. ":ready:" .. get_tier(shard, group), "XX", "+inf", group)
-  shard.size.paused = 1
+  shard.size.paused = 1 -- The rest of the script would skip the hash if it seemed empty.
 end
 
-local function apply_controls(shard, text)
-  local database, mirror_token, mirrored_ms, offset = string.match(text, "^(%S+) (%S*) (%d+) ()")
-  if not database then return end
-  local has_mirror_token, suffix = has_controls(shard, database, mirror_token), get_mirror_token_suffix(shard)
-  if has_mirror_token and suffix ~= "" and string.match(mirror_token, "%-.*") == suffix then return end
-  local prefix, restored = shard.prefix, shard.prefix .. ":restored:" .. database
-  read("HLEN", restored)
-  -- A snapshot may hold an outdated rate limit.
-  local is_rate_newer = has_mirror_token
-    or (tonumber(redis.call("HGET", prefix .. ":meta", "rated") or "") or 0) > tonumber(mirrored_ms)
-  local function is_lost(name)
-    if not has_mirror_token then return redis.call("HSETNX", restored, name, "") == 1 end
-    return (#name > 1 or mirror_token == "") and redis.call("EXISTS", prefix .. ":removed:" .. name) == 0
+local function restore_control(shard, control, keeps_current_rates)
+  if control.kind == "P" then
+    restore_pause(shard, control.group, control.value)
+  elseif control.kind == "R" then
+    local command = keeps_current_rates and "HSETNX" or "HSET"
+    redis.call(command, shard.prefix .. ":rates", control.group, control.value)
+    set_flag(shard, "rates", true)
+  elseif control.kind == "N" then
+    add_topic_pauses(shard, control.value)
+  elseif not has_flag(shard, "stopped") then -- The kind is "S".
+    redis.call("HSET", shard.prefix .. ":meta", "stopped", control.value)
+    set_flag(shard, "stopped", true)
   end
+  if shard.move and control.group ~= "" then mark_for_migration(shard, control.group) end
+end
+
+-- Return the controls that start at `offset`, as {{name, kind, group, value}, …}.
+local function parse_controls(text, offset)
   local function next_string()
     local length, start = string.match(text, "^(%d+) ()", offset)
     offset = start + tonumber(length)
     return string.sub(text, start, offset - 1)
   end
+  local parsed = {}
   while offset <= #text do
-    local name, value = next_string(), next_string()
-    local kind, group = string.sub(name, 1, 1), string.sub(name, 2)
-    if is_lost(name) then
-      if kind == "P" then
-        restore_pause(shard, group, value)
-      elseif kind == "R" then
-        redis.call(is_rate_newer and "HSETNX" or "HSET", prefix .. ":rates", group, value)
-        set_flag(shard, "rates", true)
-      elseif kind == "N" then
-        add_topic_pauses(shard, value)
-      elseif not has_flag(shard, "stopped") then
-        redis.call("HSET", prefix .. ":meta", "stopped", value)
-        set_flag(shard, "stopped", true)
-      end
-      if shard.move and group ~= "" then mark_for_migration(shard, group) end
+    local name = next_string()
+    local value = next_string()
+    parsed[#parsed + 1] = { name = name, kind = string.sub(name, 1, 1), group = string.sub(name, 2), value = value }
+  end
+  return parsed
+end
+
+-- The shard has lost data, so any control may be missing. The hash `restored` has those that are already back.
+local function restore_after_loss(shard, mirrored, mirrored_ms, restored)
+  -- A snapshot may have brought back an outdated rate limit. Replace it, unless an operator has changed the shard's
+  -- rate limits since they were mirrored.
+  local rates_changed_ms = tonumber(redis.call("HGET", shard.prefix .. ":meta", "rated") or "") or 0
+  local keeps_current_rates = rates_changed_ms > mirrored_ms
+  for _, control in ipairs(mirrored) do
+    local is_first_restore = redis.call("HSETNX", restored, control.name, "") == 1
+    if is_first_restore then restore_control(shard, control, keeps_current_rates) end
+  end
+end
+
+-- The shard isn't known to have lost data, but a group's control may have been lost on its way from another shard.
+-- A shard that has never been mirrored may lack the queue-wide controls too.
+local function restore_after_resharding(shard, mirrored, is_new_shard)
+  local keeps_current_rates = true
+  for _, control in ipairs(mirrored) do
+    if control.group ~= "" or is_new_shard then
+      local is_removed_by_operator = redis.call("EXISTS", shard.prefix .. ":removed:" .. control.name) == 1
+      if not is_removed_by_operator then restore_control(shard, control, keeps_current_rates) end
     end
+  end
+end
+
+local function apply_controls(shard, text)
+  local database, mirror_token, mirrored_ms, offset = string.match(text, "^(%S+) (%S*) (%d+) ()")
+  if not database then return end
+  local has_mirror_token = has_controls(shard, database, mirror_token)
+  local token_suffix = string.match(mirror_token, "%-.*")
+  local is_token_of_this_layout = token_suffix == get_mirror_token_suffix(shard)
+  if has_mirror_token and is_token_of_this_layout then return end
+
+  local restored = shard.prefix .. ":restored:" .. database
+  read("HLEN", restored) -- Check the key's type.
+  local mirrored = parse_controls(text, offset)
+  if has_mirror_token then
+    local is_new_shard = mirror_token == ""
+    restore_after_resharding(shard, mirrored, is_new_shard)
+  else
+    restore_after_loss(shard, mirrored, tonumber(mirrored_ms), restored)
   end
 end

@@ -1,4 +1,10 @@
 -- Verify the groups of a durable send, and assign positions to its messages.
+--
+-- After a loss, a new message must not overtake the lost messages of its group. So the sender names the group's
+-- earlier rows, and the shard only appends to the group if it has them. Each stored message gets a position, which is
+-- a time in µs that increases within its group. The sender then moves the row from the outbox table to the kept rows
+-- or, to save that write, leaves it pending for the relay.
+-- Message indexes, such as `message.number`, start at 0.
 
 --@define verify_tails
 -- Return the state of a durable send. `tails` is a list of these items, separated by spaces:
@@ -7,7 +13,7 @@
 --   "<message index>+<id>"             a predecessor: a pending row of that group that precedes the call's messages
 -- The state has these fields:
 --   broken     the groups that lack earlier messages, and so must not be appended to
---   outdated   those of them whose predecessors must be sent too
+--   outdated   the broken groups for which the sender must start again, and send the predecessors too
 --   last       by group, the position of its tail or last predecessor
 --   positions  by id, the stored positions
 --   known      the indexes of the messages whose ids are kept, and which must not be stored again
@@ -18,6 +24,7 @@
 --@include has_flag
 local MAX_IDS_WITHOUT_RELAY = 1000
 
+-- Return whether the sender may leave its rows pending, because they are likely to be deleted soon.
 local function may_leave_rows(shard, database, messages)
   -- Messages that can't run would accumulate as pending rows.
   if has_flag(shard, "stopped") or has_flag(shard, "topics") then return false end
@@ -26,10 +33,12 @@ local function may_leave_rows(shard, database, messages)
       if redis.call("HEXISTS", shard.prefix .. ":paused", message.group) == 1 then return false end
     end
   end
+  -- Without a relay, nothing would delete the rows, so limit their number.
   local has_relay = redis.call("EXISTS", shard.prefix .. ":relay:" .. database) == 1
   return has_relay or read("HLEN", shard.prefix .. ":kept:" .. database) < MAX_IDS_WITHOUT_RELAY
 end
 
+-- Fill in `send.positions` and `send.known` for the messages that an earlier call has stored.
 local function read_positions(shard, database, send, messages)
   local ids = {}
   for index, message in ipairs(messages) do ids[index] = message.id end
@@ -42,15 +51,20 @@ local function read_positions(shard, database, send, messages)
   end
 end
 
+-- Mark the group of `message` as outdated, unless the predecessor `id` is stored behind the rows verified so far.
 local function verify_predecessor(shard, database, send, message, id)
   local group = message.group
   local value = redis.call("HGET", shard.prefix .. ":kept:" .. database, id)
-  local position = value and parse_kept(id, value) or 0
+  local position = UNKNOWN_POSITION
+  if value then position = parse_kept(id, value) end
   local is_stored_in_order = position > (send.last[group] or 0)
+  -- A scheduled predecessor joins the group when it is due, so its position doesn't show the order.
   local is_scheduled = shard.size.scheduled > 0 and redis.call("ZSCORE", shard.prefix .. ":scheduled", id)
   -- A message that is already stored may be ahead of its predecessor.
   local may_be_overtaken = send.positions[message.id]
-  if not send.may_leave or not is_stored_in_order or is_scheduled or may_be_overtaken then
+  -- If the sender has to keep its rows, it must keep the predecessors first, and needs their positions.
+  local must_be_kept = not send.may_leave
+  if must_be_kept or not is_stored_in_order or is_scheduled or may_be_overtaken then
     send.broken[group] = true
     send.outdated[group] = true
   end
@@ -59,7 +73,8 @@ end
 
 local function verify_tails(shard, database, messages, tails)
   local send = { broken = {}, outdated = {}, last = {}, positions = {}, known = {}, may_leave = false }
-  read("HLEN", shard.prefix .. ":meta")
+  read("HLEN", shard.prefix .. ":meta") -- Check the key's type.
+  -- The tails.
   for number, id, position in string.gmatch(tails, "(%d+):(%x+):(%d+)") do
     local group = messages[tonumber(number) + 1].group
     send.last[group] = tonumber(position)
@@ -68,6 +83,7 @@ local function verify_tails(shard, database, messages, tails)
   read_positions(shard, database, send, messages)
   local asks_to_leave = string.sub(tails, 1, 1) == "?"
   if asks_to_leave then send.may_leave = may_leave_rows(shard, database, messages) end
+  -- The predecessors.
   for number, id in string.gmatch(tails, "(%d+)%+(%x+)") do
     local message = messages[tonumber(number) + 1]
     if not send.broken[message.group] then verify_predecessor(shard, database, send, message, id) end
@@ -82,16 +98,22 @@ end
 --@include add_database
 --@include format_kept
 --@lazy mark_for_migration
+
+-- Give a position to each new message, and to each stored message whose position is unusable.
 local function assign_positions(shard, database, send, messages, new_messages)
   local highest = {} -- By group, the highest position among this call's messages.
+  local taken = {} -- By group, the set of these positions.
   local unplaced = {}
-  local taken = {} -- Senders that ignore each other's rows get equal positions if the clock has gone back.
   for _, message in ipairs(messages) do
     local group = message.group
     local position = send.positions[message.id]
     if position and not send.broken[group] then
       taken[group] = taken[group] or {}
-      if position <= (send.last[group] or 0) or taken[group][position] then unplaced[#unplaced + 1] = message end
+      -- A row can only be kept behind its group's tail. This also replaces UNKNOWN_POSITION.
+      local is_too_low = position <= (send.last[group] or 0)
+      -- Senders that ignore each other's rows get equal positions if the clock has gone back.
+      local is_taken = taken[group][position]
+      if is_too_low or is_taken then unplaced[#unplaced + 1] = message end
       taken[group][position] = true
       highest[group] = math.max(highest[group] or 0, position)
     end
@@ -102,6 +124,7 @@ local function assign_positions(shard, database, send, messages, new_messages)
   local fields = {}
   for _, message in ipairs(unplaced) do
     local group = message.group
+    -- Use the current time, unless the group already has a position that high.
     local position = math.max(shard.now_us - 1, highest[group] or 0, send.last[group] or 0) + 1
     highest[group] = position
     send.positions[message.id] = position
@@ -114,12 +137,13 @@ local function assign_positions(shard, database, send, messages, new_messages)
 end
 
 local function keep_messages(shard, database, send, messages, new_messages)
+  local NOT_STORED = 0
   local BROKEN = -1
   local OUTDATED = -2
   assign_positions(shard, database, send, messages, new_messages)
   local reply = {}
   for _, message in ipairs(messages) do
-    local position = send.positions[message.id] or 0
+    local position = send.positions[message.id] or NOT_STORED
     if send.outdated[message.group] then
       position = OUTDATED
     elseif send.broken[message.group] then
@@ -127,6 +151,7 @@ local function keep_messages(shard, database, send, messages, new_messages)
     end
     local due_ms = 0
     if message.due_ms then
+      -- If an earlier call has scheduled the message, that due time applies.
       local stored_due = redis.call("ZSCORE", shard.prefix .. ":scheduled", message.id)
       due_ms = math.floor(tonumber(stored_due or message.due_ms))
     end

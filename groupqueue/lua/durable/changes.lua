@@ -3,8 +3,8 @@
 -- KEYS[1] prefix    routing key of the shard
 -- ARGV[1] database  string   database name
 -- ARGV[2] count     integer  number of entries that were applied, 0..500
--- ARGV[3] first     string   the first 49 bytes of the first of them
--- ARGV[4] last      string   the same for the last of them
+-- ARGV[3] first     string   the header (kind, time and id) of the first of these entries
+-- ARGV[4] last      string   the header of the last of these entries
 -- ARGV[5] deferred  string   space-separated ids whose entries return to the end of the journal
 -- ARGV[6] keep      0 | 1    1 removes nothing, and `count` is then the number of entries that have been read
 -- Reply {length of the journal, {entry, …}, 1 if a sweep is needed or else 0, index of the first entry}
@@ -17,39 +17,70 @@
 --@include forget_kept
 --@include has_database
 --@include count_unrecorded
-local PAGE_SIZE, CHUNK_SIZE, MAX_BYTES = 500, 50, 4194304
+local PAGE_SIZE = 500
+local CHUNK_SIZE = 50
+local MAX_BYTES = 4194304
 
-local database, count = ARGV[1], tonumber(ARGV[2])
-local first, last, deferred, keep = ARGV[3], ARGV[4], ARGV[5], ARGV[6] == "1"
+local database = ARGV[1]
+local count = tonumber(ARGV[2])
+local first = ARGV[3]
+local last = ARGV[4]
+local deferred = ARGV[5]
+local keep = ARGV[6] == "1"
 local shard = open_shard(KEYS[1], { "meta", "kept:" .. database })
 local journal = shard.prefix .. ":changes:" .. database
-read("ZCARD", shard.prefix .. ":relayed:" .. database)
+read("ZCARD", shard.prefix .. ":relayed:" .. database) -- Check the key's type.
 
-local function get_header(index) return string.sub(read("LINDEX", journal, format_int(index)) or "", 1, 49) end
+local function get_header(index)
+  local entry = read("LINDEX", journal, format_int(index)) or ""
+  return string.sub(entry, 1, CHANGE_HEADER_LENGTH)
+end
 
--- If another client has removed entries, reading starts again.
-local start = keep and count > 0 and get_header(count - 1) == last and count or 0
-if not keep and count > 0 and get_header(0) == first and get_header(count - 1) == last then
-  local finished, is_deferred = {}, {}
+-- Remove the applied entries, move the deferred entries to the end, and forget the ids of the finished messages.
+local function remove_applied_page()
+  local is_deferred = {}
   for id in string.gmatch(deferred, "%S+") do is_deferred[id] = true end
+  local finished_ids = {}
   for _, entry in ipairs(redis.call("LPOP", journal, format_int(count))) do
-    local id = string.sub(entry, 18, 49)
+    local kind = string.sub(entry, 1, 1)
+    local id = string.sub(entry, CHANGE_ID_START, CHANGE_HEADER_LENGTH)
     if is_deferred[id] then
       redis.call("RPUSH", journal, entry)
-    elseif string.sub(entry, 1, 1) == "F" then
-      finished[#finished + 1] = id
+    elseif kind == "F" then
+      finished_ids[#finished_ids + 1] = id
     end
   end
-  forget_kept(shard, database, finished)
+  forget_kept(shard, database, finished_ids)
 end
 
-local length, entries, bytes = read("LLEN", journal), {}, 0
-while #entries < math.min(length - start, PAGE_SIZE) and bytes < MAX_BYTES do
-  local index = start + #entries
-  for _, entry in ipairs(redis.call("LRANGE", journal, format_int(index), format_int(index + CHUNK_SIZE - 1))) do
-    entries[#entries + 1], bytes = entry, bytes + #entry
+-- Return the entries from index `start`. An entry can hold a whole body, so read in chunks to limit the size.
+local function read_journal_page(start, length)
+  local wanted = math.min(length - start, PAGE_SIZE)
+  local entries = {}
+  local bytes = 0
+  while #entries < wanted and bytes < MAX_BYTES do
+    local index = start + #entries
+    for _, entry in ipairs(redis.call("LRANGE", journal, format_int(index), format_int(index + CHUNK_SIZE - 1))) do
+      entries[#entries + 1] = entry
+      bytes = bytes + #entry
+    end
+  end
+  return entries
+end
+
+-- The headers don't match if another client has removed entries since the caller read them. Reading then starts again.
+local start = 0
+if count > 0 then
+  if keep then
+    if get_header(count - 1) == last then start = count end
+  elseif get_header(0) == first and get_header(count - 1) == last then
+    remove_applied_page()
   end
 end
-local swept = redis.call("HGET", shard.prefix .. ":meta", "swept " .. database)
-local needs_sweep = has_database(shard, database) and tonumber(swept or "") ~= count_unrecorded(shard)
+
+local length = read("LLEN", journal)
+local entries = read_journal_page(start, length)
+-- `swept` is the number of unjournalled removals that sweeps have accounted for.
+local swept = tonumber(redis.call("HGET", shard.prefix .. ":meta", "swept " .. database) or "")
+local needs_sweep = has_database(shard, database) and swept ~= count_unrecorded(shard)
 return { length, entries, needs_sweep and 1 or 0, start }

@@ -13,9 +13,15 @@
 --@include is_intact
 local MAX_CHECKPOINT_TOKENS = 16
 
-local database, required, new_token, rows = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
+local database = ARGV[1]
+local required = ARGV[2]
+local new_token = ARGV[3]
+local rows = ARGV[4]
 local shard = open_shard(KEYS[1], { "meta" })
-local meta, field = shard.prefix .. ":meta", "tokens " .. database
+local meta = shard.prefix .. ":meta"
+
+-- The field is "<tokens> <layout when they were stored>". The tokens have equal lengths and no separator.
+local field = "tokens " .. database
 local layout = read("GET", shard.prefix .. ":layout") or ""
 local tokens, stored_layout = string.match(redis.call("HGET", meta, field) or "", "^(%x*) (.*)$")
 if stored_layout ~= layout then tokens = "" end
@@ -26,6 +32,7 @@ for id, position in string.gmatch(rows, "(%x+):?(%d*)") do
   if not is_intact(shard, database, id, tonumber(position)) then missing[#missing + 1] = id end
 end
 if new_token ~= "" then
-  redis.call("HSET", meta, field, string.sub(tokens .. new_token, -MAX_CHECKPOINT_TOKENS * #new_token) .. " " .. layout)
+  local recent_tokens = string.sub(tokens .. new_token, -MAX_CHECKPOINT_TOKENS * #new_token)
+  redis.call("HSET", meta, field, recent_tokens .. " " .. layout)
 end
 return { "ok", missing }

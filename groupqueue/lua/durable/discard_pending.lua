@@ -12,13 +12,21 @@
 --@include unpack_kept
 --@include load_move
 --@lazy mark_for_migration
-local database, group, ids = ARGV[1], ARGV[2], ARGV[3]
+local database = ARGV[1]
+local group = ARGV[2]
+local ids = ARGV[3]
 local shard = open_shard(KEYS[1], { "meta", "kept:" .. database })
-local kept, relayed, count = shard.prefix .. ":kept:" .. database, shard.prefix .. ":relayed:" .. database, 0
-read("ZCARD", relayed)
+local kept = shard.prefix .. ":kept:" .. database
+local relayed = shard.prefix .. ":relayed:" .. database
+read("ZCARD", relayed) -- Check the key's type.
 load_move(shard, read("GET", shard.prefix .. ":layout"))
+
+local count = 0
 for id in string.gmatch(ids, "%S+") do
-  if redis.call("HEXISTS", kept, id) == 0 and not redis.call("ZSCORE", relayed, id) then
+  local is_known = redis.call("HEXISTS", kept, id) == 1 or redis.call("ZSCORE", relayed, id)
+  if not is_known then
+    -- Record the id as if its message had been stored and had finished, so that every sender skips the row. A negative
+    -- score in `relayed` means that the row still exists.
     redis.call("ZADD", relayed, format_int(-shard.now_ms), id)
     unpack_kept(shard, database, id, group, "finished")
     if shard.move then mark_for_migration(shard, group, "kept " .. id, "+inf") end

@@ -10,15 +10,20 @@
 --@include forget_kept
 --@include has_database
 --@include write_durable
-local database, id_list = ARGV[1], ARGV[2]
+local database = ARGV[1]
+local id_list = ARGV[2]
 local shard = open_shard(KEYS[1], { "meta", "kept:" .. database })
-local prefix, ids = shard.prefix, {}
-read("ZCARD", prefix .. ":relayed:" .. database)
+local prefix = shard.prefix
+read("ZCARD", prefix .. ":relayed:" .. database) -- Check the key's type.
+
+local ids = {}
 for id in string.gmatch(id_list, "%S+") do ids[#ids + 1] = id end
 forget_kept(shard, database, ids)
-local left, index = redis.call("HLEN", prefix .. ":kept:" .. database), has_database(shard, database)
-if left == 0 and index then
-  table.remove(shard.durable.databases, index)
+
+local left = redis.call("HLEN", prefix .. ":kept:" .. database)
+local database_index = has_database(shard, database)
+if left == 0 and database_index then
+  table.remove(shard.durable.databases, database_index)
   write_durable(shard)
   redis.call("UNLINK", prefix .. ":changes:" .. database, prefix .. ":restoring:" .. database)
   redis.call("HDEL", prefix .. ":meta", "swept " .. database, "tokens " .. database)

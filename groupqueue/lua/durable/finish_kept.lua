@@ -15,10 +15,14 @@
 --@include advance_marker
 --@include get_scan_version
 --@include append_changes
-local marker, step, database = ARGV[1], tonumber(ARGV[2]), ARGV[3]
-local version, id_list, swept = ARGV[4], ARGV[5], ARGV[6]
+local marker = ARGV[1]
+local step = tonumber(ARGV[2])
+local database = ARGV[3]
+local version = ARGV[4]
+local id_list = ARGV[5]
+local swept = ARGV[6]
 local shard = open_shard(KEYS[1], { "meta" })
-local meta, field = shard.prefix .. ":meta", "swept " .. database
+
 local is_repeated = read("GET", shard.prefix .. ":marker:" .. marker) == format_int(step)
 local is_current = get_scan_version(shard) == version
 if not advance_marker(shard, marker, step) then return { "lost" } end
@@ -27,7 +31,17 @@ if is_repeated then return { "ok" } end
 
 local ids = {}
 for id in string.gmatch(id_list, "%S+") do ids[#ids + 1] = id end
-if ids[1] then append_changes(shard, database, "F", ids) end
-local base = string.sub(swept, 1, 1) ~= "+" and 0 or tonumber(redis.call("HGET", meta, field) or "")
-if swept ~= "" and base then redis.call("HSET", meta, field, format_int(base + tonumber(swept))) end
+if #ids > 0 then append_changes(shard, database, "F", ids) end
+
+-- `changes` asks for a sweep while this field differs from count_unrecorded.
+local meta = shard.prefix .. ":meta"
+local field = "swept " .. database
+local is_increment = string.sub(swept, 1, 1) == "+"
+if is_increment then
+  -- A missing field asks for a sweep of the whole shard, so sweeping some groups must not set it.
+  local previous = tonumber(redis.call("HGET", meta, field) or "")
+  if previous then redis.call("HSET", meta, field, format_int(previous + tonumber(swept))) end
+elseif swept ~= "" then
+  redis.call("HSET", meta, field, format_int(tonumber(swept)))
+end
 return { "ok" }

@@ -8,10 +8,13 @@
 --@include open_shard
 --@include read
 --@include format_int
-local database, ids = ARGV[1], ARGV[2]
+local database = ARGV[1]
+local ids = ARGV[2]
 local shard = open_shard(KEYS[1], { "kept:" .. database })
-local relayed, lost = shard.prefix .. ":relayed:" .. database, {}
-read("ZCARD", relayed)
+local relayed = shard.prefix .. ":relayed:" .. database
+read("ZCARD", relayed) -- Check the key's type.
+
+local lost = {}
 for id in string.gmatch(ids, "%S+") do
   if redis.call("HEXISTS", shard.prefix .. ":kept:" .. database, id) == 0 then
     redis.call("ZADD", relayed, format_int(shard.now_ms + FORGOTTEN_TTL_MS), id)

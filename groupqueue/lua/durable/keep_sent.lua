@@ -22,10 +22,20 @@ local shard = open_shard(KEYS[1], {})
 local layout = read("GET", shard.prefix .. ":layout")
 check_layout(shard, layout)
 local messages, tails = parse_messages(shard, count, layout)
-if shard.move then check_message_routes(shard, messages, database, true) end
+local is_durable = true
+if shard.move then check_message_routes(shard, messages, database, is_durable) end
+
 local send = verify_tails(shard, database, messages, tails)
 local unsent = {}
 for _, message in ipairs(messages) do
   if not send.positions[message.id] then unsent[#unsent + 1] = message.number end
 end
-return { "ok", 0, {}, shard.now_ms, unsent, {}, keep_messages(shard, database, send, messages, {}), send.known, 0 }
+local new_messages = {}
+local kept = keep_messages(shard, database, send, messages, new_messages)
+
+-- Nothing was stored, so these parts of the reply are empty.
+local claimable = 0
+local duplicates = {}
+local conflicts = {}
+local may_leave = 0
+return { "ok", claimable, duplicates, shard.now_ms, unsent, conflicts, kept, send.known, may_leave }

@@ -7,5 +7,8 @@
 -- Invariants: see advance_marker in durable/_kept.lua.
 --@include init_shard
 --@include advance_marker
-local marker, step = ARGV[1], tonumber(ARGV[2])
-return { advance_marker(init_shard(KEYS[1]), marker, step) and "ok" or "lost" }
+local marker = ARGV[1]
+local step = tonumber(ARGV[2])
+local shard = init_shard(KEYS[1])
+if not advance_marker(shard, marker, step) then return { "lost" } end
+return { "ok" }

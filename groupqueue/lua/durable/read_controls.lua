@@ -5,7 +5,7 @@
 -- ARGV[2] step          integer  number of this call in the sequence
 -- ARGV[3] database      string   database name
 -- ARGV[4] mirror_token  string   the saved mirror token, or ""
--- ARGV[5] cursor        string   "" at first
+-- ARGV[5] cursor        string   "" at first; then "P" (pauses) or "R" (rate limits), followed by an HSCAN cursor
 -- Reply {"ok", next cursor or "" at the end, {name, value, …}, now_ms, suffix for a new mirror token}
 --   | {"missing"} if the shard lacks the token | {"lost"}
 --   The names are "S" (stop), "N" (all paused topics), "P<group>" (pause) and "R<group>" (rate limit; the queue's
@@ -16,32 +16,55 @@
 --@include has_controls
 --@include get_mirror_token_suffix
 --@include advance_marker
-local marker, step, database = ARGV[1], tonumber(ARGV[2]), ARGV[3]
-local mirror_token, cursor = ARGV[4], ARGV[5]
+local marker = ARGV[1]
+local step = tonumber(ARGV[2])
+local database = ARGV[3]
+local mirror_token = ARGV[4]
+local cursor = ARGV[5]
 local shard = open_shard(KEYS[1], { "paused", "rates", "meta" })
 if marker ~= "" and not advance_marker(shard, marker, step) then return { "lost" } end
 if not has_controls(shard, database, mirror_token) then return { "missing" } end
 
-local items, suffix = {}, get_mirror_token_suffix(shard)
+local items = {}
+
 local function add(name, value)
-  if value then items[#items + 1], items[#items + 2] = name, value end
+  if not value then return end
+  items[#items + 1] = name
+  items[#items + 1] = value
 end
 
-if cursor == "" then
-  add("S", has_flag(shard, "stopped") and redis.call("HGET", shard.prefix .. ":meta", "stopped"))
-  add("N", has_flag(shard, "topics") and redis.call("HGET", shard.prefix .. ":meta", "topics"))
-end
-local kind, position = string.match(cursor == "" and "P0" or cursor, "^(%a)(%d+)$")
-if kind == "P" then
-  local page = redis.call("HSCAN", shard.prefix .. ":paused", position, "COUNT", "500")
-  for index = 1, #page[2], 2 do
-    -- A halted group's pause is on the second line.
-    local group, record = page[2][index], string.match(page[2][index + 1], "[^\n]*$")
-    add("P" .. group, group ~= "" and string.sub(record, 1, 6) == "paused" and record)
+-- Add a page of pauses, and return the next HSCAN cursor.
+local function add_pauses(position)
+  local next_position, fields = unpack(redis.call("HSCAN", shard.prefix .. ":paused", position, "COUNT", "500"))
+  for index = 1, #fields, 2 do
+    local group = fields[index]
+    -- If a group is both halted and paused, the pause is on the second line.
+    local last_line = string.match(fields[index + 1], "[^\n]*$")
+    local is_queue_flags = group == ""
+    if not is_queue_flags and string.sub(last_line, 1, 6) == "paused" then add("P" .. group, last_line) end
   end
-  if page[1] ~= "0" then return { "ok", "P" .. page[1], items, shard.now_ms, suffix } end
-  position = "0"
+  return next_position
 end
-local page = redis.call("HSCAN", shard.prefix .. ":rates", position, "COUNT", "500")
-for index = 1, #page[2], 2 do add("R" .. page[2][index], page[2][index + 1]) end
-return { "ok", page[1] == "0" and "" or "R" .. page[1], items, shard.now_ms, suffix }
+
+-- Add a page of rate limits, and return the next HSCAN cursor.
+local function add_rate_limits(position)
+  local next_position, fields = unpack(redis.call("HSCAN", shard.prefix .. ":rates", position, "COUNT", "500"))
+  for index = 1, #fields, 2 do add("R" .. fields[index], fields[index + 1]) end
+  return next_position
+end
+
+local suffix = get_mirror_token_suffix(shard)
+if cursor == "" then
+  if has_flag(shard, "stopped") then add("S", redis.call("HGET", shard.prefix .. ":meta", "stopped")) end
+  if has_flag(shard, "topics") then add("N", redis.call("HGET", shard.prefix .. ":meta", "topics")) end
+  cursor = "P0"
+end
+-- A scan starts and ends at "0". The call that reads the last pauses goes on to the first rate limits.
+local kind, position = string.match(cursor, "^(%a)(%d+)$")
+if kind == "P" then
+  position = add_pauses(position)
+  if position ~= "0" then return { "ok", "P" .. position, items, shard.now_ms, suffix } end
+end
+position = add_rate_limits(position)
+if position ~= "0" then return { "ok", "R" .. position, items, shard.now_ms, suffix } end
+return { "ok", "", items, shard.now_ms, suffix }

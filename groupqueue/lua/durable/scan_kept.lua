@@ -15,20 +15,29 @@
 --@include get_scan_version
 --@include count_unrecorded
 --@include advance_marker
-local marker, step, database = ARGV[1], tonumber(ARGV[2]), ARGV[3]
-local cursor, ids = ARGV[4], ARGV[5]
+local marker = ARGV[1]
+local step = tonumber(ARGV[2])
+local database = ARGV[3]
+local cursor = ARGV[4]
+local ids = ARGV[5]
 local shard = init_shard(KEYS[1])
-local kept, messages = shard.prefix .. ":kept:" .. database, {}
+local kept = shard.prefix .. ":kept:" .. database
+local messages = {}
 
 local function add(id, value)
   if not value then return end
   local _, group = parse_kept(id, value)
-  messages[#messages + 1], messages[#messages + 2] = group, id
+  messages[#messages + 1] = group
+  messages[#messages + 1] = id
 end
 
-local page = cursor ~= "" and read("HSCAN", kept, cursor, "COUNT", "500") or { "0", {} }
-for index = 1, #page[2], 2 do add(page[2][index], page[2][index + 1]) end
+local next_cursor = "0"
+if cursor ~= "" then
+  local fields
+  next_cursor, fields = unpack(read("HSCAN", kept, cursor, "COUNT", "500"))
+  for index = 1, #fields, 2 do add(fields[index], fields[index + 1]) end
+end
 for id in string.gmatch(ids, "%S+") do add(id, read("HMGET", kept, id)[1]) end
 local version = get_scan_version(shard)
 if not advance_marker(shard, marker, step) then return { "lost" } end
-return { "ok", page[1], messages, version, count_unrecorded(shard) }
+return { "ok", next_cursor, messages, version, count_unrecorded(shard) }

@@ -11,8 +11,12 @@
 --@include open_shard
 --@include advance_marker
 --@include read_id_page
-local marker, step = ARGV[1], tonumber(ARGV[2])
-local source, count = ARGV[3], tonumber(ARGV[4])
+local FIRST_ITEM_ARGUMENT = 5
+
+local marker = ARGV[1]
+local step = tonumber(ARGV[2])
+local source = ARGV[3]
+local count = tonumber(ARGV[4])
 local shard = open_shard(KEYS[1], { "paused", "dead", "scheduled:data" })
 if not advance_marker(shard, marker, step) then return { "lost" } end
-return read_id_page(shard, source, count, 5)
+return read_id_page(shard, source, count, FIRST_ITEM_ARGUMENT)

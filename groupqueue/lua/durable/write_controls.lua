@@ -14,21 +14,30 @@
 --@include apply_controls
 local MAX_MIRROR_TOKENS = 16
 
-local marker, step, database = ARGV[1], tonumber(ARGV[2]), ARGV[3]
-local controls, saved, new_token = ARGV[4], ARGV[5], ARGV[6]
+local marker = ARGV[1]
+local step = tonumber(ARGV[2])
+local database = ARGV[3]
+local controls = ARGV[4]
+local saved = ARGV[5]
+local new_token = ARGV[6]
 local shard = open_shard(KEYS[1], { "prio", "paused", "rates", "meta", "ready:0", "ready:1", "ready:2", "ready:3",
   "ready:4" })
 if not advance_marker(shard, marker, step) then return { "lost" } end
 apply_controls(shard, controls)
 if new_token == "" then return { "ok" } end
 
-local meta, field = shard.prefix .. ":meta", "controls " .. database
-local tokens = saved ~= "" and { saved } or {}
+-- List the saved token first, and then the later tokens, any of which a relay may yet save. Tokens sort by time.
+local meta = shard.prefix .. ":meta"
+local field = "controls " .. database
+local tokens = {}
+if saved ~= "" then tokens[1] = saved end
 for other in string.gmatch(redis.call("HGET", meta, field) or "", "%S+") do
   if other > saved and other ~= new_token then tokens[#tokens + 1] = other end
 end
+-- If the list is full, drop the oldest token after the saved one.
 if #tokens >= MAX_MIRROR_TOKENS then table.remove(tokens, 2) end
 if new_token ~= saved then tokens[#tokens + 1] = new_token end
 redis.call("HSET", meta, field, table.concat(tokens, " "), "mirrored", "1")
+-- The shard has all controls, so it no longer needs the list of those that have been restored.
 redis.call("UNLINK", shard.prefix .. ":restored:" .. database)
 return { "ok" }
