@@ -89,8 +89,10 @@ local function set_width(shard, group, width)
     return
   end
   if not try_read("ZCARD", shard.prefix .. ":places:" .. group) then return end
-  for _ = previous + 1, tonumber(width) do
-    if not offer_slot(shard, group) then break end
+  local new_slots = tonumber(width) - previous
+  for _ = 1, new_slots do
+    local has_woken_subgroup = offer_slot(shard, group)
+    if not has_woken_subgroup then break end -- The group itself needs only one offer to fill the other slots.
   end
 end
 
@@ -102,7 +104,8 @@ end
 local function keep_width_if_active(shard, group)
   local prefix = shard.prefix
   if not has_flag(shard, "wide") or redis.call("HEXISTS", prefix .. ":wide", group) == 0 then return false end
-  if try_read("ZCARD", prefix .. ":places:" .. group) ~= 0 then return true end
+  local may_have_subgroups = try_read("ZCARD", prefix .. ":places:" .. group) ~= 0 -- Also true for a damaged key.
+  if may_have_subgroups then return true end
   redis.call("HDEL", prefix .. ":wide", group)
   if redis.call("HLEN", prefix .. ":wide") == 0 then set_flag(shard, "wide", false) end
   return false
@@ -165,7 +168,7 @@ local function start_next(shard, parent, tier, width)
 
   local subgroup = get_subgroup_name(parent, element)
   if not try_read("LLEN", prefix .. ":q:" .. subgroup) then -- Wait for an operator to repair the key.
-    local error_reply = {}
+    local error_reply = {} -- handle_damaged_group takes any table to mean a wrong type.
     handle_damaged_group(shard, parent, tier, error_reply)
     return nil
   end

@@ -33,7 +33,7 @@ local function place_groups(shard, placements)
   local ready_by_tier = {} -- {score, group, …} for each tier, so that one ZADD is enough.
   local drained_by_tier = {}
   local finished = {} -- Drained groups that have no subgroups either.
-  local is_held = {}
+  local is_held = {} -- The set of paused and halted groups.
   for _, placement in ipairs(placements) do
     local group = placement[PLACEMENT_GROUP]
     local tier = placement[PLACEMENT_TIER]
@@ -64,6 +64,8 @@ local function place_groups(shard, placements)
     redis.call("ZREM", prefix .. ":ready:" .. tier, unpack(groups))
   end
   if #finished > 0 then redis.call("HDEL", prefix .. ":prio", unpack(finished)) end
+
+  -- A subgroup that has been placed is no longer in flight. release_slot ignores all other groups.
   if has_flag(shard, "wide") then
     for _, placement in ipairs(placements) do
       local group = placement[PLACEMENT_GROUP]

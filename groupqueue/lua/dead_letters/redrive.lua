@@ -120,12 +120,14 @@ local function make_due(group, tier, due_ms)
 end
 
 local function redrive_group(group, due_ms)
-  local stored_tier = redis.call("HGET", prefix .. ":prio", group.name)
-  local is_new = not stored_tier and group.depth == 0
-  local tier = stored_tier
-  if not stored_tier then
-    -- If an existing group has lost its tier, get_tier finds it in the ready sets.
-    tier = is_new and group.tier or get_tier(shard, group.name, stored_tier)
+  local tier = redis.call("HGET", prefix .. ":prio", group.name)
+  local is_new = not tier and group.depth == 0
+  if not tier then
+    if is_new then
+      tier = group.tier
+    else
+      tier = get_tier(shard, group.name, tier) -- The group has lost its tier, so search the ready sets.
+    end
     redis.call("HSET", prefix .. ":prio", group.name, tier)
   end
   if to_front then

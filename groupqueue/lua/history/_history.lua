@@ -62,7 +62,7 @@ end
 --@define get_page_size
 -- Return the number of entries in a page, and the position of the first.
 local function get_page_size(page)
-  local digits = string.match(page, "^%d?%d?%d?%d?%d?")
+  local digits = string.match(page, "^%d?%d?%d?%d?%d?") -- Up to five digits.
   return tonumber(digits) or 0, #digits + 1
 end
 
@@ -126,7 +126,8 @@ local function trim_history(shard, history)
   local MAX_TRIMMED_PAGES = 200
   local TRIM_INTERVAL_MS = 1000
   local share = get_history_share(shard, history)
-  if history.size <= share and math.abs(shard.now_ms - history.trimmed_ms) < TRIM_INTERVAL_MS then return end
+  local was_just_trimmed = math.abs(shard.now_ms - history.trimmed_ms) < TRIM_INTERVAL_MS
+  if history.size <= share and was_just_trimmed then return end
   history.trimmed_ms = shard.now_ms
   local cutoff_ms = shard.now - tonumber(history.max_age_ms)
   local tolerance = share / 100 -- Delete up to 1% too many entries if that avoids rewriting a page.
@@ -139,7 +140,8 @@ local function trim_history(shard, history)
     if excess <= 0 and not is_old then return end
     local size, start = get_page_size(page)
     redis.call("ZREM", history.key, page)
-    if not is_old and size > excess + tolerance then
+    local has_entries_to_keep = not is_old and size > excess + tolerance
+    if has_entries_to_keep then
       -- Put the page back without its first `excess` entries.
       for _ = 1, excess do start = string.find(page, HISTORY_ENTRY_START, start + 1, true) or start end
       redis.call("ZADD", history.key, score, format_int(size - excess) .. string.sub(page, start))

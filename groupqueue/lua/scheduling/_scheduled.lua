@@ -53,7 +53,8 @@ local PROMOTE_RETRY_MS = 1000
 local function stage_scheduled(shard, staged, id, data)
   local GROUP_START = 11
   local tier, width, group_length = string.match(data, "^M([0-4])(%d%d%d%d)(%d%d%d%d)")
-  local element_start = GROUP_START + (tonumber(group_length) or 0)
+  if not tier then return false end
+  local element_start = GROUP_START + tonumber(group_length)
   local group = string.sub(data, GROUP_START, element_start - 1)
   local element = string.sub(data, element_start)
   local is_corrupt = group == "" or string.sub(element, 1, ID_LENGTH) ~= id

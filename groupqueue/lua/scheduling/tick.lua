@@ -133,6 +133,7 @@ end
 if shard.move then mark_for_migration(shard, group, "key schedule:" .. topic) end
 local status = get_tick_status()
 if status == "published" then status = publish() end
+-- Record the tick as processed, unless it must be sent again later or the call had no tick.
 if tick_ms and status ~= "early" then
   redis.call("HSET", key, "times", expression)
   redis.call("HSETNX", key, "group", group) -- Resharding moves the schedule with this group.

@@ -64,7 +64,7 @@ end
 --@include is_task_head
 --@include load_move
 
--- Return whether the link must be checked again.
+-- Set a link's final TTL if its target has finished. Return whether the link must be checked again later.
 local function check_link(shard, id)
   local key = shard.prefix .. ":task:" .. id
   local target_id, is_merged, group = unpack(try_read("HMGET", key, "link", "merged", "group") or {})
@@ -81,7 +81,7 @@ local function check_link(shard, id)
     if target.is_superseded then redis.call("HSET", key, "kind", "superseded") end
   end
   if target.is_waiting then return true end
-  -- A target that this shard doesn't know may still be in the outbox.
+  -- A target without a record may still be in the outbox, so keep its link for MIN_TASK_TTL_MS.
   redis.call("PEXPIRE", key, format_int(target.ttl_ms or MIN_TASK_TTL_MS))
   return false
 end

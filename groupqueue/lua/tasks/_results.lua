@@ -59,7 +59,8 @@ local function create_task_record(shard, id, group, body, ttl_ms)
 end
 
 --@define keep_task_record
--- Keep the record of a failed task that may run again for as long as that of a waiting one. Other messages have none.
+-- Extend the TTL of a failed task's record, because the task may run again. If the message isn't a task, it has no
+-- record, and nothing happens.
 --@include format_int
 local function keep_task_record(shard, id)
   redis.call("PEXPIRE", shard.prefix .. ":result:" .. id, format_int(PENDING_TASK_TTL_MS), "GT")

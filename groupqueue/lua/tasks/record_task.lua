@@ -29,21 +29,22 @@ local should_read = ARGV[9] == "1"
 local shard = open_shard(KEYS[1], { "paused", "holders" })
 local record = read_task_record(shard, change.id)
 if shard.move then mark_for_migration(shard, change.group, "key result:" .. change.id) end
-local needs_holder = change.missing == "start" or change.detail == ""
+local needs_holder = change.missing == "start" or change.detail == "" -- These entries name the worker.
 if needs_holder then
   change.holder = redis.call("HGET", shard.prefix .. ":holders", get_lease_name(shard, change.group, change.id))
 end
 
--- Without a record, the message counts as lost if it is neither leased to the caller nor the head.
-local is_lost = false
-local is_unfinished = change.status == "RUNNING" or change.status == "READY"
-if is_unfinished and #record == 0 then
+-- An unfinished task counts as lost if it has no record, and is neither leased to the caller nor the head.
+local function is_message_lost()
+  local is_unfinished = change.status == "RUNNING" or change.status == "READY"
+  if not is_unfinished or #record > 0 then return false end
   local name = get_lease_name(shard, change.group, change.id)
-  if try_read("GET", shard.prefix .. ":lock:" .. name) ~= change.token then
-    local head = try_read("LINDEX", shard.prefix .. ":q:" .. name, "0") or ""
-    is_lost = string.sub(head, 1, ID_LENGTH) ~= change.id
-  end
+  if try_read("GET", shard.prefix .. ":lock:" .. name) == change.token then return false end
+  local head = try_read("LINDEX", shard.prefix .. ":q:" .. name, "0") or ""
+  return string.sub(head, 1, ID_LENGTH) ~= change.id
 end
+
+local is_lost = is_message_lost()
 -- This also fills in `record`, which the reply needs even if the message is lost.
 local is_stale = write_task_record(shard, record, change)
 if is_lost then redis.call("DEL", shard.prefix .. ":result:" .. change.id) end

@@ -89,8 +89,9 @@ local function get_batch_ttl_ms(visibility_ms)
 end
 
 --@define ack_batch_prefix
--- End the record of a batch or an isolated message that is being settled. If the outcome isn't ack, also remove the
--- `done` messages, so that the message to which the outcome applies becomes the head. Return the number removed.
+-- Delete or update `batch:<group>` for a lease that is being settled. If the outcome isn't ack, also remove the `done`
+-- messages, and return their number. For example, if the third message has failed, remove the first two, so that the
+-- failed message is the head. For an ack, return 0: the caller removes the messages.
 --@lazy end_isolated_lease
 --@include clear_head_state
 local function ack_batch_prefix(shard, settlement)
@@ -115,7 +116,8 @@ end
 local function end_isolated_lease(shard, settlement)
   end_blame(shard, settlement)
   local batch_key = shard.prefix .. ":batch:" .. settlement.group
-  -- A worker can isolate a message by itself, so the record of a crashed batch may not be negated yet.
+  -- Accept both "-<size>" and "<size> <token>". A worker can decide by itself to run a message alone, in which case
+  -- isolate_batch hasn't negated the record.
   local size, token = string.match(try_read("GET", batch_key) or "", "^%-?(%d+) ?(%d*)$")
   if token == settlement.token then
     -- The record is this lease's own batch, whose other messages count as released.
@@ -146,12 +148,14 @@ local function get_batch_size(shard, group)
 end
 
 --@define isolate_unfinished
--- Isolate the unfinished messages of a lease. Call this after ack_batch_prefix, which deletes
--- the lease's own record. A record that remains already isolates the head, and is kept.
+-- Isolate the unfinished messages of a lease. Call this after ack_batch_prefix has deleted the lease's own record.
+-- If the group still has a record, its messages are already isolated, so NX keeps that record.
 --@include format_int
 --@include get_batch_ttl_ms
 local function isolate_unfinished(shard, settlement)
-  local count = math.max(1, tonumber(settlement.batch_size or "1") - tonumber(settlement.done or "0"))
+  local leased = tonumber(settlement.batch_size or "1")
+  local done = tonumber(settlement.done or "0")
+  local count = math.max(1, leased - done) -- `leased` is negative for an isolated message.
   local lease_ms = redis.call("PTTL", shard.prefix .. ":lock:" .. settlement.group)
   local ttl_ms = tonumber(get_batch_ttl_ms(lease_ms)) + settlement.delay_ms
   redis.call("SET", shard.prefix .. ":batch:" .. settlement.group, format_int(-count), "PX", format_int(ttl_ms), "NX")

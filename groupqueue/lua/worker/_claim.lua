@@ -97,7 +97,7 @@ local function lock_head(shard, request, group, tier)
   local element = redis.pcall("LINDEX", shard.prefix .. ":q:" .. group, "0")
   local token = format_int(shard.token + 1)
   local is_locked = false
-  if type(element) == "string" then
+  if type(element) == "string" then -- Otherwise, the list is missing or has the wrong type.
     is_locked = redis.call("SET", shard.prefix .. ":lock:" .. group, token, "PX", request.lock_ttl_ms, "NX")
   end
   if not is_locked then
@@ -134,7 +134,8 @@ local function lease_group(shard, request, group, tier)
   if not request.counts_in_bulk then count_delivery(shard, row) end
 
   local count = 1
-  if limit > 1 and shard.lease_budget > 1 and not is_concurrent then
+  local has_room = limit > 1 and shard.lease_budget > 1
+  if has_room and not is_concurrent then -- A subgroup has only one message.
     count = count + extend_batch(shard, request, row, math.min(limit, shard.lease_budget))
   end
   shard.lease_budget = shard.lease_budget - count
@@ -181,7 +182,8 @@ local function claim_once(shard, request, leases, is_first_pass)
     local is_prefetching = request.free_threads and request.free_threads < request.max_groups
     if is_first_pass and is_prefetching then request.max_groups = get_fair_share(shard, request, count_due()) end
   end
-  -- Counting in bulk takes two commands. Batches and concurrent groups need their delivery counts at once.
+  -- Counting deliveries in bulk takes two commands, so it only pays for three or more groups. It also happens after
+  -- the loop, which is too late for batches and concurrent groups.
   request.counts_in_bulk = request.max_groups > 2 and request.batch == 1 and not request.needs_checks
 
   local new_rows = {}
@@ -204,7 +206,7 @@ local function claim_once(shard, request, leases, is_first_pass)
   return get_wait_ms(), may_find_more
 end
 
--- Set `shard.token` so that the next token is the current time in µs, or else the last token plus one.
+-- Set `shard.token` so that the next token is the current time in µs, or the last token plus one if that is higher.
 local function load_token(shard, request)
   local MAX_TOKEN = 9000000000000000 -- The year 2255; still exact as a double.
   local last_token = tonumber(shard.size.fence or "0") or 0
@@ -233,6 +235,8 @@ local function claim(shard, request)
   request.lock_ttl_ms = format_int(request.visibility_ms)
   -- Most queues have neither flags nor rates, and skip the checks for them.
   request.needs_checks = shard.flags ~= "" or request.group_rate ~= ""
+
+  -- The queue's rate, which is the default or a flagged override, limits the number of messages.
   local may_have_queue_rate = shard.flags ~= "" or request.queue_rate ~= ""
   local queue_rate = may_have_queue_rate and get_rate(shard, WHOLE_QUEUE, request.queue_rate)
   if queue_rate then
@@ -245,9 +249,10 @@ local function claim(shard, request)
   local wait_ms, may_find_more
   for pass = 1, MAX_PASSES do
     wait_ms, may_find_more = claim_once(shard, request, leases, pass == 1)
-    if not may_find_more or #leases == request.max_groups or shard.drop_budget <= 0 then break end
+    local has_reached_limit = #leases == request.max_groups or shard.drop_budget <= 0
+    if has_reached_limit or not may_find_more then break end
   end
-  if may_find_more then wait_ms = 0 end
+  if may_find_more then wait_ms = 0 end -- The next fetch continues at once.
 
   if #leases > 0 then
     -- Only workers use crash evidence, and they always ask for places.
@@ -256,6 +261,8 @@ local function claim(shard, request)
     increment_stat(shard, "delivered", shard.leased)
     if queue_rate then consume_rate(shard, queue_rate, shard.leased) end
   end
+
+  -- If groups are due but the queue's rate is used up, the worker must wait for the rate.
   local is_rate_used_up = queue_rate and shard.lease_budget == 0
   if is_rate_used_up and wait_ms == 0 then
     local _, rate_wait_ms = get_allowance(shard, queue_rate)
@@ -289,7 +296,8 @@ local function make_picker(shard, request)
     local best_tier, best_due_ms
     for tier = 4, min_tier, -1 do
       local entries = candidates[tier]
-      local due_ms = entries and tonumber(entries[offsets[tier] + 1] or "")
+      local score = entries and entries[offsets[tier] + 1]
+      local due_ms = score and tonumber(score)
       if due_ms and due_ms <= shard.now then
         if prefer_highest then return tier end
         if not best_tier or due_ms < best_due_ms then

@@ -32,6 +32,7 @@ local function get_lease_limit(shard, request, group, tier)
     end
     limit = math.min(limit, allowed)
   end
+  -- A subgroup has no width of its own, but needs one of its parent's slots.
   if not parent then return limit, rate, get_width(shard, group) end
   if not acquire_slot(shard, group, tier, parent) then return 0 end
   return limit, rate

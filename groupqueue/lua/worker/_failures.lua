@@ -21,12 +21,13 @@ end
 -- Count a failure of a group's head and return the time of its first failure.
 --@include increment_failures
 local function record_failure(shard, group)
-  shard.size.failures = math.max(shard.size.failures, 1)
+  shard.size.failures = math.max(shard.size.failures, 1) -- clear_head_state skips a hash whose size is 0.
   return increment_failures(shard, shard.prefix .. ":failures", group, 0)
 end
 
 --@define record_outage
--- Count a transient error. A count from before the head's first failure was left by an older worker.
+-- Count a transient error of a group's head. A version 0.1 worker may have left the count of an earlier head behind,
+-- so the count restarts if it began before this head's first failure.
 --@include increment_failures
 local function record_outage(shard, group, first_failure_ms)
   increment_failures(shard, shard.prefix .. ":outages", group, first_failure_ms)
@@ -63,7 +64,7 @@ end
 local function record_error(shard, group, text, topic, details)
   if (details or "") ~= "" then record_details(shard, group, details) end
   local is_first = redis.call("HSET", shard.prefix .. ":errors", group, text) == 1
-  shard.size.errors = math.max(shard.size.errors, 1)
+  shard.size.errors = math.max(shard.size.errors, 1) -- clear_head_state skips a hash whose size is 0.
   if topic then
     record_unhandled(shard, group, topic)
   elseif not is_first then -- The previous error may have been the lack of a handler.

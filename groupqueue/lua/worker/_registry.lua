@@ -34,6 +34,7 @@ local function record_lost_workers(shard, entries)
     if try_read("HLEN", status_key) == 0 then redis.call("HSET", status_key, "state", "lost") end
     redis.call("PEXPIRE", status_key, format_int(seen_ms + RETENTION_MS - shard.now_ms))
   end
+  -- Keep only the MAX_RECORDED latest workers.
   local excess = redis.call("ZRANGE", key, "0", format_int(-MAX_RECORDED - 1))
   if #excess > 0 then redis.call("ZREM", key, unpack(excess)) end
   redis.call("PEXPIRE", key, format_int(RETENTION_MS))

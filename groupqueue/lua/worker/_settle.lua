@@ -24,6 +24,7 @@
 --   now         when the group is due again if the outcome has no delay
 --   head        for an outcome other than ack, the group's first element
 --   place       an exact score for the group, which overrides its due time; see settle_unacked
+--   is_recorded whether settle_cancelled has added the head to the history
 -- With `is_strict`, a group key of the wrong type raises an error. Otherwise only that settlement is
 -- rejected.
 -- Return {status, remaining messages, …}, where status is "ok", "stale" or "moved".
@@ -62,7 +63,8 @@ local function read_lease_tokens(shard, settlements, is_strict)
   return values, values[watched_index]
 end
 
--- Return the results, with 0 for the remaining messages, and the settlements whose token and head id match.
+-- Return {status, 0, …}, with one pair per settlement, and the list of settlements whose token and head id match.
+-- `settle` replaces the 0 of each accepted settlement with the number of remaining messages.
 local function validate_settlements(shard, settlements, tokens, is_strict)
   local read_key = is_strict and read or try_read
   local list_prefix = shard.prefix .. ":q:"
@@ -111,14 +113,18 @@ local function load_tiers(shard, settlements)
 end
 
 -- Apply an accepted settlement to its group's list, and add it to `counts`, which maps `stats` counters to amounts.
--- Return how many messages of a batch succeeded before an outcome other than ack, how many messages the outcome
--- itself removed, and the group's next due time.
+-- Return three values:
+--   acked_before  how many messages of a batch succeeded before an outcome other than ack
+--   popped        how many messages the outcome itself removed
+--   due           the group's next due time
+-- For example, "dead" for the third of five messages acknowledges two, pops one and releases two.
 local function apply_settlement(shard, settlement, counts)
   local acked_before = 0
   if settlement.batch_size then
     acked_before = ack_batch_prefix(shard, settlement)
     local attempted = tonumber(settlement.done)
     if settlement.outcome ~= "ack" then attempted = attempted + 1 end
+    -- ISOLATED_BATCH_SIZE is negative, so an isolated message releases no others.
     local unstarted = math.max(0, tonumber(settlement.batch_size) - attempted)
     counts.acked = (counts.acked or 0) + acked_before
     counts.released = (counts.released or 0) + unstarted
@@ -153,7 +159,7 @@ local function settle(shard, settlements, is_strict)
   if is_watched or shard.durable_text ~= "" then record_acks(shard, accepted, is_watched) end
 
   local placements = {}
-  local advanced_groups = {}
+  local advanced_groups = {} -- Groups whose head an outcome has removed.
   local removed_by_tier = {}
   local counts = {}
   -- Settled groups become due in the given order, 1 µs apart and all before now. This puts a subgroup ahead
@@ -163,18 +169,22 @@ local function settle(shard, settlements, is_strict)
     settlement.now = first_ms + index / 1000
     local acked_before, popped, due = apply_settlement(shard, settlement, counts)
     local remaining = redis.call("LLEN", settlement.list)
-    placements[index] = { settlement.group, settlement.tier, settlement.place or format_score(due), remaining }
-    results[settlement.number * 2] = remaining
+    results[settlement.number * 2] = remaining -- Follows the settlement's status.
+    local score = settlement.place or format_score(due)
+    placements[index] = { settlement.group, settlement.tier, score, remaining }
+
     if popped > 0 then advanced_groups[#advanced_groups + 1] = settlement.group end
     local removed = acked_before + popped
     if removed > 0 then
-      -- record_settled must not count a head whose history entry settle_cancelled has already written.
-      local unrecorded = settlement.is_recorded and acked_before or removed
-      if shard.removed then shard.removed[settlement.number] = unrecorded end
       removed_by_tier[settlement.tier] = (removed_by_tier[settlement.tier] or 0) + removed
+      if shard.removed then
+        -- record_settled adds these messages to the history, so leave out a head that is already recorded.
+        shard.removed[settlement.number] = settlement.is_recorded and acked_before or removed
+      end
     end
   end
 
+  -- The remaining writes cover all the groups at once, which saves commands.
   clear_head_state(shard, advanced_groups)
   end_leases(shard, placements)
   for tier, removed in pairs(removed_by_tier) do
@@ -185,8 +195,9 @@ local function settle(shard, settlements, is_strict)
 end
 
 --@define match_any_head
--- Return whether a settlement is a release that names no head. Its worker lost the reply to `supersede`, which
--- may also have shrunk the lease, so replace the size in the settlement with the stored one.
+-- Return whether a settlement is a release with an empty id, which matches any head. A worker sends such a release
+-- if it has lost the reply to `supersede`, and therefore knows neither the head nor the size of its lease.
+-- In that case, also correct the settlement's `batch_size` and `unused` from the stored size.
 --@include format_int
 --@include get_batch_size
 local function match_any_head(shard, settlement)

@@ -68,6 +68,21 @@ local function extend(number, group, token, size, max_size)
   rows[#rows + 1] = row
 end
 
+-- Extend a lease, or report that its head is isolated. `record` is the value of `batch:<group>`, or false.
+local function extend_or_isolate(number, group, token, size, max_size, record)
+  local recorded_size = record and string.match(record, "^(%d+) " .. token .. "$")
+  local current_size = recorded_size or "1" -- A lease of one message has no record.
+  if size ~= current_size then return end
+
+  -- A record without this lease's token was left by a crash or a split; see worker/_batches.lua.
+  local is_left_over = record and not recorded_size
+  if is_left_over and isolate_batch(shard, group, record) then
+    rows[#rows + 1] = { number, LEASE_MARK_ISOLATED }
+  elseif total_added < max_messages and is_extendable(group) then
+    extend(number, group, token, tonumber(size), tonumber(max_size))
+  end
+end
+
 -- Return {lock, batch record, …} for all the leases.
 local function read_leases()
   local keys = {}
@@ -92,19 +107,7 @@ for number = 1, count do
   local group, token, size, max_size = unpack(ARGV, offset + 1, offset + ARGUMENTS_PER_LEASE)
   local lock = stored[number * 2 - 1]
   local record = stored[number * 2]
-  if lock == token then
-    -- A batch record without this lease's token was left by a crash or a split; see worker/_batches.lua.
-    local recorded_size = record and string.match(record, "^(%d+) " .. token .. "$")
-    local is_left_over = record and not recorded_size
-    local is_size_current = size == (recorded_size or "1")
-    if is_size_current then
-      if is_left_over and isolate_batch(shard, group, record) then
-        rows[#rows + 1] = { number, LEASE_MARK_ISOLATED }
-      elseif total_added < max_messages and is_extendable(group) then
-        extend(number, group, token, tonumber(size), tonumber(max_size))
-      end
-    end
-  end
+  if lock == token then extend_or_isolate(number, group, token, size, max_size, record) end
 end
 if total_added > 0 then
   increment_stat(shard, "delivered", total_added)

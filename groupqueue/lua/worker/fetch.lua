@@ -76,6 +76,7 @@ local function parse_settlements(shard, offset, count)
     offset = offset + 4
     -- A plain "ack" is the most common outcome, and has nothing more to decode.
     if settlement.outcome ~= "ack" then
+      -- For example, "retry 2 5" means that the third of five messages has failed. The header lists all the fields.
       local outcome, done, batch_size, unused, ttl_ms, index =
         string.match(settlement.outcome, "^(%S+) ?(%d*) ?(%S*) ?(%d*) ?(%d*) ?(%d*)$")
       settlement.outcome = outcome
@@ -105,7 +106,8 @@ local function parse_settlements(shard, offset, count)
   return settlements, offset
 end
 
--- Build the reply, omitting the empty fields at its end.
+-- Build the reply, omitting the empty fields at its end. A reply ends at its first nil, so an empty field needs a
+-- placeholder if another field follows it.
 local function build_reply(shard, results, leases, wait_ms, places)
   local has_places = places and #places > 0
   local has_paused_topics = #leases > 0 and shard.flags ~= "" and read_topic_pauses(shard) ~= ""

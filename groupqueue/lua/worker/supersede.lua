@@ -75,8 +75,9 @@ local function can_supersede(element, previous, any_order)
   local previous_id = string.sub(previous, 1, ID_LENGTH)
   local published_ms, expires_ms = parse_timestamps(element)
   local previous_published_ms, previous_expires_ms = parse_timestamps(previous)
-  -- The survivor must last as long as the message that it replaces. A tick, for example, isn't restored after a loss.
+  -- The survivor must last as long as the message that it replaces.
   if expires_ms < previous_expires_ms then return false end
+  -- If the database would restore that message after a loss, it must restore the survivor too. It keeps no ticks.
   if not is_kept(shard, id) and is_kept(shard, previous_id) then return false end
   -- A delayed or redriven message can be behind a newer one, which it must not replace.
   if not any_order and is_older(id, published_ms, previous_id, previous_published_ms) then return false end
@@ -147,7 +148,7 @@ local function can_replace_head(request, survivor)
   if get_width(shard, request.group) then return false end -- The group has become concurrent.
   if request.position == 1 then return true end
   -- A redrive inserts a message after the head, and a cancellation can then move the survivor back to its old
-  -- position. The worker hasn't seen the redriven message, so it must not be removed.
+  -- position. The worker may not have seen the redriven message, so it must not be removed.
   local second = redis.call("LINDEX", prefix .. ":q:" .. request.group, "1")
   return redis.call("EXISTS", prefix .. ":redriven:" .. string.sub(second, 1, ID_LENGTH)) == 0
 end
