@@ -30,13 +30,13 @@ end
 -- it has run without a record.
 --@include try_read
 --@include get_id_time_ms
-local RECORD_HEADER_ITEMS = 2 -- A task's record has its group and body, and then an entry for each status change.
 
 -- Return {group, status, at_ms} from a task's record, which has `length` items.
 local function read_recorded_change(record_key, id, length)
   local group = redis.call("LINDEX", record_key, "0")
-  if length <= RECORD_HEADER_ITEMS then return { group = group, status = "UNSTARTED", at_ms = get_id_time_ms(id) } end
-  local last_entry = redis.call("LINDEX", record_key, "-1")
+  local has_entries = length >= TASK_RECORD_FIRST_ENTRY
+  if not has_entries then return { group = group, status = "UNSTARTED", at_ms = get_id_time_ms(id) } end
+  local last_entry = redis.call("LINDEX", record_key, "-1") -- "<token> <status> <ms> <detail>"
   local status, at_ms = string.match(last_entry, "^%d+ (%u+) (%d+) ")
   return { group = group, status = status, at_ms = tonumber(at_ms) }
 end

@@ -51,8 +51,7 @@ function id_readers.dead(shard, ids, _, cursor)
     if entry.fields.element then collect_id(shard, ids, entry.fields.element) end
   end
   if #entries < IDS_PER_READ then return nil end
-  local last_entry_id = entries[#entries][1]
-  return last_entry_id
+  return entries[#entries].id
 end
 
 local function read_id_page(shard, source, count, offset)

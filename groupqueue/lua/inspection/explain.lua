@@ -102,7 +102,7 @@ return flatten({
   heard_ms = heard_ms,
   stopped = read_flagged_field(shard, "stopped", "meta", "stopped"),
   topic_pauses = read_topic_pauses(shard),
-  queue_free_us = get_next_allowed_us(shard, ""),
+  queue_free_us = get_next_allowed_us(shard, WHOLE_QUEUE),
   doomed = read_flagged_field(shard, "doomed", "doomed", group),
   details = redis.call("HGET", prefix .. ":details", group) or "",
   cutoff = format_purge_cutoff(cutoff),

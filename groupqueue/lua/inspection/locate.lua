@@ -198,10 +198,9 @@ local function search_dead_letters(start)
     local entries, bytes, next_start = read_dead_letters(shard, start, "+", CHUNK_SIZE)
     spend(#entries, bytes)
     for _, entry in ipairs(entries) do
-      local entry_id = entry[1]
       local message_id = string.sub(entry.fields.element or "", 1, ID_LENGTH)
       if matches_id(message_id) then
-        table.insert(matches, { "dead", entry.fields.group or "", message_id, entry_id })
+        table.insert(matches, { "dead", entry.fields.group or "", message_id, entry.id })
       end
     end
     if not next_start then return "0" end

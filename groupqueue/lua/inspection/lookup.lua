@@ -79,7 +79,7 @@ end
 local function read_history(cursor, add)
   local pages = redis.call("ZRANGE", prefix .. ":history", cursor, "-inf", "BYSCORE", "REV",
     "LIMIT", "0", CHUNK_SIZE, "WITHSCORES")
-  local group_field = "\253" .. group .. "\254" -- How an entry starts; see core/message_history.py.
+  local group_field = HISTORY_ENTRY_START .. group .. HISTORY_SEPARATOR -- See core/message_history.py.
   local bytes = 0
   local last_score
   for page, score in each_pair(pages) do
@@ -120,7 +120,7 @@ end
 local function describe_history()
   if history_cursor == "" or read("ZCARD", prefix .. ":history") == 0 then return "", "" end
   local oldest_page = redis.call("ZRANGE", prefix .. ":history", "0", "0")[1]
-  local oldest_us = string.match(oldest_page, "\252(%d+)") -- Byte 252 precedes a time; see core/message_history.py.
+  local oldest_us = string.match(oldest_page, HISTORY_RUN_END .. "(%d+)") -- A run of entries ends with its time.
   local state = read("GET", prefix .. ":history:state") or ""
   local limits = string.match(state, " (%d+ %d+ [01])$") -- The state ends with the limits; see open_history.
   return oldest_us or "", limits or ""

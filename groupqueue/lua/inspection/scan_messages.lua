@@ -20,8 +20,8 @@
 --@include read_dead_letters
 --@include is_halted_group
 --@include each_pair
+--@include parse_scheduled_element
 local CHUNK_SIZE = 8 -- Small, because messages can be large.
-local SCHEDULED_HEADER_LENGTH = 10 -- What precedes the group and the element; see encode_scheduled.
 local HASHES = { halted = ":paused", queued = ":prio", scheduled = ":scheduled:data" }
 
 local source = ARGV[1]
@@ -53,9 +53,8 @@ local function scan_dead_letters()
     local start = position.cursor == "0" and "+" or "(" .. position.cursor
     local entries, _, has_more = read_dead_letters(shard, start, "-", get_chunk_size(), newest_first)
     for _, entry in ipairs(entries) do
-      local entry_id = entry[1]
-      add_row(entry.fields.group or "", entry.fields.element or "", entry_id)
-      position.cursor = entry_id
+      add_row(entry.fields.group or "", entry.fields.element or "", entry.id)
+      position.cursor = entry.id
     end
     if not has_more then return true end
   end
@@ -64,8 +63,7 @@ end
 
 local function read_scheduled(id)
   local data = redis.call("HGET", prefix .. ":scheduled:data", id) or ""
-  local group = parse_scheduled_group(data)
-  add_row(group, string.sub(data, SCHEDULED_HEADER_LENGTH + #group + 1))
+  add_row(parse_scheduled_group(data), parse_scheduled_element(data))
 end
 
 -- Read the first `unread` messages of a group, backwards, while there is room. Return how many are still unread.

@@ -340,7 +340,7 @@ local function check_queue(shard)
   if last_token and not is_token(shard, last_token) then
     add_fault("bad-fence", string.sub(last_token, 1, MAX_FAULT_DETAIL))
   end
-  local rate = redis.call("HGET", shard.prefix .. ":rates", "")
+  local rate = redis.call("HGET", shard.prefix .. ":rates", WHOLE_QUEUE)
   if rate and not is_rate_override(rate) then add_fault("bad-rate", string.sub(rate, 1, MAX_FAULT_DETAIL)) end
 
   state.invalid_counters = find_invalid_counters(shard.prefix .. ":stats")

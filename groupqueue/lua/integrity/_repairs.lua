@@ -260,7 +260,7 @@ local function repair_queue(shard, state, code, detail)
   elseif code == "bad-pause" then
     redis.call("HSET", prefix .. ":meta", "stopped", format_repaired_record(shard, state.stop_record))
   elseif code == "bad-rate" then
-    redis.call("HDEL", prefix .. ":rates", "")
+    redis.call("HDEL", prefix .. ":rates", WHOLE_QUEUE)
     set_flag(shard, "rates", redis.call("HLEN", prefix .. ":rates") > 0)
   elseif code == "bad-fence" then
     redis.call("DEL", prefix .. ":fence") -- Tokens continue from the clock.

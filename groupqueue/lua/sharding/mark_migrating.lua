@@ -151,7 +151,7 @@ end
 local function share_queue_settings(source, value)
   if shard.number ~= 0 then return end
   if source == "rates" then
-    table.insert(shared_rows, { "field", "", "rates", value })
+    table.insert(shared_rows, { "field", WHOLE_QUEUE, "rates", value })
     return
   end
   for _, kind in ipairs({ "stopped", "topics" }) do
