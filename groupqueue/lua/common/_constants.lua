@@ -25,5 +25,12 @@
 -- Kinds of change that a durable queue journals; see append_changes.
 --@const CHANGE_FINISHED "F"
 --@const CHANGE_RESCHEDULED "S"
+--@const CHANGE_EDITED "E"
 --@const CHANGE_REDRIVEN_TO_FRONT "R"
 --@const CHANGE_REDRIVEN_TO_TAIL "T"
+
+-- The first letter of a control's name; see record_control and record_resume. A group or a topic may follow it.
+--@const CONTROL_STOP "S"
+--@const CONTROL_PAUSE "P"
+--@const CONTROL_TOPIC_PAUSE "N"
+--@const CONTROL_RATE "R"

@@ -14,7 +14,6 @@
 --@include format_int
 --@include normalize_error
 --@include get_error_origin
---@include each_pair
 local CHUNK_SIZE = 500
 local MAX_SKIPPED = 20000
 local FIELD_SEPARATOR = "\254"
@@ -49,9 +48,10 @@ local function find_failing_groups(cursor)
     local entries
     cursor, entries = unpack(redis.call("HSCAN", shard.prefix .. ":errors", cursor, "COUNT", format_int(page_size)))
     local groups = {}
-    for group, text in each_pair(entries) do
+    for index = 1, #entries, 2 do -- Faster than each_pair, and a page has thousands of groups.
+      local group = entries[index]
       groups[#groups + 1] = group
-      errors[group] = text
+      errors[group] = entries[index + 1]
     end
     local unhandled = read_fields("unhandled", groups)
     for index, group in ipairs(groups) do

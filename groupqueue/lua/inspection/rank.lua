@@ -20,6 +20,7 @@ local page_size = ARGV[3]
 local limit = tonumber(ARGV[4])
 local shard = open_shard(KEYS[1], { "prio", "paused", "deep", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
+local list_prefix = prefix .. ":q:"
 local top = {} -- The best candidates so far, as {group, value, sequence}.
 local value_to_beat = -math.huge -- The lowest value in `top`, once that has been trimmed to `limit` candidates.
 local considered = 0
@@ -72,7 +73,7 @@ local function scan_held()
 end
 
 local function consider_depth(group)
-  local depth = redis.pcall("LLEN", prefix .. ":q:" .. group) -- Skip a key of the wrong type.
+  local depth = redis.pcall("LLEN", list_prefix .. group) -- Skip a key of the wrong type.
   if type(depth) == "number" and depth > 0 then consider(group, depth) end
 end
 
@@ -86,7 +87,8 @@ local function scan_messages()
     end
   end
   local next_cursor, entries = unpack(redis.call("HSCAN", prefix .. ":prio", cursor, "COUNT", page_size))
-  for group in each_pair(entries) do
+  for index = 1, #entries, 2 do -- Faster than each_pair, and a page has thousands of groups.
+    local group = entries[index]
     if not is_considered[group] then consider_depth(group) end
   end
   return { total = shard.size.prio, cursor = next_cursor, halted = 0 }

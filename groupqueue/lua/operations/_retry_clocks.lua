@@ -27,14 +27,14 @@ local MAX_RESUME_KEYS = 4 -- For the queue, the group, the topic and the task. A
 -- Return when the queue, a group, or the topic or task of the group's head was last resumed, or 0.
 local function get_resumed_ms(shard, group)
   local key_prefix = shard.prefix .. ":resumed:"
-  local queue_key = key_prefix .. "S"
-  local group_key = key_prefix .. "P" .. (get_parent_group(group) or group)
+  local queue_key = key_prefix .. CONTROL_STOP
+  local group_key = key_prefix .. CONTROL_PAUSE .. (get_parent_group(group) or group)
   local keys = { queue_key, group_key }
   -- The details start with "<ms> <label>". A label is "<topic>" or "<topic>\31<task>", and either name can be paused.
   local details = try_read("HGET", shard.prefix .. ":details", group) or ""
   local label = string.match(details, "^%d+ ([^\n]*)") or ""
   for name in string.gmatch(label, "[^\31]+") do
-    if #keys < MAX_RESUME_KEYS then keys[#keys + 1] = key_prefix .. "N" .. name end
+    if #keys < MAX_RESUME_KEYS then keys[#keys + 1] = key_prefix .. CONTROL_TOPIC_PAUSE .. name end
   end
   local latest_ms = 0
   for _, stored in ipairs(redis.call("MGET", unpack(keys))) do

@@ -40,7 +40,7 @@ if is_expired(shard, head) then return { "expired" } end
 
 redis.call("LPOP", list) -- LSET would need another ACL permission.
 redis.call("LPUSH", list, string.sub(head, 1, HEADER_LENGTH) .. new_body)
-record_changes(shard, "E", { id }, new_body) -- A durable queue must edit its kept row too.
+record_changes(shard, CHANGE_EDITED, { id }, new_body) -- A durable queue must edit its kept row too.
 retry_head(shard, name)
 watch_group(shard, group)
 record_call(shard, operation, "1")

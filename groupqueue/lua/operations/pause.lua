@@ -23,7 +23,8 @@ if is_repeated(shard, operation, "1") then return { "repeated" } end
 if redis.call("HEXISTS", prefix .. ":paused", group) == 1 then return { "already" } end
 redis.call("HSET", prefix .. ":paused", group, "paused " .. format_int(shard.now_ms) .. " " .. reason)
 redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, group), "XX", "+inf", group)
-record_control(shard, "P" .. group, false)
+local is_removed = false
+record_control(shard, CONTROL_PAUSE .. group, is_removed)
 if shard.move then mark_for_migration(shard, group) end
 record_call(shard, operation, "1")
 return { "ok" }

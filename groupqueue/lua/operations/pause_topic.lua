@@ -29,6 +29,7 @@ local _, paused_count = string.gsub(read_topic_pauses(shard), "\n", "") -- Each 
 if paused_count >= MAX_PAUSED_TOPICS then return { "full" } end
 local line = "\n" .. table.concat({ topic, format_int(shard.now_ms), user, reason }, "\t")
 add_topic_pauses(shard, line)
-record_control(shard, "N", false)
+local is_removed = false
+record_control(shard, CONTROL_TOPIC_PAUSE, is_removed)
 record_call(shard, operation, "1")
 return { "ok" }

@@ -41,7 +41,7 @@ local function store_rate()
     redis.call("HSET", prefix .. ":rates", group, rate)
   end
   local is_removed = rate == ""
-  record_control(shard, "R" .. group, is_removed)
+  record_control(shard, CONTROL_RATE .. group, is_removed)
   set_flag(shard, "rates", redis.call("HLEN", prefix .. ":rates") > 0)
   redis.pcall("HSET", prefix .. ":meta", "rated", format_int(shard.now_ms)) -- See apply_controls.
 end

@@ -23,7 +23,8 @@ local text = read_topic_pauses(shard)
 local lines_before = string.sub(text, 1, offset - 1)
 local lines_after = string.sub(text, offset + #line)
 write_topic_pauses(shard, lines_before .. lines_after)
-record_control(shard, "N", true)
-record_resume(shard, "N" .. topic)
+local is_removed = true
+record_control(shard, CONTROL_TOPIC_PAUSE, is_removed)
+record_resume(shard, CONTROL_TOPIC_PAUSE .. topic)
 record_call(shard, operation, "1")
 return { "ok" }

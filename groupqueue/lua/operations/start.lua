@@ -17,11 +17,12 @@ local shard = open_shard(KEYS[1], { "paused", "meta" })
 if is_repeated(shard, operation, "1") then return { "repeated" } end
 -- Record the start even if this shard isn't stopped. Otherwise, a durable queue could still give a new shard the stop
 -- that it has mirrored from shard 0; see apply_controls.
-record_control(shard, "S", true)
+local is_removed = true
+record_control(shard, CONTROL_STOP, is_removed)
 if not has_flag(shard, "stopped") then return { "not stopped" } end
 redis.call("HDEL", shard.prefix .. ":meta", "stopped")
 set_flag(shard, "stopped", false)
-record_resume(shard, "S")
+record_resume(shard, CONTROL_STOP)
 record_call(shard, operation, "1")
 wake_worker(shard)
 return { "ok" }

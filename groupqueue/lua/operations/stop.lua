@@ -19,6 +19,7 @@ if is_repeated(shard, operation, "1") then return { "repeated" } end
 if has_flag(shard, "stopped") then return { "already" } end
 redis.call("HSET", shard.prefix .. ":meta", "stopped", format_int(shard.now_ms) .. " " .. reason)
 set_flag(shard, "stopped", true)
-record_control(shard, "S", false)
+local is_removed = false
+record_control(shard, CONTROL_STOP, is_removed)
 record_call(shard, operation, "1")
 return { "ok" }
