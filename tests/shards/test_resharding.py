@@ -375,3 +375,32 @@ def test_crash_evidence_migrates_with_its_group(default_client: redis.Redis) -> 
     blame = get_transport().perform(calls.worker.blame(SECOND, lease.key, lease.token, lease.id))
     assert (lease.crashes, blame.stage) == (1, "alone")
     assert not default_client.exists(f"{FIRST}:blame:{MIGRATING}")
+
+
+def test_migrating_task_record_does_not_replace_the_record_on_its_target(
+    default_client: redis.Redis,
+) -> None:
+    name = f"result:{'a' * 32}"
+    default_client.rpush(f"{FIRST}:{name}", MIGRATING, "body")
+    default_client.rpush(f"{SECOND}:{name}", MIGRATING, "body", "1 SUCCESSFUL 1 value")
+    publish("t", 1, group=MIGRATING)
+
+    reshard(2)
+
+    assert not default_client.exists(f"{FIRST}:{name}")
+    assert default_client.lindex(f"{SECOND}:{name}", -1) == b"1 SUCCESSFUL 1 value"
+
+
+@pytest.mark.parametrize("is_started", [False, True])
+def test_new_shard_gets_a_mirrored_stop_unless_it_has_been_started(
+    default_client: redis.Redis, is_started: bool
+) -> None:
+    reshard(2)
+    perform = get_transport().perform
+    if is_started:
+        perform(calls.operations.start(SECOND))
+    stop = calls.durable.Controls("db", mirror_token="", mirrored_ms=0, items={b"S": "1 reason"})
+
+    perform(calls.durable.write_controls(SECOND, calls.durable.Marker(), "db", stop))
+
+    assert default_client.hexists(f"{SECOND}:meta", "stopped") != is_started
