@@ -24,6 +24,7 @@
 
 -- Kinds of change that a durable queue journals; see append_changes.
 --@const CHANGE_FINISHED "F"
+--@const CHANGE_DEAD "D"
 --@const CHANGE_RESCHEDULED "S"
 --@const CHANGE_EDITED "E"
 --@const CHANGE_REDRIVEN_TO_FRONT "R"

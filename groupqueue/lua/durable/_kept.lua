@@ -148,7 +148,7 @@ local function record_changes(shard, kind, elements, detail)
   local ids = {}
   for index, element in ipairs(elements) do ids[index] = string.sub(element, 1, ID_LENGTH) end
   for _, database in ipairs(shard.durable.databases) do append_changes(shard, database, kind, ids, detail) end
-  local is_removal = kind == "F" or kind == "D"
+  local is_removal = kind == CHANGE_FINISHED or kind == CHANGE_DEAD
   if is_removal then
     shard.durable.removals = shard.durable.removals + #ids
     write_durable(shard)
@@ -201,7 +201,7 @@ end
 local function record_dead_letter(shard, fields)
   if not read_durable(shard) then return end
   local detail, element = encode_fields(fields, shard.now_ms)
-  record_changes(shard, "D", { element }, detail)
+  record_changes(shard, CHANGE_DEAD, { element }, detail)
 end
 
 --@define get_entry_elements

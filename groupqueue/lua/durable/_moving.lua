@@ -48,7 +48,7 @@ end
 local function unpack_kept(shard, database, id, group, state)
   add_database(shard, database)
   redis.call("HSET", shard.prefix .. ":kept:" .. database, id, format_kept(id, UNKNOWN_POSITION, group))
-  if state == "finished" then append_changes(shard, database, "F", { id }) end
+  if state == "finished" then append_changes(shard, database, CHANGE_FINISHED, { id }) end
 end
 
 --@define discard_kept

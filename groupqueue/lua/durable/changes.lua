@@ -46,7 +46,7 @@ local function remove_applied_page()
     local id = string.sub(entry, CHANGE_ID_START, CHANGE_HEADER_LENGTH)
     if is_deferred[id] then
       redis.call("RPUSH", journal, entry)
-    elseif kind == "F" then
+    elseif kind == CHANGE_FINISHED then
       finished_ids[#finished_ids + 1] = id
     end
   end

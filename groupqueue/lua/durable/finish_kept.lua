@@ -31,7 +31,7 @@ if is_repeated then return { "ok" } end
 
 local ids = {}
 for id in string.gmatch(id_list, "%S+") do ids[#ids + 1] = id end
-if #ids > 0 then append_changes(shard, database, "F", ids) end
+if #ids > 0 then append_changes(shard, database, CHANGE_FINISHED, ids) end
 
 -- `changes` asks for a sweep while this field differs from count_unrecorded.
 local meta = shard.prefix .. ":meta"
