@@ -17,7 +17,7 @@ from groupqueue import BulkJob, Delivery, handler, publish
 from groupqueue.core import calls
 from groupqueue.core.inspection.dead_letters import ALL_DEAD_LETTERS
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.outbox.durable import keeper
+from groupqueue.outbox.durable import keeper, sweeping
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.durable.sweeping import sweep_shard
 from groupqueue.queues import get_queue
@@ -81,6 +81,22 @@ def test_relay_command_sweeps_before_it_exits(default_client, monkeypatch) -> No
         call_command("group_queues", "relay", stdout=io.StringIO())
 
     assert count_rows() == (0, 1)
+
+
+def test_sweep_of_a_large_shard_takes_several_scans(monkeypatch) -> None:
+    monkeypatch.setattr(sweeping, "MESSAGES_PER_SCAN", 1)
+    publish_range(2)
+    publish_range(3 * calls.durable.MAX_KEPT_PER_CALL, "purged")
+    relay()
+    prefix = get_queue().prefix
+    get_transport().perform(calls.operations.purge(prefix, ["purged"]))  # This isn't journalled.
+    assert needs_sweep()
+
+    assert get_queue().run(sweep_shard(prefix, KeptRows("default", "default").database))
+
+    assert not needs_sweep()
+    relay()
+    assert (payloads(), count_rows()) == ([0, 1], (0, 2))
 
 
 def test_sweep_keeps_the_rows_that_another_primary_lacks(snapshots) -> None:

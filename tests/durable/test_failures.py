@@ -288,6 +288,21 @@ def test_lost_messages_can_be_purged_while_redis_is_full(snapshots, set_full) ->
     assert (payloads(), get_queue().scheduled().total, count_rows()) == ([], 1, (0, 1))
 
 
+def test_cutoff_spares_lost_messages_while_redis_is_full(snapshots, set_full) -> None:
+    publish_range(2)
+    cutoff = get_queue().explain("group").cutoff
+    saved = snapshots.save()
+    publish("t", "lost", group="group")
+    snapshots.restore(saved)
+    set_full(True)
+
+    assert get_queue().purge("group", cutoff=cutoff) == 2
+
+    set_full(False)
+    relay()
+    assert (payloads(), count_rows()) == (["lost"], (0, 1))
+
+
 @ALL_DATABASES
 @pytest.mark.parametrize("reader", ["publisher", "reschedule", "relay"])
 def test_tail_that_has_just_been_cancelled_is_not_taken_for_a_loss(monkeypatch, reader) -> None:
