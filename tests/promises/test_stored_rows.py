@@ -1,15 +1,15 @@
 """Tests for compatibility with outbox rows, inbox rows, task results and jobs of earlier releases.
 
 `store_rows.py` (commit ce9bbe3), `store_records.py` (commit 1a460bf0), `store_kept.py` and
-`store_recovery.py` (commit 10a58a04), `store_controls.py` (commit 6ef0ffe8) and `store_tasks.py`
-(commit f01d80dd) generated the data and describe each group.
+`store_recovery.py` (commit 10a58a04), `store_controls.py` (commit 6ef0ffe8), `store_tasks.py`
+(commit f01d80dd) and `store_links.py` (commit f5100a06) generated the data and describe each group.
 """
 
 from __future__ import annotations
 
 import io
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,17 +20,22 @@ from django.core.management import call_command
 from django.db import connection
 from django.db.migrations.executor import MigrationExecutor
 
-from groupqueue import Delivery, JSONCodec, conf, get_queue, handler, handlers, publish
+from groupqueue import Delivery, JSONCodec, Settlement, conf, get_queue, handler, handlers, publish
+from groupqueue.actions.problems.reading import read_evidence
 from groupqueue.core import calls
 from groupqueue.core.operations.bulk_runner import run_job
 from groupqueue.exceptions import TaskCancelled
 from groupqueue.outbox import queries
+from groupqueue.outbox.durable.journal import apply_journal
+from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.models import KeptMessage, OutgoingMessage
 from groupqueue.outbox.relay import TableRelay
-from groupqueue.tasks import get_progress
+from groupqueue.tasks import cancel, get_progress
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from support.servers import Server
+from tests.promises import catalogue
+from tests.promises.store_links import EVICTED_AGE_SECONDS
 from tests.promises.store_recovery import HISTORY, TIMEOUT_ERROR
 from tests.promises.stored import restore
 from tests.tasks import shop
@@ -52,6 +57,7 @@ FILES = {
     KEPT_MESSAGES: Path(__file__).with_name("migration-0003.json"),
 }
 STORED = {migration: json.loads(file.read_text()) for migration, file in FILES.items()}
+DAY_SECONDS = 86_400
 APP = "groupqueue_outbox"
 from_10a58a04 = pytest.mark.parametrize(
     ("migration", "file"),
@@ -72,6 +78,16 @@ from_f01d80dd = pytest.mark.parametrize(
             "0006_listing_function",
             Path(__file__).with_name("release-f01d80dd.json"),
             id="f01d80dd",
+        )
+    ],
+)
+from_f5100a06 = pytest.mark.parametrize(
+    ("migration", "file"),
+    [
+        pytest.param(
+            "0006_listing_function",
+            Path(__file__).with_name("release-f5100a06.json"),
+            id="f5100a06",
         )
     ],
 )
@@ -447,3 +463,154 @@ def test_count_of_interruptions_is_readable() -> None:
 
     assert queue.explain("interrupted").group.interruptions == 3
     assert queue.check_integrity().faults == ()
+
+
+@pytest.fixture
+def ids(file: Path) -> dict[str, str]:
+    """The ids of the stored tasks, keyed by state."""
+    return dict(json.loads(file.read_text())["tasks"])
+
+
+@from_f5100a06
+@pytest.mark.usefixtures("migrated")
+def test_links_share_the_result_and_expiry_of_their_targets(
+    ids: dict[str, str], default_client: redis.Redis
+) -> None:
+    queue = get_queue()
+    assert queue.check_integrity().faults == ()
+    assert not cancel(ids["survivor"])  # The superseded call depends on it.
+
+    run_until_empty()
+
+    assert Counter(shop.calls) == {("reindex", 7): 1, (3, 100): 1, "summarize": 1}
+    assert catalogue.reindex.get_result(ids["superseded"]).return_value == 7
+    assert shop.charge.get_result(ids["duplicate"]).return_value == {"charged": 100}
+
+    keys = [
+        f"{queue.prefix}:task:{ids[state]}" for state in ("superseded", "survivor", "duplicate")
+    ]
+    assert all(default_client.ttl(key) > DAY_SECONDS for key in keys)
+    queue.perform(calls.worker.heartbeat(queue.prefix, "new", {"pid": 1}, retention_ms=60_000))
+    assert all(0 < default_client.ttl(key) <= DAY_SECONDS for key in keys)
+    assert not default_client.exists(f"{queue.prefix}:links")
+
+
+@from_f5100a06
+@pytest.mark.usefixtures("migrated")
+def test_survivor_in_the_journal_is_kept_before_the_superseded_row_is_deleted(
+    ids: dict[str, str],
+) -> None:
+    queue = get_queue()
+    pair = {"message_id__in": [ids["superseded"], ids["survivor"]]}
+    assert OutgoingMessage.objects.filter(**pair).count() == 2
+
+    # A full poll would keep the survivor even if the journal didn't name it.
+    queue.run(apply_journal(KeptRows("default", "default"), queue.prefix))
+
+    assert not OutgoingMessage.objects.filter(**pair).exists()
+    assert KeptMessage.objects.get(**pair).message_id == ids["survivor"]
+
+    run_until_empty(advance_parked=True)
+    TableRelay("default", "default", "relay", get_transport()).poll(leader_only=False)
+
+    assert not OutgoingMessage.objects.exists()
+    assert not KeptMessage.objects.exists()
+
+
+@from_f5100a06
+@pytest.mark.usefixtures("migrated")
+def test_rows_of_coalescing_tasks_run_once_after_a_loss(default_client: redis.Redis) -> None:
+    default_client.flushdb()
+    call_command("group_queues", "kept-rows", "adopt", "--yes", stdout=io.StringIO())
+    TableRelay("default", "default", "relay", get_transport()).poll(leader_only=False)
+
+    run_until_empty()
+
+    assert Counter(shop.calls) == {("reindex", 7): 1, (3, 100): 1, "summarize": 1}
+
+
+@from_f5100a06
+@pytest.mark.usefixtures("migrated")
+def test_new_call_joins_an_open_window(ids: dict[str, str]) -> None:
+    new = catalogue.summarize.enqueue()
+    group = "groupqueue:coalesce:tests.promises.catalogue.summarize"
+    assert get_queue().peek(group).depth == 2
+    leases = get_transport().fetch("new-worker", [], 3, visibility=3600).leases
+    assert {lease.id for lease in leases} == {ids["survivor"], ids["original"]}
+
+    run_until_empty()  # This finds the open windows, and ends them.
+
+    assert shop.calls == ["summarize"]
+    for task_id in (ids["in a window"], new.id):
+        assert catalogue.summarize.get_result(task_id).status == "SUCCESSFUL"
+
+
+@from_f5100a06
+@pytest.mark.usefixtures("shift_ms")
+def test_old_and_new_calls_share_their_concurrency_limit() -> None:
+    queue = get_queue("jobs")
+    transport = get_transport("jobs")
+    export = "groupqueue:concurrency:tests.promises.catalogue.export"
+    resize = "groupqueue:concurrency:tests.promises.catalogue.resize"
+    assert queue.check_integrity().faults == ()
+    assert [queue.explain(group).group.width for group in (export, resize)] == [1, 2]
+    catalogue.export.using(queue_name="jobs").enqueue(4)
+    catalogue.resize.using(queue_name="jobs").enqueue(4)
+
+    leases = transport.fetch("new-worker", [], 8, visibility=3600).leases
+    assert Counter(lease.group for lease in leases) == {export: 1, resize: 2}
+
+    # Even with a limit of 1, a call that waits for its retry doesn't block the other calls.
+    for lease in leases:
+        transport.settle(Settlement.retry(lease, 3600))
+    assert run_until_empty("jobs").processed == 5
+
+    run_until_empty("jobs", advance_parked=True)
+    assert sorted(shop.calls) == [(name, n) for name in ("export", "resize") for n in (1, 2, 3, 4)]
+    assert queue.check_integrity().groups == 0
+
+
+@from_f5100a06
+@pytest.mark.usefixtures("migrated")
+def test_shortened_errors_are_readable(ids: dict[str, str]) -> None:
+    errors = catalogue.fail_at_length.get_result(ids["shortened"]).errors
+
+    assert {error.exception_class for error in errors} == {ValueError}
+    assert "".join(error.traceback.rstrip()[-1] for error in errors) == catalogue.ERROR_LETTERS
+    # The second and third errors were shortened. The second is completed from the equal last one.
+    are_whole = [len(error.traceback) > catalogue.ERROR_LENGTH for error in errors]
+    assert are_whole == [True, True, False, True]
+
+
+@from_f5100a06
+@pytest.mark.usefixtures("migrated")
+def test_task_that_ended_after_a_request_to_stop_stays_cancelled(ids: dict[str, str]) -> None:
+    result = shop.charge.get_result(ids["ended"])
+
+    assert (result.status, result.errors[-1].exception_class) == ("FAILED", TaskCancelled)
+    assert not cancel(result)  # It had started, so it may have taken effect.
+    assert run_until_empty("tasks", advance_parked=True).processed == 0
+    assert get_queue("tasks").check_integrity().faults == ()
+
+
+@from_f5100a06
+@pytest.mark.usefixtures("shift_ms")
+def test_eviction_is_reported() -> None:
+    snapshot = get_queue("tasks").snapshot()
+
+    assert snapshot.results_evicted_at is not None
+    assert int(snapshot.evicted_age_seconds) == EVICTED_AGE_SECONDS
+
+
+@from_f5100a06
+def test_unloaded_schedule_keeps_the_time_of_its_first_check(
+    file: Path, shift_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    handler("promises.periodic", queue="jobs", every="5m")(lambda delivery: None)
+    queue = get_queue("jobs")
+    stored_ms = json.loads(file.read_text())["stored_ms"] + shift_ms
+
+    since = read_evidence(queue.partial(), queue.snapshot()).unloaded_since["promises.periodic"]
+
+    assert since.timestamp() == pytest.approx(stored_ms / 1000, abs=5)
