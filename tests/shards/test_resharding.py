@@ -393,7 +393,7 @@ def test_migrating_task_record_does_not_replace_the_record_on_its_target(
 
 @pytest.mark.parametrize("is_started", [False, True])
 def test_new_shard_gets_a_mirrored_stop_unless_it_has_been_started(
-    default_client: redis.Redis, is_started: bool
+    default_client: redis.Redis, *, is_started: bool
 ) -> None:
     reshard(2)
     perform = get_transport().perform
