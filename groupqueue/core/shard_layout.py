@@ -15,8 +15,9 @@ Phase = Literal["", "listing", "moving", "moved"]
 """The resharding phase. See `core.operations.resharding`."""
 
 _MESSAGE_ID = re.compile(rb"[0-9a-f]{12}7[0-9a-f]{19}")
+# "<version> <shards>", optionally followed by "<former shards> <phase>", as in "5 8 4 moving".
 _STORED_LAYOUT = re.compile(r"(\d{1,15}) ([1-9]\d{0,2})(?: ([1-9]\d{0,2}) (listing|moving|moved))?")
-
+# "<code> <shard> [<detail>] <advice>."
 _ROUTING_ERROR = re.compile(r"\b(SHARDS|GROUPMOVES|MESSAGESMOVE) (\d+) \[([^]]*)\] ?([^.]*)")
 
 
@@ -66,6 +67,10 @@ class Layout(NamedTuple):
         """The number of shards that may contain groups."""
         return max(self.shards, self.former) if self.is_changing else self.shards
 
+    def allows(self, setting: int) -> bool:
+        """Return whether a process with this SHARDS setting may use the queue."""
+        return setting in (self.shards, self.former)
+
     def shard_of(self, group: str, *, has_left: bool = False) -> int:
         """Return a group's shard.
 
@@ -99,13 +104,14 @@ class GroupMigrating(GroupQueueError):
     """The call was rejected because the group is migrating or has migrated to another shard."""
 
     has_left = False
+    """Whether to call the group's new shard. Otherwise, wait and call the same shard again."""
 
 
 class MessagesMigrating(GroupQueueError):
     """Nothing was published because some of the groups are migrating to other shards."""
 
     left: frozenset[str] = frozenset()
-    """The ids of messages whose groups have migrated. Empty if any group is still migrating."""
+    """The ids of messages whose groups have migrated. If it is empty, wait and retry."""
 
 
 def parse_routing_error(text: str) -> GroupQueueError | None:
@@ -119,7 +125,8 @@ def parse_routing_error(text: str) -> GroupQueueError | None:
     code, shard, detail, message = match.groups()
     if code == "SHARDS":
         layout_error = WrongShards(message)
-        layout_error.shard, layout_error.stored = int(shard), detail
+        layout_error.shard = int(shard)
+        layout_error.stored = detail
         return layout_error
     if code == "GROUPMOVES":
         group_error = GroupMigrating()

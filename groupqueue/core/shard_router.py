@@ -3,12 +3,24 @@
 Each call carries the shard layout that was used to route it, initially derived from the SHARDS
 setting. A shard with a different layout rejects the call. The process then refreshes its layout and
 retries, unless its setting is out of date.
+
+This routing information, the *route*, is passed as the names of keys that don't exist:
+
+    <prefix>:#<layout>   The caller's `Layout.text`.
+    <prefix>:#<group>    The call's subject. The group is empty if the call isn't about a group, and
+                         "+" replaces "#" if the call only appends to the group. A publish omits
+                         this key, because its arguments name the groups.
+
+During resharding, a call goes to its group's old shard first. That shard serves the call, or
+replies that the group is in transit (wait and retry) or has left (use the new shard). The shard's
+side of this protocol is in lua/sharding/_routing.lua.
 """
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Generator, Sequence
+from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
 from groupqueue.core import calls
@@ -31,7 +43,9 @@ ShardOperation = Callable[[str], ScriptCall[T] | Flow[T]]
 """Builds a call or flow from a shard's prefix. Called again if the shard rejects the call."""
 
 # A migrating group rejects calls for a few milliseconds, or a second if resharding is interrupted.
-RETRY_DELAY_SECONDS, MAX_REJECTIONS = 0.01, 300
+RETRY_DELAY_SECONDS = 0.01
+MAX_REJECTIONS = 300
+_NO_GROUP = "#"  # The subject of a call that isn't about a particular group.
 _SERVER_ERRORS = (ServerOutOfMemory, ServerRefused, ServerUnavailable, WrongKeyType)
 
 
@@ -52,8 +66,11 @@ class Shards:
     def __init__(self, queue: str, setting: int = 1, *, prefix: str = DEFAULT_PREFIX) -> None:
         self.queue = queue
         self.setting = setting
+        """This process's SHARDS setting, which may differ from the queue's shard count."""
         self.layout = Layout(setting)
+        """The last known layout. Any call, in any thread, may replace it."""
         self._prefix_base = shard_prefix(queue, prefix=prefix).removesuffix("0}")
+        """What precedes the shard number in a prefix such as "gq:{default:0}"."""
 
     def prefix(self, shard: int) -> str:
         """Return a shard's key prefix."""
@@ -79,11 +96,13 @@ class Shards:
         By default it includes --allow-previous, so processes with the old shard count keep working.
         """
         command = f"manage.py group_queues reshard --to {shards}"
-        return f"{command}{' --allow-previous' * allow_previous} --queue {self.queue}"
+        if allow_previous:
+            command += " --allow-previous"
+        return f"{command} --queue {self.queue}"
 
     def route(self, prefix: str) -> tuple[str, str]:
         """Return the routing keys for a call that isn't about a particular group."""
-        return _route_key(prefix, self.layout), f"{prefix}:#"
+        return _route_key(prefix, self.layout), f"{prefix}:{_NO_GROUP}"
 
     def at(self, shard: int, make: ShardOperation[T]) -> Flow[T]:
         """Run an operation on one shard."""
@@ -92,8 +111,11 @@ class Shards:
     def each(self, make: ShardOperation[T]) -> Flow[list[T]]:
         """Run an operation on every shard and return the results in shard order."""
         results: list[T] = []
-        while len(results) < self.layout.in_use:
-            results.append((yield from self.at(len(results), make)))
+        shard = 0
+        while shard < self.layout.in_use:  # Each call may reveal a new shard count.
+            result = yield from self.at(shard, make)
+            results.append(result)
+            shard += 1
         return results
 
     def broadcast(self, make: ShardOperation[T], *, fail_fast: bool) -> Flow[list[T]]:
@@ -102,14 +124,19 @@ class Shards:
         If a shard is unavailable, ServerUnavailable is raised. Without `fail_fast`, the change is
         first applied to all the other shards.
         """
-        results, errors = list[T](), list[ServerUnavailable]()
-        while (shard := len(results) + len(errors)) < self.layout.in_use:
+        results: list[T] = []
+        errors: list[ServerUnavailable] = []
+        shard = 0
+        while shard < self.layout.in_use:  # Each call may reveal a new shard count.
             try:
-                results.append((yield from self.at(shard, make)))
+                result = yield from self.at(shard, make)
             except ServerUnavailable as error:
                 errors.append(error)
                 if fail_fast:
                     break
+            else:
+                results.append(result)
+            shard += 1
         if errors and results:
             progress = (
                 f"the change was applied to only {len(results)} of {self.layout.in_use} shards"
@@ -136,8 +163,9 @@ class Shards:
                 try:
                     return (yield from self._run_routed(shard, make, layout, subject))
                 except GroupMigrating as error:
-                    has_left |= error.has_left
-                    if not error.has_left:
+                    if error.has_left:
+                        has_left = True
+                    else:
                         yield RETRY_DELAY_SECONDS
             raise self._resharding_error(f"group {group!r} is being moved to another shard")
 
@@ -150,24 +178,27 @@ class Shards:
 
         `make` receives a shard's prefix and the indexes in `groups` that belong to that shard.
         """
-        results: dict[int, T] = {}
+        results: dict[int, T] = {}  # Outlives an attempt, so that finished groups aren't repeated.
+
+        def operate_on(indexes: list[int], prefix: str) -> Flow[Sequence[T]]:
+            return make(prefix, indexes)
 
         def attempt(layout: Layout) -> Flow[list[T]]:
-            indexes_by_key: dict[int, list[int]] = {}
-            for index, group in enumerate(groups):
-                if index not in results:
-                    key = index if layout.is_changing else layout.shard_of(group)
-                    indexes_by_key.setdefault(key, []).append(index)
-            for key, indexes in indexes_by_key.items():
-
-                def operation(prefix: str, indexes: list[int] = indexes) -> Flow[Sequence[T]]:
-                    return make(prefix, indexes)
-
-                if layout.is_changing:
-                    shard_results = yield from self.run_for_group(groups[key], operation)
-                else:
-                    shard_results = yield from self._run_routed(key, operation, layout)
-                results.update(zip(indexes, shard_results, strict=True))
+            pending = [index for index in range(len(groups)) if index not in results]
+            if layout.is_changing:
+                # Each group may be redirected separately, so the calls can't be batched.
+                for index in pending:
+                    operation = partial(operate_on, [index])
+                    [result] = yield from self.run_for_group(groups[index], operation)
+                    results[index] = result
+            else:
+                indexes_by_shard: dict[int, list[int]] = {}
+                for index in pending:
+                    indexes_by_shard.setdefault(layout.shard_of(groups[index]), []).append(index)
+                for shard, indexes in indexes_by_shard.items():
+                    operation = partial(operate_on, indexes)
+                    shard_results = yield from self._run_routed(shard, operation, layout)
+                    results.update(zip(indexes, shard_results, strict=True))
             return [results[index] for index in range(len(groups))]
 
         return self._retry_on_layout_change(attempt)
@@ -182,18 +213,19 @@ class Shards:
 
         def attempt(layout: Layout) -> Flow[T]:
             # Make two passes while resharding: the message may move to a shard already visited.
-            steps = layout.in_use * (2 if layout.is_changing else 1)
-            first, step = layout.shard_of(message_id), 0
-            for _ in range(steps + MAX_REJECTIONS):
+            passes = 2 if layout.is_changing else 1
+            max_visits = passes * layout.in_use
+            first_shard = layout.shard_of(message_id)
+            visits = 0
+            for _ in range(max_visits + MAX_REJECTIONS):
+                shard = (first_shard + visits) % layout.in_use
                 try:
-                    result = yield from self._run_routed(
-                        (first + step) % layout.in_use, make, layout
-                    )
+                    result = yield from self._run_routed(shard, make, layout)
                 except GroupMigrating:
                     yield RETRY_DELAY_SECONDS
                     continue
-                step += 1
-                if is_found(result) or step == steps:
+                visits += 1
+                if is_found(result) or visits == max_visits:
                     return result
             raise self._resharding_error(f"message {message_id} is being moved to another shard")
 
@@ -203,13 +235,15 @@ class Shards:
     def spread(self, envelopes: Sequence[Envelope]) -> Generator[Any, Any, None]:
         """Return a flow that publishes messages to their shards.
 
-        The flow yields a Batch for each shard, in addition to ordinary script calls.
+        The flow yields a Batch for each shard, in addition to ordinary script calls. The caller
+        publishes each batch, and throws any error into the flow.
         """
         unsent = envelopes
 
         def attempt(layout: Layout) -> Generator[Any, Any, None]:
             nonlocal unsent
             migrated_ids: set[str] = set()
+            # Besides the waits, each message may need one redirect to its new shard.
             for _ in range(len(unsent) + MAX_REJECTIONS):
                 sent: list[Envelope] = []
                 try:
@@ -218,10 +252,12 @@ class Shards:
                         sent += batch.envelopes
                     return
                 except MessagesMigrating as error:
-                    migrated_ids |= error.left
-                    if not error.left:
+                    if error.left:
+                        migrated_ids |= error.left
+                    else:
                         yield RETRY_DELAY_SECONDS
                 finally:
+                    # A retry must skip the stored batches, also if it follows a layout change.
                     if len(sent) < len(unsent):
                         sent_ids = {envelope.id for envelope in sent}
                         unsent = [envelope for envelope in unsent if envelope.id not in sent_ids]
@@ -241,10 +277,11 @@ class Shards:
         this process has. That is safe because shards reject calls routed with the wrong layout.
         """
         reported = rejection.stored if rejection else ""
+        # A queue that has only ever had one shard stores no layout.
         initial = Layout(self.setting, version=1).stored if self.setting > 1 else ""
         reported_layout = Layout.read(reported)
         is_newer = reported_layout.version > self.layout.version
-        is_usable = is_newer and self.setting in (reported_layout.shards, reported_layout.former)
+        is_usable = is_newer and reported_layout.allows(self.setting)
         call = _unconfirmed(calls.sharding.layout(self.prefix(0), reported, if_unused=initial))
         try:
             layout = yield dataclasses.replace(call, fail_fast=is_usable)
@@ -252,9 +289,10 @@ class Shards:
             if not is_usable:
                 raise
             layout = reported_layout
-        if rejection and rejection.shard and layout.stored != reported:
+        if rejection and rejection.shard != 0 and layout.stored != reported:
+            # The rejecting shard is behind shard 0, and would reject the retry too.
             yield _unconfirmed(calls.sharding.layout(self.prefix(rejection.shard), layout.stored))
-        if self.setting not in (layout.shards, layout.former):
+        if not layout.allows(self.setting):
             raise WrongShards(
                 f"GROUPQUEUE[{self.queue!r}]['SHARDS'] is {self.setting} in this process, but the"
                 f" queue's shard count is {layout.shards}: set it to {layout.shards} and restart"
@@ -271,6 +309,7 @@ class Shards:
             )
 
     def _retry_on_layout_change(self, attempt: Callable[[Layout], Flow[T]]) -> Flow[T]:
+        """Run `attempt(layout)`, and repeat it with a refreshed layout if a shard rejects it."""
         for _ in range(MAX_REJECTIONS):
             try:
                 return (yield from attempt(self.layout))
@@ -279,13 +318,14 @@ class Shards:
         return (yield from attempt(self.layout))
 
     def _run_routed(
-        self, shard: int, operation: ShardOperation[T], layout: Layout, subject: str = "#"
+        self, shard: int, operation: ShardOperation[T], layout: Layout, subject: str = _NO_GROUP
     ) -> Flow[T]:
         """Run an operation on a shard, adding routing information to each call."""
         prefix = self.prefix(shard)
         route = (_route_key(prefix, layout), calls.common.encode_name(f"{prefix}:{subject}"))
         call_or_flow = operation(prefix)
         flow = _as_flow(call_or_flow) if isinstance(call_or_flow, ScriptCall) else call_or_flow
+        # Like `yield from flow`, except that each call and error is amended on its way through.
         try:
             step = next(flow)
             while True:
@@ -294,7 +334,7 @@ class Shards:
                 try:
                     result = yield step
                 except (WrongShards, GroupMigrating):
-                    raise
+                    raise  # Bypass the operation's error handling: the caller reroutes it.
                 except GroupQueueError as error:
                     if layout.in_use > 1 and isinstance(error, _SERVER_ERRORS):
                         error.args = (f"shard {shard}: {error}",)
@@ -314,15 +354,18 @@ class Shards:
         """
         if layout.is_single:
             return [Batch(self.prefix(0), (), envelopes)]
-        by_shard: dict[tuple[bool, str], list[Envelope]] = {}
+        direct: dict[int, list[Envelope]] = {}
+        redirected: dict[int, list[Envelope]] = {}
         for envelope in envelopes:
             has_left = envelope.id in migrated_ids
-            prefix = self.prefix(layout.shard_of(envelope.group, has_left=has_left))
-            by_shard.setdefault((has_left, prefix), []).append(envelope)
-        return [
-            Batch(prefix, (_route_key(prefix, layout),), by_shard[has_left, prefix])
-            for has_left, prefix in sorted(by_shard, key=lambda key: key[0])
-        ]
+            shard = layout.shard_of(envelope.group, has_left=has_left)
+            by_shard = redirected if has_left else direct
+            by_shard.setdefault(shard, []).append(envelope)
+        batches = []
+        for shard, shard_envelopes in (*direct.items(), *redirected.items()):
+            prefix = self.prefix(shard)
+            batches.append(Batch(prefix, (_route_key(prefix, layout),), shard_envelopes))
+        return batches
 
     def _resharding_error(self, problem: str) -> ServerUnavailable:
         return ServerUnavailable(

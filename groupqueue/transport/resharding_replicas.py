@@ -38,11 +38,13 @@ class ReplicaWaiter:
         self._transport = transport
         self._timeout_seconds = timeout_seconds
         self._report = report
+        # These three are keyed by a primary's address, or by None outside a cluster.
         self._is_replicated: dict[Address | None, bool] = {}
-        self._online: dict[Address | None, int] = {}
+        self._online_replicas: dict[Address | None, int] = {}
         self._counted_at: dict[Address | None, float] = {}
         self._sentinels = None if transport.cluster else get_monitor(transport.client)
         self._epoch: int | None = None
+        """The Sentinels' failover counter at the last check, or None if it was uncertain."""
 
     def has_replicas(self, prefix: str) -> bool:
         """Return whether a shard has a replica (even if disconnected) or CONFIRM is set.
@@ -80,7 +82,7 @@ class ReplicaWaiter:
             return self.perform_without_waiting(call)
         deadline = time.monotonic() + self._timeout_seconds
         if self._epoch is None:
-            self._check_epoch()
+            self._check_epoch()  # Record an epoch to compare with after the call.
         while True:
             required = max(call.replicas, self._transport.confirm, self._count_online(call.prefix))
             try:
@@ -118,7 +120,8 @@ class ReplicaWaiter:
         """
         if self._sentinels is None:
             return True
-        previous, self._epoch = self._epoch, self._sentinels.stable_epoch(SENTINEL_WAIT_SECONDS)
+        previous = self._epoch
+        self._epoch = self._sentinels.stable_epoch(SENTINEL_WAIT_SECONDS)
         return self._epoch is not None and self._epoch == previous
 
     def _count_online(self, prefix: str) -> int:
@@ -126,8 +129,8 @@ class ReplicaWaiter:
         if time.monotonic() - self._counted_at.get(node, -math.inf) >= RECOUNT_SECONDS:
             # Only a failed wait lowers the count: a replica that has just disconnected may have
             # been promoted, while the former primary still serves the others.
-            self._recount(prefix, minimum=self._online.get(node, 0))
-        return self._online.get(node, 0)
+            self._recount(prefix, minimum=self._online_replicas.get(node, 0))
+        return self._online_replicas.get(node, 0)
 
     def _recount(self, prefix: str, *, minimum: int) -> None:
         node = self._transport.node_of(prefix)
@@ -136,7 +139,7 @@ class ReplicaWaiter:
             info = _replication_info(self._transport.client_of(prefix))
             replicas = [info[name] for name in info if re.fullmatch(r"slave\d+", name)]
             online = sum(replica.get("state") == "online" for replica in replicas)
-            self._online[node] = max(minimum, online)
+            self._online_replicas[node] = max(minimum, online)
         self._counted_at[node] = time.monotonic()
 
 
@@ -145,6 +148,7 @@ def _replication_info(client: redis.Redis) -> Any:
 
 
 def _primary_knows_replica(client: redis.Redis, *info_fields: str) -> bool:
+    """Return whether any of the given fields of INFO REPLICATION is nonzero."""
     try:
         info = _replication_info(client)
     except RESPONSE_ERROR:  # INFO is an optional permission.
@@ -159,14 +163,17 @@ def _cluster_knows_replica(client: redis.Redis) -> bool:
     except RESPONSE_ERROR:
         # A primary keeps its backlog for an hour, by default, after the last replica has left.
         return _primary_knows_replica(client, "connected_slaves", "repl_backlog_active")
-    nodes = [line.split()[:4] for line in reply.splitlines() if line]
-    # The node itself is a replica if it has just been demoted.
-    own_ids = {
-        primary_id if b"slave" in flags else node_id
-        for node_id, _, flags, primary_id in nodes
-        if b"myself" in flags
-    }
-    if any(primary_id in own_ids for *_, primary_id in nodes):
+    own_primary_ids = set()
+    replicated_ids = set()
+    for line in reply.splitlines():
+        if not line:
+            continue
+        node_id, _address, flags, primary_id, *_ = line.split()
+        replicated_ids.add(primary_id)  # "-" if the node is a primary.
+        if b"myself" in flags:
+            # The node itself is a replica if it has just been demoted.
+            own_primary_ids.add(primary_id if b"slave" in flags else node_id)
+    if own_primary_ids & replicated_ids:
         return True
     with suppress(RESPONSE_ERROR):  # A new replica connects before gossip announces it.
         return bool(_replication_info(client).get("connected_slaves"))

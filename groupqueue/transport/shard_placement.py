@@ -37,13 +37,11 @@ def get_placement(queue: str) -> Placement | None:
     owners = [cluster.primary(shards.prefix(shard)) for shard in range(MAX_SHARDS)]
     primaries = sorted(cluster.primaries())
     in_use = range(shards.layout.in_use)
-    return Placement(
-        {
-            format_address(node): [shard for shard in in_use if owners[shard] == node]
-            for node in primaries
-        },
-        _shards_needed(owners, primaries),
-    )
+    shards_by_primary = {
+        format_address(node): [shard for shard in in_use if owners[shard] == node]
+        for node in primaries
+    }
+    return Placement(shards_by_primary, _shards_needed(owners, primaries))
 
 
 def is_on_known_node(queue: str) -> bool:
@@ -66,22 +64,26 @@ class FailedNodes:
 
         If the call's node has already failed, raise an error without contacting it again.
         """
-
         if reason := self._errors.get(transport.node_of(call.prefix)):
             raise ServerUnavailable(reason)
         try:
             return transport.perform(replace(call, fail_fast=True) if transport.cluster else call)
         except ServerUnavailable as error:
-            if not _is_slot_migration(error):
+            if not _is_slot_migration(error):  # A migration leaves the node's other slots usable.
                 self._errors[transport.node_of(call.prefix)] = str(error)
             raise
 
 
 def _shards_needed(owners: Sequence[Address | None], primaries: Sequence[Address]) -> int | None:
+    """Return `Placement.shards_needed`, given the primary of every possible shard."""
     if not set(primaries) <= set(owners):
         return None
-    return max(map(owners.index, primaries), default=0) + 1
+    first_shards = [owners.index(primary) for primary in primaries]
+    return max(first_shards, default=0) + 1
 
 
 def _is_slot_migration(error: BaseException | None) -> bool:
-    return error is not None and (isinstance(error, ASK) or _is_slot_migration(error.__cause__))
+    """Return whether an error or any of its causes is a cluster's ASK redirect."""
+    if error is None:
+        return False
+    return isinstance(error, ASK) or _is_slot_migration(error.__cause__)

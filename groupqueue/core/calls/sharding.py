@@ -8,6 +8,8 @@ from typing import NamedTuple
 from groupqueue.core.calls.common import Argument, Reply, ScriptCall, decode_status, decode_success
 from groupqueue.core.shard_layout import Layout
 
+UNLISTED = -1
+
 
 def layout(prefix: str, newer: str = "", *, if_unused: str = "") -> ScriptCall[Layout]:
     """Read the layout that is stored on a shard, optionally updating it first.
@@ -37,9 +39,9 @@ def move_status(prefix: str, cursor: str = "0") -> ScriptCall[MigrationStatus]:
     """Read a shard's status without validating its layout. The last page has the cursor "0"."""
 
     def decode(reply: Reply) -> MigrationStatus:
-        stored, groups, scheduled, dead_letters, next_cursor, fields = reply
+        stored, groups, scheduled, dead_letters, next_cursor, names_and_states = reply
         current = Layout.read(stored.decode(errors="replace"))
-        paused = [name.decode(errors="surrogateescape") for name in fields[::2]]
+        paused = [name.decode(errors="surrogateescape") for name in names_and_states[::2]]
         return MigrationStatus(
             current, groups, scheduled, dead_letters, next_cursor.decode(), paused
         )
@@ -77,8 +79,9 @@ class MigrationPage(NamedTuple):
 
     cursor: str
     last_token: int
+    """The last fencing token that the shard has issued."""
     rows: list[tuple[bytes, ...]]
-    """Records that must be copied to every shard."""
+    """Records of no known group, which every shard needs. Each is (kind, name, value, …)."""
 
 
 def mark_migrating(prefix: str, cursor: str = "") -> ScriptCall[MigrationPage]:
@@ -104,11 +107,13 @@ class MigrationBatch(NamedTuple):
     """Serialized groups to transfer to another shard."""
 
     groups_left: int
-    """The number of groups left to migrate, or -1 if the migration list is incomplete."""
+    """The number of groups left to migrate, or UNLISTED if the migration list is incomplete."""
     leased: int
     """The number of groups that were skipped because they are leased."""
     number: int
+    """Identifies the batch, so that the target imports it only once."""
     target: int
+    """The shard that must import the batch."""
     data: list[bytes]
     """The serialized data, which is empty if no group is ready to migrate."""
 
@@ -123,7 +128,10 @@ def pack(
 ) -> ScriptCall[MigrationBatch]:
     """Export the next batch of groups to migrate to another shard.
 
-    `delivered` is the number of the last batch that was imported successfully, or 0.
+    `delivered` is the number of the last batch that was imported successfully, or 0. Until a batch
+    is delivered, it is returned again. `offset` is the number of leased groups to skip, and
+    `pause_busy` blocks further claims of leased groups. `replicated` says that the shard has
+    replicas, and so must record its intent before it hands over a group.
     """
 
     def decode(reply: Reply) -> MigrationBatch:
@@ -137,7 +145,11 @@ def pack(
 def unpack(
     prefix: str, data: Sequence[Argument], sender: int = 0, number: int = 0
 ) -> ScriptCall[bool]:
-    """Import a migration batch. The result is False if it must be sent again."""
+    """Import a migration batch. The result is False if it must be sent again.
+
+    In `data`, each row is preceded by its length. `sender` is the source shard, and `number` is the
+    batch's number, or 0 for rows that are safe to import twice.
+    """
     arguments = (sender, number, *data)
     return ScriptCall("unpack", prefix, arguments, decode_success, repeatable=True, confirmed=True)
 

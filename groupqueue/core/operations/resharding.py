@@ -12,6 +12,9 @@ is then repeated. However, other processes can see a step before the replicas ha
 This matters for the two steps that reroute groups: finalizing a shard's migration list, and handing
 over a fully copied group. Before each of these steps, an intent is written and replicated. A new
 primary that finds the intent routes calls as if the step had been taken.
+
+A shard that a lower shard count leaves unused is *retired*, and any messages that remain on it are
+*leftovers*. To *seal* a shard is to finalize its migration list.
 """
 
 from __future__ import annotations
@@ -21,11 +24,12 @@ import dataclasses
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Literal, TypeVar
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.calls.common import Argument
+from groupqueue.core.calls.sharding import MigrationStatus
 from groupqueue.core.message_history import RawEntry, encode_page, split_pages
 from groupqueue.core.operations.bulk_jobs import read_jobs
 from groupqueue.core.shard_layout import MAX_SHARDS, Layout, shard_hash
@@ -38,6 +42,7 @@ Leftovers = Literal["discard", "keep"]
 
 ROWS_PER_CALL = 500
 POLL_INTERVAL_SECONDS = 0.05
+WORKER_POLL_INTERVAL_SECONDS = 0.25
 HISTORY_PAGE_SIZE = 128
 
 
@@ -68,11 +73,14 @@ class Resharding:
         validate_integer("the number of shards", to, 1, MAX_SHARDS)
         # Resharding must work regardless of this process's SHARDS setting.
         self._shards = copy.copy(shards)
-        self._shards.setting = self._target = to
+        self._shards.setting = to
+        self._target = to
         self._report = report
         self._layout = Layout(1)
+        """The layout that this run works under. `_shards.layout` also follows concurrent runs."""
         self._has_replicas = has_replicas
         self._replicated: set[int] = set()
+        """The shards whose replicas must acknowledge each step."""
 
     def flow(
         self, *, allow_previous: bool = False, leftovers: Leftovers | None = None
@@ -91,82 +99,104 @@ class Resharding:
         statuses = yield from self._read_shards()
         layout = self._layout
         if not layout.version and self._target == 1:
-            return 1
-        is_started = layout.is_changing or (bool(layout.phase) and layout.shards == self._target)
-        former = layout.former if is_started else layout.shards
-        is_new = not (layout.is_changing or (is_started and allow_previous))
-        if is_new:
+            return 1  # The queue has never been sharded.
+        # A run with `allow_previous` stops in the "moved" phase. Repeating that run moves nothing.
+        has_moved = layout.phase == "moved" and layout.shards == self._target
+        is_resuming = layout.is_changing or (has_moved and allow_previous)
+        former = layout.former if layout.is_changing or has_moved else layout.shards
+        if is_resuming:
+            self._reject_other_change(layout)
+        else:
             yield from self._check_can_start(layout, allow_previous=allow_previous)
             if leftovers is None:
                 self._reject_leftovers(statuses)
-        else:
-            self._reject_other_change(layout)
         yield from self._record_replicas(max(len(statuses), self._target))
-        if is_new:
+        if not is_resuming:
             yield from self._finish_previous_change(statuses, discard=leftovers == "discard")
-            layout = Layout(self._target, layout.shards, "listing", layout.version + 1)
-        while True:
-            layout = yield from self._broadcast_layout(layout, max(former, self._target))
-            next_layout = layout._replace(version=layout.version + 1)
-            try:
-                if layout.phase == "listing":
-                    yield from self._wait_for_workers()
-                    yield from self._list_groups()
-                    layout = next_layout._replace(phase="moving")
-                elif layout.phase == "moving":
-                    yield from self._move_groups()
-                    layout = next_layout._replace(phase="moved")
-                elif layout.phase and not (allow_previous and layout.former != self._target):
-                    layout = next_layout._replace(phase="", former=0)
-                else:
-                    yield calls.sharding.replicated(self._shards.prefix(0), clear=True)
-                    return former
-            except _PhaseChanged:
-                continue
+            layout = Layout(
+                self._target, former=layout.shards, phase="listing", version=layout.version + 1
+            )
+        shard_count = max(former, self._target)
+        yield from self._run_phases(layout, shard_count, allow_previous=allow_previous)
+        yield calls.sharding.replicated(self._shards.prefix(0), clear=True)
+        return former
 
     def paused_groups(self) -> Flow[tuple[list[str], list[int]]]:
         """Return the groups paused by an unfinished migration, and any unavailable shards."""
-        groups, unavailable = set[str](), []
+        groups: set[str] = set()
+        unavailable: list[int] = []
         for shard in range(max(self._layout.in_use, self._target)):
-            cursor = ""
+            cursor = "0"
             try:
-                while cursor != "0":
-                    call = calls.sharding.move_status(self._shards.prefix(shard), cursor or "0")
+                while True:
+                    call = calls.sharding.move_status(self._shards.prefix(shard), cursor)
                     status = yield dataclasses.replace(call, fail_fast=True)
                     groups.update(status.paused)
                     cursor = status.cursor
+                    if cursor == "0":
+                        break
             except GroupQueueError:
                 unavailable.append(shard)
         return sorted(groups), unavailable
 
-    def _read_shards(self) -> Flow[list[calls.sharding.MigrationStatus]]:
+    def _run_phases(self, layout: Layout, shard_count: int, *, allow_previous: bool) -> Flow[None]:
+        """Announce and perform each remaining phase, starting with the phase of `layout`."""
+        while True:
+            layout = yield from self._broadcast_layout(layout, shard_count)
+            next_version = layout.version + 1
+            keeps_former = allow_previous and layout.former != self._target
+            try:
+                if layout.phase == "listing":
+                    yield from self._wait_for_workers()
+                    yield from self._list_groups()
+                    layout = layout._replace(phase="moving", version=next_version)
+                elif layout.phase == "moving":
+                    yield from self._move_groups()
+                    layout = layout._replace(phase="moved", version=next_version)
+                elif layout.phase == "moved" and not keeps_former:
+                    layout = Layout(layout.shards, version=next_version)
+                else:
+                    return
+            except _PhaseChanged:
+                continue  # The next broadcast returns the concurrent run's newer layout.
+
+    def _read_shards(self) -> Flow[list[MigrationStatus]]:
         """Read the status of each shard, and adopt the newest layout among them.
 
         The layout on shard 0 may be out of date after a failover.
         """
-        statuses: list[calls.sharding.MigrationStatus] = []
-        while len(statuses) < max(self._layout.shards, self._layout.former, self._target):
-            statuses.append((yield calls.sharding.move_status(self._shards.prefix(len(statuses)))))
-            if statuses[-1].layout.version > self._layout.version:
-                self._layout = statuses[-1].layout
+        statuses: list[MigrationStatus] = []
+        shard = 0
+        # Adopting a layout may reveal more shards.
+        while shard < max(self._layout.shards, self._layout.former, self._target):
+            status = yield calls.sharding.move_status(self._shards.prefix(shard))
+            statuses.append(status)
+            if status.layout.version > self._layout.version:
+                self._layout = status.layout
             if not self._layout.version:
                 break  # The queue has never used another shard.
+            shard += 1
         return statuses
 
-    def _record_replicas(self, shards: int) -> Flow[None]:
+    def _record_replicas(self, shard_count: int) -> Flow[None]:
+        """Store which shards have replicas, and add the shards that an interrupted run stored.
+
+        A resumed run thus still waits for a replica that has disappeared in the meantime.
+        """
         replicated = [
-            shard for shard in range(shards) if self._has_replicas(self._shards.prefix(shard))
+            shard for shard in range(shard_count) if self._has_replicas(self._shards.prefix(shard))
         ]
-        self._replicated = set(replicated)
-        self._replicated = yield self._with_replication(
-            calls.sharding.replicated(self._shards.prefix(0), replicated)
-        )
+        self._replicated = set(replicated)  # The following call must wait for replicas too.
+        call = calls.sharding.replicated(self._shards.prefix(0), replicated)
+        self._replicated = yield self._with_replication(call)
 
-    def _has_leftovers(self, shard: int, status: calls.sharding.MigrationStatus) -> bool:
-        is_reused = status.layout.version > 0 and self._layout.shards <= shard < self._target
-        return is_reused and any((status.groups, status.scheduled, status.dead_letters))
+    def _has_leftovers(self, shard: int, status: MigrationStatus) -> bool:
+        was_used = status.layout.version > 0
+        is_being_added = self._layout.shards <= shard < self._target
+        has_data = any((status.groups, status.scheduled, status.dead_letters))
+        return was_used and is_being_added and has_data
 
-    def _reject_leftovers(self, statuses: Sequence[calls.sharding.MigrationStatus]) -> None:
+    def _reject_leftovers(self, statuses: Sequence[MigrationStatus]) -> None:
         descriptions = [
             f"{self._shards.prefix(shard)} (groups: {status.groups:,}, scheduled messages:"
             f" {status.scheduled:,}, dead letters: {status.dead_letters:,})"
@@ -182,7 +212,7 @@ class Resharding:
             )
 
     def _finish_previous_change(
-        self, statuses: Sequence[calls.sharding.MigrationStatus], *, discard: bool
+        self, statuses: Sequence[MigrationStatus], *, discard: bool
     ) -> Flow[None]:
         """Store the current layout on any shards that missed the previous layout change.
 
@@ -196,13 +226,17 @@ class Resharding:
             if 0 < status.layout.version < self._layout.version:
                 yield self._with_replication(calls.sharding.layout(prefix, stored))
             if discard and self._has_leftovers(shard, status):
-                cursor = ""
-                while cursor := (
-                    yield self._with_replication(
-                        calls.sharding.clear_retired(prefix, stored, cursor)
-                    )
-                ):
-                    self._report(f"deleting leftover data from shard {shard}")
+                yield from self._discard_leftovers(shard)
+
+    def _discard_leftovers(self, shard: int) -> Flow[None]:
+        prefix = self._shards.prefix(shard)
+        cursor = ""
+        while True:
+            call = calls.sharding.clear_retired(prefix, self._layout.stored, cursor)
+            cursor = yield self._with_replication(call)
+            if not cursor:
+                return
+            self._report(f"deleting leftover data from shard {shard}")
 
     def _reject_other_change(self, layout: Layout) -> None:
         if layout.shards != self._target:
@@ -212,7 +246,9 @@ class Resharding:
             )
 
     def _check_can_start(self, layout: Layout, *, allow_previous: bool) -> Flow[None]:
-        if allow_previous and layout.former not in (0, layout.shards, self._target):
+        # The new layout can only allow two shard counts: the current count and the target.
+        has_third_count = layout.former not in (0, layout.shards, self._target)
+        if allow_previous and has_third_count:
             raise InvalidArgument(
                 f"resharding again would lock out processes that still have SHARDS={layout.former}."
                 " Either revert the previous resharding with"
@@ -220,14 +256,15 @@ class Resharding:
                 " all processes and then run"
                 f" `{self._shards.command_for(layout.shards, allow_previous=False)}`"
             )
-        for job in (yield read_jobs(self._shards.prefix(0))).jobs:
+        listing = yield read_jobs(self._shards.prefix(0))
+        for job in listing.jobs:
             if job.state in ("waiting", "running"):
                 raise InvalidArgument(
                     f"job {job.id} has not finished; stop it or wait for it to finish"
                 )
 
-    def _broadcast_layout(self, layout: Layout, shards: int) -> Flow[Layout]:
-        """Send a layout to all shards.
+    def _broadcast_layout(self, layout: Layout, shard_count: int) -> Flow[Layout]:
+        """Send a layout to all shards, and return the layout in effect, which may be newer.
 
         Shard 0 is updated first. If two resharding runs conflict, its layout decides which one
         continues.
@@ -236,7 +273,7 @@ class Resharding:
             calls.sharding.layout(self._shards.prefix(0), layout.stored)
         )
         self._reject_other_change(layout)
-        for shard in range(1, shards):
+        for shard in range(1, shard_count):
             current = yield self._with_replication(
                 calls.sharding.layout(self._shards.prefix(shard), layout.stored)
             )
@@ -244,40 +281,50 @@ class Resharding:
             if is_tied and current.phase == layout.phase == "listing":
                 # A failover on shard 0 lost the start of another run. No groups have moved yet.
                 newer = layout._replace(version=layout.version + 1)
-                return (yield from self._broadcast_layout(newer, shards))
+                return (yield from self._broadcast_layout(newer, shard_count))
         self._shards.layout = self._layout = layout
         return layout
 
     def _wait_for_workers(self) -> Flow[None]:
+        """Wait until every live worker serves the new shards."""
         lagging = partial(calls.sharding.lagging, shards=self._target)
-        while workers := (yield from self._call_shard(0, lagging, confirm=False)):
+        while True:
+            workers = yield from self._call_shard(0, lagging, confirm=False)
+            if not workers:
+                return
             self._report(
                 f"waiting for workers to load the new shard layout (workers remaining:"
                 f" {len(workers):,}, including {workers[0]})"
             )
-            yield 5 * POLL_INTERVAL_SECONDS
+            yield WORKER_POLL_INTERVAL_SECONDS
 
     def _list_groups(self) -> Flow[None]:
+        """Make every shard list its groups that must migrate."""
         # Include the new shards, which may have keys left over from earlier resharding.
         shards = range(self._layout.in_use)
-        last_token, shared, is_complete = 0, set[tuple[bytes, ...]](), False
+        last_token = 0
+        copied_outbox_ids: set[tuple[bytes, ...]] = set()
+        is_complete = False
         while not is_complete:
             for shard in shards:
-                last_token = max(last_token, (yield from self._list_shard(shard, shared)))
+                shard_token = yield from self._list_shard(shard, copied_outbox_ids)
+                last_token = max(last_token, shard_token)
             is_complete = True
             for shard in shards:
                 if shard < self._target:
                     # Keep fencing tokens increasing for empty groups, which aren't migrated.
-                    yield from self._call_shard(
-                        shard, partial(calls.sharding.unpack, data=(2, "token", last_token))
-                    )
-                # Wait for replicas once for all pages, unless a failover has lost some pages.
-                is_complete &= not (
-                    yield from self._call_shard(shard, calls.sharding.mark_migrating)
-                ).cursor
+                    yield from self._import_rows(shard, [("token", last_token)])
+                # This call waits for the replicas to acknowledge all of the shard's pages.
+                page = yield from self._call_shard(shard, calls.sharding.mark_migrating)
+                if page.cursor:  # A failover has lost some pages.
+                    is_complete = False
 
-    def _list_shard(self, shard: int, shared: set[tuple[bytes, ...]]) -> Flow[int]:
-        """List the groups to migrate from a shard and return its latest fencing token."""
+    def _list_shard(self, shard: int, copied_outbox_ids: set[tuple[bytes, ...]]) -> Flow[int]:
+        """List the groups to migrate from a shard and return its latest fencing token.
+
+        Rows that belong to no known group are copied to the other shards. Those shards then list
+        the copied outbox ids as their own, so `copied_outbox_ids` prevents copying them again.
+        """
         self._report(f"listing the groups of shard {shard}")
         cursor = ""
         while True:
@@ -285,112 +332,147 @@ class Resharding:
             page = yield from self._call_shard(shard, read_page, confirm=False)
             if page.rows and shard in self._replicated:
                 # A copied dedup key or outbox id must not survive a failover that loses its
-                # message.
+                # message. Read the page again, this time waiting for the replicas.
                 page = yield from self._call_shard(shard, read_page)
-            if not (cursor := page.cursor):
+            cursor = page.cursor
+            if not cursor:
                 return page.last_token
-            yield from self._copy_rows(
-                [row for row in page.rows if row not in shared], source=shard
-            )
-            shared.update(row for row in page.rows if row[0] == b"relayed")
+            rows = [row for row in page.rows if row not in copied_outbox_ids]
+            yield from self._copy_rows(rows, source=shard)
+            for row in rows:
+                kind = row[0]
+                if kind == b"relayed":
+                    copied_outbox_ids.add(row)
 
     def _seal(self, shard: int) -> Flow[None]:
-        while not (
-            (yield from self._call_shard(shard, partial(calls.sharding.seal, commit=False)))
-            and (yield from self._call_shard(shard, partial(calls.sharding.seal, commit=True)))
-        ):
-            yield from self._list_groups()
+        """Finalize a shard's migration list: replicate the intent first, and then commit it."""
+        prepare = partial(calls.sharding.seal, commit=False)
+        commit = partial(calls.sharding.seal, commit=True)
+        while True:
+            is_prepared = yield from self._call_shard(shard, prepare)
+            if is_prepared:
+                is_sealed = yield from self._call_shard(shard, commit)
+                if is_sealed:
+                    return
+            yield from self._list_groups()  # A failover has lost the intent or part of the list.
 
     def _copy_rows(self, rows: Sequence[Sequence[Argument]], *, source: int) -> Flow[None]:
         for chunk in calls.common.chunked(rows, ROWS_PER_CALL):
-            data = [value for row in chunk for value in (len(row), *row)]
             for shard in range(self._target):
                 if shard != source:
-                    yield from self._call_shard(shard, partial(calls.sharding.unpack, data=data))
+                    yield from self._import_rows(shard, chunk)
+
+    def _import_rows(self, shard: int, rows: Sequence[Sequence[Argument]]) -> Flow[None]:
+        data: list[Argument] = []
+        for row in rows:
+            data += (len(row), *row)
+        yield from self._call_shard(shard, partial(calls.sharding.unpack, data=data))
 
     def _move_groups(self) -> Flow[None]:
-        for shard in range(self._layout.in_use):
+        """Migrate all listed groups, and then their history."""
+        shards = range(self._layout.in_use)
+        for shard in shards:
             yield from self._seal(shard)
+        unfinished = list(shards)
         # Pause busy groups last, so that they aren't blocked while all the others migrate.
-        senders, pause_busy = list(range(self._layout.in_use)), False
-        while senders:
-            for shard in list(senders):
-                if not (yield from self._migrate_from(shard, pause_busy=pause_busy)):
-                    senders.remove(shard)
-            if senders and pause_busy:
+        pause_busy = False
+        while unfinished:
+            for shard in list(unfinished):
+                groups_left = yield from self._migrate_from(shard, pause_busy=pause_busy)
+                if not groups_left:
+                    unfinished.remove(shard)
+            if unfinished and pause_busy:
                 self._report(
-                    f"waiting for running handlers on shard {senders[0]} to finish; see"
+                    f"waiting for running handlers on shard {unfinished[0]} to finish; see"
                     " `group_queues stats`"
                 )
                 yield POLL_INTERVAL_SECONDS
             pause_busy = True
-        for shard in range(self._layout.in_use):
-            yield from _migrate_history(self._call_shard, shard, self._target)
+        for shard in shards:
+            yield from self._migrate_history(shard)
 
     def _migrate_from(self, shard: int, *, pause_busy: bool) -> Flow[int]:
         """Migrate a shard's groups in batches. Return how many remain because they are leased."""
-        delivered = offset = 0
-        pack = partial(
-            calls.sharding.pack, pause_busy=pause_busy, replicated=shard in self._replicated
-        )
+        last_delivered = 0
+        skipped_groups = 0
         while True:
-            batch = yield from self._call_shard(
-                shard, partial(pack, delivered=delivered, offset=offset)
+            pack = partial(
+                calls.sharding.pack,
+                delivered=last_delivered,
+                offset=skipped_groups,
+                pause_busy=pause_busy,
+                replicated=shard in self._replicated,
             )
-            if batch.groups_left < 0:
+            batch = yield from self._call_shard(shard, pack)
+            if batch.groups_left == calls.sharding.UNLISTED:  # A failover has lost the seal.
                 yield from self._seal(shard)
             elif batch.data:
                 self._report(f"groups left to migrate from shard {shard}: {batch.groups_left:,}")
                 unpack = partial(
                     calls.sharding.unpack, data=batch.data, sender=shard, number=batch.number
                 )
-                if (yield from self._call_shard(batch.target, unpack)):
-                    delivered = batch.number
-            elif (offset := offset + batch.leased) >= batch.groups_left:
-                return batch.groups_left
+                is_imported = yield from self._call_shard(batch.target, unpack)
+                if is_imported:  # Otherwise, `pack` returns the same batch again.
+                    last_delivered = batch.number
+            else:
+                skipped_groups += batch.leased
+                if skipped_groups >= batch.groups_left:
+                    return batch.groups_left
+
+    def _migrate_history(self, source: int) -> Flow[None]:
+        """Move history entries from shard `source` to their groups' new shards.
+
+        Entries are added to the target shard before they are deleted from the source shard. An
+        interruption can therefore leave duplicates, which readers ignore, but loses nothing.
+        """
+        cursor = calls.inspection.FIRST_CURSORS["history"]
+        while cursor:
+            read = partial(calls.inspection.lookup, cursors={"history": cursor})
+            reply = yield from self._call_shard(source, read, confirm=False)
+            history = reply.sources["history"]
+            cursor = history.cursor
+            by_shard: defaultdict[int, list[RawEntry]] = defaultdict(list)
+            for entry in split_pages(history.rows):
+                group, _message_id = entry.key
+                shard = shard_hash(group.decode(errors="replace")) % self._target
+                by_shard[shard].append(entry)
+            staying = by_shard.pop(source, [])
+            if by_shard and reply.limits:  # A target without a history needs the source's limits.
+                move = partial(calls.history.move_history, limits=reply.limits)
+                for target, entries in by_shard.items():
+                    yield from self._call_shard(target, partial(move, added=_paginate(entries)))
+                # Pages are deleted whole, so the entries that stay need new pages.
+                rewrite = partial(move, added=_paginate(staying), deleted=history.rows)
+                yield from self._call_shard(source, rewrite)
 
     def _call_shard(
         self, shard: int, build_call: Callable[[str], ScriptCall[T]], *, confirm: bool = True
     ) -> Flow[T]:
-        """Call a shard, raising _PhaseChanged if the layout is no longer current."""
+        """Call a shard, raising _PhaseChanged if the layout is no longer current.
+
+        Unless `confirm` is false, wait for the shard's replicas to acknowledge the call.
+        """
 
         def in_phase(prefix: str) -> ScriptCall[T]:
+            # After a rejection, the router refreshes its layout and calls this function again.
             if self._shards.layout != self._layout:
                 raise _PhaseChanged
-            return self._with_replication(build_call(prefix)) if confirm else build_call(prefix)
+            call = build_call(prefix)
+            return self._with_replication(call) if confirm else call
 
         return self._shards.at(shard, in_phase)
 
     def _with_replication(self, call: ScriptCall[T]) -> ScriptCall[T]:
         """Return a version of the call that waits for replicas, if its shard has any."""
         has_replicas = self._shards.number(call.prefix) in self._replicated
-        return dataclasses.replace(call, replicas=int(has_replicas))
-
-
-def _migrate_history(call_shard: Callable[..., Flow[Any]], source: int, shards: int) -> Flow[None]:
-    """Move history entries from shard `source` to the shards that now store their groups.
-
-    Entries are added to the target shard before they are deleted from the source shard. An
-    interruption can therefore leave duplicates, which readers ignore, but loses nothing.
-    """
-    cursor = calls.inspection.FIRST_CURSORS["history"]
-    while cursor:
-        read = partial(calls.inspection.lookup, cursors={"history": cursor})
-        reply: calls.inspection.LookupPage = yield from call_shard(source, read, confirm=False)
-        cursor, _, pages = reply.sources["history"]
-        by_shard: defaultdict[int, list[RawEntry]] = defaultdict(list)
-        for entry in split_pages(pages):
-            by_shard[shard_hash(entry.key[0].decode(errors="replace")) % shards].append(entry)
-        staying = by_shard.pop(source, [])
-        if by_shard and reply.limits:
-            move = partial(calls.history.move_history, limits=reply.limits)
-            for target, entries in by_shard.items():
-                yield from call_shard(target, partial(move, added=_paginate(entries)))
-            yield from call_shard(source, partial(move, added=_paginate(staying), deleted=pages))
+        return dataclasses.replace(call, replicas=1 if has_replicas else 0)
 
 
 def _paginate(newest_first: list[RawEntry]) -> list[tuple[int, bytes]]:
-    entries = sorted(newest_first, key=lambda entry: -entry.time_us)[::-1]
+    """Encode entries as history pages, each paired with the time of its newest entry."""
+    # Reverse before sorting, so that entries with equal times also end up oldest first.
+    entries = list(reversed(newest_first))
+    entries.sort(key=lambda entry: entry.time_us)
     return [
         (page[-1].time_us, encode_page(page))
         for page in calls.common.chunked(entries, HISTORY_PAGE_SIZE)

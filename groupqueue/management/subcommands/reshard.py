@@ -37,7 +37,9 @@ def reshard(queue: Queue, options: Options) -> Output:
     """Migrate the queue's groups to a new shard layout."""
     from groupqueue.transport.resharding_replicas import ReplicaWaiter  # noqa: PLC0415 - loads the driver
 
-    to, allow_previous, reported_at = options["to"], options["allow_previous"], time.monotonic()
+    to = options["to"]
+    allow_previous = options["allow_previous"]
+    reported_at = time.monotonic()
 
     def report_progress(text: str) -> None:
         nonlocal reported_at
@@ -64,7 +66,7 @@ def reshard(queue: Queue, options: Options) -> Output:
             " you run this command again."
         )
         return render_result(ActionResult("interrupted", text, {"shards": to}))
-    text = f"queue {queue.name} has {to} shard{'s' * (to > 1)}"
+    text = f"queue {queue.name} has {pluralize(to, 'shard')}"
     if former != to and allow_previous:
         text += (
             f"; set SHARDS to {to} everywhere, then run this command again without --allow-previous"
@@ -77,6 +79,7 @@ def reshard(queue: Queue, options: Options) -> Output:
 def _report_failure(
     queue: Queue, resharding: Resharding, error: ServerUnavailable, options: Options
 ) -> Output:
+    """Explain which groups a failed run has left blocked, and how to resume it."""
     paused, unavailable = queue.run(resharding.paused_groups())
     lines = [printable(f"resharding stopped: {error}")]
     if paused:
