@@ -27,6 +27,8 @@ def discard_if_broken(using: str, error: BaseException) -> bool:
     with contextlib.suppress(Error):
         connection.close()
     # The pool's other connections point to the same server. drain() needs psycopg-pool 3.3.
-    if drain := getattr(getattr(connection, "pool", None), "drain", None):
+    pool = getattr(connection, "pool", None)
+    drain = getattr(pool, "drain", None)
+    if drain:
         drain()
     return True

@@ -71,6 +71,7 @@ class ReconnectDetector:
         key = connection.alias, fix
         # Avoid a lock, because a forked process could inherit it while it is held. The supervisor
         # ignores duplicate reports.
-        count = self._counts[key] = self._counts[key] + 1
+        count = self._counts[key] + 1
+        self._counts[key] = count
         if count == REPORT_AFTER_CONNECTIONS:
-            self._report(*key)
+            self._report(connection.alias, fix)

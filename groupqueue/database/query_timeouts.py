@@ -104,6 +104,7 @@ def interrupt(driver: Any, vendor: str, condition: str, *, end_sessions: bool) -
         # If the user has a default role, that role can't see the user's sessions.
         statements = ["SET LOCAL ROLE NONE", f"SELECT {function}(pid) FROM {rows}"]
     else:
+        # KILL takes a single id, so build it on the server. "DO 0" does nothing.
         verb = "KILL" if end_sessions else "KILL QUERY"
         rows = f"information_schema.processlist WHERE ({condition})"
         kill = f"SELECT CONCAT('{verb} ', id) FROM {rows} AND command <> 'Killed' LIMIT 1"
@@ -132,9 +133,11 @@ class _Timeout:
         self.deadline = math.inf
         """The monotonic time at which the monitor aborts the block."""
         self.aborted_session: Any = None
+        """The last session whose socket was shut down. Its driver may not have noticed yet."""
         self._get_session = get_session
         self._connection = connection
         self._tag = _new_tag(connection) if connection else ""
+        """An SQL comment by which another session can find the statement. See `_new_tag`."""
         self._session: Any = None
         self._descriptor = -1
         self._is_aborted = False
@@ -257,7 +260,9 @@ class _Monitor:
     _is_running: bool
     _wakeup: threading.Event
     _needed_until = 0.0
+    """An idle thread stays until this time, so that each query needn't start a new thread."""
     _wake_at = 0.0
+    """When the thread next checks for overdue blocks, unless `_wakeup` is set."""
 
     @classmethod
     def reset(cls) -> None:
@@ -280,12 +285,13 @@ class _Monitor:
     @classmethod
     def _run(cls) -> None:
         cls._wakeup.wait(cls._wake_at - time.monotonic())
-        while cls._abort_overdue():  # Its variables mustn't keep connections alive during the wait.
+        # This is a separate method so that its variables don't keep connections alive in the wait.
+        while cls._abort_overdue():
             cls._wakeup.wait(cls._wake_at - time.monotonic())
 
     @classmethod
     def _abort_overdue(cls) -> bool:
-        """Return whether the thread is still needed."""
+        """Abort the overdue blocks, and return whether the thread is still needed."""
         with cls._lock:
             cls._wakeup.clear()
             now = time.monotonic()
@@ -391,6 +397,7 @@ def _connect_by_deadline(connect: Connect, params: dict[str, Any]) -> Any:
             future.set_exception(error)
 
     def discard(_: object) -> None:
+        """Dispose of a connection that was opened after the caller stopped waiting."""
         with contextlib.suppress(Exception):
             session = future.result()
             pool: Any = getattr(session, "_pool", None)

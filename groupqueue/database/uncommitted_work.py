@@ -23,6 +23,7 @@ _STATEMENT = re.compile(
     r"|(?:(?P<commit>COMMIT)|ROLLBACK)\b)",
     re.IGNORECASE | re.DOTALL,
 )
+_POSTGRESQL_IDLE = 0
 _POSTGRESQL_IN_TRANSACTION = 2
 # A transaction id alone proves nothing: SELECT FOR UPDATE and rolled-back savepoints assign one.
 _POSTGRESQL_HAS_WRITES = """
@@ -43,10 +44,14 @@ class TransactionTracker:
         self.awaits_commit = False
         """Whether the handler left uncommitted changes for a middleware to commit."""
         self._has_lost_writes = False
+        """Whether the connection was closed with uncommitted writes, which no commit can save."""
         self._had_written_at: dict[str, bool] = {}
+        """The value of `has_written` when each savepoint was created."""
         self._last_committed_hook: object = None
+        """The last `on_commit` hook at the latest commit. Any hook after it is uncommitted."""
         # Django has no signal for the end of a transaction.
-        self._commit, self._rollback = connection.commit, connection.rollback
+        self._commit = connection.commit
+        self._rollback = connection.rollback
         self._close = connection.close
         replace_transaction_methods(
             connection,
@@ -66,31 +71,40 @@ class TransactionTracker:
         """Execute a statement and record its effect on the transaction."""
         self._sync_with_driver()
         result = execute(sql, params, many, context)
-        connection, cursor = self._connection, context["cursor"]
+        connection = self._connection
         # On SQLite, releasing the outermost savepoint commits.
         if connection.autocommit or not getattr(connection.connection, "in_transaction", True):
             self._record_commit()
-        elif isinstance(sql, str) and (match := _STATEMENT.match(sql)):
-            if match["write"]:
-                # SQLite counts the rows of a RETURNING statement only as they are fetched.
-                self.has_written |= bool(cursor.rowcount or cursor.description)
-                self._has_lost_writes = False
-            elif match["savepoint"]:
-                self._had_written_at[match["savepoint"]] = self.has_written
-            elif match["rollback_to"]:
-                self.has_written &= self._had_written_at.get(match["rollback_to"], True)
-            elif match["commit"]:
-                self._record_commit()
-            else:
-                self._reset()
+            return result
+        match = _STATEMENT.match(sql) if isinstance(sql, str) else None
+        if match is None:
+            return result
+        if match["write"]:
+            cursor = context["cursor"]
+            # SQLite counts the rows of a RETURNING statement only as they are fetched.
+            if cursor.rowcount or cursor.description:
+                self.has_written = True
+            self._has_lost_writes = False
+        elif match["savepoint"]:
+            self._had_written_at[match["savepoint"]] = self.has_written
+        elif match["rollback_to"]:
+            had_written = self._had_written_at.get(match["rollback_to"], True)
+            if not had_written:
+                self.has_written = False
+        elif match["commit"]:
+            self._record_commit()
+        else:  # ROLLBACK
+            self._reset()
         return result
 
     def has_uncommitted_work(self) -> bool:
         """Return whether a rollback would discard any writes or any unsent messages."""
         self._sync_with_driver()
         connection = self._connection
-        hooks, session = connection.run_on_commit, connection.connection
-        if self.has_written or (hooks and hooks[-1] is not self._last_committed_hook):
+        hooks = connection.run_on_commit
+        session = connection.connection
+        has_uncommitted_hook = hooks and hooks[-1] is not self._last_committed_hook
+        if self.has_written or has_uncommitted_hook:
             return True
         if connection.vendor != "postgresql" or session is None:
             return False
@@ -107,7 +121,7 @@ class TransactionTracker:
         if hooks := connection.run_on_commit:
             connection.rollback()  # A read may have opened another transaction.
             connection.set_autocommit(True)
-            connection.run_on_commit = hooks
+            connection.run_on_commit = hooks  # The rollback has dropped them.
             try:
                 connection.run_and_clear_commit_hooks()
             finally:
@@ -119,14 +133,15 @@ class TransactionTracker:
         if session is None or self._has_lost_writes or not self.has_written:
             return
         if self._connection.vendor == "postgresql":
-            is_open = session.info.transaction_status
+            is_open = session.info.transaction_status != _POSTGRESQL_IDLE
         else:
             is_open = getattr(session, "in_transaction", True)
         if not is_open:
             self._reset()
 
     def _reset(self) -> None:
-        self.has_written = self._has_lost_writes = False
+        self.has_written = False
+        self._has_lost_writes = False
         self._had_written_at.clear()
 
     def _record_commit(self) -> None:

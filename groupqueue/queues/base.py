@@ -35,6 +35,7 @@ class BaseQueue:
         self.name = name
         self._fail_fast = fail_fast
         self._skipped: SkippedShards | None = None
+        """If set, reads skip unavailable shards and record them here instead of failing."""
 
     @property
     def prefix(self) -> str:
@@ -78,6 +79,7 @@ class BaseQueue:
     async def aperform(self, call: ScriptCall[T]) -> T:
         """Async version of `perform`."""
         if _is_durable_action(self.name, call):
+            # Recording the action needs Django's synchronous database connection.
             return await call_sync(self.perform, call)
         queue_transport = transport.connections.get_async_transport(self.name)
         if not self._fail_fast:

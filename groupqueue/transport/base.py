@@ -1,4 +1,11 @@
-"""State and logic shared by the sync and async transports."""
+"""State and logic shared by the sync and async transports.
+
+A *node* is one server. It is *frozen* from the time a call to it times out until it answers again;
+see `driver.node_health`, where the address None stands for the only server outside a cluster.
+
+There are two ways to fail fast. A fail-fast *transport*, as used by the admin, has short timeouts
+and never retries. A fail-fast *call* may be retried briefly, but doesn't wait for a failover.
+"""
 
 from __future__ import annotations
 
@@ -87,6 +94,7 @@ class Transport(ABC, Generic[N]):
         self._health = health or Health()
         self.full_nodes = self._health.full_nodes
         self._nodes: dict[tuple[Address, bool], N] = {}
+        """The cluster's nodes, by address and `short_timeout`. See `_node`."""
         self._default_node = self._new_node(
             self.cluster.client_at(self.cluster.seeds[0]) if self.cluster else client
         )
@@ -96,8 +104,9 @@ class Transport(ABC, Generic[N]):
         self.prefix = prefix
         self._arrival = arrival
         self._max_group_depth = max_group_depth
-        self._shebang = not is_fake(self._default_node.client)
-        self.confirm = confirm if self._shebang else 0  # fakeredis has no replicas
+        is_fakeredis = is_fake(self._default_node.client)
+        self._shebang = not is_fakeredis
+        self.confirm = 0 if is_fakeredis else confirm  # fakeredis has no replicas
         has_failover = self.cluster or has_sentinels(self._default_node.client)
         self._failover_timeout_seconds = failover_timeout if has_failover else 0
         self._sequences = PublisherSequences()
@@ -194,6 +203,7 @@ class Transport(ABC, Generic[N]):
     def _record_error(
         self, address: Address | None, prefix: str, error: Exception, started_at: float
     ) -> None:
+        """Mark a node as frozen if the error is a timeout."""
         if not is_timeout(error):
             return
         if self.cluster is None:
@@ -219,11 +229,11 @@ class Transport(ABC, Generic[N]):
         if outage is None or not outage.is_frozen or call.affects_leases:
             return
         if self._fail_fast:  # Admin pages and metrics still try one shard to detect recovery.
-            should_reject = outage.trial_shards.setdefault(self.prefix, call.prefix) != call.prefix
+            trial_shard = outage.trial_shards.setdefault(self.prefix, call.prefix)
+            should_reject = call.prefix != trial_shard
         else:
-            should_reject = (
-                call.fail_fast or 0 < self._failover_timeout_seconds <= outage.waited_seconds
-            )
+            is_failover_overdue = 0 < self._failover_timeout_seconds <= outage.waited_seconds
+            should_reject = call.fail_fast or is_failover_overdue
         if should_reject:
             raise CommandNotExecuted(
                 "Redis is not available: the server is not responding"
@@ -233,15 +243,19 @@ class Transport(ABC, Generic[N]):
         return scripts.load(call.script, shebang=self._shebang)
 
     def _confirmation(self, call: ScriptCall[Any]) -> Confirmation | None:
+        """Return how to wait for replicas after a call, or None if it needn't wait."""
         if call.replicas:
-            replicas, fail_fast = call.replicas, False
+            replicas = call.replicas
+            fail_fast = False
         elif self.confirm and call.confirmed:
-            replicas, fail_fast = self.confirm, self._fail_fast or call.fail_fast
+            replicas = self.confirm
+            fail_fast = self._fail_fast or call.fail_fast
         else:
             return None
         return Confirmation(
             call,
             replicas,
+            # The key under which a timeout is noted in `SharedWaits.lagging_nodes`.
             lambda: (self._health, self.node_of(call.prefix), replicas),
             fail_fast=fail_fast,
         )
@@ -251,19 +265,21 @@ class Transport(ABC, Generic[N]):
     ) -> Flow[T]:
         """Return a flow that retries a call whose first attempt failed."""
         outage = self._health.record_wait(self.node_of(call.prefix), started_at)
-        delays: Iterable[float] = ()
+        delays: Iterable[float]
         limit_seconds = math.inf
-        if not (self._fail_fast or call.fail_fast) and self._failover_timeout_seconds:
+        if self._fail_fast:
+            delays = ()
+        elif self._failover_timeout_seconds and not call.fail_fast:  # Wait for a new primary.
             limit_seconds = self._failover_timeout_seconds
             delays = backoff_until(started_at + limit_seconds)
-        elif (
-            not self._fail_fast
-            and call.repeatable
-            and not (call.fail_fast and is_timeout(error.__cause__))
-        ):
+        elif not call.repeatable:
+            delays = ()
+        elif call.fail_fast and is_timeout(error.__cause__):
+            delays = ()  # A retry would probably wait for another timeout.
+        elif call.fail_fast and outage.waited_seconds >= BRIEF_OUTAGE_SECONDS:
+            delays = (0.0,)
+        else:
             delays = delays_within(RETRY_DELAYS_SECONDS, RETRY_WINDOW_SECONDS)
-            if call.fail_fast and outage.waited_seconds >= BRIEF_OUTAGE_SECONDS:
-                delays = (0.0,)
         return retry_call(call, error, self._limit_delays(call.prefix, delays, limit_seconds))
 
     def _limit_delays(
@@ -277,7 +293,7 @@ class Transport(ABC, Generic[N]):
             if is_past_deadline(delay_seconds):
                 return
             started_at = time.monotonic()
-            yield delay_seconds
+            yield delay_seconds  # Resumes after the caller has slept and its retry has failed.
             outage = self._health.record_wait(self.node_of(prefix), started_at)
             if outage.waited_seconds >= limit_seconds:
                 return
@@ -299,13 +315,16 @@ class Transport(ABC, Generic[N]):
     ) -> Flow[int]:
         argument_validation.check_recovery(worker_id, after_token, fetch_number, options["started"])
         options |= {"after_token": after_token, "fetch_number": fetch_number}
-        released, cursor = 0, ""
-        while cursor != "0":
+        released = 0
+        cursor = "0"
+        while True:
             page: RecoveryPage = yield calls.worker.recover(
-                prefix or self.prefix, worker_id, cursor=cursor or "0", **options
+                prefix or self.prefix, worker_id, cursor=cursor, **options
             )
-            released, cursor = released + page.released, page.cursor
-        return released
+            released += page.released
+            cursor = page.cursor
+            if cursor == "0":
+                return released
 
     def _wait_command(self, timeout_seconds: float, prefix: str = "") -> tuple[str, str, str]:
         argument_validation.check_timeout(timeout_seconds)
@@ -372,7 +391,7 @@ class Transport(ABC, Generic[N]):
         result: FetchResult = yield calls.worker.fetch(
             self.prefix, worker_id, settlements, max_groups, **options
         )
-        while result.is_joining:
+        while result.is_joining:  # Due scheduled messages must join their groups before any claim.
             next_result = yield calls.worker.fetch(
                 self.prefix, worker_id, [], max_groups, **options
             )
@@ -389,6 +408,7 @@ class Transport(ABC, Generic[N]):
         """Poll for a due group in `min_tier` or above, without consuming wake-up signals."""
         argument_validation.check_timeout(timeout_seconds)
         deadline = time.monotonic() + min(timeout_seconds, MAX_WAIT_SECONDS)
+        # A fetch that settles and claims nothing still reports when the next group is due.
         poll = calls.worker.fetch(
             prefix or self.prefix,
             "",
@@ -397,12 +417,14 @@ class Transport(ABC, Generic[N]):
             visibility_ms=1,
             preference=calls.worker.Preference(min_tier),
         )
-        while (yield poll).wait_ms != 0:
+        while True:
+            result: FetchResult = yield poll
+            if result.wait_ms == 0:
+                return True
             remaining = deadline - time.monotonic()
             if remaining <= 0 or (should_continue and not should_continue()):
                 return False
             yield min(remaining, POLL_SECONDS)
-        return True
 
 
 def raw_envelope(group: str, payload: bytes, priority: int) -> Envelope:

@@ -94,7 +94,8 @@ def get_async_transport(queue: str = "default") -> AsyncRedisTransport:
         by_queue = _async_transports.setdefault(loop, {})
     if queue not in by_queue:
         if _stale_transports:
-            _close_tasks.add(task := loop.create_task(_close_stale_transports()))
+            task = loop.create_task(_close_stale_transports())
+            _close_tasks.add(task)  # The loop only keeps a weak reference.
             task.add_done_callback(_close_tasks.discard)
         config = conf.get_config(queue)
         client = _get_tracked_client(config)
@@ -127,7 +128,9 @@ async def _close_stale_transports() -> None:
     loop = asyncio.get_running_loop()
     with _get_lock():
         transports = [transport for owner, transport in _stale_transports if owner is loop]
-        _stale_transports[:] = [entry for entry in _stale_transports if entry[0] is not loop]
+        _stale_transports[:] = [
+            (owner, transport) for owner, transport in _stale_transports if owner is not loop
+        ]
     for transport in transports:
         await transport.close()
 
@@ -183,14 +186,18 @@ def shares_cache_database(queue: str, alias: str) -> bool:
         for url, options in conf.cache_locations(alias)
         if url.startswith(SCHEMES)
     ]
-    return bool(cache_urls) and _normalize_location(location(queue)) in map(
-        _normalize_location, cache_urls
-    )
+    if not cache_urls:
+        return False
+    queue_url = _normalize_location(location(queue))
+    return any(_normalize_location(url) == queue_url for url in cache_urls)
 
 
 def check_url(url: str, path: str) -> None:
     """Raise ConfigurationError if `url` is invalid. `path` names the setting in the message."""
-    (cluster_from_url if url.startswith(CLUSTER_SCHEMES) else from_url)(url, path)
+    if url.startswith(CLUSTER_SCHEMES):
+        cluster_from_url(url, path)
+    else:
+        from_url(url, path)
 
 
 def _share_connections(
@@ -219,7 +226,9 @@ def _drop_closed_loops() -> None:
     """Drop the transports of closed loops. Each `async_to_sync()` call can leave one behind."""
     for loop in [loop for loop in _async_transports if loop.is_closed()]:
         del _async_transports[loop]
-    _stale_transports[:] = [entry for entry in _stale_transports if not entry[0].is_closed()]
+    _stale_transports[:] = [
+        (owner, transport) for owner, transport in _stale_transports if not owner.is_closed()
+    ]
 
 
 @conf.on_reset
@@ -231,7 +240,8 @@ def reset_transports() -> None:
         _clusters.clear()
         get_identity.cache_clear()
         while _health:
-            _health.popitem()[1].outages.clear()  # Stops the probes.
+            _, health = _health.popitem()
+            health.outages.clear()  # Stops the probes.
         _stale_transports.extend(
             (loop, transport)
             for loop, by_queue in _async_transports.items()
@@ -264,7 +274,8 @@ def _get_tracked_client(config: conf.QueueConfig) -> redis.Redis | Cluster:
     client = _get_client(config)
     run = key_prefix_for_tests.current()
     if run and run in config.prefix:
-        used_in_tests[_format_location(client), config.prefix.partition(":")[0]] = client
+        prefix_setting = config.prefix.partition(":")[0]
+        used_in_tests[_format_location(client), prefix_setting] = client
         if isinstance(client, Cluster) or not is_fake(client):
             key_prefix_for_tests.record_server(_format_location(client))
     return client
@@ -293,7 +304,7 @@ def _new_client(config: conf.QueueConfig) -> redis.Redis | Cluster:
             return from_url(connection, path)
         if connection.startswith(CLUSTER_SCHEMES):
             return cluster_from_url(connection, path)
-        if "." not in connection:
+        if "." not in connection:  # A cache alias rather than a dotted path.
             return _from_django_redis(connection, path)
         try:
             connection = import_string(connection)
@@ -309,7 +320,7 @@ def _from_callable(connection: object, path: str) -> redis.Redis | Cluster:
         raise translate_discovery_error(error) from error
     if cluster := get_cluster(client):
         return cluster
-    if is_async(client) is None:
+    if is_async(client) is None:  # Neither a sync nor an async client.
         raise ConfigurationError(
             f"{path} must resolve to a redis.Redis client, got {get_type_name(client)}"
         )

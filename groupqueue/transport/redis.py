@@ -138,6 +138,7 @@ class RedisTransport(Transport[Node]):
             self._sequences.release(name, sequence)
             raise error.as_publish_error(envelopes) from None
         except ServerUnavailable as error:
+            # Don't release the name: the command may still arrive. See `PublisherSequences`.
             raise as_publish_error(error) from error
         self._sequences.release(name, sequence)
         return duplicates
@@ -339,7 +340,8 @@ class RedisTransport(Transport[Node]):
             flow = self._poll_flow(timeout_seconds, min_priority, prefix, should_continue)
             return perform_flow(flow, self._attempt)
         command = self._wait_command(timeout_seconds, prefix)
-        read_timeout = float(command[-1]) + SOCKET_TIMEOUT_SECONDS
+        _name, _key, wait_seconds = command
+        read_timeout = float(wait_seconds) + SOCKET_TIMEOUT_SECONDS
         try:
             wakeup = self._execute(
                 prefix or self.prefix, Node.wait, command, read_timeout, should_continue
@@ -389,15 +391,13 @@ class RedisTransport(Transport[Node]):
                 function.
         """
         if self._confirmation(call):
+            # Only `_attempt` can wait for replicas, so nothing is sent until the reply is needed.
             return partial(self._attempt, call)
         try:
-            reply = self._begin(
-                call.prefix, ("EVALSHA", self._script(call).sha, *eval_arguments(call))
-            )
-        except (
-            *DRIVER_ERRORS,
-            GroupQueueError,
-        ) as error:  # The latter if the embedded server fails to start.
+            command = ("EVALSHA", self._script(call).sha, *eval_arguments(call))
+            reply = self._begin(call.prefix, command)
+        except (*DRIVER_ERRORS, GroupQueueError) as error:
+            # GroupQueueError is raised if, for example, the embedded server fails to start.
             reply = partial(_raise, error)
         return lambda: call.decode(self._evaluate(call, reply))
 
@@ -424,7 +424,8 @@ class RedisTransport(Transport[Node]):
 
         If the call was already sent, `reply` is the function that waits for its reply.
         """
-        script, confirmation = self._script(call), self._confirmation(call)
+        script = self._script(call)
+        confirmation = self._confirmation(call)
         if self._health.outages and not reply:
             self._reject_frozen_server(call)
         started_at = time.monotonic()
@@ -435,13 +436,14 @@ class RedisTransport(Transport[Node]):
                 else:
                     command = ("EVALSHA", script.sha, *eval_arguments(call))
                     result = self._execute(call.prefix, Node.execute, command, confirmation)
-            except NO_SCRIPT:
+            except NO_SCRIPT:  # EVAL also caches the script for the next EVALSHA.
                 command = ("EVAL", script.source, *eval_arguments(call))
                 result = self._execute(call.prefix, Node.execute, command, confirmation)
-        except Unconfirmed:
+        except Unconfirmed:  # The primary has replied; only its replicas haven't.
             self._health.record_success(self.node_of(call.prefix))
             raise
         except DRIVER_ERRORS as error:
+            # None is the standalone server. `_track_command` records the health of cluster nodes.
             self._record_error(None, call.prefix, error, started_at)
             translated = translate_error(error)
             if isinstance(translated, ServerOutOfMemory):
@@ -459,6 +461,7 @@ class RedisTransport(Transport[Node]):
         for _ in range(MAX_REDIRECTS):
             address = self._primary(cluster, prefix)
             self._reject_frozen_node(address)
+            # This suppresses a MOVED error, so the loop continues with the new primary.
             with self._track_command(cluster, address, prefix):
                 return method(self._node(cluster, address), *args)
         raise CommandNotExecuted(TOO_MANY_REDIRECTS)
@@ -481,6 +484,7 @@ class RedisTransport(Transport[Node]):
         def finish() -> Any:
             with self._track_command(cluster, address, prefix):
                 return reply()
+            # Only reached if `_track_command` has suppressed a MOVED error.
             return self._execute(prefix, Node.execute, command)
 
         return finish

@@ -56,16 +56,17 @@ def retry_call(call: ScriptCall[T], error: ServerUnavailable, delays: Iterable[f
         except StaleLease as stale:
             if never_executed:
                 raise
+            # The earlier attempt may have ended the lease by settling it.
             raise OutcomeUnknown(stale.lease) from stale
         except SERVER_REJECTIONS as rejection:
             raise rejected_retry_error(error, rejection) from rejection
         except PUBLISH_REJECTIONS as rejection:
-            if (
-                never_executed
-                or not call.has_sequence_number
-                or (yield from _confirm_rejection(call, error, rejection))
-            ):
+            if never_executed or not call.has_sequence_number:
                 raise
+            is_rejected = yield from _confirm_rejection(call, error, rejection)
+            if is_rejected:
+                raise
+            # An earlier attempt has stored the messages, which the next retry will report.
     raise error
 
 

@@ -158,14 +158,17 @@ def _expand_includes(source: _Source, *, seen: set[str], path: tuple[str, ...]) 
                 f"{source.file} includes unknown section {name!r}: no library has --@define {name}"
             )
         seen.add(name)
-        inner = seen if kind == "include" else set(seen)
-        body = _expand_includes(section, seen=inner, path=(*path, name))
-        return body if kind == "include" else _wrap_lazy(name, body)
+        if kind == "include":
+            return _expand_includes(section, seen=seen, path=(*path, name))
+        # Copy `seen`, because the rest of the script can't use what a lazy section includes.
+        body = _expand_includes(section, seen=set(seen), path=(*path, name))
+        return _wrap_lazy(name, body)
 
     return _INCLUDE.sub(replacement, source.text)
 
 
 def _wrap_lazy(name: str, body: str) -> str:
+    """Wrap a section in a function that defines and calls the section's function of that name."""
     inner = "".join(f"  {line}\n" for line in body.splitlines())
     return f"local function {name}(...)\n{inner}  return {name}(...)\nend\n"
 
