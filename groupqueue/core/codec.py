@@ -29,7 +29,8 @@ fast_encode: Any = None
 with contextlib.suppress(ImportError):  # msgspec is optional.
     from msgspec.json import Decoder, Encoder
 
-    fast_decode, fast_encode = Decoder().decode, Encoder().encode
+    fast_decode = Decoder().decode
+    fast_encode = Encoder().encode
 
 MAX_DEPTH = 100
 """The maximum nesting depth of a payload.
@@ -117,7 +118,8 @@ class JSONCodec:
         decoder = json.JSONDecoder(
             parse_float=_parse_finite_float, parse_constant=_parse_finite_float
         )
-        self._decode, self._raw_decode = decoder.decode, decoder.raw_decode
+        self._decode = decoder.decode
+        self._raw_decode = decoder.raw_decode
         self._fast_decode: Callable[[bytes], Any] = fast_decode or self._stdlib_decode
         self._fast_encode: Callable[[Any], bytes] | None = fast_encode
 
@@ -125,10 +127,12 @@ class JSONCodec:
         content = [topic, payload, dict(headers)] if headers else [topic, payload]
         encode = self._fast_encode
         try:
-            body = encode(content) if encode and _is_native_json(content, MAX_DEPTH + 1) else b""
-        except Exception:
-            body = b""  # Fall back to the standard library for a precise error.
-        return body or self._stdlib_encode(content)
+            # The list around the payload adds one level of nesting.
+            if encode and _is_native_json(content, MAX_DEPTH + 1):
+                return encode(content)
+        except Exception:  # noqa: S110 - the standard library raises a more precise error below
+            pass
+        return self._stdlib_encode(content)
 
     def decode(self, body: bytes) -> Content:
         try:
@@ -137,7 +141,8 @@ class JSONCodec:
             content = self._stdlib_decode(body)  # Retry for a precise error.
         if type(content) is list and content and type(content[0]) is str:
             if len(content) == 2:
-                return tuple.__new__(Content, (content[0], content[1], {}))  # The hot path.
+                topic, payload = content
+                return tuple.__new__(Content, (topic, payload, {}))  # Faster than Content().
             if len(content) == 3 and type(content[2]) is dict:
                 return Content(*content)
         raise CorruptMessage(
@@ -162,7 +167,7 @@ class JSONCodec:
             return self._encode(content)
         except ValueError as error:  # A circular reference, NaN or infinity.
             try:
-                _convert_content(content)
+                _convert_content(content)  # Its error says where the invalid value is.
             except InvalidMessage as detail:
                 raise InvalidMessage(f"{error}; {detail}") from error
             raise
@@ -176,7 +181,7 @@ class JSONCodec:
             content, end = self._raw_decode(text) if text[:1] == "[" else (None, 0)
             if end != len(text):
                 content = self._decode(text)
-            # Another client may have stored an escaped lone surrogate.
+            # Another client may have stored an escaped lone surrogate, which fails to encode.
             if "\\u" in text and _SURROGATE_ESCAPE.search(text):
                 self._encode(content).encode()
         except (ValueError, RecursionError) as error:
@@ -215,7 +220,7 @@ def _is_native_json(container: Any, max_depth: int) -> bool:
         if item_type is str:
             continue
         if item_type is float:
-            if item and not 1e-4 <= abs(item) < 1e16:
+            if item and not 1e-4 <= abs(item) < 1e16:  # Needs an exponent, or isn't finite.
                 return False
         elif item_type not in _SCALARS and not _is_native_json(item, max_depth - 1):
             return False
@@ -263,12 +268,11 @@ def to_json_types(value: Any, *path: object) -> Any:
     if isinstance(value, dict):
         if not all(type(key) is str for key in value):
             _reject_colliding_keys(value, path)
-        return {
-            key if type(key) is str else _convert_key(key, path): item
-            if type(item) in _SCALARS
-            else to_json_types(item, *path, key)
-            for key, item in value.items()
-        }
+        converted = {}
+        for key, item in value.items():
+            name = key if type(key) is str else _convert_key(key, path)
+            converted[name] = item if type(item) in _SCALARS else to_json_types(item, *path, key)
+        return converted
     return [
         item if type(item) in _SCALARS else to_json_types(item, *path, index)
         for index, item in enumerate(value)
@@ -288,7 +292,10 @@ def _to_string(value: object) -> str | None:
 
 def _iso_duration(value: datetime.timedelta) -> str:
     """Return an ISO 8601 duration in Django's format, which msgspec and pydantic can parse."""
-    sign, value = ("-", -value) if value.days < 0 else ("", value)
+    sign = ""
+    if value.days < 0:
+        sign = "-"
+        value = -value
     minutes, seconds = divmod(value.seconds, 60)
     hours, minutes = divmod(minutes, 60)
     fraction = f".{value.microseconds:06}" if value.microseconds else ""
@@ -335,4 +342,7 @@ def _base_class_names(value: object) -> Iterable[tuple[str, str]]:
 
 
 def _format_path(path: tuple[object, ...]) -> str:
-    return f"{path[0]}{''.join(f'[{reprlib.repr(key)}]' for key in path[1:])}"
+    """Format a path as subscripts, such as `payload['items'][0]`."""
+    name = path[0]
+    subscripts = "".join(f"[{reprlib.repr(key)}]" for key in path[1:])
+    return f"{name}{subscripts}"

@@ -72,8 +72,10 @@ class Delivery(Generic[P_co]):
         self._queue = queue
         self._leased = leased
         self._own_lease: Lease | None = None
+        """Caches `lease` for a message that isn't the first of `_lease`."""
         self._message: Message | None = None
-        self._is_lost = self._is_acknowledged = False
+        self._is_lost = False
+        self._is_acknowledged = False
         self.task_result: TaskSuccess | None = None
         """A task's result that the worker must store with the settlement. For internal use."""
         self.result_stored_at = 0.0
@@ -120,7 +122,8 @@ class Delivery(Generic[P_co]):
     @property
     def lease_lost(self) -> bool:
         """Whether the lease has expired or was ended in Redis. Once true, it stays true."""
-        if self.get_call and (call := self.get_call()):
+        call = self.get_call() if self.get_call else None
+        if call:
             call.check_leases()
         return self._is_lost
 
@@ -210,7 +213,8 @@ class Delivery(Generic[P_co]):
 
     def __getstate__(self) -> tuple[None, dict[str, Any]]:
         unpicklable = {"get_call": None, "reporter": None}
-        return None, {name: getattr(self, name) for name in self.__slots__} | unpicklable
+        slots = {name: getattr(self, name) for name in self.__slots__}
+        return None, slots | unpicklable  # None stands for the missing __dict__.
 
     def __repr__(self) -> str:
         # Omit the payload so that deliveries are safe to log.

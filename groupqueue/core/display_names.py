@@ -37,7 +37,11 @@ def describe_subject(topic: str, payload: Any) -> str:
 
 
 def abbreviate_ungrouped(group: str, message_id: str = "") -> str:
-    """Return the end of an ungrouped message's id, or else "". Without the id, go by its form."""
+    """Shorten the group name of an ungrouped message, or return "" for any other group.
+
+    Such a group is named after its message's id. Without `message_id`, any name that looks like an
+    id counts as ungrouped.
+    """
     is_ungrouped = group == message_id if message_id else _GENERATED_ID.fullmatch(group)
     return f"…{group[-8:]}" if is_ungrouped else ""
 

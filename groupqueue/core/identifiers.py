@@ -29,6 +29,7 @@ def new_id() -> str:
 def derive_id(timestamp_ms: int, *names: str) -> str:
     """Return an id that depends only on the arguments. It must be the same in every release."""
     digits = hashlib.sha256("\0".join([str(timestamp_ms), *names]).encode()).hexdigest()
+    # The digits 7 and 8 are the UUID's version and variant.
     return f"{timestamp_ms:012x}7{digits[:3]}8{digits[3:18]}"
 
 

@@ -44,11 +44,11 @@ def build_envelope_options(
         raise InvalidMessage("dedup_window requires a dedup_key")
     if message.dedup_by is not None and message.dedup_key is None:
         raise InvalidMessage("dedup_by requires a dedup_key")
-    expires_in = message.expires_in
+    expires_ms = None
+    if message.expires_in is not None:
+        expires_ms = _duration_ms("expires_in", message.expires_in, minimum=0.001)
     options = EnvelopeOptions(
-        expires_ms=None
-        if expires_in is None
-        else _duration_ms("expires_in", expires_in, minimum=0.001),
+        expires_ms=expires_ms,
         due=due,
         hold=message.hold,
         width=_validate_width(message.width, message.group),

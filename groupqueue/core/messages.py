@@ -28,7 +28,8 @@ MILLISECOND = datetime.timedelta(milliseconds=1)
 # Each element of a group's list consists of the id, the publish time, the expiry time and the body.
 # Times are in epoch milliseconds; an expiry of zero means never. Also defined in
 # lua/common/_constants.lua.
-ID_LENGTH, TIMESTAMP_LENGTH = 32, 13
+ID_LENGTH = 32
+TIMESTAMP_LENGTH = 13
 HEADER_LENGTH = ID_LENGTH + 2 * TIMESTAMP_LENGTH
 
 SUBGROUP_SEPARATOR = b"\xff"
@@ -128,12 +129,12 @@ class Outgoing:
         values = _read_options(self)
         if values == _NO_OPTIONS:  # The common case.
             return {}
-        options = zip(_OPTIONS, values, strict=True)
-        return {
-            name: value
-            for name, value in options
-            if value or (value is not None and name != "hold")
+        options = {
+            name: value for name, value in zip(_OPTIONS, values, strict=True) if value is not None
         }
+        if not self.hold:  # Unlike the other options, `hold` is False when it isn't set.
+            options.pop("hold", None)
+        return options
 
     @property
     def has_options(self) -> bool:
@@ -262,13 +263,23 @@ class Lease(NamedTuple):
     def of(self, leased: Leased) -> Lease:
         """Return a lease for one of the messages in `rest`, with a delivery count of 1."""
         message_id, published_ms, expires_ms, body = split_element(leased)
+        deliveries = 1
+        failures = 0
         return new_lease(
-            self.group, self.token, message_id, body, self.priority, 1, 0, published_ms, expires_ms
+            self.group,
+            self.token,
+            message_id,
+            body,
+            self.priority,
+            deliveries,
+            failures,
+            published_ms,
+            expires_ms,
         )
 
 
 new_lease: Callable[..., Lease] = partial(inspect.unwrap(Lease.__new__), Lease)
-"""A faster constructor that skips alias handling, for use on hot paths."""
+"""A faster constructor that bypasses `accept_old_names`, for use on hot paths."""
 
 
 def split_element(element: bytes) -> tuple[str, int, int, bytes]:
@@ -280,10 +291,8 @@ def split_element(element: bytes) -> tuple[str, int, int, bytes]:
     message_id = element[:ID_LENGTH].decode("utf-8", "surrogateescape")
     timestamps = element[ID_LENGTH:HEADER_LENGTH]
     if len(timestamps) == 2 * TIMESTAMP_LENGTH and timestamps.isdigit():
-        published_ms, expires_ms = (
-            int(timestamps[:TIMESTAMP_LENGTH]),
-            int(timestamps[TIMESTAMP_LENGTH:]),
-        )
+        published_ms = int(timestamps[:TIMESTAMP_LENGTH])
+        expires_ms = int(timestamps[TIMESTAMP_LENGTH:])
         return message_id, published_ms, expires_ms, element[HEADER_LENGTH:]
     return message_id, 0, 0, element
 

@@ -17,6 +17,7 @@ Outcome = Literal["ack", "retry", "crash", "release", "dead", "dead_group", "hal
 
 PAUSE_MARK = "\npaused "
 """Separates a message's label from the paused topic that its group waits for."""
+_LEASED_ALONE = -1  # Replaces the number of leased messages if `Lease.is_alone` is true.
 _SCORE = re.compile(rb"-?(?:inf|\d+(?:\.\d+)?(?:e[-+]?\d+)?)")
 
 
@@ -75,7 +76,8 @@ class Settlement(NamedTuple):
             lease: The lease to settle.
             done: Number of leading messages to acknowledge.
         """
-        return tuple.__new__(cls, ("ack", lease, "", "", done, "", "", 0, None))  # The hot path.
+        # A faster form of cls("ack", lease, done=done). It must list every field's default.
+        return tuple.__new__(cls, ("ack", lease, "", "", done, "", "", 0, None))
 
     @classmethod
     def retry(
@@ -168,7 +170,7 @@ class Settlement(NamedTuple):
     @classmethod
     def split(cls, lease: Lease, *, done: int = 0) -> Settlement:
         """Like `release()`, but the unfinished messages are then leased one at a time."""
-        return cls("release", lease, "0", "", done, "split")
+        return cls("release", lease, "0", done=done, note="split")
 
     @classmethod
     def snooze(cls, lease: Lease, delay_seconds: float, *, done: int = 0) -> Settlement:
@@ -216,12 +218,13 @@ class Settlement(NamedTuple):
     @property
     def is_split(self) -> bool:
         """Whether this was created by `split()`, rather than for a topic of that name."""
+        # `unhandled()` puts the topic in `note`, but always sets `error` too.
         return self.note == "split" and not self.error
 
     @property
     def is_cancel(self) -> bool:
         """Whether this removes a task that has stopped because it was cancelled."""
-        return self.note == "cancel" and not self.error
+        return self.note == "cancel" and not self.error  # See `is_split`.
 
     @property
     def span(self) -> str:
@@ -231,13 +234,18 @@ class Settlement(NamedTuple):
             InvalidArgument: If `done` is out of range for the outcome.
         """
         leased = 1 + len(self.lease.rest)
-        is_ack = self.outcome == "ack"
-        if not is_ack <= self.done < leased + is_ack:
+        if self.outcome == "ack":
+            min_done = 1
+            max_done = leased
+        else:  # The outcome needs an unfinished message to apply to.
+            min_done = 0
+            max_done = leased - 1
+        if not min_done <= self.done <= max_done:
             raise InvalidArgument(
-                f"'done' must be from {is_ack:d} to {leased + is_ack - 1} for this lease when"
+                f"'done' must be from {min_done} to {max_done} for this lease when"
                 f" the outcome is {self.outcome!r}, got {self.done}"
             )
-        return f"{self.done} {-1 if self.lease.is_alone else leased}"
+        return f"{self.done} {_LEASED_ALONE if self.lease.is_alone else leased}"
 
 
 class Settled(NamedTuple):
@@ -254,7 +262,8 @@ class Settled(NamedTuple):
 
 def format_details(topic: str, traceback: str) -> str:
     """Return the value of `Settlement.details` for a topic or label, and a traceback."""
-    label = to_label(*map(to_single_line, split_label(topic)))
+    topic, name = split_label(topic)
+    label = to_label(to_single_line(topic), to_single_line(name))
     # Errors are grouped by their last frame, so keep it even if the exception message is long.
     frame = traceback.rfind('  File "')
     if frame >= 0 and len(traceback) - frame > MAX_TRACEBACK_CHARACTERS:

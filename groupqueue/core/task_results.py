@@ -106,9 +106,12 @@ def _decode_event(line: bytes) -> TaskEvent:
 
 def _derive_state(events: Sequence[TaskEvent], location: str, token: int) -> TaskState:
     """Return the task's current state, which may not match the latest event if a worker crashed."""
-    latest = events[-1] if events else None
-    if latest and (not location or latest.state == "SUCCESSFUL" or latest.token == token):
-        return latest.state
+    if events:
+        latest = events[-1]
+        was_just_written = not location
+        is_from_current_lease = latest.token == token
+        if was_just_written or is_from_current_lease or latest.state == "SUCCESSFUL":
+            return latest.state
     if location in ("halted", "gone", "cancelled"):
         return "FAILED"
     return "READY"

@@ -1,4 +1,8 @@
-"""The `Handler` class: a function, its topic and its options."""
+"""The `Handler` class: a function, its topic and its options.
+
+Many tasks share one topic, and so one registered handler. Each task gets a *variant*: an
+unregistered copy of that handler with the task's own function and options.
+"""
 
 from __future__ import annotations
 
@@ -165,9 +169,12 @@ class Handler(TopicPublisher, Generic[R_co]):
             The new handler.
         """
         variant = copy.copy(self)
-        variant.function, variant.resolve, variant.defers_once = function, None, True
+        variant.function = function
+        variant.resolve = None
+        variant.defers_once = True
         variant.label = to_label(self.topic, name)
-        variant.options, variant.once = options, options.once
+        variant.options = options
+        variant.once = options.once
         variant.timeout_seconds = options.timeout_seconds
         return variant
 
@@ -200,11 +207,12 @@ class Handler(TopicPublisher, Generic[R_co]):
         if isinstance(error, HandlerTimeout):
             changes = {**_TIMEOUT_DEFAULTS, **error_policies.get(HandlerTimeout, {})}
             return replace(self.policy_for(policy), **changes)
-        base = self.signal_sender
-        if type(error) in base.options.error_policies.keys() - error_policies.keys():
-            # A variant's general retry limits don't shorten the topic's `on_error` retries.
+        registered = self.signal_sender  # Differs from `self` only for a variant.
+        if type(error) in registered.options.error_policies and type(error) not in error_policies:
+            # Only the topic has an `on_error` entry for this error. Its retries aren't shortened by
+            # the variant's general limits, but the variant decides what happens after them.
             on_exhausted = self.policy_for(policy).on_exhausted
-            return replace(base.policy_after(error, policy), on_exhausted=on_exhausted)
+            return replace(registered.policy_after(error, policy), on_exhausted=on_exhausted)
         policy = self.policy_for(policy)
         if not error_policies or isinstance(error, Retry | Reject):
             return policy

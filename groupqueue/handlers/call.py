@@ -61,5 +61,6 @@ once_database: ContextVar[str] = ContextVar("groupqueue_once_database", default=
 
 def check_scope() -> None:
     """Raise CallEnded if the current context belongs to a closed scope."""
-    if (scope := current_scope.get()) is not None and scope.is_closed:
+    scope = current_scope.get()
+    if scope is not None and scope.is_closed:
         raise CallEnded

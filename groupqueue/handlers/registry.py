@@ -36,31 +36,20 @@ def register_handler(instance: Handler[Any], sites: Sequence[CallSite]) -> None:
     """
     existing = _handlers.get(instance.topic)
     if existing is not None and existing.function is not instance.function:
-        first, second = existing.where, instance.where
-        # All functions that a decorator wraps without functools.wraps have the same local name.
-        if (
-            first == second
-            and "<" in first
-            and wrapped_callables(existing.function) != wrapped_callables(instance.function)
-        ):
-            for old_site, new_site in zip(_declared_at[instance.topic], sites, strict=True):
-                if old_site.differs_from(new_site):
-                    first, second = f"{first} at {old_site}", f"{second} at {new_site}"
-                    break
-        if first != second:
-            raise HandlerError(
-                f"topic {instance.topic!r} has two handlers, {first} and {second}:"
-                " use a different topic for one of them"
-            )
+        _reject_second_handler(existing, instance, sites)
     _handlers[instance.topic] = instance
     _declared_at[instance.topic] = sites
 
 
 def get_once_databases() -> list[str]:
     """Return the database aliases of all handlers and variants that use `once`."""
-    instances = list(registered().values()) if conf.has_outbox() else []
+    if not conf.has_outbox():
+        return []
+    instances = list(registered().values())
     aliases = [instance.once for instance in instances if instance.once]
-    return aliases + [alias for instance in instances for alias in instance.find_once_databases()]
+    for instance in instances:
+        aliases += instance.find_once_databases()
+    return aliases
 
 
 def has_variants() -> bool:
@@ -147,4 +136,26 @@ def warn_if_unhandled(topic: str) -> None:
             "Publishing to topic %r, which has no handler in this project",
             topic,
             extra={"action": "unknown_topic_published", "topic": topic},
+        )
+
+
+def _reject_second_handler(
+    existing: Handler[Any], new: Handler[Any], sites: Sequence[CallSite]
+) -> None:
+    """Raise HandlerError unless `new` is a reloaded copy of `existing`, judging by their names."""
+    first = existing.where
+    second = new.where
+    # All functions that a decorator wraps without functools.wraps have the same name, such as
+    # "timed.<locals>.wrapper". Tell them apart by where they were declared.
+    is_ambiguous = first == second and "<" in first
+    if is_ambiguous and wrapped_callables(existing.function) != wrapped_callables(new.function):
+        for old_site, new_site in zip(_declared_at[new.topic], sites, strict=True):
+            if old_site.differs_from(new_site):
+                first += f" at {old_site}"
+                second += f" at {new_site}"
+                break
+    if first != second:
+        raise HandlerError(
+            f"topic {new.topic!r} has two handlers, {first} and {second}:"
+            " use a different topic for one of them"
         )

@@ -22,7 +22,9 @@ from groupqueue.exceptions import DedupConflict, GroupFull, InvalidMessage
 MAX_MESSAGES_PER_CALL = 1000
 MAX_MESSAGES_WITH_OPTIONS_PER_CALL = 500
 TIER_DIGITS = "01234"
+_TIERS_ARGUMENT = 3  # The index of `tiers` in the arguments of the `publish` script.
 BROKEN = -1
+"""The position of a message whose group must be restored first. See `RelayResult.kept`."""
 Duplicates = dict[int, str]
 """Maps the index of each duplicate in a call to the id of the original message."""
 
@@ -49,27 +51,30 @@ def publish(
     groups = {envelope.group for envelope in envelopes}
     if "" in groups:
         raise InvalidMessage("group must not be empty")
+    # The faster `publish` script supports neither depth limits, options nor task records.
     if max_group_depth or any(item.options is not None or item.result_ms for item in envelopes):
         header = (publisher, sequence, arrival, max_group_depth, len(envelopes))
-        return _publish_with_options(prefix, envelopes, header, route)
+        return _publish_with_options(prefix, envelopes, header, max_group_depth, route)
     validate_batch_size(envelopes, MAX_MESSAGES_PER_CALL, "messages")
-    tiers, previous_group = "", ""
-    arguments: list[Argument] = [publisher, sequence, arrival, tiers]
     groups_are_distinct = len(groups) == len(envelopes)
-    for envelope in envelopes if groups_are_distinct else _order_by_group(envelopes):
+    ordered = envelopes if groups_are_distinct else _order_by_group(envelopes)
+    tiers = ""  # One digit per group.
+    previous_group = ""
+    arguments: list[Argument] = [publisher, sequence, arrival, tiers]
+    for envelope in ordered:
         message_id, group, tier, body = envelope[:4]
         if group == previous_group:
-            arguments += ("", message_id, body)
+            arguments += ("", message_id, body)  # An empty name repeats the previous group.
         else:
             arguments += (group, message_id, body)
             tiers += TIER_DIGITS[tier]
             previous_group = group
-    arguments[3] = tiers
+    arguments[_TIERS_ARGUMENT] = tiers
     return ScriptCall(
         "publish",
         prefix,
         arguments,
-        lambda _: {},
+        lambda _: {},  # Without dedup keys, there are no duplicates.
         repeatable=True,
         route=route,
         confirmed=True,
@@ -87,11 +92,13 @@ def consume_sequence_number(rejected: ScriptCall[Any]) -> ScriptCall[bool]:
     The empty publish must not be retried. A retry would find the sequence number already used, and
     wrongly conclude that the original call had arrived.
     """
-    publisher_and_sequence = rejected.arguments[:2]
+    publisher, sequence = rejected.arguments[:2]
+    arrival = "fair"
+    tiers = ""
     return ScriptCall(
         "publish",
         rejected.prefix,
-        [*publisher_and_sequence, "fair", ""],
+        [publisher, sequence, arrival, tiers],
         lambda reply: bool(reply[0] == b"ok"),
         repeatable=False,
         confirmed=True,
@@ -119,7 +126,7 @@ class RelayResult(NamedTuple):
     known: Collection[int] = ()
     """For a durable queue, the messages that the shard already had."""
     may_leave: bool = False
-    """Whether the rows may stay pending."""
+    """Whether the rows may stay in the outbox table, instead of becoming kept rows at once."""
 
 
 def publish_rows(
@@ -152,50 +159,22 @@ def publish_rows(
     Passing `predecessors`, the ids of each group's earlier pending rows, asks to leave the rows
     pending.
     """
-    header = (
-        " ".join((f"@{database}", *deleted)),
-        f"{read_ms} {call_id} {required_call_id}" if call_id else read_ms,
-        arrival,
-        max_group_depth,
-        len(envelopes),
-    )
-    arguments = _publish_with_options(
-        prefix, envelopes, header, committed_ms=committed_ms
-    ).arguments
+    # For the outbox, these two take the place of the publisher's name and sequence number.
+    source = " ".join((f"@{database}", *deleted))
+    freshness = f"{read_ms} {call_id} {required_call_id}" if call_id else read_ms
+    arguments: list[Argument] = [source, freshness, arrival, max_group_depth, len(envelopes)]
+    _append_messages(arguments, envelopes, committed_ms)
     if get_tail:
-        indexes = {envelope.group: index for index, envelope in enumerate(envelopes)}
-        items = [f"{index}:{tail}" for group, index in indexes.items() if (tail := get_tail(group))]
-        if predecessors is not None:
-            items.insert(0, "?")
-            for group in predecessors.keys() & indexes.keys():
-                items += (f"{indexes[group]}+{message_id}" for message_id in predecessors[group])
-        arguments = [*arguments, " ".join(items)]
-
-    def decode(reply: Reply) -> RelayResult:
-        if reply[0] == b"late":
-            return RelayResult(True)
-        _, _, duplicates, now_ms, full, conflicts = reply[:6]
-        numbers, known, may_leave = reply[6:] or ((), (), 0)
-        return RelayResult(
-            False,
-            now_ms,
-            _decode_duplicates(duplicates),
-            full,
-            _decode_duplicates(conflicts),
-            list(zip(numbers[::2], numbers[1::2], strict=True)),
-            known,
-            bool(may_leave),
-        )
-
+        arguments.append(_encode_tails(envelopes, get_tail, predecessors))
     return ScriptCall(
         "publish_with",
         prefix,
         arguments,
-        decode,
+        _decode_relay_result,
         repeatable=True,
         route=route,
         fail_fast=True,  # The rows are safe in the outbox, so there is no need to await a failover.
-        confirmed=get_tail is None,
+        confirmed=get_tail is None,  # A durable queue restores the messages that a failover loses.
     )
 
 
@@ -260,12 +239,45 @@ def _order_by_group(envelopes: Iterable[Envelope]) -> Iterable[Envelope]:
 def _publish_with_options(
     prefix: str,
     envelopes: Sequence[Envelope],
-    header: tuple[str, int | str, str, int, int],
-    route: Sequence[str] = (),
-    committed_ms: Mapping[str, int] | None = None,
+    header: Sequence[Argument],
+    max_group_depth: int,
+    route: Sequence[str],
 ) -> ScriptCall[Duplicates]:
+    """Build a call of `publish_with`. `header` has the arguments that precede the messages."""
+    arguments = [*header]
+    _append_messages(arguments, envelopes)
+
+    def decode(reply: Reply) -> Duplicates:
+        status = reply[0]
+        if status == b"conflict":
+            _, index, original_id = reply
+            options = envelopes[index].options or EnvelopeOptions()
+            raise DedupConflict(options.dedup_key, original_id.decode(errors="replace"))
+        if status == b"full":
+            _, index, depth = reply
+            raise GroupFull(envelopes[index].group, depth, max_group_depth)
+        duplicates = reply[2]
+        return _decode_duplicates(duplicates)
+
+    return ScriptCall(
+        "publish_with",
+        prefix,
+        arguments,
+        decode,
+        repeatable=True,
+        route=route,
+        confirmed=True,
+        has_sequence_number=True,
+    )
+
+
+def _append_messages(
+    arguments: list[Argument],
+    envelopes: Sequence[Envelope],
+    committed_ms: Mapping[str, int] | None = None,
+) -> None:
+    """Add each message's arguments. See parse_messages in lua/publish/_options.lua."""
     validate_batch_size(envelopes, MAX_MESSAGES_WITH_OPTIONS_PER_CALL, "messages")
-    arguments: list[Argument] = [*header]
     for envelope in envelopes:
         options = envelope.options or EnvelopeOptions()
         expires_ms = "" if options.expires_ms is None else options.expires_ms
@@ -286,24 +298,43 @@ def _publish_with_options(
             "" if options.width is None else options.width,
         )
 
-    def decode(reply: Reply) -> Duplicates:
-        status, index, detail = reply[0], reply[1], reply[2]
-        if status == b"conflict":
-            options = envelopes[index].options or EnvelopeOptions()
-            raise DedupConflict(options.dedup_key, detail.decode(errors="replace"))
-        if status == b"full":
-            raise GroupFull(envelopes[index].group, detail, header[3])
-        return _decode_duplicates(detail)
 
-    return ScriptCall(
-        "publish_with",
-        prefix,
-        arguments,
-        decode,
-        repeatable=True,
-        route=route,
-        confirmed=True,
-        has_sequence_number=True,
+def _encode_tails(
+    envelopes: Sequence[Envelope],
+    get_tail: Callable[[str], str],
+    predecessors: Mapping[str, Sequence[str]] | None,
+) -> str:
+    """Encode what must precede a durable send. See verify_tails in lua/durable/_sending.lua."""
+    # A group is identified by the index of its last message in the call.
+    indexes = {envelope.group: index for index, envelope in enumerate(envelopes)}
+    items = []
+    for group, index in indexes.items():
+        tail = get_tail(group)
+        if tail:
+            items.append(f"{index}:{tail}")
+    if predecessors is not None:
+        items.insert(0, "?")  # Asks to leave the rows pending.
+        for group in predecessors.keys() & indexes.keys():
+            items += (f"{indexes[group]}+{message_id}" for message_id in predecessors[group])
+    return " ".join(items)
+
+
+def _decode_relay_result(reply: Reply) -> RelayResult:
+    if reply[0] == b"late":
+        return RelayResult(is_late=True)
+    _status, _claimable, duplicates, now_ms, full, conflicts, *durable_fields = reply
+    kept, known, may_leave = durable_fields or ((), (), False)
+    positions = kept[::2]
+    due_times_ms = kept[1::2]
+    return RelayResult(
+        is_late=False,
+        now_ms=now_ms,
+        duplicates=_decode_duplicates(duplicates),
+        full=full,
+        conflicts=_decode_duplicates(conflicts),
+        kept=list(zip(positions, due_times_ms, strict=True)),
+        known=known,
+        may_leave=bool(may_leave),
     )
 
 

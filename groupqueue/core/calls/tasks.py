@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from operator import itemgetter
 from typing import NamedTuple
 
 from groupqueue.core.calls.common import (
@@ -11,6 +10,7 @@ from groupqueue.core.calls.common import (
     OperatorAction,
     Reply,
     ScriptCall,
+    decode_count,
     decode_success,
     encode_name,
 )
@@ -33,7 +33,7 @@ _MAX_RETENTION_MS = 10**15
 
 
 class Cancellation(NamedTuple):
-    """The arguments of the `cancel_message` script."""
+    """The arguments of the `cancel_message` script, whose header explains each field."""
 
     group: str
     id: str
@@ -75,7 +75,7 @@ def replace_errors(prefix: str, message_id: str, entries: Sequence[TaskEvent]) -
     """Replace the details of a record's entries. The result is the number that were found."""
     arguments: list[Argument] = [message_id, len(entries), *map(encode_event, entries)]
     return ScriptCall(
-        "replace_errors", prefix, arguments, itemgetter(0), repeatable=True, fail_fast=True
+        "replace_errors", prefix, arguments, decode_count, repeatable=True, fail_fast=True
     )
 
 
@@ -95,7 +95,9 @@ def report_task(
 ) -> ScriptCall[bool]:
     """Store a task's progress, unless `number` is 0. The result is whether it was cancelled."""
     arguments = (lease.id, encode_name(lease.group), retention_ms, lease.token, number, progress)
-    return ScriptCall("report_task", prefix, arguments, any, repeatable=True, fail_fast=True)
+    return ScriptCall(
+        "report_task", prefix, arguments, _decode_flag, repeatable=True, fail_fast=True
+    )
 
 
 def cancel_message(
@@ -130,29 +132,33 @@ def encode_results(
 ) -> tuple[int, int, Argument, bytes]:
     """Return the `ttl_ms`, `index`, `id` and `detail` of `record_task_results`.
 
-    Further results are appended to `id`, because some services limit the number of arguments.
+    These four describe the first result. Further results are appended to `id`, each as
+    "<index> <ttl_ms> <length of detail> <id><detail>", because some services limit the number of
+    arguments. An index is the message's position in the lease.
     """
-    indexes = {lease.id: 0}
+    indexes = {}
     if lease.rest:
-        indexes = {item.id: index for index, item in enumerate(lease.rest, 1)} | indexes
-    for task, _, retention_ms, _ in results:
-        if not 0 <= retention_ms <= _MAX_RETENTION_MS:
+        indexes = {item.id: index for index, item in enumerate(lease.rest, 1)}
+    indexes[lease.id] = 0
+    for success in results:
+        if not 0 <= success.retention_ms <= _MAX_RETENTION_MS:
             raise InvalidArgument(
-                f"'retention_ms' must be from 0 to {_MAX_RETENTION_MS}, got {retention_ms}"
+                f"'retention_ms' must be from 0 to {_MAX_RETENTION_MS}, got {success.retention_ms}"
             )
-        if task.id not in indexes:
+        if success.lease.id not in indexes:
             raise InvalidArgument(
-                f"'result' must belong to a message of the settled lease, got {task.id}"
+                f"'result' must belong to a message of the settled lease, got {success.lease.id}"
             )
     first = results[0]
-    packed = encode_name(first.lease.id)
-    if others := results[1:]:
-        packed = _to_bytes(first.lease.id) + b"".join(
-            b"%d %d %d " % (indexes[task.id], retention_ms, len(detail))
-            + _to_bytes(task.id)
-            + detail
-            for task, detail, retention_ms, _ in others
-        )
+    if len(results) == 1:
+        packed = encode_name(first.lease.id)
+    else:
+        parts = [_to_bytes(first.lease.id)]
+        for success in results[1:]:
+            task_id = success.lease.id
+            header = b"%d %d %d " % (indexes[task_id], success.retention_ms, len(success.detail))
+            parts += (header, _to_bytes(task_id), success.detail)
+        packed = b"".join(parts)
     return first.retention_ms, indexes[first.lease.id], packed, first.detail
 
 
@@ -173,6 +179,10 @@ def result_or_link(prefix: str, message_id: str) -> ScriptCall[TaskRecord | Task
 
     arguments = result(prefix, message_id).arguments
     return ScriptCall("result", prefix, arguments, decode, repeatable=True)
+
+
+def _decode_flag(reply: Reply) -> bool:
+    return bool(reply[0])
 
 
 def _decode_result(reply: Reply) -> TaskRecord | None:
