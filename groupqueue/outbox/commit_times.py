@@ -199,9 +199,12 @@ def sort_by_enqueue_time(backlog: Sequence[Row]) -> list[Row]:
 
     The rows must be passed in insertion order. The result only determines which rows go in which
     call. Within each call, they are sorted by `order_rows` in lua/publish/_outbox.lua.
+
+    For example, a row that was committed at 12:00 with a delay of five minutes belongs behind an
+    undelayed row from 12:03, and ahead of an undelayed row from 12:07.
     """
     ranks: dict[int, _Rank] = {}
-    earliest_ranks: dict[int, _Rank] = {}
+    earliest_ranks: dict[int, _Rank] = {}  # The rank of each row if it weren't scheduled.
     # Publishers' clocks can differ, so a later row may have an earlier commit time. Even so, it
     # must not overtake a row of its group that is unscheduled, or that has the same delay.
     last_unscheduled_ms: dict[str, int] = {}
@@ -249,7 +252,8 @@ def _rank_originals_first(
             continue
         next_row = next_row_by_dedup_key.get(options.dedup_key)
         window_end_ms = row.committed_ms + (options.dedup_ms or 0)
-        if next_row and next_row.committed_ms < window_end_ms:
+        if next_row and next_row.committed_ms < window_end_ms:  # `next_row` is a duplicate.
+            # An equal rank is enough, because ties stay in insertion order.
             rank = min(ranks[row.key], ranks[next_row.key])
             ranks[row.key] = max(earliest_ranks[row.key], rank)
         next_row_by_dedup_key[options.dedup_key] = row

@@ -87,7 +87,6 @@ class Failures:
     def __init__(
         self, queue: str, using: str, work: str, probe: Callable[[], None] | None = None
     ) -> None:
-        """`work` completes "Could not". `probe` raises an error that would affect every key."""
         self._queue = queue
         self._using = using
         self._work = work

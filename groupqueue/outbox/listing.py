@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.db import Error, connections
 
 from groupqueue.core.inspection.inactive_message_search import Query
-from groupqueue.core.messages import from_epoch_ms
+from groupqueue.core.messages import Envelope, from_epoch_ms
 from groupqueue.core.validators import validate_choice
 from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.database.query_timeouts import query_timeout
@@ -73,13 +73,18 @@ def list_rows(
     total = 0
     rows: list[OutboxRow] = []
     for using in get_outbox_databases(queue):
+        from groupqueue.outbox import queries  # noqa: PLC0415 - imports models
+
         offset = max(0, start - total)  # `start` also counts the earlier databases' rows.
         remaining = limit - len(rows)
         with translate_errors(using):
             matches = _filter_rows(using, queue, state, group, ids)
             with query_timeout(connections[using]):
                 total += matches.count()
-                rows += _read_rows(using, matches[offset : offset + remaining])
+                page = matches[offset : offset + remaining]
+                records = list(page.values_list("pk", "published_ms", "refused"))
+                envelopes = queries.read_headers(using, {key for key, _, _ in records})
+        rows += _build_rows(using, records, envelopes)
     return OutboxPage(total, rows)
 
 
@@ -155,11 +160,9 @@ def _filter_rows(
     return unsent_rows
 
 
-def _read_rows(using: str, matches: Rows) -> list[OutboxRow]:
-    from groupqueue.outbox import queries  # noqa: PLC0415 - imports models
-
-    records = list(matches.values_list("pk", "published_ms", "refused"))
-    envelopes = queries.read_headers(using, {key for key, _, _ in records})
+def _build_rows(
+    using: str, records: list[tuple[int, int, str]], envelopes: dict[int, Envelope]
+) -> list[OutboxRow]:
     rows = []
     for key, published_ms, rejection in records:
         envelope = envelopes.get(key)

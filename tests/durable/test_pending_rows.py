@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from typing import Any
 
@@ -10,14 +11,16 @@ from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from groupqueue import Outgoing, get_queue, publish, publish_many, signals
+from groupqueue.conf import get_config
 from groupqueue.core.inspection.dead_letters import ALL_DEAD_LETTERS
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.outbox import queries
+from groupqueue.outbox import listing, pending_rows, queries
 from groupqueue.outbox.backlog import get_backlog
 from groupqueue.outbox.listing import count_rows as count_listed_rows
 from groupqueue.outbox.listing import list_rows
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.outbox.senders import keeping
+from groupqueue.publishing.encoding import prepare
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.redis import RedisTransport
 from tests.durable.conftest import (
@@ -191,3 +194,30 @@ def test_pending_rows_do_not_use_up_a_commits_limit(monkeypatch) -> None:
     publish_many(Outgoing("t", number, group="group") for number in range(10, 15))
 
     assert payloads() == list(range(15))
+
+
+def test_building_listed_rows_does_not_count_towards_query_timeout(monkeypatch) -> None:
+    envelope = prepare(get_config("default"), Outgoing("t", 0, group="group"))
+    queries.write("default", "default", [envelope])
+    events = []
+
+    @contextlib.contextmanager
+    def query_timeout(_connection):
+        yield
+        events.append("timeout ended")
+
+    monkeypatch.setattr(listing, "query_timeout", query_timeout)
+    monkeypatch.setattr(listing, "OutboxRow", lambda **_: events.append("row built"))
+    list_rows("default")
+    assert events == ["timeout ended", "row built"]
+
+
+def test_pages_of_a_group_start_at_the_lowest_key(monkeypatch) -> None:
+    monkeypatch.setattr(queries, "MAX_BATCH_ROWS", 2)
+    for key in (1, 2, 3):
+        OutgoingMessage.objects.create(
+            pk=key, queue=queries.get_stored_name("default"), group_key="g", size=0, published_ms=0
+        )
+
+    pages = pending_rows.iterate_pages("default", "default", "g")
+    assert [[row.key for row in page] for page in pages] == [[1, 2], [3]]

@@ -98,3 +98,13 @@ def test_purge_warns_about_rejected_rows() -> None:
         publish("t", number, group="a", dedup_key="k")
 
     assert "Rejected messages" in run_cli("purge", "a", "--yes").stderr
+
+
+@pytest.mark.usefixtures("configure")
+def test_relay_retries_rejected_rows_only_on_request(default_client) -> None:
+    ids = [publish("t", number, group="group", dedup_key="key") for number in range(2)]
+    default_client.delete(f"{get_queue().prefix}:dedup:key")
+
+    assert run_cli("relay", "--json").document["sent"] == 0
+    assert run_cli("relay", "--rejected", "retry", "--json").document["sent"] == 1
+    assert [message.id for message in get_queue().peek("group").messages] == ids

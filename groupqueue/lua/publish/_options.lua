@@ -98,7 +98,9 @@ local function read_original(shard, message)
   -- A row that has waited in the outbox isn't a duplicate of a message that was published after the row's dedup
   -- window had ended. The first 12 hex digits of an id are its publish time.
   local published_ms = tonumber(string.sub(stored, 1, 12), 16) or 0
-  if message.window_end <= math.min(shard.now_ms, published_ms) then return nil end
+  -- That time comes from the publisher's clock, which may be ahead.
+  published_ms = math.min(published_ms, shard.now_ms)
+  if message.window_end <= published_ms then return nil end
   return { id = string.sub(stored, 1, ID_LENGTH), digest = string.sub(stored, ID_LENGTH + 1) }
 end
 
@@ -113,8 +115,11 @@ end
 local function find_original(shard, message, seen)
   -- The outbox rows of one call can have been committed far apart, so their windows needn't overlap.
   local earlier = seen[message.dedup_key]
+  local windows_overlap = earlier
+    and message.committed_ms < earlier.window_end
+    and earlier.committed_ms < message.window_end
   local original
-  if earlier and message.committed_ms < earlier.window_end and earlier.committed_ms < message.window_end then
+  if windows_overlap then
     original = earlier
   else
     original = read_original(shard, message)
@@ -229,8 +234,10 @@ local function stage_messages(shard, new_messages, has_due_backlog)
     local joins_now = message.hold or not message.wait_until_ms
     if joins_now then
       local group_index = stage_message(staged, message.group, message.tier, message.element)
-      if not staged.first_numbers[group_index] then
+      local is_first_of_group = not staged.first_numbers[group_index]
+      if is_first_of_group then
         staged.first_numbers[group_index] = message.number
+        -- This is nil unless the message holds its group.
         staged.holds[group_index] = message.wait_until_ms
       end
       if message.width ~= "" then staged.widths[group_index] = message.width end
@@ -245,7 +252,8 @@ end
 local function find_full_group(shard, staged, max_depth)
   for group_index, group in ipairs(staged.groups) do
     local items = staged.elements[group_index]
-    local added = type(items) == "table" and #items or 1
+    local added = 1 -- A single element isn't wrapped in a table.
+    if type(items) == "table" then added = #items end
     local depth = read("LLEN", shard.prefix .. ":q:" .. group)
     if depth + added > max_depth then return staged.first_numbers[group_index], depth end
   end

@@ -69,12 +69,14 @@ end
 -- Invariants: within a group, a message never overtakes an earlier one that is unscheduled or has the same
 -- delay, even if the publishers' clocks disagree.
 
--- The half millisecond marks a score as a valid commit time. Resharding copies members with new, whole scores.
+-- How long `relayed` remembers when a delay started. Resharding replaces each score with a whole number that says
+-- nothing about the start, so the half millisecond marks the scores that are still valid.
 local COMMIT_TTL_MS = 60000.5
 
 -- Return the time from which to measure a message's delay. That is its commit time, unless the group's previous
--- message with the same delay started later. For each delay and group, `relayed` has a member whose score is that
--- start time plus COMMIT_TTL_MS. `new_scores` collects the scores that this call has yet to store.
+-- message with the same delay started later, as when that message's publisher has a clock that is ahead.
+-- For each delay and group, `relayed` has a member whose score is the last start time plus COMMIT_TTL_MS.
+-- `new_scores` collects the scores that this call has yet to store.
 local function keep_delay_order(shard, relayed, new_scores, message)
   local member = message.delay_ms .. " " .. message.group
   -- fakeredis has no sha1hex.
@@ -82,15 +84,15 @@ local function keep_delay_order(shard, relayed, new_scores, message)
   local previous_score = new_scores[member]
   local is_from_earlier_call = not previous_score
   if is_from_earlier_call then previous_score = tonumber(redis.call("ZSCORE", relayed, member)) or 0 end
-  local is_valid = previous_score % 1 ~= 0
+  local has_previous_start = previous_score % 1 ~= 0 -- A whole score is missing or invalid; see COMMIT_TTL_MS.
   local previous_start_ms = previous_score - COMMIT_TTL_MS
 
   local start_ms = message.committed_ms
-  if is_valid and previous_start_ms > start_ms then
+  if has_previous_start and previous_start_ms > start_ms then
     start_ms = previous_start_ms
     -- Avoid a tie. It would be broken by id, and another publisher's ids come from its own clock.
     if is_from_earlier_call then start_ms = start_ms + 1 end
-    start_ms = math.min(start_ms, shard.now_ms)
+    start_ms = math.min(start_ms, shard.now_ms) -- A delay never starts in the future.
   end
   new_scores[member] = start_ms + COMMIT_TTL_MS
   return start_ms
@@ -129,6 +131,7 @@ local function order_rows(shard, database, new_messages)
       -- An overdue message became due while it was in the outbox, and so joins its group in this call.
       local is_overdue = not message.wait_until_ms
       if is_overdue then
+        -- The extra millisecond puts the message behind the group's last unscheduled message.
         message.joins_ms = math.max(earliest_ms + 1, message.due_ms)
         message.tie_ms = message.due_ms
         has_overdue = true

@@ -128,7 +128,11 @@ end
 -- Like store_rows, but only append to groups that have lost nothing, and keep the ids of the messages.
 local function store_durable_rows(sender, messages, stored_ids, tails)
   local send = verify_tails(shard, sender.database, messages, tails)
-  for _, number in ipairs(send.known) do stored_ids[messages[number + 1].id] = true end
+  -- `send.known` has the indexes, from 0, of the messages that the shard already has.
+  for _, number in ipairs(send.known) do
+    local known_message = messages[number + 1]
+    stored_ids[known_message.id] = true
+  end
   for _, message in ipairs(messages) do
     -- Don't create a record for a large task, because it would store the arguments a second time. Until the task
     -- runs, it can be looked up through its row. A task that can expire needs a record, which outlives the row.

@@ -91,7 +91,8 @@ class BacklogSender(Sender):
         first_ids: dict[str, str] = {}  # The id of each group's first message, by group key.
         for row in page:
             first_ids.setdefault(row.group_key, row.message_id)
-            if row.key <= self._progress.last_inherited:
+            is_from_other_database = row.key <= self._progress.last_inherited
+            if is_from_other_database:
                 self._worklist.blocked_keys.add(row.group_key)
 
         def describe_group(group_key: str) -> str:
@@ -127,7 +128,7 @@ class BacklogSender(Sender):
             has_more_groups = len(keys) == MAX_GROUPS_PER_QUERY
             self._progress.cursor = keys[-1] if has_more_groups else None
         rows = self._put_in_order(rows, group_keys)
-        if self._progress.cursor is not None:
+        if self._progress.cursor is not None:  # The pass continues after these rows.
             self._worklist.is_complete = False
         return rows
 
@@ -137,10 +138,12 @@ class BacklogSender(Sender):
             return rows
         rows, overdue_groups = self._sort(rows)
         if overdue_groups and not self._worklist.is_complete:
-            # A row beyond the limit may have to be sent before an overdue scheduled row.
+            # An overdue scheduled row belongs behind every row that was committed before its due
+            # time. Such a row may lie beyond the listing's limit, so sort a much longer listing.
             listed = self._query(group_keys, MAX_SORTED_ROWS)
             rows, _ = self._sort(self._omit_blocked(listed))
-            self._worklist.is_complete = False  # List again after sending this many rows.
+            # Even if that listing was complete, look for new rows once it has been sent.
+            self._worklist.is_complete = False
         return rows
 
     def _query(self, group_keys: set[str] | None, limit: int) -> list[RowInfo]:

@@ -97,10 +97,10 @@ class KeepingDisposal(Disposal):
 
     def dispose(self, reply: Reply) -> Outcome:
         """Keep the rows that the shard has stored, and delete those that it didn't need."""
-        durable_ids = self._keep_or_leave(reply)
+        durable_ids = self._keep_or_leave(reply)  # Messages that are both in Redis and in a row.
         unneeded_ids = set()  # Messages such as duplicates, whose rows can be deleted.
         outdated_keys = set()  # Groups that must be listed and sent again.
-        missing_tail_ids = set()
+        missing_tail_ids = set()  # The message ids of the tails that the shard doesn't have.
         for (position, _due_ms), row in zip(reply.result.kept, reply.rows, strict=True):
             if position == NOT_STORED:
                 unneeded_ids.add(row.envelope.id)
@@ -136,6 +136,7 @@ class KeepingDisposal(Disposal):
         result = reply.result
         last_positions = {key: tail.position for key, tail in self._tails.items()}
         stored = []
+        # `result.kept` has a (position, due_ms) for each row.
         by_position = sorted(zip(result.kept, reply.rows, strict=True))
         for (position, due_ms), row in by_position:
             if position <= NOT_STORED:  # A negative position rejects the whole group.
