@@ -45,11 +45,12 @@ def exclude_sent(rows: Rows, queue: str) -> tuple[Rows, int]:
     unavailable: set[str] = set()
     while len(waiting_keys) < MAX_WAITING_ROWS:
         with query_timeout(connections[using]):
-            keys_by_id = dict(pending.filter(pk__gt=last_key)[:page_size])
+            page = list(pending.filter(pk__gt=last_key)[:page_size])
+        keys_by_id = dict(page)  # A repeated insert leaves two rows with the same id.
         waiting_ids = _find_missing(queue, using, keys_by_id, unavailable)
         waiting_keys.extend(keys_by_id[message_id] for message_id in waiting_ids)
         sent_count += len(keys_by_id) - len(waiting_ids)
-        if len(keys_by_id) < page_size:
+        if len(page) < page_size:
             # That was the last page. Omit any newer rows, which are probably being sent.
             return rows.filter(Q(pk__in=waiting_keys) | is_rejected), sent_count
         last_key = max(keys_by_id.values())

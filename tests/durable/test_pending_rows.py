@@ -196,6 +196,15 @@ def test_pending_rows_do_not_use_up_a_commits_limit(monkeypatch) -> None:
     assert payloads() == list(range(15))
 
 
+def test_repeated_insert_does_not_hide_later_waiting_rows(monkeypatch) -> None:
+    monkeypatch.setattr(queries, "MAX_BATCH_ROWS", 3)
+    config = get_config("default")
+    envelopes = [prepare(config, Outgoing("t", number, group="group")) for number in range(6)]
+    queries.write("default", "default", [envelopes[0], *envelopes])
+
+    assert [row.id for row in list_rows("default").rows] == [envelope.id for envelope in envelopes]
+
+
 def test_building_listed_rows_does_not_count_towards_query_timeout(monkeypatch) -> None:
     envelope = prepare(get_config("default"), Outgoing("t", 0, group="group"))
     queries.write("default", "default", [envelope])
