@@ -34,9 +34,23 @@ MAX_INTEGER_DIGITS = 18
 
 @dataclass(frozen=True, slots=True)
 class ActionForm:
-    """The data posted by an action button. Reading an invalid field raises InvalidArgument."""
+    """The data posted by an action button. Reading an invalid field raises InvalidArgument.
+
+    Apart from the properties below, several actions use these fields:
+
+    - `why`: The reason for the audit log.
+    - `wanted`: A bulk job's filter, as a query string.
+    - `back`: The name of the page to return to. A message's page adds `back_id` and `back_group`.
+
+    Buttons percent-encode names, because browsers alter control characters in form values.
+    """
 
     data: Mapping[str, str]
+
+    @property
+    def queue(self) -> str:
+        """The queue's name."""
+        return self.data.get("queue", "")
 
     @property
     def group(self) -> str:
@@ -95,6 +109,8 @@ class ActionForm:
         params = dict(parse_qsl(self.get_required("wanted"), keep_blank_values=True))
         if kind == "resume":
             return parse_halt_filter(params)
+        # Without a list of entries or a cutoff, the job would include dead letters that were added
+        # after the user loaded the page.
         if not any(params.get(name) for name in ("entry", "upto", "before")):
             raise _outdated_form()
         return parse_dead_letter_filter(params)
@@ -105,10 +121,11 @@ class AdminAction(NamedTuple):
 
     run: Callable[[ActionContext, ActionForm], ActionResult]
     permission: Literal["act", "act_in_bulk", "edit_payloads"] = "act"
+    """The field of `Permissions` that must be true."""
     follows_message: bool = False
     """Whether to show the page of the retried or new message after the action."""
     links_message: bool = True
-    """False if the id in the action's result is that of a job."""
+    """Whether to link the id in the action's result to a message's page. False for a job's id."""
 
 
 def _outdated_form() -> InvalidArgument:
@@ -118,19 +135,23 @@ def _outdated_form() -> InvalidArgument:
 
 
 def _edit(context: ActionContext, form: ActionForm) -> ActionResult:
-    text, digest = form.get_text("payload"), form.get_required("digest")
+    text = form.get_text("payload")
+    digest = form.get_required("digest")
     return edit_payload.edit(context, form.group, text, message_id=form.message_id, digest=digest)
 
 
 def _reschedule(context: ActionContext, form: ActionForm) -> ActionResult:
-    message_id, delay, eta = form.get_required("id"), form.get_text("delay"), None
+    message_id = form.get_required("id")
+    delay = form.get_text("delay")
+    if delay:  # A delay takes precedence, because the form's due time is prefilled.
+        is_bare_number = delay.replace(".", "", 1).isdecimal()
+        duration = f"{delay}s" if is_bare_number else delay
+        return scheduled_messages.reschedule(context, message_id, delay=duration, eta=None)
     try:
-        if not delay:
-            eta = forms.DateTimeField().clean(form.get_text("eta"))
+        eta = forms.DateTimeField().clean(form.get_text("eta"))
     except ValidationError as error:
         raise InvalidArgument(_("The due time is invalid. %s") % error.messages[0]) from None
-    duration = f"{delay}s" if delay.replace(".", "", 1).isdecimal() else delay or None
-    return scheduled_messages.reschedule(context, message_id, delay=duration, eta=eta)
+    return scheduled_messages.reschedule(context, message_id, delay=None, eta=eta)
 
 
 def _run_again(context: ActionContext, form: ActionForm) -> ActionResult:

@@ -48,6 +48,8 @@ def shards_table(snapshot: Snapshot) -> Table:
 
 
 def _table(heading: str, rows: Mapping[int, Mapping[str, Any]]) -> Table:
+    """Return a table with a row for each tier or shard number, given its `sum_tiers()` totals."""
+    # The bar of the row with the most groups has the full width.
     scale = max(sum(totals[state] for state in STATES) for totals in rows.values())
     return Table(
         id="",

@@ -1,4 +1,9 @@
-"""Components that admin pages are built from. Each type of block has its own template."""
+"""Components that admin pages are built from. Each type of block has its own template.
+
+Components hold plain text, and the templates escape its HTML. Only `ProblemRow.hint_html` builds
+markup. Templates don't escape invisible characters, so pass untrusted text through `formatting` or
+`printable()` first.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +16,10 @@ from typing import ClassVar, NamedTuple
 from django.utils.html import format_html_join
 
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.glossary import get_legend
+from groupqueue.admin.glossary import LegendEntry, get_legend
 
-GRAPH_WIDTH, GRAPH_HEIGHT = 720, 120
+GRAPH_WIDTH = 720
+GRAPH_HEIGHT = 120
 MAX_PROBLEMS_EXPANDED = 4
 
 
@@ -41,13 +47,14 @@ class Button:
     """The group name, or empty for queue-wide actions. Percent-encoded, because browsers alter
     line endings and control characters in form values."""
     message_id: str = ""
+    """The id of the message to act on, percent-encoded like `group`."""
     queue: str = ""
     """The queue to act on. Defaults to the page's queue."""
     confirmation: str = ""
     """The confirmation prompt, or empty if the action doesn't need one."""
     fields: Sequence[Field] = ()
     hidden: Mapping[str, str] = field(default_factory=dict)
-    """Hidden fields to submit in addition to the queue, group and message."""
+    """Hidden fields to submit in addition to the queue, group and message. See `ActionForm`."""
     is_safe: bool = False
     """Whether the button is harmless, and so isn't styled as dangerous despite its prompt."""
     dialog_id: str = field(
@@ -123,10 +130,11 @@ class Table:
         return any(row.buttons for row in self.rows)
 
     @property
-    def legend(self) -> list[tuple[str, str, str]]:
+    def legend(self) -> list[LegendEntry]:
         """The definitions of the terms that the table uses."""
-        cells = (cell for row in self.rows for cell in row.cells)
-        return get_legend(item.term for items in (self.columns, cells) for item in items)
+        column_terms = [column.term for column in self.columns]
+        cell_terms = [cell.term for row in self.rows for cell in row.cells]
+        return get_legend(column_terms + cell_terms)
 
     @property
     def labelled_rows(self) -> list[tuple[Row, list[tuple[str, Cell]]]]:
@@ -142,7 +150,7 @@ class Table:
         return self._label_cells(self.total) if self.total else []
 
     def _label_cells(self, row: Row) -> list[tuple[str, Cell]]:
-        headings = [column.text for column in self.columns[1:]]
+        headings = [column.text for column in self.columns[1:]]  # The first is for `row.header`.
         if len(headings) != len(row.cells):  # The row shows an error instead of its values.
             headings = [""] * len(row.cells)
         return list(zip(headings, row.cells, strict=True))
@@ -159,7 +167,7 @@ class DefinitionList:
     empty: str = ""
 
     @property
-    def legend(self) -> list[tuple[str, str, str]]:
+    def legend(self) -> list[LegendEntry]:
         """The definitions of the terms that the list uses."""
         return get_legend(cell.term for _label, cell in self.rows)
 
@@ -222,12 +230,14 @@ class Line(NamedTuple):
     label: str
     style: str
     points: str
+    """SVG coordinates from left to right, as in "6.0,120.0 18.0,90.0"."""
 
     @property
     def area(self) -> str:
         """The points of the polygon between the line and the time axis."""
-        points = self.points.split()
-        left, right = (point.partition(",")[0] for point in (points[0], points[-1]))
+        x_values = [point.partition(",")[0] for point in self.points.split()]
+        left = x_values[0]
+        right = x_values[-1]
         return f"{left},{GRAPH_HEIGHT} {self.points} {right},{GRAPH_HEIGHT}"
 
 
@@ -276,7 +286,10 @@ class ProblemRow(NamedTuple):
         parts = self.hint.split("`")
         if len(parts) % 2 == 0:  # An error message can contain an unpaired backtick.
             parts = [self.hint]
-        pairs = zip_longest(parts[::2], parts[1::2], fillvalue="")
+        texts = parts[::2]
+        commands = parts[1::2]
+        pairs = zip_longest(texts, commands, fillvalue="")
+        # Hints may contain untrusted text. format_html_join() escapes both parts of each pair.
         return format_html_join("", "{}<code>{}</code>", pairs)
 
 

@@ -19,9 +19,10 @@ def stream_lines(request: HttpRequest, lines: Iterator[str], name: str) -> Strea
     An error before the first line is raised here. A later one aborts the response, so that the
     browser reports a failed download.
     """
-    chunks = itertools.chain([next(lines, "")], _join_lines(lines))
+    first_line = next(lines, "")
+    chunks = itertools.chain([first_line], _join_lines(lines))
     return StreamingHttpResponse(
-        # Django reads the whole iterator into memory if it is not of the server's kind.
+        # Under ASGI, Django would read a sync iterator into memory before sending anything.
         _iterate_async(chunks) if isinstance(request, ASGIRequest) else chunks,
         content_type="application/jsonl",
         headers={"Content-Disposition": content_disposition_header(True, name)},
@@ -29,6 +30,7 @@ def stream_lines(request: HttpRequest, lines: Iterator[str], name: str) -> Strea
 
 
 def _join_lines(lines: Iterator[str]) -> Iterator[str]:
+    """Join lines into chunks of about CHUNK_SIZE characters."""
     chunk = ""
     try:
         for line in lines:
@@ -37,7 +39,7 @@ def _join_lines(lines: Iterator[str]) -> Iterator[str]:
                 yield chunk
                 chunk = ""
     except Exception:
-        yield chunk  # Its last line describes the failure.
+        yield chunk  # Before an export raises, it yields a line that describes the failure.
         raise
     yield chunk
 

@@ -1,4 +1,16 @@
-"""Apply `SHOW_ERRORS`: hide exception text from users who aren't allowed to see payloads."""
+"""Apply `SHOW_ERRORS`: hide exception text from users who aren't allowed to see payloads.
+
+An exception can quote a payload, as in "KeyError: ann@example.com". Pages don't hide such text
+themselves. They read through a `RedactingQueue`, which copies each result and replaces the
+sensitive fields of the records in it, giving "KeyError: (hidden)".
+
+A field is recognised by its name and its record's type. So a new field that holds exception text
+must be a string with a name in `_ERROR_FIELDS`, or have a case in `_redact_field()`. Strings that
+are items of a list, tuple or dict are never redacted.
+
+A filter such as "error contains ann" would reveal the text through its matches, so
+`reject_error_filters()` forbids such filters.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +40,8 @@ T = TypeVar("T")
 
 log = logging.getLogger("groupqueue")
 
-_ERROR_FIELDS = frozenset({"error", "error_kind", "last_error", "traceback"})
+# Fields that may start with the exception's class, which stays visible.
+_ERROR_FIELDS = frozenset({"error", "error_kind", "last_error"})
 # These reasons are safe to show. Other reasons may contain the text of a `Reject` exception.
 _BUILT_IN_REASONS = frozenset({
     "", "codec", "corrupt", "group", "outage", "payload", "poison", "rejected", "skipped",
@@ -37,14 +50,18 @@ _BUILT_IN_REASONS = frozenset({
 # Audit log entries for these actions include the filter, which may contain exception text.
 _BULK_ACTIONS = ("resume", "resume-many", "redrive", "drop", "export")
 _EXCEPTION_CLASS = re.compile(r"[A-Z]\w*: ", re.ASCII)
+# Matches the key in the error for a reused dedup key. Keys are often built from payload data.
 _DEDUP_KEY = re.compile(r"(?<=\Adedup key ).*(?= was already used by message )", re.DOTALL)
 
 
 def should_redact(queue: str, permissions: Permissions) -> bool:
     """Return whether a queue's exception text must be hidden from the user."""
     config = conf.get_config(queue)
-    sees_payloads = permissions.see_payloads and config.show_payloads is True
-    return config.show_errors is not True and not sees_payloads
+    # Compare with True, because either setting can also be a function that redacts.
+    if config.show_errors is True:
+        return False
+    sees_full_payloads = permissions.see_payloads and config.show_payloads is True
+    return not sees_full_payloads
 
 
 def reject_error_filters(queue: str, permissions: Permissions, params: Mapping[str, str]) -> None:
@@ -69,48 +86,68 @@ class RedactingQueue(PartialQueue):
         return cast("T", self._redact(super().run(flow)))
 
     def _redact(self, value: Any) -> Any:
+        """Return a copy of a result in which the records, at any depth, are redacted."""
+        # A stored message has no exception text. SHOW_PAYLOADS applies to its content instead.
         if isinstance(value, str | int | float | StoredMessage):
             return value
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
+            # replace() only accepts the fields that __init__() takes.
             names = [field.name for field in dataclasses.fields(value) if field.init]
             fields = {name: self._redact_field(value, name) for name in names}
             return dataclasses.replace(value, **fields)
-        if hasattr(value, "_fields"):
+        if hasattr(value, "_fields"):  # A named tuple.
             return value._make(self._redact_field(value, name) for name in value._fields)
+        # Match exact types, because the copy of a subclass such as Counter would lose its type.
         if type(value) is dict:
             return {key: self._redact(item) for key, item in value.items()}
-        return type(value)(map(self._redact, value)) if type(value) in (list, tuple) else value
+        if type(value) in (list, tuple):
+            items = [self._redact(item) for item in value]
+            return items if isinstance(value, list) else tuple(items)
+        return value
 
-    def _redact_field(self, owner: Any, name: str) -> Any:
-        value = getattr(owner, name)
-        if not (value and isinstance(value, str)):
+    def _redact_field(self, record: Any, name: str) -> Any:
+        """Return the value that the user may see for one field of a record."""
+        value = getattr(record, name)
+        if not isinstance(value, str):
             return self._redact(value)
-        match owner, name:
-            case Explanation(group=view), "reason":
-                reason = self._redact_field(view, "held_reason")
-                return value.replace(view.held_reason, reason)
-            case (GroupView(state="halted"), "held_reason") | (
-                DeadLetter() | HaltFilter() | DeadLetterFilter(),
-                "reason",
-            ):
+        if not value:
+            return value
+        match record, name:
+            case Explanation(group=group), "reason":
+                # This is groupqueue's own sentence, but it may quote why the group was halted.
+                visible_reason = self._redact_field(group, "held_reason")
+                return value.replace(group.held_reason, visible_reason)
+            case GroupView(state="halted"), "held_reason":
+                # The reason for a pause is written by an operator, so it stays visible.
+                is_sensitive = value not in _BUILT_IN_REASONS
+            case DeadLetter() | HaltFilter() | DeadLetterFilter(), "reason":
+                # The filters are those of bulk jobs, which other users may have submitted.
                 is_sensitive = value not in _BUILT_IN_REASONS
             case OutboxRow(), "rejection":
-                text, has_key = _DEDUP_KEY.subn(lambda _match: _("(hidden)"), value)
-                return text if has_key else self._redact_text(value, keep_class=False)
+                if _DEDUP_KEY.search(value):  # The rest of this error is safe to show.
+                    return _DEDUP_KEY.sub(lambda _match: _("(hidden)"), value)
+                is_sensitive = True
             case Action(action=action), "detail":
+                # describe_filter() formats text with repr(), so a detail without a single quote
+                # contains no text from the filter.
                 is_sensitive = action in _BULK_ACTIONS and "'" in value
             case _:
-                is_sensitive = name in _ERROR_FIELDS
+                is_sensitive = name in _ERROR_FIELDS or name == "traceback"
         if not is_sensitive:
             return value
-        return self._redact_text(value, keep_class=name in ("error", "error_kind", "last_error"))
+        return self._redact_text(value, keep_class=name in _ERROR_FIELDS)
 
     def _redact_text(self, text: str, *, keep_class: bool) -> str:
-        if callable(show := conf.get_config(self.name).show_errors):
+        """Apply the SHOW_ERRORS function. Hide the text if there is none, or it returns no text."""
+        show_errors = conf.get_config(self.name).show_errors
+        if callable(show_errors):
             try:
-                if isinstance(redacted := show(text), str) and redacted.strip():
+                redacted = show_errors(text)
+                if isinstance(redacted, str) and redacted.strip():
                     return redacted
             except Exception:
                 log.exception("SHOW_ERRORS raised an exception; hiding the error")
-        match = _EXCEPTION_CLASS.match(text) if keep_class else None
-        return (match[0] if match else "") + _("(hidden)")
+        class_prefix = _EXCEPTION_CLASS.match(text)
+        if keep_class and class_prefix:
+            return class_prefix.group() + _("(hidden)")
+        return _("(hidden)")

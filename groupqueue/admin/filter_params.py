@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from urllib.parse import urlencode
 
@@ -18,28 +18,36 @@ from groupqueue.exceptions import InvalidArgument
 
 
 def parse_dead_letter_filter(params: Mapping[str, str]) -> DeadLetterFilter:
-    """Build a filter from form data. Raise InvalidArgument if a date is invalid."""
+    """Build a filter from form data. Raise InvalidArgument if a date is invalid.
+
+    A bulk action either lists its dead letters in `entry`, or adds a cutoff to the user's filter:
+    `upto` (the newest entry ids when the page was loaded) or `before` (a timestamp).
+    """
     if "entry" in params:
         return DeadLetterFilter(entries=params["entry"].split(","))
     values = get_filter_params(params)
-    days = {name: _parse_day(values.pop(name)) for name in ("since", "until") if name in values}
-    until = days.get("until")
-    if until and until.date() == datetime.date.max:  # There is no next day, or later dead letter.
-        until = None
+    first_day = values.pop("since", None)
+    last_day = values.pop("until", None)
     selection = DeadLetterFilter(
         **values,
-        since=days.get("since"),
-        until=until and until + datetime.timedelta(days=1),
+        since=_parse_day(first_day) if first_day else None,
+        until=_parse_end_of_day(last_day) if last_day else None,
         cutoff=params.get("upto"),
     )
-    cutoff = params.get("before", "")
-    return selection.before(_parse_cutoff(cutoff)) if cutoff else selection
+    if before := params.get("before"):
+        return selection.before(_parse_cutoff(before))
+    return selection
 
 
 def get_filter_params(params: Mapping[str, str]) -> dict[str, str]:
-    """Return the filter parameters that aren't blank."""
-    names = ("topic", "error", "reason", "group", "since", "until")
-    return {name: params[name].strip() for name in names if params.get(name, "").strip()}
+    """Return the parameters of the dead letter filter that aren't blank."""
+    return get_nonblank(params, ("topic", "error", "reason", "group", "since", "until"))
+
+
+def get_nonblank(params: Mapping[str, str], names: Iterable[str]) -> dict[str, str]:
+    """Return the named parameters that aren't blank, stripped of surrounding whitespace."""
+    values = {name: params.get(name, "").strip() for name in names}
+    return {name: value for name, value in values.items() if value}
 
 
 def encode_halt_filter(selection: HaltFilter) -> str:
@@ -62,11 +70,20 @@ def parse_halt_filter(params: Mapping[str, str]) -> HaltFilter:
 
 def _parse_cutoff(text: str) -> datetime.datetime:
     with contextlib.suppress(ValueError):
-        if timezone.is_aware(cutoff := datetime.datetime.fromisoformat(text)):
+        cutoff = datetime.datetime.fromisoformat(text)
+        if timezone.is_aware(cutoff):
             return cutoff
     raise InvalidArgument(
         _("The form's timestamp is missing or invalid. Reload the page and try again.")
     )
+
+
+def _parse_end_of_day(text: str) -> datetime.datetime | None:
+    """Return the start of the next day, or None (no limit) for the last possible date."""
+    start = _parse_day(text)
+    if start.date() == datetime.date.max:
+        return None
+    return start + datetime.timedelta(days=1)
 
 
 def _parse_day(text: str) -> datetime.datetime:

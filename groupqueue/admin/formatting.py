@@ -62,7 +62,9 @@ def count(number: float, *, link: str = "", warn: bool = False) -> Cell:
 
 def progress(done: float, total: float | None, text: str = "") -> Cell:
     """Return a cell for a task's progress, with a bar if the total is known."""
-    amounts = " / ".join(format_number(round(n, 2)) for n in (done, total) if n is not None)
+    amounts = format_number(round(done, 2))
+    if total is not None:
+        amounts += f" / {format_number(round(total, 2))}"
     percent = int(100 * min(1, done / total)) if total else None
     return Cell(f"{amounts} {printable(text)}".rstrip(), percent=percent)
 
@@ -70,7 +72,8 @@ def progress(done: float, total: float | None, text: str = "") -> Cell:
 def duration(seconds: float, *, warn: bool = False) -> Cell:
     """Return a cell for a duration, with the exact number of seconds as its tooltip."""
     exact = _("%(seconds)s s") % {"seconds": number_format(seconds, 3, force_grouping=True)}
-    return Cell(format_duration(seconds), exact, "number", "badge warning" if warn else "")
+    badge = "badge warning" if warn else ""
+    return Cell(format_duration(seconds), title=exact, style="number", badge=badge)
 
 
 def optional_duration(seconds: float) -> Cell:
@@ -104,6 +107,7 @@ def ago(then: datetime.datetime | None) -> Cell:
 
 def identifier(text: str, *, link: str = "") -> Cell:
     """Return a cell for a truncated identifier, with the full value as its tooltip."""
+    # A name that consists of whitespace would be invisible without quotes.
     escaped = repr(text) if text.isspace() else printable(text)
     return Cell(truncate(escaped, MAX_ID_LENGTH), escaped, "identifier", link=link)
 
@@ -111,7 +115,8 @@ def identifier(text: str, *, link: str = "") -> Cell:
 def message_id(text: str, *, link: str = "") -> Cell:
     """Return a cell that shows the end of a message id. The full id can be copied.
 
-    The start of an id is a timestamp, which is the same for messages published together.
+    The start of an id is a timestamp, which is the same for messages published together. The
+    "message-id" style hides that part.
     """
     cell = identifier(text, link=link)
     return replace(cell, style="message-id") if len(text) == MESSAGE_ID_LENGTH else cell
@@ -130,13 +135,11 @@ def escape_lines(text: str) -> str:
 
 def plain(text: str) -> Cell:
     """Return a cell for short text, or a dash if it is empty."""
+    if not text:
+        return Cell(EMPTY_VALUE, style="quiet")
     escaped = printable(text)
     short = truncate(escaped, MAX_ID_LENGTH)
-    return (
-        Cell(short, "" if short == escaped else escaped)
-        if text
-        else Cell(EMPTY_VALUE, style="quiet")
-    )
+    return Cell(short, title="" if short == escaped else escaped)
 
 
 def format_number(number: float) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import pgettext_lazy
@@ -36,9 +37,19 @@ GLOSSARY = {
 """The label and the definition of each term."""
 
 
-def get_legend(terms: Iterable[str]) -> list[tuple[str, str, str]]:
+class LegendEntry(NamedTuple):
+    """A term that is defined below a block."""
+
+    term: str
+    label: str
+    definition: str
+
+
+def get_legend(terms: Iterable[str]) -> list[LegendEntry]:
     """Return the given terms with their labels and definitions, in the glossary's order."""
     used = set(terms)
     return [
-        (term, str(label), str(text)) for term, (label, text) in GLOSSARY.items() if term in used
+        LegendEntry(term, str(label), str(text))
+        for term, (label, text) in GLOSSARY.items()
+        if term in used
     ]

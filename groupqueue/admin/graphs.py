@@ -6,6 +6,7 @@ import datetime
 import itertools
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from django.utils import timezone
 from django.utils.translation import gettext as _
@@ -30,8 +31,23 @@ from groupqueue.common.time_formats import format_exact_time
 from groupqueue.core.inspection.trends import read_counts
 from groupqueue.core.topic_statistics import percentile
 
-Series = tuple[str, str, Sequence[float]]
-"""The CSS name and the label of a line, and its value in each interval."""
+TIME_TICKS = 4
+
+
+class Series(NamedTuple):
+    """The data of one line in a graph."""
+
+    style: str
+    """Selects the line's colour in the stylesheet."""
+    label: str
+    values: Sequence[float]
+    """The value in each interval, oldest first."""
+
+
+class _Period(NamedTuple):
+    complete_intervals: int
+    interval_minutes: int
+    unit: str
 
 
 def get_hours(context: PageContext) -> int:
@@ -44,56 +60,56 @@ def trend_graph(context: PageContext, page: str, *, index: int = 0) -> Graph:
 
     Published messages have their own axis, because a burst would flatten the other lines.
     """
-    queue, (rows, step, unit) = context.queue, _get_range(context)
-    # The current interval is incomplete.
-    minutes = queue.run(read_counts(queue.shards, rows + 1, step, queue.skipped))[:-1]
-
-    def series(field: str, label: str) -> Series:
-        return field, label, [getattr(minute, field) for minute in minutes]
-
+    queue = context.queue
+    period = _get_period(context)
+    # Read one extra interval, because the current interval is incomplete and isn't shown.
+    count = period.complete_intervals + 1
+    counts = queue.run(read_counts(queue.shards, count, period.interval_minutes, queue.skipped))
+    intervals = counts[:-1]
+    handled = Series("finished", _("Handled"), [item.finished for item in intervals])
+    failed = Series("failed", _("Failed"), [item.failed for item in intervals])
+    published = Series("published", _("Published"), [item.published for item in intervals])
+    backlog = Series("backlog", _("Backlog"), [item.backlog for item in intervals])
     plots = [
-        (unit, [series("finished", _("Handled")), series("failed", _("Failed"))]),
-        (unit, [series("published", _("Published"))]),
-        (_("estimated, with scheduled messages"), [series("backlog", _("Backlog"))]),
+        (period.unit, [handled, failed]),
+        (period.unit, [published]),
+        (_("estimated, with scheduled messages"), [backlog]),
     ]
     caption = _("Activity of %(queue)s") % {"queue": context.queue_name}
-    times = [minute.at for minute in minutes]
+    times = [item.at for item in intervals]
     url = partial(context.url, page)
-    if "sort" in context.params:
+    if "sort" in context.params:  # Changing the period keeps the order of the topics table.
         url = partial(url, sort=context.params["sort"])
     return _graph(context, f"trend-{index}", caption, times, plots, url=url)
 
 
 def topic_graph(context: PageContext, details: TopicDetails) -> Graph:
     """Return a graph of a topic's outcomes and durations in the last hour or 24 hours."""
-    rows, step, unit = _get_range(context)
-    intervals = details.get_intervals(rows, step)
+    period = _get_period(context)
+    intervals = details.get_intervals(period.complete_intervals, period.interval_minutes)
     stats = intervals.values()
 
     def durations(quantile: float) -> list[float]:
         return [round(1000 * percentile(item, quantile), 1) for item in stats]
 
-    outcomes: list[Series] = [
-        ("finished", _("Handled"), [item["handled"] for item in stats]),
-        ("failed", _("Failed"), [item["failed"] for item in stats]),
-    ]
-    latencies: list[Series] = [
-        ("published", _("Median (ms)"), durations(0.5)),
-        ("backlog", _("p95 (ms)"), durations(0.95)),
-    ]
-    plots, url = (
-        [(unit, outcomes), ("", latencies)],
-        partial(context.url, "topic", topic=details.name),
-    )
+    handled = Series("finished", _("Handled"), [item["handled"] for item in stats])
+    failed = Series("failed", _("Failed"), [item["failed"] for item in stats])
+    # The durations reuse the colours of two lines that only the queue's graph has.
+    median = Series("published", _("Median (ms)"), durations(0.5))
+    p95 = Series("backlog", _("p95 (ms)"), durations(0.95))
+    plots = [(period.unit, [handled, failed]), ("", [median, p95])]
+    url = partial(context.url, "topic", topic=details.name)
     return _graph(context, "trend", _("Activity"), list(intervals), plots, url=url)
 
 
-def _get_range(context: PageContext) -> tuple[int, int, str]:
-    """Return the number of complete intervals to show, their length in minutes and their unit."""
+def _get_period(context: PageContext) -> _Period:
     if get_hours(context) == 1:
-        return 59, 1, _("per minute")
-    unit = _("per %(minutes)s minutes") % {"minutes": DAY_STEP_MINUTES}
-    return 24 * 60 // DAY_STEP_MINUTES, DAY_STEP_MINUTES, unit
+        return _Period(complete_intervals=59, interval_minutes=1, unit=_("per minute"))
+    return _Period(
+        complete_intervals=24 * 60 // DAY_STEP_MINUTES,
+        interval_minutes=DAY_STEP_MINUTES,
+        unit=_("per %(minutes)s minutes") % {"minutes": DAY_STEP_MINUTES},
+    )
 
 
 def _graph(
@@ -105,18 +121,21 @@ def _graph(
     *,
     url: Callable[..., str],
 ) -> Graph:
-    hours = str(get_hours(context))
+    """Build a graph from (title, lines) pairs. `url(hours=…)` links to another period."""
+    hours = get_hours(context)
+    tick_minutes = hours * 60 // TIME_TICKS
     table = _table(name, times, [line for _title, lines in plots for line in lines])
     return Graph(
         id=name,
         caption=caption,
         ranges=[
-            Tab(label, f"{url(hours=value)}#{name}", value == hours)
-            for value, label in (("1", _("1 hour")), ("24", _("24 hours")))
+            Tab(_("1 hour"), f"{url(hours='1')}#{name}", is_current=hours == 1),
+            Tab(_("24 hours"), f"{url(hours='24')}#{name}", is_current=hours == 24),
         ],
-        plots=list(itertools.starmap(_plot, plots)),
+        plots=[_plot(title, lines) for title, lines in plots],
+        # The graph starts with the oldest interval, whereas the table starts with the newest.
         intervals=[
-            (_time_tick(time, 15 * int(hours)), _tooltip(row, table.columns))
+            (_time_tick(time, tick_minutes), _tooltip(row, table.columns))
             for time, row in zip(times, reversed(table.rows), strict=True)
         ],
         time_label=_("Times are in %(zone)s") % {"zone": timezone.get_current_timezone_name()},
@@ -125,11 +144,11 @@ def _graph(
 
 
 def _plot(title: str, lines: Sequence[Series]) -> Plot:
-    top = _axis_maximum(max(max(values) for _style, _label, values in lines))
+    top = _axis_maximum(max(max(line.values) for line in lines))
     return Plot(
         title,
         [formatting.format_number(value) for value in (top, top // 2, 0)],
-        [Line(label, style, _points(values, top)) for style, label, values in lines],
+        [Line(line.label, line.style, _points(line.values, top)) for line in lines],
     )
 
 
@@ -140,16 +159,20 @@ def _axis_maximum(peak: float) -> int:
 
 
 def _points(values: Sequence[float], top: int) -> str:
-    step = GRAPH_WIDTH / len(values)
-    return " ".join(
-        f"{(index + 0.5) * step:.1f},{GRAPH_HEIGHT * (1 - value / top):.1f}"
-        for index, value in enumerate(values)
-    )
+    """Return the SVG coordinates of a line, on an axis from 0 to `top`."""
+    interval_width = GRAPH_WIDTH / len(values)
+    points = []
+    for index, value in enumerate(values):
+        x = (index + 0.5) * interval_width  # The middle of the interval.
+        y = GRAPH_HEIGHT * (1 - value / top)  # In SVG, y grows downwards.
+        points.append(f"{x:.1f},{y:.1f}")
+    return " ".join(points)
 
 
 def _time_tick(time: datetime.datetime, tick_minutes: int) -> str:
     local = timezone.localtime(time)
-    return "" if (local.hour * 60 + local.minute) % tick_minutes else f"{local:%H:%M}"
+    minute_of_day = local.hour * 60 + local.minute
+    return f"{local:%H:%M}" if minute_of_day % tick_minutes == 0 else ""
 
 
 def _tooltip(row: Row, columns: Sequence[Column]) -> str:
@@ -161,14 +184,14 @@ def _table(name: str, times: Sequence[datetime.datetime], lines: Sequence[Series
     rows = [
         Row(
             Cell(f"{timezone.localtime(time):%H:%M %Z}", format_exact_time(time)),
-            [formatting.count(values[index]) for _style, _label, values in lines],
+            [formatting.count(line.values[index]) for line in lines],
         )
         for index, time in enumerate(times)
     ]
     return Table(
         id=f"{name}-table",
         caption=_("Data table"),
-        columns=(Column(_("Time")), *(numeric(label) for _style, label, _values in lines)),
+        columns=(Column(_("Time")), *(numeric(line.label) for line in lines)),
         rows=rows[::-1],
         is_compact=True,
     )

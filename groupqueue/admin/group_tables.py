@@ -22,7 +22,10 @@ from groupqueue.core.text_formatting import printable
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Listing:
-    """The definition of a group table: its caption and extra columns."""
+    """The definition of a group table: its caption and extra columns.
+
+    The texts are functions, so that they are translated into the language of each request.
+    """
 
     id: str
     caption: Callable[[], str]
@@ -46,23 +49,21 @@ def groups_table(
     `total` includes groups that aren't shown. `hidden` holds hidden form fields that are submitted
     with each row's actions.
     """
-    rows = [
-        Row(
-            name_cell(group, context),
-            (
-                Cell(str(group.tier), style="number"),
-                state_cell(group),
-                formatting.count(group.depth),
-                *listing.cells(group, now),
-                formatting.long_text(group.last_error),
-            ),
-            [replace(button, hidden=hidden or {}) for button in group_buttons(group)]
-            if context.permissions.act
-            else (),
+    rows = []
+    for group in groups:
+        cells = (
+            Cell(str(group.tier), style="number"),
+            state_cell(group),
+            formatting.count(group.depth),
+            *listing.cells(group, now),
+            formatting.long_text(group.last_error),
         )
-        for group in groups
-    ]
-    note = empty = ""
+        buttons = []
+        if context.permissions.act:
+            buttons = [replace(button, hidden=hidden or {}) for button in group_buttons(group)]
+        rows.append(Row(name_cell(group, context), cells, buttons))
+    note = ""
+    empty = ""
     if total > len(groups):
         note = _("Showing %(shown)s of %(total)s groups.") % {
             "shown": formatting.format_number(len(groups)),
@@ -118,6 +119,7 @@ def state_cell(group: GroupView) -> Cell:
             badge="badge paused",
             term="leased",
         )
+    # A group that waits for a paused topic is stored as parked, but only an operator ends the wait.
     state = "paused" if group.state == "parked" and group.paused_topic else group.state
     text, definition = map(str, GLOSSARY[state])
     if group.rate:
@@ -212,25 +214,43 @@ def rate_field() -> Field:
 
 def group_buttons(group: GroupView) -> Sequence[Button]:
     """Return the action buttons for a group's table row."""
-    encoded = quote(group.group, safe="")
+    if not is_held(group):
+        return (pause_button(group),)
+    if can_skip(group):
+        return (resume_button(group), skip_button(group))
+    return (resume_button(group),)
+
+
+def is_held(group: GroupView) -> bool:
+    """Return whether a group is paused or halted, or will be paused when its lease ends."""
+    return group.held_since is not None or group.state in ("paused", "halted")
+
+
+def can_skip(group: GroupView) -> bool:
+    """Return whether a group is held, and has a first message that isn't being handled."""
+    return is_held(group) and bool(group.head_id) and group.state != "leased"
+
+
+def pause_button(group: GroupView) -> Button:
+    """Return the button that pauses a group without asking for confirmation."""
     name = formatting.identifier(group.group).text
-    if group.held_since is None and group.state not in ("paused", "halted"):
-        pause = Button(
-            action="pause",
-            label=_("Pause"),
-            description=_("Pause group %(group)s") % {"group": name},
-            group=encoded,
-        )
-        return (pause,)
-    resume = Button(
+    return Button(
+        action="pause",
+        label=_("Pause"),
+        description=_("Pause group %(group)s") % {"group": name},
+        group=quote(group.group, safe=""),
+    )
+
+
+def resume_button(group: GroupView) -> Button:
+    """Return the button that resumes a paused or halted group."""
+    name = formatting.identifier(group.group).text
+    return Button(
         action="resume",
         label=_("Resume"),
         description=_("Resume group %(group)s") % {"group": name},
-        group=encoded,
+        group=quote(group.group, safe=""),
     )
-    if group.state == "leased" or not group.head_id:
-        return (resume,)
-    return (resume, skip_button(group))
 
 
 def retry_button(group: str, hidden: Mapping[str, str]) -> Button:

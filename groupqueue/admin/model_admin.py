@@ -1,4 +1,13 @@
-"""The ModelAdmin for queues: URLs, views and permission checks."""
+"""The ModelAdmin for queues: URLs, views and permission checks.
+
+Access is checked in three places:
+
+- `_wrap_view()` requires the view permission for every URL.
+- `_handle_action()` requires the permission of the posted action. Pages also omit the buttons that
+  the user can't use, but that protects nothing.
+- `_get_page_context()` gives a page the user's permissions, and a queue that redacts exception text
+  if necessary. That queue doesn't hide payloads, so pages must show them with `payload_display`.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +61,8 @@ if TYPE_CHECKING:
 else:
     _ModelAdmin = admin.ModelAdmin
 
-# These pages showed a single message if they were given its id in this parameter.
+# Links from version 0.1 may pass a message's id to one of these pages, in the parameter named
+# here. Such links are redirected to the message's own page.
 _FORMER_MESSAGE_PAGES = {"outbox": "id", "group": "follow"}
 
 
@@ -83,12 +93,7 @@ class GroupQueueAdmin(_ModelAdmin):
     def has_view_permission(self, request: HttpRequest, obj: GroupQueue | None = None) -> bool:
         """Return whether the user has the view permission or any action permission."""
         permissions = self.get_user_permissions(request)
-        return (
-            super().has_view_permission(request, obj)
-            or permissions.act
-            or permissions.act_in_bulk
-            or permissions.edit_payloads
-        )
+        return super().has_view_permission(request, obj) or permissions.allows_any_action
 
     def has_manage_permission(self, request: HttpRequest) -> bool:
         """Return whether the user can perform all actions. Payload access is checked separately."""
@@ -96,13 +101,15 @@ class GroupQueueAdmin(_ModelAdmin):
 
     def get_user_permissions(self, request: HttpRequest) -> Permissions:
         """Return the user's action and payload permissions."""
-        is_manager, has_perm = self.has_manage_permission(request), request.user.has_perm
+        has_perm = request.user.has_perm
+        is_manager = self.has_manage_permission(request)
+        see_payloads = has_perm("groupqueue.see_payloads")
         return Permissions(
-            see_payloads=has_perm("groupqueue.see_payloads"),
+            see_payloads=see_payloads,
             act=is_manager or has_perm("groupqueue.act_on_groups"),
             act_in_bulk=is_manager or has_perm("groupqueue.act_in_bulk"),
-            edit_payloads=has_perm("groupqueue.edit_payloads")
-            and has_perm("groupqueue.see_payloads"),
+            # The editor displays the payload.
+            edit_payloads=has_perm("groupqueue.edit_payloads") and see_payloads,
         )
 
     def get_urls(self) -> list[URLPattern]:
@@ -135,10 +142,10 @@ class GroupQueueAdmin(_ModelAdmin):
     def page_view(
         self, request: HttpRequest, page: str, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Render a page.
+        """Render a page, or the landing page if `page` is empty.
 
         With `part=live`, render only the auto-refreshed fragment, with status 503 if Redis is
-        unavailable.
+        unavailable. Some pages also support `format=json`, or `format=jsonl` for a download.
         """
         is_fragment = request.GET.get("part") == "live"
         try:
@@ -147,22 +154,23 @@ class GroupQueueAdmin(_ModelAdmin):
             if is_fragment:
                 raise Http404(str(error)) from error
             return self._render_page(request, {"misconfigured": str(error)}, extra_context)
-        page = page or (OVERVIEW if len(queues) > 1 else DASHBOARD)
+        if not page:
+            page = OVERVIEW if len(queues) > 1 else DASHBOARD
         if page not in PAGES:
             raise Http404(f"Unknown page {page!r}.")
         context = self._get_page_context(request, _get_queue_name(request, queues))
-        if (name := PAGES[page].required_param) and not context.params.get(name):
-            raise Http404(f"The {name!r} parameter is required.")
-        if (read := PAGES[page].get_json) and request.GET.get("format") == "json":
-            return _json_response(partial(read, context))
-        if page in _FORMER_MESSAGE_PAGES and (
-            message_id := context.params.get(_FORMER_MESSAGE_PAGES[page])
-        ):
-            group = context.params.get("group", "")
-            return HttpResponseRedirect(context.url("message", id=message_id, group=group))
-        if (export := PAGES[page].export) and request.GET.get("format") == "jsonl":
+        definition = PAGES[page]
+        if definition.required_param and not context.params.get(definition.required_param):
+            raise Http404(f"The {definition.required_param!r} parameter is required.")
+
+        if definition.get_json and request.GET.get("format") == "json":
+            return _json_response(definition.get_json, context)
+        if message_url := _get_message_redirect_url(page, context):
+            return HttpResponseRedirect(message_url)
+        if definition.export and request.GET.get("format") == "jsonl":
             # ModelAdmin's views are declared to return HttpResponse, but may stream.
-            return cast(HttpResponse, self._download(request, export, context, page))
+            return cast(HttpResponse, self._download(request, definition.export, context, page))
+
         live = get_live_context(page, context)
         if is_fragment:
             status = HTTPStatus.OK if live["is_available"] else HTTPStatus.SERVICE_UNAVAILABLE
@@ -213,47 +221,66 @@ class GroupQueueAdmin(_ModelAdmin):
         """Perform a queue-wide action and redirect back."""
         return self._handle_action(request, QUEUE_ACTIONS, action)
 
-    def _handle_action(self, request: HttpRequest, actions: Actions, action: str) -> HttpResponse:
+    def _handle_action(self, request: HttpRequest, actions: Actions, name: str) -> HttpResponse:
+        """Check the user's permissions and the form's queue and group, then perform the action."""
         permissions = self.get_user_permissions(request)
-        if not (permissions.act or permissions.act_in_bulk or permissions.edit_payloads):
+        if not permissions.allows_any_action:
             raise PermissionDenied
         if request.method != "POST":
             return HttpResponseNotAllowed(["POST"])
-        if action not in actions:
-            raise Http404(f"Unknown action {action!r}.")
-        if not getattr(permissions, actions[action].permission):
+        if name not in actions:
+            raise Http404(f"Unknown action {name!r}.")
+        action = actions[name]
+        if not getattr(permissions, action.permission):
             raise PermissionDenied
-        form, queue = ActionForm(request.POST.dict()), request.POST.get("queue", "")
-        group = form.group if actions is GROUP_ACTIONS else ""
-        if actions is GROUP_ACTIONS and not group:
+
+        form = ActionForm(request.POST.dict())
+        is_group_action = actions is GROUP_ACTIONS
+        if is_group_action and not form.group:
             return HttpResponseBadRequest("A group is required.", content_type="text/plain")
-        if queue not in conf.configured_queues():
-            raise Http404(f"Unknown queue {queue!r}.")
-        reject_error_filters(queue, permissions, dict(parse_qsl(form.get_text("wanted"))))
-        if action == "edit" and form.get_text("step"):
-            return self._render_draft(request, form, queue)
+        if form.queue not in conf.configured_queues():
+            raise Http404(f"Unknown queue {form.queue!r}.")
+        # Like a page, a bulk job reveals how many errors match its filter.
+        job_filter = dict(parse_qsl(form.get_text("wanted")))
+        reject_error_filters(form.queue, permissions, job_filter)
+
+        target = f"{form.queue}/{printable(form.group)}" if is_group_action else form.queue
+        return self._submit_form(request, name, action, form, target)
+
+    def _submit_form(
+        self, request: HttpRequest, name: str, action: AdminAction, form: ActionForm, target: str
+    ) -> HttpResponse:
+        """Perform a permitted action, and respond with the next page.
+
+        `target` identifies the queue or group in Django's admin log. `entry_view()` parses it.
+        """
+        is_edit = name == "edit"
+        if is_edit and form.get_text("step"):  # "Review changes" and "Keep editing" save nothing.
+            return self._render_draft(request, form)
         context = ActionContext(
-            queue=get_queue(queue, fail_fast=True),
-            name=action,
+            queue=get_queue(form.queue, fail_fast=True),
+            name=name,
             user=request.user.get_username(),
             source="admin",
             reason=form.get_text("why"),
         )
-        result = self._run_action(request, actions[action], context, form)
-        message_id = ""
+        result = self._run_action(request, action, context, form)
+        followed_id = ""
         if result and result.succeeded:
-            name = f"{queue}/{printable(group)}" if group else queue
-            self.log_change(request, GroupQueue(name=name), result.text)
-            if actions[action].follows_message:
-                message_id = result.data.get("id", form.message_id)
-        elif action == "edit" and (result is None or result.outcome == "changed"):
-            return self._render_draft(request, form, queue)
-        return self._redirect_back(form, queue, message_id)
+            self.log_change(request, GroupQueue(name=target), result.text)
+            if action.follows_message:
+                followed_id = result.data.get("id", form.message_id)
+        elif is_edit and (result is None or result.outcome == "changed"):
+            # Saving raised an error, or someone else has changed the payload. The user can try
+            # again, but a redirect would discard the draft.
+            return self._render_draft(request, form)
+        return self._redirect_back(form, followed_id)
 
-    def _render_draft(self, request: HttpRequest, form: ActionForm, queue: str) -> HttpResponse:
+    def _render_draft(self, request: HttpRequest, form: ActionForm) -> HttpResponse:
         """Show the edit page with the submitted payload, for the user to review or correct."""
         params = {"group": form.group, "message": form.message_id}
-        context = replace(self._get_page_context(request, queue), params=params, draft=form.data)
+        context = self._get_page_context(request, form.queue)
+        context = replace(context, params=params, draft=form.data)
         page = get_live_context("edit", context) | get_layout_context("edit", context)
         return self._render_page(request, page, None)
 
@@ -275,24 +302,43 @@ class GroupQueueAdmin(_ModelAdmin):
             self.message_user(request, printable(str(error)), messages.ERROR)
             return None
         level = messages.SUCCESS if result.succeeded else messages.WARNING
-        text, message_id = result.text, result.data.get("id") or form.message_id
-        if action.links_message and message_id.isalnum() and message_id in text:
-            before, _id, after = text.partition(message_id)
-            url = self._page_url(context.queue.name, "message", id=message_id)
-            text = format_html('{}<a href="{}">{}</a>{}', before, url, message_id, after)
+        text = result.text
+        if action.links_message:
+            message_id = result.data.get("id") or form.message_id
+            text = self._link_message_id(text, context.queue.name, message_id)
         self.message_user(request, text, level)
         for warning in result.warnings:
             self.message_user(request, warning, messages.WARNING)
         return result
 
-    def _redirect_back(self, form: ActionForm, queue: str, message_id: str) -> HttpResponse:
+    def _link_message_id(self, text: str, queue: str, message_id: str) -> str:
+        """Link the first occurrence of a message's id in untrusted text to the message's page.
+
+        The result is either escaped HTML that is marked as safe, or the unchanged text, which the
+        template will escape.
+        """
+        is_linkable = message_id.isalnum()  # False for an empty id, and for some corrupt ids.
+        if not is_linkable or message_id not in text:
+            return text
+        before, _id, after = text.partition(message_id)
+        url = self._page_url(queue, "message", id=message_id)
+        return format_html('{}<a href="{}">{}</a>{}', before, url, message_id, after)
+
+    def _redirect_back(self, form: ActionForm, followed_id: str) -> HttpResponse:
+        """Redirect to the page that the form's `back` field names.
+
+        The field is never used as a URL, so a form can't redirect to another site. `followed_id`
+        is the id of the message that the action retried or created, if any. With `follow=1`, a
+        page refreshes every second, so that the user sees the outcome.
+        """
+        queue = form.queue
         match form.data.get("back"):
-            case "group" if message_id:
-                url = self._page_url(queue, "message", id=message_id, group=form.group, follow="1")
+            case "group" if followed_id:
+                url = self._page_url(queue, "message", id=followed_id, group=form.group, follow="1")
             case "group":
                 url = self._page_url(queue, "group", group=form.group)
-            case "message" if message_id and not form.group:  # The action has created a message.
-                url = self._page_url(queue, "message", id=message_id, follow="1")
+            case "message" if followed_id and not form.group:  # "Run again" created a message.
+                url = self._page_url(queue, "message", id=followed_id, follow="1")
             case "message":
                 group = unquote(form.get_text("back_group"))
                 message_id = form.get_text("back_id")
@@ -308,13 +354,17 @@ class GroupQueueAdmin(_ModelAdmin):
         return HttpResponseRedirect(url)
 
     def _get_page_context(self, request: HttpRequest, queue: str) -> PageContext:
-        params = {name: value for name, value in request.GET.dict().items() if name != "part"}
+        """Return the context for a page. Raise PermissionDenied if it filters by hidden text."""
+        params = request.GET.dict()
+        params.pop("part", None)
         params.pop("queue", None)
-        if "selected" in params:  # Checkboxes.
+        if "selected" in params:  # Each ticked checkbox sends a value, but dict() keeps the last.
             params["selected"] = ",".join(request.GET.getlist("selected"))
         permissions = self.get_user_permissions(request)
         reject_error_filters(queue, permissions, params)
 
+        # A queue object collects the shards that were unavailable, and the page reports them at
+        # the end. So the whole request must use the same object for each queue.
         @cache
         def for_queue(name: str) -> PageContext:
             queue_class = RedactingQueue if should_redact(name, permissions) else PartialQueue
@@ -330,10 +380,12 @@ class GroupQueueAdmin(_ModelAdmin):
         return for_queue(queue)
 
     def _page_url(self, queue: str, page: str, /, **params: str) -> str:
-        names = ("changelist", ()) if page == DASHBOARD else ("page", (page,))
-        url = reverse(
-            f"admin:{_url_name(names[0])}", args=names[1], current_app=self.admin_site.name
-        )
+        site = self.admin_site.name
+        if page == DASHBOARD:
+            url = reverse(f"admin:{_url_name('changelist')}", current_app=site)
+        else:
+            url = reverse(f"admin:{_url_name('page')}", args=[page], current_app=site)
+        # Names and ids from corrupt data may contain bytes that aren't UTF-8.
         return f"{url}?{urlencode({'queue': queue, **params}, errors='surrogateescape')}"
 
     def _wrap_view(self, view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
@@ -350,10 +402,22 @@ class GroupQueueAdmin(_ModelAdmin):
         return self.admin_site.admin_view(wrapper)
 
 
-def _json_response(read: Callable[[], dict[str, Any]]) -> JsonResponse:
-    """Return the result of `read()` as JSON, or a 503 response if the queue can't be read."""
+def _get_message_redirect_url(page: str, context: PageContext) -> str | None:
+    """Return the URL of a message's page, if the request is a version 0.1 link to a message."""
+    if page not in _FORMER_MESSAGE_PAGES:
+        return None
+    message_id = context.params.get(_FORMER_MESSAGE_PAGES[page])
+    if not message_id:
+        return None
+    return context.url("message", id=message_id, group=context.params.get("group", ""))
+
+
+def _json_response(
+    get_json: Callable[[PageContext], dict[str, Any]], context: PageContext
+) -> JsonResponse:
+    """Return a page's data as JSON, or a 503 response if the queue can't be read."""
     try:
-        return JsonResponse(read())
+        return JsonResponse(get_json(context))
     except GroupQueueError as error:
         return JsonResponse({"error": str(error)}, status=HTTPStatus.SERVICE_UNAVAILABLE)
 

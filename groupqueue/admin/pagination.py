@@ -25,9 +25,11 @@ def paginate(
     start = get_start(context, param)
 
     def link(text: str, offset: int) -> Cell:
-        return Cell(text, link=context.url(page, **{**context.params, param: str(offset)}))
+        params = {**context.params, param: str(offset)}
+        return Cell(text, link=context.url(page, **params))
 
     if start:
+        # From past the end of the list, go back to the last page that has rows.
         last_start = max(0, total - 1) // size * size
         previous_start = max(0, min(start - size, last_start))
         table = replace(table, previous_link=link(_("Previous page"), previous_start))

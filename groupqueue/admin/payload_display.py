@@ -40,14 +40,18 @@ def payload_blocks(message: Message, context: PageContext) -> list[Text]:
 
 
 def payload_preview(message: Message, context: PageContext) -> formatting.Cell:
-    """Return a one-line cell with as much of a message's payload as the user may see."""
+    """Return a one-line cell with as much of a message's payload as the user may see.
+
+    The cell's title has a longer version of its text, so the two are equal if the payload fits.
+    """
     data = get_visible_data(message, context)
     if "payload" not in data:
         return formatting.Cell(_("hidden"), style="quiet")
-    if not message.topic:
+    if not message.topic:  # The message couldn't be decoded.
         return formatting.Cell(_("unreadable"), style="quiet")
     text = printable(truncate(format_payload(message.topic, data["payload"]), MAX_PREVIEW_LENGTH))
-    return formatting.Cell(truncate(text, formatting.MAX_TEXT_LENGTH), text, "long-text preview")
+    short_text = truncate(text, formatting.MAX_TEXT_LENGTH)
+    return formatting.Cell(short_text, title=text, style="long-text preview")
 
 
 def format_json(value: object) -> str:

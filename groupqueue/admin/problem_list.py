@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 
 from django.utils.text import capfirst
@@ -23,31 +22,40 @@ def problem_list(
     Further problems of the same kind come last, so that they don't push others out of view.
     """
     labels = {"error": _("Error"), "warning": _("Warning"), "notice": _("Notice")}
-    ranked, seen, hints = [], Counter[tuple[str, str]](), _get_hints()
+    hints = _get_hints()
+    first_rows: list[ProblemRow] = []
+    further_rows: list[ProblemRow] = []
     for context, problems in found:
         queue = Cell(context.queue_name, link=context.url("now")) if len(found) > 1 else None
+        seen_kinds = set()
         for problem in problems:
             row = ProblemRow(
-                problem.level,
-                labels[problem.level],
-                str(capfirst(printable(problem.text))),
-                printable(hints.get(problem.id, problem.hint)),
-                problem.page and context.url(problem.page, **problem.params),
-                queue,
+                level=problem.level,
+                level_label=labels[problem.level],
+                text=str(capfirst(printable(problem.text))),
+                hint=printable(hints.get(problem.id, problem.hint)),
+                link=context.url(problem.page, **problem.params) if problem.page else "",
+                queue=queue,
             )
-            kind = context.queue_name, problem.id
-            ranked.append(((seen[kind] > 0, SEVERITIES.index(problem.level)), row))
-            seen[kind] += 1
+            if problem.id in seen_kinds:
+                further_rows.append(row)
+            else:
+                first_rows.append(row)
+                seen_kinds.add(problem.id)
     empty = _(
         "No problems were found with messages or workers. The servers' settings and the stored data"
         " aren't checked here: run manage.py group_queues doctor."
     )
-    rows = [row for _rank, row in sorted(ranked, key=lambda item: item[0])]
+    rows = _sort_by_severity(first_rows) + _sort_by_severity(further_rows)
     return ProblemList(rows=rows, empty=empty, buttons=buttons)
 
 
+def _sort_by_severity(rows: list[ProblemRow]) -> list[ProblemRow]:
+    return sorted(rows, key=lambda row: SEVERITIES.index(row.level))
+
+
 def _get_hints() -> dict[str, str]:
-    """Return the hints that name a button where those of `doctor` name a command."""
+    """Return hints that name the admin's buttons, for problems whose own hints name commands."""
     return {
         "halted": _("Open Errors to see why. Once it's fixed, choose “Retry one” or “Resume all”."),
         "dead-letters": _("Open Dead letters to see why, then choose “Redrive” or “Delete”."),

@@ -11,17 +11,26 @@ from groupqueue.core.display_names import abbreviate_ungrouped
 from groupqueue.core.inspection.totals import Totals
 from groupqueue.queues import PartialQueue
 
+MAX_PARAM_DIGITS = 9
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Permissions:
     """The permissions that a user has in addition to the view permission."""
 
     see_payloads: bool = False
+    """Whether the user can see payloads, as far as each queue's SHOW_PAYLOADS allows."""
     act: bool = False
     """Whether the user can act on individual groups."""
     act_in_bulk: bool = False
     """Whether the user can run bulk actions, stop queues and delete messages."""
     edit_payloads: bool = False
+    """Whether the user can edit a halted message's payload. Never true without `see_payloads`."""
+
+    @property
+    def allows_any_action(self) -> bool:
+        """Whether the user can perform at least one kind of action."""
+        return self.act or self.act_in_bulk or self.edit_payloads
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,31 +46,44 @@ class PageContext:
     for_queue: Callable[[str], PageContext]
     """Returns the context for another queue in the same request."""
     queue: PartialQueue
-    """The queue, configured to time out quickly and skip unavailable shards."""
+    """The queue, configured to time out quickly and skip unavailable shards, which it lists in
+    `skipped`. It is a `RedactingQueue` if the user mustn't see exception text, so pages must read
+    through this object rather than `get_queue()`."""
     draft: Mapping[str, str] = field(default_factory=dict)
     """The submitted data, if a form is being reviewed or redisplayed."""
     totals: list[Totals] = field(default_factory=list)
-    """The queue's totals, if the page has read them. The tabs then don't read them again."""
+    """A page that reads the queue's totals appends them here, so that the counts on the tabs need
+    no further Redis call. This is a list because the context is frozen."""
 
     def group_cell(self, group: str, message_id: str = "") -> Cell:
         """Return a cell that links to a group's page. Pass `message_id` if the row shows it."""
-        if abbreviate_ungrouped(group, message_id):
-            return formatting.plain("") if message_id else self.message_cell(group, group)
-        return formatting.identifier(group, link=group and self.url("group", group=group))
+        is_ungrouped = bool(abbreviate_ungrouped(group, message_id))
+        if is_ungrouped:
+            # The group is named after its only message. Don't show that id twice in a row.
+            if message_id:
+                return formatting.plain("")
+            return self.message_cell(message_id=group, group=group)
+        link = self.url("group", group=group) if group else ""
+        return formatting.identifier(group, link=link)
 
     def topic_cell(self, name: str) -> Cell:
         """Return a cell that links to the page of a topic or task."""
-        return replace(formatting.plain(name), link=name and self.url("topic", topic=name))
+        link = self.url("topic", topic=name) if name else ""
+        return replace(formatting.plain(name), link=link)
 
     def message_cell(self, message_id: str, group: str, entry: str = "") -> Cell:
-        """Return a cell that links to a message's page. `entry` is that of a dead letter."""
-        params = {"id": message_id, "group": group, "entry": entry}
-        link = self.url("message", **{name: value for name, value in params.items() if value})
-        if not message_id.isalnum():  # A corrupt id may not survive the trip through a URL.
-            link = entry and self.url("letter", entry=entry)
+        """Return a cell that links to a message's page. For a dead letter, pass its entry id."""
+        if message_id.isalnum():
+            params = {"id": message_id, "group": group, "entry": entry}
+            link = self.url("message", **{name: value for name, value in params.items() if value})
+        else:
+            # A URL may not preserve a corrupt id, but a dead letter can be found by its entry.
+            link = self.url("letter", entry=entry) if entry else ""
         return formatting.message_id(message_id, link=link)
 
     def get_int(self, name: str, default: int, *, maximum: int) -> int:
         """Return an integer query parameter, or `default` if it is missing or invalid."""
         digits = self.params.get(name, "").strip()
-        return min(int(digits), maximum) if digits.isdecimal() and len(digits) < 10 else default
+        if not digits.isdecimal() or len(digits) > MAX_PARAM_DIGITS:
+            return default
+        return min(int(digits), maximum)

@@ -45,31 +45,38 @@ def get_live_context(page: str, context: PageContext) -> dict[str, Any]:
 def get_layout_context(page: str, context: PageContext) -> dict[str, Any]:
     """Return the template context for a page's title, toolbar and auto-refresh."""
     current = PAGES[page]
-    titles = {
-        "subtitle": current.label if page == OVERVIEW else f"{current.label} ({context.queue_name})"
-    }
+    subtitle = current.label if page == OVERVIEW else f"{current.label} ({context.queue_name})"
+    titles = {"subtitle": subtitle}
     if current.required_param:
-        titles["title"] = (
-            f"{current.label} {formatting.identifier(context.params[current.required_param]).text}"
-        )
-    refresh_seconds = current.refresh_seconds
-    if context.params.get("follow"):  # The user is waiting for the result of an action.
-        refresh_seconds = 1
-    elif (page == "dead" and get_filter_params(context.params)) or (
-        page == "topic" and runs.is_searching(context)
-    ):  # It may be a long search.
-        refresh_seconds = 0
-    elif page == DASHBOARD and get_hours(context) > 1:  # A day of statistics is slow to read.
-        refresh_seconds = 60
+        subject = formatting.identifier(context.params[current.required_param]).text
+        titles["title"] = f"{current.label} {subject}"
+    json_url = None
+    if current.get_json:
+        json_params = {**context.params, "format": "json"}
+        json_url = context.url(page, **json_params)
     return {
         **titles,
         "search_url": context.url(SEARCH),
         "search_text": context.params.get(PAGES[SEARCH].required_param, ""),
-        "json_url": current.get_json and context.url(page, **{**context.params, "format": "json"}),
+        "json_url": json_url,
         "page_url": context.url(page, **context.params),
         "live_url": context.url(page, **context.params, part="live"),
-        "refresh_seconds": refresh_seconds,
+        "refresh_seconds": _get_refresh_seconds(page, context),
     }
+
+
+def _get_refresh_seconds(page: str, context: PageContext) -> int:
+    """Return how often a page refreshes itself, or 0 for never."""
+    if context.params.get("follow"):  # The user is waiting for the result of an action.
+        return 1
+    # Don't repeat a search, which may take long.
+    if page == "dead" and get_filter_params(context.params):
+        return 0
+    if page == "topic" and runs.is_searching(context):
+        return 0
+    if page == DASHBOARD and get_hours(context) > 1:  # A day of statistics is slow to read.
+        return 60
+    return PAGES[page].refresh_seconds
 
 
 def _queue_tabs(page: str, context: PageContext) -> list[Tab]:
@@ -78,7 +85,7 @@ def _queue_tabs(page: str, context: PageContext) -> list[Tab]:
         Tab(
             name,
             context.for_queue(name).url(DASHBOARD),
-            name == context.queue_name and page != OVERVIEW,
+            is_current=name == context.queue_name and page != OVERVIEW,
         )
         for name in conf.configured_queues()
     ]
@@ -90,8 +97,11 @@ def _page_tabs(page: str, context: PageContext, *, is_available: bool) -> list[T
     """Return a tab for each page of the queue. The overview has none, because it has no queue."""
     if page == OVERVIEW:
         return []
-    # Searches and detail pages can need all of a page's ten round trips.
-    has_counts = is_available and not (PAGES[page].required_param or context.queue.skipped)
+    # A page should make at most ten round trips to Redis. Searches and detail pages can need all
+    # ten, which leaves none for the counts.
+    is_search_or_detail = bool(PAGES[page].required_param)
+    has_all_shards = is_available and not context.queue.skipped
+    has_counts = has_all_shards and not is_search_or_detail
     counts = _read_counts(context) if has_counts else {}
     return [
         Tab(str(definition.label), context.url(name), name == page, counts.get(name, ""))
@@ -126,6 +136,7 @@ def _get_blocks(page: Page, context: PageContext) -> tuple[Sequence[Block], bool
 
 
 def _partial_notices(context: PageContext) -> Iterator[Notice]:
+    """Yield a notice for each queue of which the page could read some shards, but not all."""
     for name in conf.configured_queues():
         queue = context.for_queue(name).queue
         skipped = sorted(queue.skipped)
@@ -133,21 +144,23 @@ def _partial_notices(context: PageContext) -> Iterator[Notice]:
             continue
         text = _("Partial data for queue “%(queue)s”. Unavailable shards: %(shards)s.")
         details = [_("Totals and lists cover only the available shards.")]
-        if 0 in skipped:
+        if 0 in skipped:  # Shard 0 also stores the data that belongs to the whole queue.
             details.append(
                 _(
                     "Topic statistics, bulk actions and the audit log are unavailable. Worker data"
                     " may be outdated."
                 )
             )
+        first_error = queue.skipped[skipped[0]]
         yield Notice(
             text=text % {"queue": name, "shards": ", ".join(map(str, skipped))},
-            details=[*details, printable(str(queue.skipped[skipped[0]]))],
+            details=[*details, printable(str(first_error))],
             style="error",
         )
 
 
 def _location(queue: str) -> str:
+    """Describe a queue's server without revealing its password."""
     connection = conf.get_config(queue).connection
     if isinstance(connection, str) and conf.connection_kind(connection) == "embedded":
         # An embedded server's URL has no password and is easier to recognise than its socket path.
@@ -161,10 +174,13 @@ def _location(queue: str) -> str:
 def _read_counts(context: PageContext) -> dict[str, str]:
     """Return the count for each tab, or none at all if a shard is unavailable."""
     queue = context.queue
-    try:
-        totals = (context.totals or [queue.run(read_totals(queue.shards, queue.skipped))])[-1]
-    except GroupQueueError:
-        return {}
+    if context.totals:  # The page has already read them.
+        totals = context.totals[-1]
+    else:
+        try:
+            totals = queue.run(read_totals(queue.shards, queue.skipped))
+        except GroupQueueError:
+            return {}
     if queue.skipped:
         return {}
     try:
@@ -183,4 +199,7 @@ def _read_counts(context: PageContext) -> dict[str, str]:
 
 
 def _format_count(count: int, *, is_exact: bool = True) -> str:
-    return f"{formatting.format_number(count)}{'' if is_exact else '+'}" if count else ""
+    if not count:
+        return ""
+    number = formatting.format_number(count)
+    return number if is_exact else f"{number}+"

@@ -39,6 +39,7 @@ class _Topic(NamedTuple):
 
 def topics_table(snapshot: Snapshot, context: PageContext) -> Table:
     """Return a table with a row per topic or task, for the selected period and order."""
+    # The keys are fields of _Topic, and the valid values of the `sort` parameter.
     headings = {
         "name": _("Topic"),
         "backlog": _("Backlog (estimate)"),
@@ -81,7 +82,7 @@ def _read_figures(
     """Read the statistics and the backlog by name. As one flow, they share a connection."""
     queue = context.queue
     totals: dict[str, TopicStats] = {}
-    if 0 not in queue.skipped:
+    if 0 not in queue.skipped:  # Shard 0 stores the statistics of the whole queue.
         totals = yield from queue.shards.at(0, partial(read_topic_totals, minutes=hours * 60))
     codec = conf.get_config(queue.name).codec
     estimates = yield from estimate_backlog(queue.shards, codec, queue.skipped)

@@ -97,3 +97,21 @@ def test_filtering_by_a_hidden_rejection_reason_is_forbidden(show_errors, admin_
     form = {"queue": "default", "wanted": f"reason=no+{SECRET}&upto=1-0"}
     assert admin_client.post(control_url("drop"), form).status_code == 403
     assert admin_client.get(admin_url("dead"), {"reason": "max_attempts"}).status_code == 200
+
+
+def test_reasons_that_cannot_contain_exception_text_stay_visible(show_errors, viewer):
+    show_errors(False)
+    get_queue().pause("parked", "waiting for the bank")
+
+    assert "waiting for the bank" in get_group_page(viewer, group="parked")
+    assert "(payload)" in get_group_page(viewer, group="bare")
+
+
+def test_audit_log_hides_only_bulk_actions_whose_filter_has_text(show_errors, viewer):
+    show_errors(False)
+    unfiltered = bulk.submit_job(get_action_context(get_queue(), "resume"), "resume", HaltFilter())
+
+    html = viewer.get(admin_url("log")).content.decode()
+
+    assert unfiltered.text in html
+    assert SECRET not in html

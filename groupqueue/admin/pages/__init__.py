@@ -50,7 +50,10 @@ class Page(NamedTuple):
     """Returns the lines of the download for `format=jsonl`."""
 
 
-OVERVIEW, DASHBOARD, SEARCH = "overview", "now", "find"
+OVERVIEW = "overview"
+DASHBOARD = "now"
+SEARCH = "find"
+# The keys are the page names that `PageContext.url()` takes. Tabs appear in this order.
 PAGES: Mapping[str, Page] = {
     OVERVIEW: Page(_("All queues"), all_queues.get_blocks),
     DASHBOARD: Page(_("Dashboard"), queue_dashboard.get_blocks),

@@ -27,19 +27,22 @@ MAX_GRAPHS = 4
 def get_blocks(context: PageContext) -> list[Block]:
     """Return the summary, problems and backlog of all queues, and graphs for the first few."""
     rows: list[Row] = []
-    columns = [Column(_("Error"))]  # Until a queue can be read.
+    columns = [Column(_("Error"))]  # Replaced by the summary's labels if any queue can be read.
     problems: list[tuple[PageContext, list[Problem]]] = []
     tiers: list[Block] = []
     graphs: list[Block] = []
-    unreachable: dict[object, GroupQueueError] = {}
+    unreachable: dict[object, GroupQueueError] = {}  # Keyed by the CONNECTION setting.
     for name in conf.configured_queues():
-        current, connection = context.for_queue(name), conf.get_config(name).connection
-        queue, outbox = current.queue, get_backlog(name)
+        current = context.for_queue(name)
+        queue = current.queue
+        connection = conf.get_config(name).connection
+        outbox = get_backlog(name)
         header = Cell(name, link=current.url("now"))
         try:
             if connection in unreachable:  # Don't wait for the same server to time out twice.
                 raise unreachable[connection]
-            snapshot, trend = queue.snapshot(limit=1), queue.trend(minutes=DRAIN_MINUTES)
+            snapshot = queue.snapshot(limit=1)
+            trend = queue.trend(minutes=DRAIN_MINUTES)
             if len(graphs) < MAX_GRAPHS:
                 graphs.append(trend_graph(current, "overview", index=len(graphs)))
             problems.append((current, find_problems(queue, snapshot, outbox)))

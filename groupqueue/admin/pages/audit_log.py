@@ -44,17 +44,26 @@ def actions_table(actions: Sequence[Action], context: PageContext, *, limit: int
     )
 
 
-def _row(action: Action, context: PageContext) -> Row:
-    link = context.url("find", text=action.target) if action.target else ""
-    if action.action in ("cancel", "reschedule"):
-        link = link and context.url("message", id=action.target)
+def _target_url(action: Action, context: PageContext) -> str:
+    if not action.target:
+        return ""
     if action.source == "bulk job" or action.action == "stop-job":  # The target is a job's id.
-        link = link and context.url("jobs")
-    is_id = re.fullmatch(r"[0-9a-f]{32}", action.target)
+        return context.url("jobs")
+    if action.action in ("cancel", "reschedule"):
+        return context.url("message", id=action.target)
+    return context.url("find", text=action.target)
+
+
+def _row(action: Action, context: PageContext) -> Row:
+    link = _target_url(action, context)
+    if re.fullmatch(r"[0-9a-f]{32}", action.target):
+        target = formatting.message_id(action.target, link=link)
+    else:
+        target = formatting.identifier(action.target, link=link)
     cells = (
         formatting.plain(action.user),
         formatting.plain(action.action),
-        (formatting.message_id if is_id else formatting.identifier)(action.target, link=link),
+        target,
         Cell("", style="number") if action.count is None else formatting.count(action.count),
         formatting.long_text(action.detail),
         formatting.long_text(action.reason),

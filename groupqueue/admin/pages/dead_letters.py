@@ -38,8 +38,10 @@ from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from groupqueue.payloads.export import export_dead_letters
 
 PAGE_SIZE = 25
-# A filter counts its matches among this many, and scans up to the maximum to fill the page.
-MIN_SCANNED, MAX_SCANNED = 800, 20_000
+# The first page of a filtered list scans at least this many dead letters, to count the matches.
+MIN_SCANNED = 800
+# A scan stops after this many dead letters, even if the page isn't full.
+MAX_SCANNED = 20_000
 
 
 def get_blocks(context: PageContext) -> list[Block]:
@@ -47,37 +49,29 @@ def get_blocks(context: PageContext) -> list[Block]:
     if context.params.get("action") and context.permissions.act_in_bulk:
         return _confirm_selection(context)
     blocks: list[Block] = [_filter_form(context)]
+    queue = context.queue
+    params = get_filter_params(context.params)
     try:
-        selection = parse_dead_letter_filter(get_filter_params(context.params))
+        selection = parse_dead_letter_filter(params)
     except InvalidArgument as error:
         return [*blocks, Notice(text=printable(str(error)), style="error")]
-    queue, params = context.queue, get_filter_params(context.params)
-    cursor, cutoff = context.params.get("cursor", ""), None
-    # Bulk actions need all shards, and exclude messages that are dead-lettered from now on.
+    # The cutoff keeps bulk actions from including messages that are dead-lettered from now on.
+    # If a shard is unavailable, there is no cutoff, and the list is shown without bulk actions.
+    cutoff = None
     with contextlib.suppress(ServerUnavailable):
         cutoff = queue.newest_entries()
-    min_scanned = MIN_SCANNED if params and not cursor else 0
-    scan = queue.run(
-        scan_newest(
-            queue.shards,
-            conf.get_config(queue.name).codec,
-            replace(selection, cutoff=cutoff),
-            lambda scanned, matches: (
-                scanned >= (min_scanned if matches > PAGE_SIZE else MAX_SCANNED)
-            ),
-            cursor=cursor,
-            skipped=queue.skipped,
-        )
-    )
-    count = None if cursor or scan.cursor else len(scan.letters)
-    count = count if params else scan.total
+    scan = _scan(replace(selection, cutoff=cutoff), context, is_filtered=bool(params))
+    count = _count_matches(scan, context, is_filtered=bool(params))
     table = _page_table(scan, count, context)
+
+    has_all_shards = not queue.skipped
     buttons = []
-    if table.rows and context.permissions.act_in_bulk and cutoff and not queue.skipped:
+    if table.rows and context.permissions.act_in_bulk and cutoff and has_all_shards:
         buttons = job_buttons(params | {"upto": cutoff}, count)
         actions = [("redrive", _("Redrive selected")), ("drop", _("Delete selected"))]
         table = replace(table, selection_actions=actions)
-    if count != 0 and not queue.skipped:
+    may_have_matches = count is None or count > 0
+    if may_have_matches and has_all_shards:
         download = Cell(
             _("Download JSON Lines"), link=context.url("dead", **params, format="jsonl")
         )
@@ -85,38 +79,73 @@ def get_blocks(context: PageContext) -> list[Block]:
     return [*blocks, table]
 
 
+def _scan(
+    selection: DeadLetterFilter, context: PageContext, *, is_filtered: bool
+) -> DeadLetterScan:
+    """Scan the dead letters from the requested cursor, until there are enough for a page."""
+    queue = context.queue
+    codec = conf.get_config(queue.name).codec
+    cursor = context.params.get("cursor", "")
+    min_scanned = MIN_SCANNED if is_filtered and not cursor else 0
+
+    def should_stop(scanned: int, matches: int) -> bool:
+        if matches > PAGE_SIZE:  # The page is full, and there is a next page.
+            return scanned >= min_scanned
+        return scanned >= MAX_SCANNED
+
+    return queue.run(
+        scan_newest(
+            queue.shards, codec, selection, should_stop, cursor=cursor, skipped=queue.skipped
+        )
+    )
+
+
+def _count_matches(scan: DeadLetterScan, context: PageContext, *, is_filtered: bool) -> int | None:
+    """Return the number of matches in the whole queue, or None if it is unknown."""
+    if not is_filtered:
+        return scan.total
+    started_at_newest = not context.params.get("cursor")
+    reached_oldest = not scan.cursor
+    return len(scan.letters) if started_at_newest and reached_oldest else None
+
+
 def _page_table(scan: DeadLetterScan, count: int | None, context: PageContext) -> Table:
     """Return the first matches of a scan, with a link that continues after them."""
-    shown, params = scan.letters[:PAGE_SIZE], get_filter_params(context.params)
-    note = _("Matching dead letters: %(count)s.")
-    if count is None:
+    shown = scan.letters[:PAGE_SIZE]
+    table = dead_letters_table(shown, context)
+    if count is None:  # Only part of the dead letters were scanned.
         note = _(
             "Matches: %(count)s. Dead letters scanned for this page: %(scanned)s of %(total)s."
-        )
-    numbers = {
-        "count": len(scan.letters) if count is None else count,
-        "scanned": scan.scanned,
-        "total": scan.total,
-    }
-    note %= {name: formatting.format_number(number) for name, number in numbers.items()}
-    table = dead_letters_table(shown, context, note=note)
-    if count is None:
-        table = replace(table, empty=_("No matches among the scanned dead letters."))
+        ) % {
+            "count": formatting.format_number(len(scan.letters)),
+            "scanned": formatting.format_number(scan.scanned),
+            "total": formatting.format_number(scan.total),
+        }
+        table = replace(table, note=note, empty=_("No matches among the scanned dead letters."))
+    else:
+        note = _("Matching dead letters: %(count)s.") % {"count": formatting.format_number(count)}
+        table = replace(table, note=note)
+
+    params = get_filter_params(context.params)
     if context.params.get("cursor"):
-        first = Cell(_("First page"), link=context.url("dead", **params))
-        table = replace(table, previous_link=first)
-    label, cursor = _("Continue searching"), scan.cursor
+        url = context.url("dead", **params)
+        table = replace(table, previous_link=Cell(_("First page"), link=url))
     if len(scan.letters) > PAGE_SIZE:
-        label, cursor = _("Next page"), shown[-1].entry
-    link = Cell(label, link=context.url("dead", **params, cursor=cursor))
-    return replace(table, next_link=link) if cursor else table
+        url = context.url("dead", **params, cursor=shown[-1].entry)
+        table = replace(table, next_link=Cell(_("Next page"), link=url))
+    elif scan.cursor:
+        url = context.url("dead", **params, cursor=scan.cursor)
+        table = replace(table, next_link=Cell(_("Continue searching"), link=url))
+    return table
 
 
 def export(context: PageContext, action: ActionContext) -> Iterator[str]:
     """Return the lines of a download with all dead letters that match the filter."""
     selection = parse_dead_letter_filter(get_filter_params(context.params))
     # The page's queue fails fast, which takes a new connection for every 100 dead letters.
-    queue = type(context.queue)(context.queue_name)
+    # The replacement must have the same class, or the download wouldn't be redacted.
+    queue_class = type(context.queue)
+    queue = queue_class(context.queue_name)
     with_payloads = context.permissions.see_payloads
     record_export(action, selection, with_payloads=with_payloads)
     return export_dead_letters(queue, selection, with_payloads=with_payloads)
@@ -125,11 +154,11 @@ def export(context: PageContext, action: ActionContext) -> Iterator[str]:
 def _confirm_selection(context: PageContext) -> list[Block]:
     """Return the dead letters whose checkboxes were ticked, and the form for the chosen action."""
     back = Controls(buttons=(), links=[Cell(_("Back to the list"), link=context.url("dead"))])
-    selected = set(filter(None, context.params.get("selected", "").split(",")))
+    selected = {entry for entry in context.params.get("selected", "").split(",") if entry}
     if not 0 < len(selected) <= PAGE_SIZE:
         return [Notice(text=_("Select 1 to %d dead letters.") % PAGE_SIZE), back]
     letters = context.queue.dead_letters(DeadLetterFilter(entries=selected)).letters
-    if context.queue.skipped:
+    if context.queue.skipped:  # Bulk actions need all shards. The page reports the missing shards.
         return [back]
     blocks: list[Block] = []
     if missing := len(selected) - len(letters):
@@ -147,17 +176,24 @@ def _confirm_selection(context: PageContext) -> list[Block]:
 
 
 def job_buttons(selection: Mapping[str, str], total: int | None) -> list[Button]:
-    """Return buttons that start a bulk job for the selected dead letters."""
+    """Return the Redrive and Delete buttons, which start a bulk job for the selected dead letters.
+
+    `selection` holds the parameters for `parse_dead_letter_filter()`. `total` is the number of
+    matches, or None if it is unknown.
+    """
     count = _("all matching") if total is None else formatting.format_number(total)
     hidden = {"wanted": urlencode(selection), "count": str(total or ""), "back": "jobs"}
-    is_listed = "entry" in selection
+    if "entry" in selection:
+        redrive_description = _("Redrive these dead letters")
+        drop_description = _("Delete these dead letters")
+    else:
+        redrive_description = _("Redrive all matching dead letters")
+        drop_description = _("Delete all matching dead letters")
     return [
         Button(
             action="redrive",
             label=_("Redrive %(count)s") % {"count": count},
-            description=_("Redrive these dead letters")
-            if is_listed
-            else _("Redrive all matching dead letters"),
+            description=redrive_description,
             confirmation=_(
                 "Workers will move the messages to the front of their groups in their original"
                 " order, and reset their attempt counts. You can close this page while the job"
@@ -170,9 +206,7 @@ def job_buttons(selection: Mapping[str, str], total: int | None) -> list[Button]
         Button(
             action="drop",
             label=_("Delete %(count)s") % {"count": count},
-            description=_("Delete these dead letters")
-            if is_listed
-            else _("Delete all matching dead letters"),
+            description=drop_description,
             confirmation=_(
                 "These dead letters will be permanently deleted. Any that were added after this"
                 " page was loaded will be kept."

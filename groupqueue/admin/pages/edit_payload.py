@@ -1,4 +1,13 @@
-"""The page for editing the payload of a halted message, and for confirming the changes."""
+"""The page for editing the payload of a halted message, and for confirming the changes.
+
+Every button posts the draft to the "edit" action. The `step` field says what happens next:
+
+- "review" shows the diff.
+- "edit" returns to the editor.
+- Without a step, the payload is saved. If that fails but can be retried, the diff is shown again.
+
+The `digest` field identifies the stored payload that the user saw, to detect concurrent edits.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +30,10 @@ def get_blocks(context: PageContext) -> list[Block]:
     """Return the editor, the diff of a submitted draft, or why the payload can't be edited."""
     if not context.permissions.edit_payloads:
         return [Notice(text=_("You don't have permission to view and edit payloads."))]
-    group, draft = context.params["group"], context.draft
+    group = context.params["group"]
+    draft = context.draft
     message = edit_payload.read(context.queue, group, context.params.get("message", ""))
-    if isinstance(message, ActionResult):
+    if isinstance(message, ActionResult):  # The message can't be edited, and the result says why.
         return [Notice(text=message.text)]
     blocks: list[Block] = []
     if draft and draft.get("digest") != message.digest:
@@ -32,7 +42,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     if draft and draft.get("step") != "edit":
         try:
             return [*blocks, *_review_blocks(message, context)]
-        except (InvalidArgument, InvalidMessage) as error:
+        except (InvalidArgument, InvalidMessage) as error:  # Let the user correct the draft.
             blocks.append(Notice(text=printable(str(error)), style="error"))
     field = Field(
         name="payload",
@@ -58,8 +68,9 @@ def _review_blocks(message: edit_payload.EditableMessage, context: PageContext) 
         ),
         fields=[reason_field(context.draft.get("why", ""))],
     )
+    warnings = [Notice(text=revision.warning)] if revision.warning else []
     return [
-        *([Notice(text=revision.warning)] if revision.warning else []),
+        *warnings,
         Text(id="diff", caption=_("Changes"), text=revision.diff),
         Editor(button=save),
         Controls(buttons=[_button(message, _("Keep editing"), payload=payload, step="edit")]),

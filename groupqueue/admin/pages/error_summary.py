@@ -22,7 +22,7 @@ from groupqueue.admin.components import (
     numeric,
 )
 from groupqueue.admin.error_redaction import should_redact
-from groupqueue.admin.filter_params import encode_halt_filter
+from groupqueue.admin.filter_params import encode_halt_filter, get_nonblank
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import (
     HELD,
@@ -49,25 +49,26 @@ MAX_CALLS = 5
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return a table of errors, ordered by the number of groups affected."""
-    if context.params.get("kind"):
+    if context.params.get("kind"):  # The user has followed the link of a count. See make_key().
         return _group_blocks(context)
-    queue, start = context.queue, get_start(context)
+    queue = context.queue
     labels = {"topic": _("Topic"), "error": _("Error contains")}
     if should_redact(context.queue_name, context.permissions):
         del labels["error"]
-    params = {name: value for name in labels if (value := context.params.get(name, "").strip())}
+    params = get_nonblank(context.params, labels.keys())
     selection = HaltFilter(topic=params.get("topic"), error=params.get("error"))
     page = queue.run(
         read_errors(
             queue.shards,
             queue.skipped,
             selection,
-            start=start,
+            start=get_start(context),
             limit=PAGE_SIZE,
             max_calls=MAX_CALLS,
             make_key=make_key,
         )
     )
+    # "Resume all" mustn't include groups that halt after this page was loaded.
     selection = replace(selection, until=page.until)
     fields = [
         Field(name=name, label=label, value=params.get(name, "")) for name, label in labels.items()
@@ -75,19 +76,22 @@ def get_blocks(context: PageContext) -> list[Block]:
     blocks: list[Block] = [
         Filter(fields=fields, label=_("Filter"), clear_url=context.url("errors"))
     ]
-    if params and (
-        buttons := list(_resume_buttons(selection, page.halted, context, is_exact=page.is_exact))
-    ):
-        blocks.append(Controls(buttons=buttons))
+    if params:
+        buttons = list(_resume_buttons(selection, page.halted, context, is_exact=page.is_exact))
+        if buttons:
+            blocks.append(Controls(buttons=buttons))
     table = errors_table(page, selection, context)
     return [*blocks, paginate(table, context, "errors", size=PAGE_SIZE, total=page.total)]
 
 
 def errors_table(page: ErrorPage, selection: HaltFilter, context: PageContext) -> Table:
     """Return a row for each kind of error, with buttons that retry or resume its groups."""
-    overview, selection = page.overview, replace(selection, until=page.until)
-    note, empty = "", _("No matching errors.") if overview.groups else _("No groups have errors.")
-    if not overview.is_complete:
+    overview = page.overview
+    selection = replace(selection, until=page.until)
+    if overview.is_complete:
+        empty = _("No matching errors.") if overview.groups else _("No groups have errors.")
+        note = ""
+    else:
         empty = _("No matches among the scanned groups.")
         note = _("Scanned %(scanned)s of %(total)s groups with errors.") % {
             "scanned": formatting.format_number(overview.groups_seen),
@@ -115,7 +119,8 @@ def errors_table(page: ErrorPage, selection: HaltFilter, context: PageContext) -
 
 def _group_blocks(context: PageContext) -> list[Block]:
     """Return the groups behind one of the summary's counts."""
-    queue, is_halted = context.queue, context.params.get("state") != "retrying"
+    queue = context.queue
+    is_halted = context.params.get("state") != "retrying"
     page = queue.run(
         read_error_groups(
             queue.shards,
@@ -130,9 +135,8 @@ def _group_blocks(context: PageContext) -> list[Block]:
         )
     )
     now = datetime.datetime.now(datetime.UTC)
-    table = groups_table(
-        HELD if is_halted else LARGEST, page.groups, context, now=now, hidden={"back": "group"}
-    )
+    listing = HELD if is_halted else LARGEST  # Only for the columns: LARGEST adds none.
+    table = groups_table(listing, page.groups, context, now=now, hidden={"back": "group"})
     note = _("Total groups: %s.") if page.is_complete else _("Groups found by a partial scan: %s.")
     table = replace(
         table,
@@ -149,14 +153,19 @@ def _group_blocks(context: PageContext) -> list[Block]:
 
 
 def make_key(identity: bytes) -> str:
-    """Return a digest for URLs. It is keyed, so it can't be used to guess a redacted error."""
+    """Return the value of the `kind` parameter, which identifies a kind of error in URLs.
+
+    The digest depends on SECRET_KEY. With a plain hash, a user could test guesses of redacted text.
+    """
     return salted_hmac("groupqueue.admin.errors", identity, algorithm="sha256").hexdigest()[:20]
 
 
 def _row(
     kind: ErrorKind, key: str, selection: HaltFilter, context: PageContext, *, is_exact: bool
 ) -> Row:
-    params = {"kind": key, "error": selection.error} if selection.error else {"kind": key}
+    params = {"kind": key}
+    if selection.error:
+        params["error"] = selection.error
     cells = (
         context.topic_cell(kind.name),
         formatting.count(kind.halted, warn=True, link=context.url("errors", **params)),
@@ -165,24 +174,25 @@ def _row(
         formatting.ago(kind.last_at),
     )
     link = context.url("group", group=kind.group)
-    samples = [
-        replace(formatting.long_text(sample.error), link=context.url("group", group=sample.group))
-        for sample in kind.samples
-        if kind.origin or sample.error != kind.error
-    ]
-    # Remove duplicates, because different errors can have the same text after redaction.
-    samples = list({sample.text: sample for sample in samples}.values())
-    selection = replace(kind.halts, error=selection.error, until=selection.until)
+    header = replace(formatting.long_text(kind.origin or kind.error), link=link)
+    # Resume only the groups that this row counts: those of its kind that match the page's filter.
+    row_selection = replace(kind.halts, error=selection.error, until=selection.until)
     buttons = (
         *_retry_buttons(kind, context),
-        *_resume_buttons(selection, kind.halted, context, is_exact=is_exact),
+        *_resume_buttons(row_selection, kind.halted, context, is_exact=is_exact),
     )
-    return Row(
-        replace(formatting.long_text(kind.origin or kind.error), link=link),
-        cells,
-        buttons,
-        samples=samples,
-    )
+    return Row(header, cells, buttons, samples=_sample_cells(kind, context))
+
+
+def _sample_cells(kind: ErrorKind, context: PageContext) -> list[Cell]:
+    """Return examples of an error's text, each linking to a group that has it."""
+    cells_by_text = {}  # Different errors can have the same text after redaction.
+    for sample in kind.samples:
+        repeats_header = not kind.origin and sample.error == kind.error
+        if not repeats_header:
+            cell = formatting.long_text(sample.error)
+            cells_by_text[cell.text] = replace(cell, link=context.url("group", group=sample.group))
+    return list(cells_by_text.values())
 
 
 def _retry_buttons(kind: ErrorKind, context: PageContext) -> Iterator[Button]:
@@ -193,8 +203,11 @@ def _retry_buttons(kind: ErrorKind, context: PageContext) -> Iterator[Button]:
 def _resume_buttons(
     selection: HaltFilter, halted: int, context: PageContext, *, is_exact: bool
 ) -> Iterator[Button]:
-    if not (context.permissions.act_in_bulk and halted) or context.queue.skipped:
+    """Yield the button that resumes the selected groups, if the user can use it."""
+    if not halted or not context.permissions.act_in_bulk:
         return
+    if context.queue.skipped:
+        return  # Bulk actions need all shards.
     if selection.error_kind and should_redact(context.queue_name, context.permissions):
         return  # A filter built from redacted error text would not match any groups.
     number = formatting.format_number(halted)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
-from urllib.parse import quote
 
 from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
@@ -15,11 +14,9 @@ from groupqueue.actions.inactive_messages import RelatedMessages, find_related
 from groupqueue.admin import formatting, payload_display
 from groupqueue.admin.components import (
     Block,
-    Button,
     Column,
     Controls,
     DefinitionList,
-    Field,
     Notice,
     Row,
     Table,
@@ -27,24 +24,17 @@ from groupqueue.admin.components import (
     numeric,
 )
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.group_tables import (
-    group_buttons,
-    reason_field,
-    release_button,
-    retry_button,
-    state_cell,
-)
+from groupqueue.admin.group_tables import state_cell
 from groupqueue.admin.pages.audit_log import actions_table
+from groupqueue.admin.pages.group_actions import action_buttons
 from groupqueue.admin.pages.related_messages import incomplete_notice, related_tables
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core import calls, json_output
 from groupqueue.core.inspection.explanations import Explanation, decode_explanation
 from groupqueue.core.inspection.inactive_message_search import Query
-from groupqueue.core.inspection.snapshot import GroupView
-from groupqueue.core.inspection.stored_messages import MessagePage
+from groupqueue.core.inspection.stored_messages import MessagePage, StoredMessage
 from groupqueue.core.messages import SUBGROUP_SEPARATOR
-from groupqueue.core.operations.groups import count_purgeable
 from groupqueue.core.text_formatting import printable, truncate
 from groupqueue.exceptions import ServerUnavailable
 
@@ -53,14 +43,18 @@ MAX_ACTIONS = 10
 MAX_LOOKUP_CALLS = 4
 MAX_PAYLOAD_LENGTH = 20_000
 
+_STYLES = {"halted": "error", "paused": "warning", "unhandled": "warning"}
+
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return an explanation of the group's state, followed by its details and messages."""
-    name, queue = context.params["group"], context.queue
+    name = context.params["group"]
+    queue = context.queue
     start = get_start(context)
     explanation = queue.explain(name)
     page = queue.peek(name, start=start, limit=MESSAGES_PER_PAGE)
     related = _find_related(context)
+    # The error to show is that of a concurrent group's halted message, or else the group's own.
     failing = _explain_halted_message(explanation, context) or explanation
     blocks: list[Block] = [
         Notice(text=_describe_state(explanation), style=_STYLES.get(explanation.state, "quiet"))
@@ -70,40 +64,18 @@ def get_blocks(context: PageContext) -> list[Block]:
         blocks.append(
             Notice(text=_("Last error: %s") % error.text, title=error.title, style="quiet")
         )
-    blocks.append(
-        Controls(
-            buttons=list(_buttons(explanation, failing.group, context)),
-            links=list(_links(explanation, context)),
-        )
-    )
-    blocks.append(
-        DefinitionList(
-            id="details",
-            caption=_("Details"),
-            rows=list(_detail_rows(explanation, context.queue_name)),
-        )
-    )
-    # In a concurrent group, the halted message may not be the first message.
-    if explanation.halted_id:
-        shown = [message for message in page.messages if message.id == explanation.halted_id]
-    else:
-        shown = [] if start else list(page.messages)
-    if shown:
-        payload = payload_display.payload_blocks(shown[0], context)[0]
-        caption = _("Payload of message …%s") % printable(shown[0].id[-8:])
-        blocks.append(
-            replace(payload, caption=caption, text=truncate(payload.text, MAX_PAYLOAD_LENGTH))
-        )
+    buttons = list(action_buttons(explanation, failing.group, context))
+    blocks.append(Controls(buttons=buttons, links=list(_links(explanation, context))))
+    rows = list(_detail_rows(explanation, context.queue_name))
+    blocks.append(DefinitionList(id="details", caption=_("Details"), rows=rows))
+    if message := _find_halted_or_first(explanation, page, start):
+        blocks.append(_payload_block(message, context))
     if failing.traceback:
-        blocks.append(
-            Text(
-                id="traceback",
-                caption=_("Traceback"),
-                text=formatting.escape_lines(failing.traceback),
-            )
-        )
+        text = formatting.escape_lines(failing.traceback)
+        blocks.append(Text(id="traceback", caption=_("Traceback"), text=text))
     blocks.append(_messages_table(page, start, context))
-    blocks += (*related_tables(related, context), *incomplete_notice(related, context))
+    blocks += related_tables(related, context)
+    blocks += incomplete_notice(related, context)
     if not related.history and explanation.state == "empty":
         text = _("There is no record of finished messages, because the HISTORY setting is off.")
         blocks.append(Notice(text=text, style="quiet"))
@@ -115,6 +87,24 @@ def get_blocks(context: PageContext) -> list[Block]:
     return blocks
 
 
+def _find_halted_or_first(
+    explanation: Explanation, page: MessagePage, start: int
+) -> StoredMessage | None:
+    """Return the group's halted message, or else its first, if that message is on this page."""
+    if explanation.halted_id:  # In a concurrent group, this may not be the first message.
+        matches = (message for message in page.messages if message.id == explanation.halted_id)
+        return next(matches, None)
+    if start == 0 and page.messages:
+        return page.messages[0]
+    return None
+
+
+def _payload_block(message: StoredMessage, context: PageContext) -> Text:
+    payload, *_headers = payload_display.payload_blocks(message, context)
+    caption = _("Payload of message …%s") % printable(message.id[-8:])
+    return replace(payload, caption=caption, text=truncate(payload.text, MAX_PAYLOAD_LENGTH))
+
+
 def _explain_halted_message(explanation: Explanation, context: PageContext) -> Explanation | None:
     """Return the details of a concurrent group's first halted message, or None if it has none.
 
@@ -122,7 +112,8 @@ def _explain_halted_message(explanation: Explanation, context: PageContext) -> E
     """
     if not (explanation.group.halted and explanation.halted_id):
         return None
-    group, queue = context.params["group"], context.queue
+    group = context.params["group"]
+    queue = context.queue
     subgroup = group + SUBGROUP_SEPARATOR.decode(errors="surrogateescape") + explanation.halted_id
     return queue.run(
         queue.shards.run_for_group(
@@ -138,8 +129,9 @@ def _find_related(context: PageContext) -> RelatedMessages:
 
 def get_json(context: PageContext) -> dict[str, Any]:
     """Return the group's details and first messages for the JSON view."""
-    name, queue = context.params["group"], context.queue
-    explanation, page = queue.explain(name), queue.peek(name, limit=MESSAGES_PER_PAGE)
+    name = context.params["group"]
+    explanation = context.queue.explain(name)
+    page = context.queue.peek(name, limit=MESSAGES_PER_PAGE)
     return {
         "queue": context.queue_name,
         **json_output.explanation_to_dict(explanation),
@@ -153,9 +145,6 @@ def get_json(context: PageContext) -> dict[str, Any]:
     }
 
 
-_STYLES = {"halted": "error", "paused": "warning", "unhandled": "warning"}
-
-
 def _describe_state(explanation: Explanation) -> str:
     params = {
         "group": formatting.identifier(explanation.group.group).text,
@@ -165,12 +154,13 @@ def _describe_state(explanation: Explanation) -> str:
     if explanation.state == "empty":
         return _("Group %(group)s: %(reason)s") % params
     if explanation.state == "paused" and explanation.reason.startswith("paused"):
+        # Avoid "is paused: paused by an operator".
         return _("Group %(group)s is %(reason)s") % params
     return _("Group %(group)s is %(state)s: %(reason)s") % params
 
 
 def _detail_rows(explanation: Explanation, queue: str) -> Iterator[tuple[str, Cell]]:
-    view, holder = explanation.group, explanation.holder
+    view = explanation.group
     yield pgettext("in a queue", "Messages"), formatting.count(view.depth)
     if explanation.shard is not None:
         yield _("Shard"), Cell(str(explanation.shard))
@@ -191,13 +181,17 @@ def _detail_rows(explanation: Explanation, queue: str) -> Iterator[tuple[str, Ce
             _("Leased since"),
             replace(formatting.timestamp(explanation.leased_since), term="leased"),
         )
-        process = " ".join(filter(None, (holder.get("host", ""), holder.get("pid", ""))))
+        host = explanation.holder.get("host")
+        pid = explanation.holder.get("pid")
+        process = " ".join(part for part in (host, pid) if part)
         yield _("Worker"), formatting.plain(process or view.holder)
     if view.held_since:
         yield _("Held since"), replace(formatting.timestamp(view.held_since), term="held")
         yield _("Reason"), formatting.long_text(view.held_reason)
     configured = conf.get_config(queue).rates.group
-    if rate := view.rate or (configured and configured.text):
+    default_rate = configured.text if configured else ""
+    rate = view.rate or default_rate
+    if rate:
         yield _("Rate"), formatting.plain(rate)
     if view.width:
         yield _("In flight"), Cell(f"{view.in_flight} / {view.width}")
@@ -238,97 +232,3 @@ def _links(explanation: Explanation, context: PageContext) -> Iterator[Cell]:
     if context.permissions.edit_payloads and explanation.halted_id:
         url = context.url("edit", group=explanation.group.group, message=explanation.halted_id)
         yield Cell(_("Edit payload"), link=url)
-
-
-def _buttons(
-    explanation: Explanation, failing: GroupView, context: PageContext
-) -> Iterator[Button]:
-    view = explanation.group
-    group, hidden = quote(view.group, safe=""), {"back": "group"}
-    head = quote(view.head_id, safe="", errors="surrogateescape")
-    params = {"group": formatting.identifier(view.group).text}
-
-    def button(
-        action: str,
-        label: str,
-        description: str,
-        confirmation: str = "",
-        fields: Sequence[Field] = (),
-    ) -> Button:
-        return Button(
-            action=action,
-            label=label,
-            description=description,
-            group=group,
-            message_id=head,
-            confirmation=confirmation,
-            fields=fields,
-            hidden=hidden | ({"upto": explanation.cutoff} if action == "purge" else {}),
-            is_safe=action != "purge",
-        )
-
-    if context.permissions.act:
-        is_failing = (view.state == "due" and view.last_error) or (
-            view.halted and not view.held_since
-        )
-        is_parked = view.state == "parked" and not view.paused_topic
-        if is_failing or is_parked or view.state in ("halted", "unhandled"):
-            yield retry_button(view.group, hidden)
-        for row_button in group_buttons(view) if explanation.state != "empty" else ():
-            if row_button.action == "pause":
-                confirmation = _(
-                    "The group stays paused until you resume it. Running handlers are not"
-                    " interrupted."
-                )
-                yield button(
-                    "pause",
-                    row_button.label,
-                    row_button.description,
-                    confirmation,
-                    [reason_field()],
-                )
-            elif row_button.action == "resume" and view.state != "halted":
-                yield replace(row_button, hidden=hidden, message_id=head)
-        for row_button in group_buttons(failing) if explanation.state != "empty" else ():
-            if row_button.action == "skip":
-                yield replace(row_button, hidden=hidden)
-        yield button(
-            "rate",
-            _("Set rate"),
-            _("Set the rate limit of group %(group)s") % params,
-            _("Limit how often this group's messages are delivered."),
-            [
-                Field(
-                    name="rate",
-                    label=_("Rate"),
-                    value=view.rate,
-                    help_text=_(
-                        "For example, 10/m. Use “none” for no limit, or leave blank for the"
-                        " default."
-                    ),
-                )
-            ],
-        )
-        tiers = [(str(tier), str(tier)) for tier in range(4, -1, -1)]
-        if view.depth:
-            yield button(
-                "set-tier",
-                _("Set tier"),
-                _("Move group %(group)s to another tier") % params,
-                _("Tier 4 is the most urgent. The new tier applies until the group is empty."),
-                [Field(name="tier", label=_("Tier"), value=str(view.tier), choices=tiers)],
-            )
-        if view.token:
-            yield release_button(view, hidden)
-    if context.permissions.act_in_bulk and (count := count_purgeable(view)):
-        yield button(
-            "purge",
-            _("Delete messages"),
-            _("Delete all messages in group %(group)s") % params,
-            _(
-                "Messages that will be permanently deleted: %(count)s. Messages published after"
-                " this page was loaded will be kept."
-            )
-            % {"count": formatting.format_number(count)},
-            [reason_field()],
-        )

@@ -27,19 +27,29 @@ LISTINGS = {
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return a page of groups in the requested order."""
-    requested = context.params.get("order", "")
-    # By default, list the due groups, or all groups if none is due.
-    for order in (requested,) if requested in LISTINGS else ("waiting", "messages"):
-        if (page := _read_page(order, context)).groups:
-            break
+    order = context.params.get("order", "")
+    if order in LISTINGS:
+        page = _read_page(order, context)
+    else:  # By default, list the due groups, or all groups if none is due.
+        order = "waiting"
+        page = _read_page(order, context)
+        if not page.groups:
+            order = "messages"
+            page = _read_page(order, context)
     next_link = None
     if page.cursor:
         url = context.url("groups", order=order, cursor=page.cursor)
         next_link = Cell(_("Next page"), link=url)
-    labels = (_("Due"), _("Leased"), _("Parked"), _("Held"), _("Most messages"))
+    labels = {
+        "waiting": _("Due"),
+        "leased": _("Leased"),
+        "parked": _("Parked"),
+        "held": _("Held"),
+        "messages": _("Most messages"),
+    }
     tabs = [
-        Tab(label, context.url("groups", order=name), name == order)
-        for name, label in zip(LISTINGS, labels, strict=True)
+        Tab(labels[name], context.url("groups", order=name), is_current=name == order)
+        for name in LISTINGS
     ]
     blocks: list[Block] = [
         Switch(label=_("Groups to list"), tabs=tabs),
@@ -68,6 +78,7 @@ def _read_page(order: str, context: PageContext) -> RankedGroups:
     if order in ("leased", "parked"):  # These lists have a single page.
         snapshot = context.queue.snapshot(limit=GROUPS_PER_PAGE)
         total = sum_tiers(snapshot.tiers)[order]
-        return RankedGroups(total, "", getattr(snapshot, order), is_complete=True)
+        groups = snapshot.leased if order == "leased" else snapshot.parked
+        return RankedGroups(total=total, cursor="", groups=groups, is_complete=True)
     cursor = context.params.get("cursor", "")
     return context.queue.groups(order=cast(Order, order), cursor=cursor, limit=GROUPS_PER_PAGE)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from urllib.parse import quote
 
@@ -15,6 +15,7 @@ from groupqueue.actions.message_details import (
     find_message,
     get_visible_result,
 )
+from groupqueue.actions.message_details.base import TaskAttempt
 from groupqueue.admin import formatting, group_tables, payload_display
 from groupqueue.admin.components import (
     Block,
@@ -44,46 +45,30 @@ MAX_CALLS = 3
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return a message's state, actions, payload, attempts and errors."""
-    message_id, group, entry = (context.params.get(name, "") for name in ("id", "group", "entry"))
-    try:
-        details = find_message(
-            context.queue, message_id.strip(), group=group, entry=entry, max_calls=MAX_CALLS
-        )
-    except InvalidArgument as error:
-        if message_id:
-            raise
-        raise Http404(str(error)) from error
-    last_error, traceback = details.failure
+    details = _find_message(context)
+    failure = details.failure
     blocks: list[Block] = [state_notice(details, context)]
-    if last_error:
-        blocks.append(Notice(text=_("Last error: %s") % printable(last_error), style="quiet"))
-    if not (details.is_complete or details.group):
-        fields = [
-            Field(name="id", label=_("Id"), value=details.id),
-            Field(name="group", label=_("Group")),
-        ]
-        url = context.url("message", id=details.id)
-        blocks.append(Filter(fields=fields, label=_("Search in group"), clear_url=url))
-    back = {
-        "back": "message",
-        "back_id": details.id,
-        "back_group": quote(details.group, errors="replace"),
-    }
-    buttons = [
-        replace(button, hidden={**button.hidden, **back}) if details.id.isalnum() else button
-        for button in _buttons(details, context)
-        if button.action in details.actions
-    ]
-    if (links := list(_links(details, context))) or buttons:
+    if failure.error:
+        blocks.append(Notice(text=_("Last error: %s") % printable(failure.error), style="quiet"))
+    if not details.is_complete and not details.group:
+        blocks.append(_group_search_form(details, context))
+    buttons = _buttons(details, context)
+    links = list(_links(details, context))
+    if buttons or links:
         blocks.append(Controls(buttons=buttons, links=links))
     if details.id:
         rows = list(_detail_rows(details, context))
         blocks.append(DefinitionList(id="details", caption=_("Details"), rows=rows))
     if details.message:
         blocks += payload_display.payload_blocks(details.message, context)
-    blocks += _task_blocks(details, context)
-    if traceback and not any(attempt.traceback for attempt in details.task_attempts[-1:]):
-        text = formatting.escape_lines(traceback)
+    if details.task_result:
+        blocks.append(_result_block(details, context))
+    attempts = details.task_attempts
+    if attempts:
+        blocks += _attempt_blocks(attempts)
+    is_traceback_shown = bool(attempts and attempts[-1].traceback)
+    if failure.traceback and not is_traceback_shown:
+        text = formatting.escape_lines(failure.traceback)
         blocks.append(Text(id="traceback", caption=_("Traceback"), text=text))
     if details.history and details.history.entries:
         blocks.append(history_table(details.history, context))
@@ -113,20 +98,46 @@ def state_notice(details: MessageDetails, context: PageContext) -> Notice:
     return Notice(text=text, details=[reason] if reason else [], style=style)
 
 
+def _find_message(context: PageContext) -> MessageDetails:
+    """Find the requested message by its id or, on the "letter" page, by its dead letter's entry."""
+    message_id = context.params.get("id", "")
+    group = context.params.get("group", "")
+    entry = context.params.get("entry", "")
+    try:
+        return find_message(
+            context.queue, message_id.strip(), group=group, entry=entry, max_calls=MAX_CALLS
+        )
+    except InvalidArgument as error:
+        if message_id:
+            raise  # The page shows the error as a notice.
+        raise Http404(str(error)) from error
+
+
+def _group_search_form(details: MessageDetails, context: PageContext) -> Filter:
+    """Return a form that narrows an incomplete search for the message to one group."""
+    fields = [
+        Field(name="id", label=_("Id"), value=details.id),
+        Field(name="group", label=_("Group")),
+    ]
+    url = context.url("message", id=details.id)
+    return Filter(fields=fields, label=_("Search in group"), clear_url=url)
+
+
 def _detail_rows(details: MessageDetails, context: PageContext) -> Iterator[tuple[str, Cell]]:
     yield _("Id"), formatting.message_id(details.id)
-    if details.group not in ("", details.id):
+    if details.group not in ("", details.id):  # An ungrouped message's group is named after its id.
         yield _("Group"), context.group_cell(details.group, details.id)
     if details.name:
         yield _("Topic"), context.topic_cell(details.name)
     if details.message:
         yield _("Published"), formatting.timestamp(details.message.published_at)
     if progress := details.progress:
+        # The task writes this text, so it may contain payload data.
         text = progress.text if context.permissions.see_payloads else ""
         yield _("Progress"), formatting.progress(progress.done, progress.total, text)
     if details.attempts:
-        yield _("Deliveries"), formatting.count(details.attempts[0])
-        yield _("Failures"), formatting.count(details.attempts[1])
+        yield _("Deliveries"), formatting.count(details.attempts.deliveries)
+        yield _("Failures"), formatting.count(details.attempts.failures)
     if head := details.head:
         if head.failed_at:
             yield _("Last failure"), formatting.timestamp(head.failed_at)
@@ -135,6 +146,7 @@ def _detail_rows(details: MessageDetails, context: PageContext) -> Iterator[tupl
             link = context.url("workers", worker=head.group.holder)
             yield _("Worker"), formatting.identifier(head.group.holder, link=link)
         elif head.state == "parked" and head.group.due_at and not head.group.paused_topic:
+            # Paused topics are excluded because a pause has no end time.
             yield _("Next attempt"), formatting.timestamp(head.group.due_at)
     if letter := details.dead_letter:
         yield _("Dead-lettered"), formatting.timestamp(letter.died_at)
@@ -143,40 +155,54 @@ def _detail_rows(details: MessageDetails, context: PageContext) -> Iterator[tupl
             yield _("First dead-lettered"), formatting.timestamp(letter.first_died_at)
 
 
-def _task_blocks(details: MessageDetails, context: PageContext) -> Iterator[Block]:
-    """Yield a task's result, its attempts and their distinct tracebacks."""
-    if details.task_result:
-        text, result = _("The result is hidden."), get_visible_result(context.queue_name, details)
-        if result and context.permissions.see_payloads:
-            text = payload_display.format_json(json_or_repr(result.payload))
-        yield Text(id="result", caption=_("Result"), text=text)
-    outcomes = {"succeeded": _("succeeded"), "failed": _("failed"), "": _("not recorded")}
-    rows, tracebacks = [], dict[str, Text]()
-    for number, attempt in reversed(list(enumerate(details.task_attempts, 1))):
-        exception = replace(
-            formatting.plain(attempt.exception.rpartition(".")[2]),
-            title=printable(attempt.exception),
-        )
-        if text := formatting.escape_lines(attempt.traceback):
+def _result_block(details: MessageDetails, context: PageContext) -> Text:
+    """Return a task's result, if both SHOW_PAYLOADS and the user's permissions allow it."""
+    result = get_visible_result(context.queue_name, details)
+    if result and context.permissions.see_payloads:
+        text = payload_display.format_json(json_or_repr(result.payload))
+    else:
+        text = _("The result is hidden.")
+    return Text(id="result", caption=_("Result"), text=text)
+
+
+def _attempt_blocks(attempts: Sequence[TaskAttempt]) -> list[Block]:
+    """Return a table of a task's attempts, followed by their distinct tracebacks."""
+    rows = []
+    tracebacks: dict[str, Text] = {}  # Attempts with the same traceback link to the same block.
+    for number, attempt in reversed(list(enumerate(attempts, 1))):
+        text = formatting.escape_lines(attempt.traceback)
+        if text and text not in tracebacks:
             caption = _("Traceback of attempt %d") % number
-            block = Text(id=f"traceback-{number}", caption=caption, text=text)
-            exception = replace(exception, link=f"#{tracebacks.setdefault(text, block).id}")
-        start, end = attempt.started_at, attempt.ended_at
-        cells = (
-            formatting.optional_timestamp(start),
-            formatting.optional_duration((end - start).total_seconds() if start and end else 0),
-            formatting.plain(attempt.worker),
-            Cell(outcomes[attempt.outcome]),
-            exception,
-        )
-        rows.append(Row(Cell(str(number), style="number"), cells))
-    if rows:
-        columns = (
-            *(numeric(_("Attempt")), Column(_("Started")), numeric(_("Duration"))),
-            *map(Column, (_("Worker"), _("Outcome"), _("Exception"))),
-        )
-        yield Table(id="attempts", caption=_("Attempts, newest first"), columns=columns, rows=rows)
-    yield from tracebacks.values()
+            tracebacks[text] = Text(id=f"traceback-{number}", caption=caption, text=text)
+        traceback_link = f"#{tracebacks[text].id}" if text else ""
+        rows.append(_attempt_row(number, attempt, traceback_link))
+    columns = (
+        numeric(_("Attempt")),
+        Column(_("Started")),
+        numeric(_("Duration")),
+        Column(_("Worker")),
+        Column(_("Outcome")),
+        Column(_("Exception")),
+    )
+    table = Table(id="attempts", caption=_("Attempts, newest first"), columns=columns, rows=rows)
+    return [table, *tracebacks.values()]
+
+
+def _attempt_row(number: int, attempt: TaskAttempt, traceback_link: str) -> Row:
+    outcomes = {"succeeded": _("succeeded"), "failed": _("failed"), "": _("not recorded")}
+    seconds = 0.0
+    if attempt.started_at and attempt.ended_at:
+        seconds = (attempt.ended_at - attempt.started_at).total_seconds()
+    _module, _dot, class_name = attempt.exception.rpartition(".")
+    exception = formatting.plain(class_name)
+    cells = (
+        formatting.optional_timestamp(attempt.started_at),
+        formatting.optional_duration(seconds),
+        formatting.plain(attempt.worker),
+        Cell(outcomes[attempt.outcome]),
+        replace(exception, title=printable(attempt.exception), link=traceback_link),
+    )
+    return Row(Cell(str(number), style="number"), cells)
 
 
 def _links(details: MessageDetails, context: PageContext) -> Iterator[Cell]:
@@ -189,7 +215,22 @@ def _links(details: MessageDetails, context: PageContext) -> Iterator[Cell]:
         yield Cell(_("Search all queues"), link=context.url("find", text=details.id))
 
 
-def _buttons(details: MessageDetails, context: PageContext) -> Iterator[Button]:
+def _buttons(details: MessageDetails, context: PageContext) -> list[Button]:
+    """Return the permitted buttons that apply in the message's state. They return to this page."""
+    permitted = _permitted_buttons(details, context)
+    buttons = [button for button in permitted if button.action in details.actions]
+    if not details.id.isalnum():  # A URL may not preserve a corrupt id, so don't return here.
+        return buttons
+    back = {
+        "back": "message",
+        "back_id": details.id,
+        "back_group": quote(details.group, errors="replace"),
+    }
+    return [replace(button, hidden={**button.hidden, **back}) for button in buttons]
+
+
+def _permitted_buttons(details: MessageDetails, context: PageContext) -> Iterator[Button]:
+    """Yield the buttons that the user may use, even if the message's state rules them out."""
     if details.head and context.permissions.act:
         yield group_tables.retry_button(details.group, {})
         yield group_tables.release_button(details.head.group, {})
@@ -222,5 +263,6 @@ def _run_again_button(details: MessageDetails) -> Button:
         description=_("Run %s again") % printable(details.name),
         confirmation=confirmation,
         fields=[group_tables.reason_field()],
+        # The request id keeps a form that is submitted twice from enqueueing two tasks.
         hidden={"id": details.id, "request": new_id()},
     )

@@ -48,7 +48,7 @@ def _list_blocks(context: PageContext) -> Iterator[Block]:
     field = Field(name="group", label=_("Group"), value=group)
     yield Filter(fields=[field], label=_("Filter"), clear_url=context.url("outbox"))
     for state in STATES:
-        start = get_start(context, state)
+        start = get_start(context, param=state)  # Each state's table has its own offset.
         page = list_rows(context.queue_name, state=state, group=group, start=start, limit=PAGE_SIZE)
         rows = redact(context, page.rows)
         table = _table(state, rows, _read_contents(rows, context), context)
@@ -61,6 +61,7 @@ def _list_blocks(context: PageContext) -> Iterator[Block]:
 
 
 def _read_contents(rows: Sequence[OutboxRow], context: PageContext) -> dict[OutboxRow, Content]:
+    """Return the rows' contents, or empty placeholders if the user can't see payloads."""
     if context.permissions.see_payloads:
         return read_contents(context.queue_name, rows)
     return {row: Content(row.topic, None, {}) for row in rows}

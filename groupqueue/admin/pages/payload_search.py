@@ -28,7 +28,9 @@ def get_blocks(context: PageContext) -> list[Block]:
     """Return the search form and the matches that one scan finds."""
     if not context.permissions.see_payloads:
         return [Notice(text=_("You don't have permission to view payloads."))]
-    text, source, cursor = (context.params.get(name, "") for name in ("text", "source", "cursor"))
+    text = context.params.get("text", "")
+    source = context.params.get("source", "")
+    cursor = context.params.get("cursor", "")
     choices = [("", _("all messages")), *get_source_labels().items()]
     form = Filter(
         fields=[
@@ -43,7 +45,10 @@ def get_blocks(context: PageContext) -> list[Block]:
     except InvalidArgument as error:
         return [form, Notice(text=printable(str(error)), style="error")]
     url = context.url("payloads", text=text, source=source, cursor=result.cursor)
-    is_whole_search = not (cursor or result.cursor)
+    if cursor or result.cursor:
+        empty = _("No matches in this part of the search.")
+    else:
+        empty = _("No matches among these messages.")
     table = Table(
         id="payloads",
         caption=_("Unfinished messages and dead letters"),
@@ -53,10 +58,9 @@ def get_blocks(context: PageContext) -> list[Block]:
         rows=[_row(match, context) for match in result.matches],
         note=result.summary,
         next_link=Cell(_("Continue searching"), link=url) if result.cursor else None,
-        empty=_("No matches among these messages.")
-        if is_whole_search
-        else _("No matches in this part of the search."),
+        empty=empty,
     )
+    # Finished runs are only searched on the first page. Links from a search of the runs set runs=0.
     has_searched_runs = bool(cursor) or context.params.get("runs") == "0"
     if source or has_searched_runs:
         return [form, table]
@@ -80,11 +84,14 @@ def search_links(text: str, context: PageContext) -> list[Cell]:
 
 def _row(match: Match, context: PageContext) -> Row:
     preview = payload_display.payload_preview(match.message, context)
-    is_whole = match.message.topic in TASK_TOPICS and preview.text == preview.title
+    # Show a task's call if all of it fits in the cell. Otherwise, show the text around the match.
+    is_whole_call = match.message.topic in TASK_TOPICS and preview.text == preview.title
+    if not is_whole_call:
+        preview = replace(preview, text=printable(match.excerpt))
     cells = (
         status_cell(match.status),
         context.topic_cell(match.message.name),
         context.group_cell(match.group, match.message.id),
-        preview if is_whole else replace(preview, text=printable(match.excerpt)),
+        preview,
     )
     return Row(context.message_cell(match.message.id, match.group, match.entry), cells)

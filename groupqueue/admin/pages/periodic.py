@@ -33,7 +33,8 @@ def get_blocks(context: PageContext) -> list[Block]:
         rows=[_row(status, last_runs.get(status.topic), context) for status in statuses],
         empty=_("No handlers have a schedule."),
     )
-    return [*(_halted_notice(status) for status in statuses if status.state == "halted"), table]
+    notices = [_halted_notice(status) for status in statuses if status.state == "halted"]
+    return [*notices, table]
 
 
 def _halted_notice(status: ScheduleStatus) -> Notice:
@@ -63,7 +64,7 @@ def _outcome_cell(status: ScheduleStatus, last_run: RunState | None) -> Cell:
         "full": _("skipped: group full"),
         "paused": _("skipped: topic paused"),
     }
-    skipped = skipped_ticks.get(status.became, "")
+    skipped = skipped_ticks.get(status.became, "")  # `became` is the outcome of the last tick.
     if last_run is None:
         return formatting.plain(_("not run yet") if status.became == "new" else skipped)
     if skipped:

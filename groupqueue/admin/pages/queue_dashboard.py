@@ -31,8 +31,9 @@ RECENT_MINUTES = 2
 def get_blocks(context: PageContext) -> list[Block]:
     """Return the key numbers, problems, backlog and recent activity."""
     queue = context.queue
-    snapshot, recent = queue.snapshot(limit=1), queue.trend(minutes=RECENT_MINUTES)
-    context.totals.append(get_totals(snapshot))
+    snapshot = queue.snapshot(limit=1)
+    recent = queue.trend(minutes=RECENT_MINUTES)
+    context.totals.append(get_totals(snapshot))  # For the counts on the tabs.
     outbox = get_backlog(queue.name)
     activity: list[Block] = [topics_table(snapshot, context), trend_graph(context, "now")]
     problems = problem_list(
@@ -50,7 +51,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             id="details", caption=_("Details"), rows=list(_detail_rows(snapshot, outbox, context))
         ),
     ]
-    return [
+    blocks: list[Block] = [
         DefinitionList(
             id="summary",
             caption=_("Summary (partial)") if queue.skipped else _("Summary"),
@@ -59,8 +60,10 @@ def get_blocks(context: PageContext) -> list[Block]:
         Columns(blocks=[problems, tiers_table(snapshot, context)]),
         Columns(blocks=activity, style="wide-first"),
         Columns(blocks=totals, style="wide-first"),
-        *([shards_table(snapshot)] if snapshot.shards else []),
     ]
+    if snapshot.shards:
+        blocks.append(shards_table(snapshot))
+    return blocks
 
 
 def summary_rows(snapshot: Snapshot, trend: Trend, context: PageContext) -> list[tuple[str, Cell]]:
@@ -113,6 +116,7 @@ def _detail_rows(
 
 
 def _buttons(queue: str, snapshot: Snapshot) -> Iterator[Button]:
+    """Yield the Start or the Stop button, or both if only some shards are stopped."""
     if snapshot.stopped_since is not None:
         yield Button(
             action="start",
@@ -130,13 +134,19 @@ def _buttons(queue: str, snapshot: Snapshot) -> Iterator[Button]:
 
 
 def counter_rows(snapshot: Snapshot) -> list[tuple[str, Cell]]:
-    """Return the queue's counters with their labels."""
-    return [
-        (str(_COUNTER_LABELS.get(name, printable(name))), formatting.count(value))
-        for name, value in sorted(
-            snapshot.counters.items(), key=lambda item: _COUNTER_ORDER.get(item[0], 99)
-        )
+    """Return the queue's counters with their labels. Counters without a label come last."""
+    counters = snapshot.counters
+    labelled = [
+        (str(label), formatting.count(counters[name]))
+        for name, label in _COUNTER_LABELS.items()
+        if name in counters
     ]
+    unlabelled = [
+        (printable(name), formatting.count(value))
+        for name, value in counters.items()
+        if name not in _COUNTER_LABELS
+    ]
+    return labelled + unlabelled
 
 
 _COUNTER_LABELS = {
@@ -157,4 +167,3 @@ _COUNTER_LABELS = {
     "dropped": gettext_lazy("Dead letters deleted"),
     "trimmed": gettext_lazy("Dead letters trimmed"),
 }
-_COUNTER_ORDER = {name: number for number, name in enumerate(_COUNTER_LABELS)}

@@ -82,7 +82,11 @@ def history_table(history: History, context: PageContext) -> Table:
         id="history",
         caption=_("Finished messages"),
         columns=(
-            *map(Column, (_("Finished"), _("Message"), _("Topic"), _("Group"), _("Outcome"))),
+            Column(_("Finished")),
+            Column(_("Message")),
+            Column(_("Topic")),
+            Column(_("Group")),
+            Column(_("Outcome")),
             numeric(_("Attempts")),
             numeric(_("Duration")),
             Column(_("Worker")),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 
 from django.utils import timezone
 from django.utils.translation import gettext as _
@@ -23,6 +24,7 @@ from groupqueue.admin.components import (
     Table,
     numeric,
 )
+from groupqueue.admin.filter_params import get_nonblank
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.pages.related_messages import duration_cell, get_outcome_labels, outcome_cell
 from groupqueue.admin.payload_display import payload_preview
@@ -64,12 +66,13 @@ def run_blocks(context: PageContext, topic: str = "") -> list[Block]:
         page = _read_page(context, topic)
     except InvalidArgument as error:
         return [form, Notice(text=printable(str(error)), style="error")]
-    table = runs_table(page, context, lambda **query: url(**params, **query))
+    table = runs_table(page, context, partial(url, **params))
     has_nothing_to_filter = not (page.runs or page.cursor or is_searching(context))
     if has_nothing_to_filter or not page.is_enabled:
         return [Notice(text=f"{table.empty} {table.note}".rstrip(), style="quiet")]
     if "arguments" not in params:
         return [form, table]
+    # With runs=0, the payload search doesn't repeat this search of the runs.
     link = context.url("payloads", text=params["arguments"], runs="0")
     others = Cell(_("Search unfinished messages and dead letters"), link=link)
     return [form, table, Controls(buttons=(), links=[others])]
@@ -106,8 +109,7 @@ def is_searching(context: PageContext) -> bool:
 
 
 def _get_filter_params(context: PageContext) -> dict[str, str]:
-    values = {name: context.params.get(name, "").strip() for name in _FILTER_PARAMS}
-    return {name: value for name, value in values.items() if value}
+    return get_nonblank(context.params, _FILTER_PARAMS)
 
 
 def _can_see_arguments(context: PageContext) -> bool:
@@ -117,6 +119,7 @@ def _can_see_arguments(context: PageContext) -> bool:
 
 def _read_page(context: PageContext, topic: str) -> RunPage:
     params = _get_filter_params(context)
+    # The matches and their excerpts would reveal the arguments.
     if "arguments" in params and not context.permissions.see_payloads:
         raise InvalidArgument(_("You don't have permission to view payloads."))
     selection = HistoryFilter(
@@ -171,7 +174,8 @@ def _row(run: Run, context: PageContext) -> Row:
     remarks = []
     if run.has_expired_arguments and _can_see_arguments(context):
         remarks.append(Cell(_("The arguments have expired."), link=link))
-    if run.excerpt and call.text != call.title:  # The match may have been cut off.
+    is_shortened = call.text != call.title
+    if run.excerpt and is_shortened:  # The text that matched the search may have been cut off.
         remarks.append(Cell(printable(run.excerpt), link=link))
     cells = (
         outcome_cell(entry),
@@ -195,7 +199,12 @@ def _group_cell(run: Run, context: PageContext) -> Cell:
 
 
 def _call_cell(run: Run, context: PageContext) -> Cell:
-    name = printable(run.message.name if run.message and run.message.name else run.entry.name)
+    """Return a message's topic, or a task's call such as `send(17)`.
+
+    If the arguments are hidden or have expired, the call is shown as `send(…)`.
+    """
+    stored_name = run.message.name if run.message else ""
+    name = printable(stored_name or run.entry.name)
     if not run.is_task:
         return Cell(name or _("unknown"), style="long-text preview")
     function = name.rpartition(".")[2]

@@ -41,7 +41,7 @@ def scheduled_table(
 
 
 def _row(scheduled: Scheduled, context: PageContext) -> Row:
-    message = scheduled.message  # A holding message is stored in its group.
+    message = scheduled.message  # None for a holding message, which is stored in its group.
     cells = (
         context.message_cell(scheduled.id, scheduled.group),
         context.topic_cell(message.name if message else ""),
@@ -100,5 +100,6 @@ def cancel_button(
         description=_("Cancel message %(id)s") % {"id": formatting.identifier(message_id).text},
         confirmation=confirmation,
         fields=[reason_field()],
+        # Cancelling is a queue action. Setting `Button.group` would post it as a group action.
         hidden={"id": message_id, "group": quote(group, errors="replace"), "back": "scheduled"},
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import NamedTuple
 
 from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
@@ -28,7 +29,15 @@ from groupqueue.exceptions import GroupQueueError
 MAX_RESULTS = 20
 # Limit the Redis calls per shard to keep the page fast. Up to a third of the calls are used to
 # search scheduled messages, dead letters and the history.
-MAX_CALLS, CALLS_PER_OTHER_QUEUE = 10, 3
+MAX_CALLS = 10
+CALLS_PER_OTHER_QUEUE = 3
+
+
+class _QueueResults(NamedTuple):
+    blocks: list[Block]
+    is_complete: bool
+    has_exact_id: bool
+    """Whether the search text is the full id of a message in this queue."""
 
 
 def get_blocks(context: PageContext) -> list[Block]:
@@ -36,53 +45,64 @@ def get_blocks(context: PageContext) -> list[Block]:
     text = strip_ellipsis(context.params["text"].strip())
     if not text:
         return [Notice(text=_("Enter a message id, or part of a group, task or topic name."))]
-    names = sorted(conf.configured_queues(), key=lambda name: name != context.queue_name)
+    other_queues = [name for name in conf.configured_queues() if name != context.queue_name]
     blocks: list[Block] = []
     is_complete = True
-    for name in names:
-        queue_context = context.for_queue(name)
+    for name in (context.queue_name, *other_queues):
         max_calls = MAX_CALLS if name == context.queue_name else CALLS_PER_OTHER_QUEUE
-        query = Query(text, MAX_RESULTS, is_search=True, max_calls=max_calls // 3)
-        try:
-            related = find_related(queue_context.queue, query)
-            result = queue_context.queue.find(
-                text, limit=MAX_RESULTS, max_calls=max_calls - related.calls
-            )
-            is_found = text in related.ids or any(item.id == text for item in result.messages)
-            details = None if is_found else find_by_id(queue_context.queue, text)
-        except GroupQueueError as error:
-            is_complete = False
-            blocks.append(Notice(text=f"{name}: {printable(str(error))}", style="error"))
-            continue
-        is_complete = is_complete and result.is_complete and not related.incomplete
-        topics = find_topics(name, text)
-        blocks += _name_tables(details, topics, queue_context)
-        blocks += _tables(result, queue_context)
-        blocks += (
-            replace(table, id=f"{table.id}-{name}", caption=f"{table.caption} ({name})")
-            for table in related_tables(related, queue_context)
-            if table.rows or not topics  # An empty history would suggest that they never ran.
-        )
-        if is_found or details:
+        results = _search_queue(text, context.for_queue(name), max_calls)
+        blocks += results.blocks
+        is_complete = is_complete and results.is_complete
+        if results.has_exact_id:
             break  # Message ids are unique.
-        blocks += incomplete_notice(related, queue_context)
     if not any(isinstance(block, Table) and block.rows for block in blocks):
-        notice = _("No matching groups, tasks, topics or message ids were found.")
-        if not all(conf.get_config(name).history for name in names):
-            notice += " " + _(
-                "Finished messages are only recorded for queues that have the HISTORY setting"
-                " enabled."
-            )
-        if not is_complete:
-            notice = _(
-                "No matches were found, but the search was incomplete. To search a queue more"
-                " thoroughly, select it and search again."
-            )
-        hint = _("Payloads and task arguments weren't searched.")
-        blocks.insert(0, Notice(text=notice, details=[hint]))
+        blocks.insert(0, _no_matches_notice(is_complete=is_complete))
     runs = Cell(_("Search runs by name"), link=context.url("runs", name=text))
     topic = Cell(_("Open as a topic"), link=context.url("topic", topic=text))
     return [Controls(buttons=(), links=[*search_links(text, context), runs, topic]), *blocks]
+
+
+def _search_queue(text: str, context: PageContext, max_calls: int) -> _QueueResults:
+    name = context.queue_name
+    queue = context.queue
+    query = Query(text, MAX_RESULTS, is_search=True, max_calls=max_calls // 3)
+    try:
+        related = find_related(queue, query)
+        result = queue.find(text, limit=MAX_RESULTS, max_calls=max_calls - related.calls)
+        is_id_listed = text in related.ids or any(item.id == text for item in result.messages)
+        # A direct lookup may still find a message that these scans missed.
+        details = None if is_id_listed else find_by_id(queue, text)
+    except GroupQueueError as error:
+        notice = Notice(text=f"{name}: {printable(str(error))}", style="error")
+        return _QueueResults([notice], is_complete=False, has_exact_id=False)
+
+    topics = find_topics(name, text)
+    blocks: list[Block] = [*_name_tables(details, topics, context), *_tables(result, context)]
+    for table in related_tables(related, context):
+        if topics and not table.rows:
+            continue  # An empty history would suggest that the matching topics never ran.
+        blocks.append(replace(table, id=f"{table.id}-{name}", caption=f"{table.caption} ({name})"))
+    has_exact_id = is_id_listed or details is not None
+    if not has_exact_id:
+        blocks += incomplete_notice(related, context)
+    is_complete = result.is_complete and not related.incomplete
+    return _QueueResults(blocks, is_complete, has_exact_id)
+
+
+def _no_matches_notice(*, is_complete: bool) -> Notice:
+    if is_complete:
+        text = _("No matching groups, tasks, topics or message ids were found.")
+        if not all(conf.get_config(name).history for name in conf.configured_queues()):
+            text += " " + _(
+                "Finished messages are only recorded for queues that have the HISTORY setting"
+                " enabled."
+            )
+    else:
+        text = _(
+            "No matches were found, but the search was incomplete. To search a queue more"
+            " thoroughly, select it and search again."
+        )
+    return Notice(text=text, details=[_("Payloads and task arguments weren't searched.")])
 
 
 def _name_tables(

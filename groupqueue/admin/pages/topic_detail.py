@@ -48,7 +48,8 @@ MAX_RUNNING_CALLS = 20
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return a topic's state, actions, activity, errors, runs, messages and dead letters."""
-    name, queue = context.params["topic"], context.queue
+    name = context.params["topic"]
+    queue = context.queue
     details = queue.run(read_topic(queue, name, max_calls=MAX_CALLS, make_key=make_key))
     blocks: list[Block] = [Notice(text=text) for text in describe_topic(details)]
     blocks.append(
@@ -56,7 +57,8 @@ def get_blocks(context: PageContext) -> list[Block]:
     )
     if context.permissions.act_in_bulk and not queue.skipped:
         blocks.append(Controls(buttons=[*_buttons(details), _cancel_button(details)]))
-    if any(statistics.strip() for statistics in details.minutes.values()):
+    has_activity = any(statistics.strip() for statistics in details.minutes.values())
+    if has_activity:
         blocks += (_periods_table(details), topic_graph(context, details))
     errors = errors_table(details.errors, HaltFilter(topic=name), context)
     if details.errors.total > len(errors.rows) or not details.errors.overview.is_complete:
@@ -76,7 +78,8 @@ def _is_empty_panel(block: Block) -> bool:
 
 
 def _summary(details: TopicDetails, context: PageContext) -> list[tuple[str, Cell]]:
-    errors, dead = details.errors, details.dead_letters
+    errors = details.errors
+    dead = details.dead_letters
 
     def count(number: int, page: str, *, is_exact: bool, warn: bool = False) -> Cell:
         cell = formatting.count(number, link=context.url(page, topic=details.name), warn=warn)
@@ -107,21 +110,20 @@ def _periods_table(details: TopicDetails) -> Table:
         _("Median"),
         _("p95"),
     )
-    rows = [
-        Row(
-            Cell(labels[period]),
-            (
-                formatting.count(summary.handled),
-                Cell(number_format(summary.per_minute, 1, force_grouping=True), style="number"),
-                formatting.count(summary.failed, warn=True),
-                Cell(f"{number_format(100 * summary.failure_ratio, 1)}%", style="number"),
-                formatting.optional_duration(summary.median_seconds),
-                formatting.optional_duration(summary.p95_seconds),
-            ),
+    rows = []
+    for period, minutes in PERIODS.items():
+        summary = details.summarize(minutes)
+        if not summary:
+            continue
+        cells = (
+            formatting.count(summary.handled),
+            Cell(number_format(summary.per_minute, 1, force_grouping=True), style="number"),
+            formatting.count(summary.failed, warn=True),
+            Cell(f"{number_format(100 * summary.failure_ratio, 1)}%", style="number"),
+            formatting.optional_duration(summary.median_seconds),
+            formatting.optional_duration(summary.p95_seconds),
         )
-        for period, minutes in PERIODS.items()
-        if (summary := details.summarize(minutes))
-    ]
+        rows.append(Row(Cell(labels[period]), cells))
     columns = (Column(_("Period")), *map(numeric, headings))
     return Table(id="periods", caption=_("Attempts and durations"), columns=columns, rows=rows)
 
@@ -140,11 +142,9 @@ def _waiting_table(details: TopicDetails, context: PageContext) -> Table:
         for _source, group, message, status in details.unfinished.oldest
     ]
     labels = (_("Message"), _("Status"), _("Group"), _("Payload"), _("Published"))
-    note = (
-        ""
-        if details.unfinished.lists_all
-        else _("There may be more: only part of the queue was read.")
-    )
+    note = ""
+    if not details.unfinished.lists_all:
+        note = _("There may be more: only part of the queue was read.")
     return Table(
         id="waiting",
         caption=_("Waiting and running messages"),
@@ -208,7 +208,8 @@ def _buttons(details: TopicDetails) -> Iterator[Button]:
         hidden=hidden,
         is_safe=True,
     )
-    if details.errors.retried or not details.errors.overview.is_complete:
+    may_have_retrying_groups = details.errors.retried or not details.errors.overview.is_complete
+    if may_have_retrying_groups:
         yield Button(
             action="retry-topic",
             label=_("Retry all now"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import PurePath
+from typing import NamedTuple
 
 from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
@@ -32,9 +33,15 @@ MAX_GROUPS_SHOWN = 5
 Reports = Sequence[tuple[WorkerView, CallReport]]
 
 
+class _WorkerCall(NamedTuple):
+    worker: WorkerView
+    call: RunningCall
+
+
 def get_blocks(context: PageContext) -> list[Block]:
     """Return the workers, their calls and the stacks of long-running calls."""
-    queue, worker_id = context.queue, context.params.get("worker", "")
+    queue = context.queue
+    worker_id = context.params.get("worker", "")
     snapshot = queue.snapshot(limit=1)
     reports = queue.run(read_reports(queue.shards, snapshot, worker_id))
     blocks: list[Block] = [_workers_table(reports, snapshot, context)]
@@ -50,13 +57,22 @@ def get_blocks(context: PageContext) -> list[Block]:
             _("The messages it was handling will be delivered again when its leases expire.")
         ]
         blocks.insert(0, Notice(text=text, details=details))
-    if not worker_id:
-        reports = [item for item in reports if not _is_silent(item[0], snapshot)]
-    return [*blocks, *call_blocks(reports, snapshot, context)] if reports else blocks
+    if not worker_id:  # A silent worker's calls may have ended, so only its own page lists them.
+        reports = [
+            (worker, report) for worker, report in reports if not _is_silent(worker, snapshot)
+        ]
+    if reports:
+        blocks += call_blocks(reports, snapshot, context)
+    return blocks
 
 
 def _is_silent(worker: WorkerView, snapshot: Snapshot) -> bool:
     return get_state(worker, snapshot) == "lost" or is_unresponsive(worker)
+
+
+def _may_have_uncounted_calls(report: CallReport) -> bool:
+    """Return whether a worker cut its list of calls, and is too old to report their number."""
+    return report.call_count is None and not report.is_complete
 
 
 # Workers ----------------------------------------------------------------------------------
@@ -72,7 +88,7 @@ def _workers_table(reports: Reports, snapshot: Snapshot, context: PageContext) -
         empty = _(
             "No workers are running for this queue. Start one with: manage.py run_group_workers"
         )
-        if reports and not snapshot.workers:
+        if reports and not snapshot.workers:  # The table has rows, but only for lost workers.
             notes.append(empty)
     if snapshot.worker_count > len(snapshot.workers):
         notes.append(
@@ -86,12 +102,8 @@ def _workers_table(reports: Reports, snapshot: Snapshot, context: PageContext) -
                 " under a lost or unresponsive worker are the last that it was known to be running."
             )
         )
-    # Silent workers come first, most recent first. The others keep their places between refreshes.
-    silent = [item for item in reports if _is_silent(item[0], snapshot)]
-    active = [item for item in reports if not _is_silent(item[0], snapshot)]
-    silent.sort(key=lambda item: item[0].silent_seconds)
-    active.sort(key=lambda item: item[0].id)
-    shown = (silent + active)[get_start(context) :][:WORKERS_PER_PAGE]
+    start = get_start(context)
+    shown = _sort_reports(reports, snapshot)[start : start + WORKERS_PER_PAGE]
     table = Table(
         id="workers",
         caption=_("Workers"),
@@ -114,13 +126,26 @@ def _workers_table(reports: Reports, snapshot: Snapshot, context: PageContext) -
     return paginate(table, context, "workers", size=WORKERS_PER_PAGE, total=len(reports))
 
 
+def _sort_reports(reports: Reports, snapshot: Snapshot) -> Reports:
+    """Put silent workers first, starting with the most recently seen."""
+
+    def sort_key(item: tuple[WorkerView, CallReport]) -> tuple[int, float | str]:
+        worker, _report = item
+        if _is_silent(worker, snapshot):
+            return 0, worker.silent_seconds
+        return 1, worker.id  # Active workers keep their places between refreshes.
+
+    return sorted(reports, key=sort_key)
+
+
 def _worker_row(
     worker: WorkerView, report: CallReport, snapshot: Snapshot, context: PageContext
 ) -> Row:
-    fields, link = worker.fields, context.url("workers", worker=worker.id)
+    fields = worker.fields
+    link = context.url("workers", worker=worker.id)
     age = _("%(time)s ago") % {"time": formatting.format_duration(worker.silent_seconds)}
     count = formatting.count(report.call_count or len(report.calls), link=link)
-    if report.call_count is None and not report.is_complete:
+    if _may_have_uncounted_calls(report):
         count = replace(count, text=f"{count.text}+")
     cells = (
         _state_cell(get_state(worker, snapshot)),
@@ -133,18 +158,19 @@ def _worker_row(
     )
     samples = []
     if _is_silent(worker, snapshot):
-        samples = list(map(context.group_cell, report.groups[:MAX_GROUPS_SHOWN]))
+        samples = [context.group_cell(group) for group in report.groups[:MAX_GROUPS_SHOWN]]
         if len(samples) < len(report.groups) or not report.is_complete:
             samples.append(Cell(_("More groups"), link=link))
     return Row(formatting.identifier(worker.id, link=link), cells, samples=samples)
 
 
 def _state_cell(state: str) -> Cell:
-    return {
+    cells = {
         "lost": Cell(_("lost"), badge="badge halted"),
         "unresponsive": Cell(_("unresponsive"), badge="badge halted"),
         "unknown": Cell(_("unknown"), style="quiet"),
-    }.get(state) or formatting.plain(state)
+    }
+    return cells.get(state, formatting.plain(state))
 
 
 def _number_cell(text: str) -> Cell:
@@ -161,10 +187,11 @@ def call_blocks(
     reports: Reports, snapshot: Snapshot, context: PageContext, max_calls: int | None = None
 ) -> Iterator[Block]:
     """Yield a table of the calls in one or more reports, followed by their stacks."""
-    running = [(worker, call) for worker, report in reports for call in report.calls]
-    running.sort(key=lambda item: -item[1].seconds)
+    running = [_WorkerCall(worker, call) for worker, report in reports for call in report.calls]
+    running.sort(key=lambda item: item.call.seconds, reverse=True)
     if not context.params.get("worker"):
-        del running[max_calls or MAX_CALLS_SHOWN :]
+        limit = max_calls or MAX_CALLS_SHOWN
+        running = running[:limit]
     stacks: dict[str, Text] = {}
     rows = [_call_row(worker, call, stacks, context) for worker, call in running]
     notes = []
@@ -173,8 +200,9 @@ def call_blocks(
         notes.append(_("Showing %(shown)s of %(total)s calls.") % _format_counts(len(rows), total))
         if len(reports) > 1:
             notes.append(_("Select a worker to see more of its calls."))
-    if any(report.call_count is None and not report.is_complete for _worker, report in reports):
+    if any(_may_have_uncounted_calls(report) for _worker, report in reports):
         notes.append(_("Some workers report only their longest-running messages."))
+    # Only a silent worker's own page lists its calls, so the first report decides the caption.
     first_worker, first_report = reports[0]
     if first_report.is_final:
         caption = _("Calls that were running when the worker died")
@@ -208,10 +236,14 @@ def _call_row(
     """Return the row for a call, and add its stack to `stacks` unless it is already there."""
     link = context.url("workers", worker=worker.id)
     limit = None if context.params.get("worker") else MAX_GROUPS_SHOWN
-    groups = list(map(context.group_cell, call.groups[:limit])) or [formatting.plain("")]
-    if (omitted := call.group_count - len(groups)) > 0:
+    groups = [context.group_cell(group) for group in call.groups[:limit]]
+    if not groups:  # The row still needs a header.
+        groups = [formatting.plain("")]
+    omitted = call.group_count - len(groups)
+    if omitted > 0:
         groups.append(Cell(_("and %s more") % formatting.format_number(omitted), link=link))
-    topic, is_slow = context.topic_cell(call.name), call.seconds > STACK_AFTER_SECONDS
+    topic = context.topic_cell(call.name)
+    is_slow = call.seconds > STACK_AFTER_SECONDS
     location = Cell(_("not reported") if is_slow else formatting.EMPTY_VALUE, style="quiet")
     if text := call.format_stack():
         caption = _("Stack of %(topic)s (innermost call last)") % {"topic": topic.text}

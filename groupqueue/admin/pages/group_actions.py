@@ -1,0 +1,128 @@
+"""The action buttons on a group's page."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from urllib.parse import quote
+
+from django.utils.translation import gettext as _
+
+from groupqueue.admin import formatting, group_tables
+from groupqueue.admin.components import Button, Field
+from groupqueue.admin.request_state import PageContext
+from groupqueue.core.inspection.explanations import Explanation
+from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.core.operations.groups import count_purgeable
+
+_BACK_TO_GROUP = {"back": "group"}
+
+
+def action_buttons(
+    explanation: Explanation, failing: GroupView, context: PageContext
+) -> Iterator[Button]:
+    """Yield the buttons that apply to a group and that the user may use.
+
+    `failing` describes a concurrent group's first halted message, or else the group itself.
+    """
+    view = explanation.group
+    if context.permissions.act:
+        if _can_retry(view):
+            yield group_tables.retry_button(view.group, _BACK_TO_GROUP)
+        if explanation.state != "empty":
+            yield from _hold_buttons(view, failing)
+        yield _rate_button(view)
+        if view.depth:
+            yield _tier_button(view)
+        if view.token:  # The group is leased.
+            yield group_tables.release_button(view, _BACK_TO_GROUP)
+    if context.permissions.act_in_bulk and count_purgeable(view):
+        yield _purge_button(view, explanation.cutoff)
+
+
+def _can_retry(view: GroupView) -> bool:
+    if view.halted and not view.held_since:  # An unpaused concurrent group has halted messages.
+        return True
+    if view.state == "due":
+        return bool(view.last_error)
+    if view.state == "parked":
+        return not view.paused_topic  # A paused topic would only park the group again.
+    return view.state in ("halted", "unhandled")
+
+
+def _hold_buttons(view: GroupView, failing: GroupView) -> Iterator[Button]:
+    """Yield the buttons that pause a group, or let a paused or halted group continue."""
+    if not group_tables.is_held(view):
+        yield _pause_button(view)
+    elif view.state != "halted":  # A halted group has "Retry now" instead.
+        yield _for_group(view, group_tables.resume_button(view))
+    if group_tables.can_skip(failing):
+        yield replace(group_tables.skip_button(failing), hidden=_BACK_TO_GROUP)
+
+
+def _pause_button(view: GroupView) -> Button:
+    button = replace(
+        group_tables.pause_button(view),
+        confirmation=_(
+            "The group stays paused until you resume it. Running handlers are not interrupted."
+        ),
+        fields=[group_tables.reason_field()],
+        is_safe=True,
+    )
+    return _for_group(view, button)
+
+
+def _rate_button(view: GroupView) -> Button:
+    name = formatting.identifier(view.group).text
+    help_text = _("For example, 10/m. Use “none” for no limit, or leave blank for the default.")
+    button = Button(
+        action="rate",
+        label=_("Set rate"),
+        description=_("Set the rate limit of group %(group)s") % {"group": name},
+        confirmation=_("Limit how often this group's messages are delivered."),
+        fields=[Field(name="rate", label=_("Rate"), value=view.rate, help_text=help_text)],
+        is_safe=True,
+    )
+    return _for_group(view, button)
+
+
+def _tier_button(view: GroupView) -> Button:
+    name = formatting.identifier(view.group).text
+    choices = [(tier, tier) for tier in ("4", "3", "2", "1", "0")]
+    button = Button(
+        action="set-tier",
+        label=_("Set tier"),
+        description=_("Move group %(group)s to another tier") % {"group": name},
+        confirmation=_("Tier 4 is the most urgent. The new tier applies until the group is empty."),
+        fields=[Field(name="tier", label=_("Tier"), value=str(view.tier), choices=choices)],
+        is_safe=True,
+    )
+    return _for_group(view, button)
+
+
+def _purge_button(view: GroupView, cutoff: str) -> Button:
+    name = formatting.identifier(view.group).text
+    confirmation = _(
+        "Messages that will be permanently deleted: %(count)s. Messages published after"
+        " this page was loaded will be kept."
+    )
+    button = Button(
+        action="purge",
+        label=_("Delete messages"),
+        description=_("Delete all messages in group %(group)s") % {"group": name},
+        confirmation=confirmation % {"count": formatting.format_number(count_purgeable(view))},
+        fields=[group_tables.reason_field()],
+        hidden={"upto": cutoff},
+    )
+    return _for_group(view, button)
+
+
+def _for_group(view: GroupView, button: Button) -> Button:
+    """Return a copy of a button that acts on the group, and then returns to the group's page."""
+    return replace(
+        button,
+        group=quote(view.group, safe=""),
+        # The id of a corrupt message may contain bytes that are not UTF-8.
+        message_id=quote(view.head_id, safe="", errors="surrogateescape"),
+        hidden={**_BACK_TO_GROUP, **button.hidden},
+    )
