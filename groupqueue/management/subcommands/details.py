@@ -13,8 +13,8 @@ from groupqueue.actions.message_details import (
     find_message,
     get_visible_result,
 )
-from groupqueue.actions.runs import describe_no_runs, find_runs
-from groupqueue.actions.topic_details import PERIODS, describe_topic, read_topic
+from groupqueue.actions.runs import RunPage, describe_no_runs, find_runs
+from groupqueue.actions.topic_details import PERIODS, TopicDetails, describe_topic, read_topic
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.core import json_output
 from groupqueue.core.inspection.history_scan import HistoryFilter
@@ -46,23 +46,13 @@ def message(queue: Queue, options: Options) -> Output:
         if result := get_visible_result(queue.name, details):
             data["result"] = json_output.json_or_repr(result.payload)
     document = _serialize_message(details) | {"reason": describe_message(view, details)} | data
-    rows = [
-        (name, printable("" if document[name] is None else str(document[name])))
-        for name in ("id", "state", "reason", "group", "topic", "entry", "deliveries", "failures")
-    ]
-    rows += (
-        ("published", format_time(details.message.published_at if details.message else None)),
-        ("last error", printable(document["error"])),
-        ("actions", ", ".join(details.actions)),
-    )
-    parts = [output.pairs(rows)]
+    parts = [_format_summary(details, document)]
     if options["payloads"] and details.message and not data:
         parts.append("payload: (hidden)")
-    parts += (
-        f"{name}: {json.dumps(value, indent=2, ensure_ascii=False)}"
-        for name, value in data.items()
-        if value or name != "headers"
-    )
+    for name, value in data.items():
+        if name == "headers" and not value:  # An empty payload or result is still shown.
+            continue
+        parts.append(f"{name}: {json.dumps(value, indent=2, ensure_ascii=False)}")
     parts += _format_attempts(details)
     if details.history and details.history.entries:
         parts.append(format_history(details.history))
@@ -79,76 +69,126 @@ def message(queue: Queue, options: Options) -> Output:
 def topic(queue: Queue, options: Options) -> Output:
     """Show a topic's activity, backlog, errors, running calls and dead letters."""
     details = queue.run(read_topic(queue.partial(), options["topic"], max_calls=MAX_CALLS))
-    running = [(worker.id, call) for worker, report in details.reports for call in report.calls]
-    periods = {name: details.summarize(minutes) for name, minutes in PERIODS.items()}
-    activity = [
-        (
-            name,
-            *(summary.handled, f"{summary.per_minute:,.1f}", summary.failed),
-            f"{summary.failure_ratio:.1%}",
-            format_duration(summary.median_seconds, milliseconds=True),
-            format_duration(summary.p95_seconds, milliseconds=True),
-        )
-        for name, summary in periods.items()
-        if summary
-    ]
-    calls = [
-        (format_groups(call, MAX_GROUPS_SHOWN), format_duration(call.seconds), identifier(worker))
-        for worker, call in running
-    ]
-    dead = details.dead_letters
-    letters = [
-        (*message_cells(letter.message.id, letter.group), excerpt(letter.error))
-        for letter in dead.letters[:MAX_DEAD_LETTERS]
+    runs = find_runs(queue.partial(), HistoryFilter(topic=details.name), limit=MAX_RUNS)
+    return Output(
+        document=_serialize_topic(details, runs), text=_format_topic(queue.name, details, runs)
+    )
+
+
+def _serialize_topic(details: TopicDetails, runs: RunPage) -> dict[str, Any]:
+    periods = {}
+    for name, minutes in PERIODS.items():
+        summary = details.summarize(minutes)
+        periods[name] = json_output.to_dict(summary) if summary else None
+    running = [
+        json_output.to_dict(call) | {"worker": worker.id}
+        for worker, report in details.reports
+        for call in report.calls
     ]
     waiting = [
         {"id": item.message.id, "group": item.group, "state": item.source, "status": item.status}
         for item in details.unfinished.oldest
     ]
-    unfinished = [message_cells(item["id"], item["group"], item["status"]) for item in waiting]
-    backlog = details.unfinished.backlog.total()
-    delayed = details.unfinished.delayed
-    runs = find_runs(queue.partial(), HistoryFilter(topic=details.name), limit=MAX_RUNS)
-    history = runs.to_history() if runs.is_enabled else None
-    parts = (
+    letters = details.dead_letters.letters[:MAX_DEAD_LETTERS]
+    return {
+        "topic": details.name,
+        "pauses": [json_output.to_dict(pause) for pause in details.pauses],
+        "backlog": details.unfinished.backlog.total(),
+        "delayed": details.unfinished.delayed,
+        **periods,
+        "errors": [json_output.to_dict(kind) for kind in details.errors.overview.kinds],
+        "running": running,
+        "waiting": waiting,
+        "history": json_output.history_to_dict(runs.to_history()) if runs.is_enabled else None,
+        "dead_letters": [json_output.dead_letter_to_dict(letter) for letter in letters],
+        "is_complete": details.errors.overview.is_complete and not details.dead_letters.cursor,
+    }
+
+
+def _format_topic(queue: str, details: TopicDetails, runs: RunPage) -> str:
+    unfinished = details.unfinished
+    delayed = f"delayed: {unfinished.delayed:,}"
+    if not unfinished.is_delayed_exact:
+        delayed += " or more"
+    oldest = [message_cells(item.message.id, item.group, item.status) for item in unfinished.oldest]
+    parts = [
         *describe_topic(details),
-        f"backlog (estimate): {backlog:,}",
-        f"delayed: {delayed:,}" + ("" if details.unfinished.is_delayed_exact else " or more"),
-        output.table(
-            ("last", "handled", "per minute", "failed", "failure rate", "median", "p95"), activity
-        ),
+        f"backlog (estimate): {unfinished.backlog.total():,}",
+        delayed,
+        _format_activity(details),
         format_errors(details.errors),
-        output.table(("group", "running for", "worker"), calls, empty="no running calls"),
-        output.table(("unfinished", "group", "state"), unfinished),
-        "" if details.unfinished.lists_all else "there may be more unfinished messages",
-        format_history(history, empty=describe_no_runs(queue.name, runs)) if history else "",
-        "the runs subcommand lists older runs" if runs.cursor else "",
-        output.table(("dead letter", "group", "error"), letters),
-        f"dead letters: {len(dead.letters):,}"
-        + (f" among the newest {dead.scanned:,} of {dead.total:,}" if dead.cursor else ""),
+        _format_running_calls(details),
+        output.table(("unfinished", "group", "state"), oldest),
+    ]
+    if not unfinished.lists_all:
+        parts.append("there may be more unfinished messages")
+    if runs.is_enabled:
+        parts.append(format_history(runs.to_history(), empty=describe_no_runs(queue, runs)))
+    if runs.cursor:
+        parts.append("the runs subcommand lists older runs")
+    parts += _format_dead_letters(details)
+    return "\n\n".join(filter(None, parts))
+
+
+def _format_activity(details: TopicDetails) -> str:
+    rows = []
+    for name, minutes in PERIODS.items():
+        if summary := details.summarize(minutes):
+            row = (
+                name,
+                summary.handled,
+                f"{summary.per_minute:,.1f}",
+                summary.failed,
+                f"{summary.failure_ratio:.1%}",
+                format_duration(summary.median_seconds, milliseconds=True),
+                format_duration(summary.p95_seconds, milliseconds=True),
+            )
+            rows.append(row)
+    columns = ("last", "handled", "per minute", "failed", "failure rate", "median", "p95")
+    return output.table(columns, rows)
+
+
+def _format_running_calls(details: TopicDetails) -> str:
+    rows = [
+        (
+            format_groups(call, MAX_GROUPS_SHOWN),
+            format_duration(call.seconds),
+            identifier(worker.id),
+        )
+        for worker, report in details.reports
+        for call in report.calls
+    ]
+    return output.table(("group", "running for", "worker"), rows, empty="no running calls")
+
+
+def _format_dead_letters(details: TopicDetails) -> list[str]:
+    """Return the table of a topic's newest dead letters, followed by the number found."""
+    scan = details.dead_letters
+    rows = [
+        (*message_cells(letter.message.id, letter.group), excerpt(letter.error))
+        for letter in scan.letters[:MAX_DEAD_LETTERS]
+    ]
+    count = f"dead letters: {len(scan.letters):,}"
+    if scan.cursor:
+        count += f" among the newest {scan.scanned:,} of {scan.total:,}"
+    return [output.table(("dead letter", "group", "error"), rows), count]
+
+
+def _format_summary(details: MessageDetails, document: dict[str, Any]) -> str:
+    """Format a message's main facts. Most are taken from `document`, its JSON output."""
+    rows = []
+    for name in ("id", "state", "reason", "group", "topic", "entry", "deliveries", "failures"):
+        value = document[name]
+        rows.append((name, "" if value is None else printable(str(value))))
+    rows += (
+        ("published", format_time(details.message.published_at if details.message else None)),
+        ("last error", printable(details.failure.error)),
+        ("actions", ", ".join(details.actions)),
     )
-    return Output(
-        document={
-            "topic": details.name,
-            "pauses": list(map(json_output.to_dict, details.pauses)),
-            "backlog": backlog,
-            "delayed": delayed,
-            **{name: summary and json_output.to_dict(summary) for name, summary in periods.items()},
-            "errors": list(map(json_output.to_dict, details.errors.overview.kinds)),
-            "running": [json_output.to_dict(call) | {"worker": name} for name, call in running],
-            "waiting": waiting,
-            "history": history and json_output.history_to_dict(history),
-            "dead_letters": list(
-                map(json_output.dead_letter_to_dict, dead.letters[:MAX_DEAD_LETTERS])
-            ),
-            "is_complete": details.errors.overview.is_complete and not dead.cursor,
-        },
-        text="\n\n".join(filter(None, parts)),
-    )
+    return output.pairs(rows)
 
 
 def _serialize_message(details: MessageDetails) -> dict[str, Any]:
-    (error, traceback), (deliveries, failures) = details.failure, details.attempts or (None, None)
     stored = json_output.message_to_dict(details.message) if details.message else {}
     return {
         "id": details.id,
@@ -156,14 +196,14 @@ def _serialize_message(details: MessageDetails) -> dict[str, Any]:
         "group": details.group,
         "topic": details.name,
         "published_at": stored.get("published_at"),
-        "entry": details.dead_letter and details.dead_letter.entry,
-        "ahead": details.location and details.location.ahead,
-        "deliveries": deliveries,
-        "failures": failures,
-        "error": error,
-        "traceback": traceback,
+        "entry": details.dead_letter.entry if details.dead_letter else None,
+        "ahead": details.location.ahead if details.location else None,
+        "deliveries": details.attempts.deliveries if details.attempts else None,
+        "failures": details.attempts.failures if details.attempts else None,
+        "error": details.failure.error,
+        "traceback": details.failure.traceback,
         "attempts": list(map(json_output.to_dict, details.task_attempts)),
-        "history": details.history and json_output.history_to_dict(details.history),
+        "history": json_output.history_to_dict(details.history) if details.history else None,
         "replaced_by": details.replaced_by or None,
         "actions": details.actions,
         "is_complete": details.is_complete,
@@ -185,8 +225,10 @@ def _format_attempts(details: MessageDetails) -> list[str]:
     ]
     columns = ("attempt", "started", "ended", "worker", "outcome", "exception")
     tracebacks = [attempt.traceback for attempt in details.task_attempts if attempt.traceback]
-    distinct = dict.fromkeys(tracebacks or [details.failure[1]])
-    return [output.table(columns, rows), *map(str.rstrip, distinct)]
+    if not tracebacks:
+        tracebacks = [details.failure.traceback]
+    distinct = [traceback.rstrip() for traceback in dict.fromkeys(tracebacks)]
+    return [output.table(columns, rows), *distinct]
 
 
 def _add_message_arguments(parser: CommandParser) -> None:
