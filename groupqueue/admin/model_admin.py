@@ -2,7 +2,7 @@
 
 Access is checked in three places:
 
-- `_wrap_view()` requires the view permission for every URL.
+- `_wrap_view()` requires the view permission, or any action permission, for every URL.
 - `_handle_action()` requires the permission of the posted action. Pages also omit the buttons that
   the user can't use, but that protects nothing.
 - `_get_page_context()` gives a page the user's permissions, and a queue that redacts exception text
