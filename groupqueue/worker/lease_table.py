@@ -346,8 +346,8 @@ class LeaseTable:
                 settlement = Settlement.ack(owned.lease, owned.done)
             else:
                 settlement = result.settlement._replace(lease=owned.lease, done=owned.done)
-                if call.queue.history:  # It also lists the message that didn't finish.
-                    _record_timings(owned, call, result, 1)
+                if call.queue.history:  # The history also lists the message that didn't finish.
+                    _record_timings(owned, call, result, count=1)
                 _record_failure(call, result)
             if call.deliveries[0].task_result is not None:
                 settlement = _add_task_result(settlement, call)
@@ -481,7 +481,8 @@ class LeaseTable:
         """
         owned.move(FINISHED)
         self.board.write_activity(owned.offset, _RAN if owned.started else _UNSTARTED)
-        # The usual lease, whose only message has run, needs neither addition.
+        # The usual lease has one message, which has run: nothing is unused, and `finish` has
+        # already added any task result.
         if owned.lease.rest or not owned.started:
             settlement = _add_unused(settlement, owned)
             settlement = _add_finished_results(settlement, owned)
@@ -501,7 +502,7 @@ class LeaseTable:
             self.failed += 1
         if is_charged:  # A batch that is split counts when its messages run again.
             self.charged += done if settlement.is_split else messages
-        if done or error is not None:
+        if done or error is not None:  # Not a lease that was only given back, for example.
             self.attempted += messages
 
 
@@ -533,9 +534,10 @@ def _get_result(delivery: Delivery) -> TaskSuccess | None:
     """
     result = delivery.task_result
     stored_at = delivery.result_stored_at
-    if result and stored_at and time.monotonic() - stored_at >= result.retention_ms / 1000:
-        return None
-    return result
+    if result is None or not stored_at:
+        return result
+    has_expired = time.monotonic() - stored_at >= result.retention_ms / 1000
+    return None if has_expired else result
 
 
 def _add_task_result(settlement: Settlement, call: HandlerCall) -> Settlement:

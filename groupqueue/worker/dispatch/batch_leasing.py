@@ -22,7 +22,8 @@ from groupqueue.worker.leases import WAITING, OwnedLease
 
 log = logging.getLogger("groupqueue.worker")
 
-# How long to claim one message per group after encountering different batch sizes.
+# How long to claim one message per group after encountering different batch sizes, and how long
+# to expect more batches after the last batch.
 HEADS_ONLY_SECONDS = 10.0
 MIN_READ_AHEAD = 16
 MAX_REMEMBERED_GROUPS = 10_000
@@ -51,6 +52,7 @@ class LeaseExtender:
         self._batch_seen_at = -math.inf
         self._table = table
         self._heads_only_until = 0.0
+        """The monotonic time until which `claim_size` stays at 1."""
         self._read_ahead: dict[str, int] = {}
         """Lease size limits for groups whose last batch was cut short, e.g. by a topic change."""
 
@@ -64,8 +66,8 @@ class LeaseExtender:
         if batches:
             self._batch_seen_at = now
         self.expects_batches = now - self._batch_seen_at < HEADS_ONLY_SECONDS
-        sizes = {self._max_size(owned) for owned in batches}
-        if self.claim_size > 1:
+        sizes = set(map(self._max_size, batches))
+        if self.claim_size > 1:  # The batches of earlier fetches must have the same size too.
             sizes.add(self.claim_size)
         has_other_handlers = len(batches) < claimed
         if has_other_handlers or len(sizes) > 1:  # No one size suits all groups.

@@ -137,6 +137,7 @@ class Dispatcher:
         self._role_lock = threading.Lock()
         """Held by the thread that acts as the dispatcher."""
         self._is_lent = False
+        """Whether the dispatcher thread is waiting in `_lend`."""
         self._context = Context()
         """The dispatcher thread's context variables, which `run` captures."""
         self._thread_contexts: dict[int, Context] = {}
@@ -249,23 +250,35 @@ class Dispatcher:
         If it can't exit yet, schedule an immediate poll of the shards that may have more messages.
         """
         charged = self.table.charged  # Read it once, because handler threads increase it.
-        if charged != self._charged_at_last_poll:
-            # A handler has finished, and may have published to any queue or shard.
+        has_handler_finished = charged != self._charged_at_last_poll
+        if has_handler_finished:
             self._charged_at_last_poll = charged
-            for rotation in self.rotations.values():
-                for client in rotation.active:
-                    client.is_drained = False
-                if len(rotation.active) == 1:  # Multiple shards are polled once the worker is idle.
-                    rotation.active[0].next_due = POLL_NOW
+            self._expect_new_messages()
         if not is_idle:
             return False
         to_poll = [client for client in self.clients if not client.is_drained]
-        if not to_poll and self._refill and self._refill():
+        if not to_poll:
+            has_added_work = self._refill is not None and self._refill()
+            if not has_added_work:
+                return True
             to_poll = self.clients
         for client in to_poll:
             client.is_drained = False
             client.next_due = POLL_NOW
-        return not to_poll
+        return False
+
+    def _expect_new_messages(self) -> None:
+        """Stop treating any shard as drained, because a handler may have published to it."""
+        for rotation in self.rotations.values():
+            for client in rotation.active:
+                client.is_drained = False
+            if len(rotation.active) == 1:  # Multiple shards are polled once the worker is idle.
+                rotation.active[0].next_due = POLL_NOW
+
+    def _report_stop(self) -> None:
+        if not self._has_reported_stop:
+            self._has_reported_stop = True
+            self._on_stopping(self.stop_reason)
 
     # Planning -------------------------------------------------------------------------------
 
@@ -295,10 +308,9 @@ class Dispatcher:
         if must_settle_first:
             self._fetch_due()  # This claims nothing, because a batch is waiting.
         if self.stop_reason:
-            if not self._has_reported_stop:
-                self._has_reported_stop = True
-                self._on_stopping(self.stop_reason)
+            self._report_stop()
             planner.give_back(keep_splits=self._finishes_splits)
+        # Prefetched calls that won't start soon are better left to other workers.
         if self.table.queued and (self.stop_reason or self._prefetch.is_stalled):
             self.table.give_back_queued(keep_splits=self._finishes_splits)
         self._start_ready()
@@ -335,6 +347,7 @@ class Dispatcher:
     def _claim_more(self, rotation: ShardRotation, groups: int) -> bool:
         """Claim leases for a cross-group batch. Return whether a shard of the queue had work."""
         room = self.table.clamp(self._planner.batcher.room - self.table.unplanned)
+        # Begin with the shard that has waited longest for a claim.
         for client in sorted(rotation.active, key=lambda client: client.requested_at):
             now = time.monotonic()
             if client.next_due > now or not client.is_ready(now):
@@ -342,7 +355,7 @@ class Dispatcher:
             self._plan_other_shard(client)
             # The groups will share one call, so all of them count as having a free thread.
             has_claimed = self._fetch(client, groups, free_threads=groups, max_messages=room)
-            if client.is_unavailable:
+            if client.is_unavailable:  # The fetch got no reply.
                 self._fetcher.recover(rotation, client, now)
             if has_claimed:
                 return True
@@ -353,7 +366,8 @@ class Dispatcher:
 
         The planner takes one shard's leases at a time, and this server may be slow to respond.
         """
-        if self.table.claimed_from is not client.source:
+        source = self.table.claimed_from
+        if source is not None and source is not client.source:
             self._plan()
 
     # Fetching -------------------------------------------------------------------------------
@@ -395,7 +409,7 @@ class Dispatcher:
             quarantined = self._planner.quarantine.take_confirmed()
             if quarantined:
                 self._on_quarantined(quarantined)
-        self._report_claims()
+        self._report_claims()  # Do this before planning, which may crash the process.
         if self._is_pipelined:
             return self.table.unplanned > 0  # The next fetch or step plans these leases.
         return self._plan()
@@ -463,13 +477,15 @@ class Dispatcher:
             self._wait_for_shards(now)
 
     def _wait_for_shards(self, now: float) -> None:
-        """Wait for an event or a due poll. With spare capacity, listen for wake-up signals too."""
+        """Wait until an event arrives or a shard needs a fetch, whichever comes first.
+
+        If the process has room for more leases, listen for wake-up signals during the wait.
+        """
         stop_at = math.inf if self.stop_reason else self.deadline
         max_seconds = STALL_CHECK_SECONDS if self.table.queued else MAX_WAIT_SECONDS
         deadlines = [stop_at, now + max_seconds]
-        clients = self.clients
         has_capacity = self._groups_to_claim() > 0
-        for client in clients:
+        for client in self.clients:
             if client.is_unavailable:
                 continue  # Its recovery thread sends an event when the shard is back.
             if client.paused_until > now:
@@ -478,13 +494,11 @@ class Dispatcher:
             if client.source.finished or client.has_wakeup:
                 return  # The shard needs a fetch right away.
             if not has_capacity:
-                continue
+                continue  # A poll couldn't claim anything.
             deadlines.append(client.next_due)
             if not client.should_listen(now):
                 continue
-            is_idle_on_one_shard = not len(self.table) and len(clients) == 1
-            # `breaks_off` means that a stop request can end the transport's wait early.
-            if is_idle_on_one_shard and client.transport.breaks_off:
+            if self._can_listen_in_this_thread(client):
                 self._listen(client, min(client.next_due, stop_at) - now)
                 return
             self._get_listener(client).listen(client.next_due - now)
@@ -505,11 +519,19 @@ class Dispatcher:
             self._listeners[client].start()
         return self._listeners[client]
 
-    def _listen(self, client: ShardClient, seconds: float) -> None:
-        """Wait for a wake-up signal in this thread, which is faster than using a listener thread.
+    def _can_listen_in_this_thread(self, client: ShardClient) -> bool:
+        """Return whether the dispatcher can block on one shard without delaying other work."""
+        return (
+            # No call can finish during the wait.
+            not len(self.table)
+            # No other shard can become due.
+            and len(self.clients) == 1
+            # A stop request can end the wait early.
+            and client.transport.breaks_off
+        )
 
-        This is only used when a wake-up signal and a stop request are the only possible events.
-        """
+    def _listen(self, client: ShardClient, seconds: float) -> None:
+        """Wait for a wake-up signal in this thread, which is faster than using a listener."""
         try:
             has_wakeup = client.wait_for_wakeup(seconds, should_continue=self._events.empty)
         except GroupQueueError:

@@ -99,10 +99,13 @@ class HandlerPool:
     def start(self, calls: Sequence[HandlerCall]) -> None:
         """Run calls as soon as the concurrency allows."""
         self._table.enqueue(calls)
-        if any(call.handler.is_async for call in calls):
-            # Admit calls in this thread, so that a blocked event loop is detected as a stall.
-            self._start_calls()
-        elif self._returning_thread != threading.get_ident():
+        for call in calls:
+            if call.handler.is_async:
+                # Admit all calls in this thread, so that a blocked event loop shows as a stall.
+                self._start_calls()
+                return
+        # A handler thread that has fetched these calls is about to take the first call itself.
+        if self._returning_thread != threading.get_ident():
             self._notify()
 
     def _start_calls(self) -> None:

@@ -75,7 +75,8 @@ class Planner:
             if now >= owned.expires_at:  # The reply came late, so the group may have a new holder.
                 table.give_back([owned])
                 continue
-            # `crashes` is computed, so skip it for a first delivery.
+            # Decoding a suspect could crash this process, so the quarantine prepares those leases.
+            # Testing `deliveries` first only saves computing `crashes` for a first delivery.
             has_crashed = owned.lease.deliveries > 1 and owned.lease.crashes > 0
             if has_crashed or owned.was_interrupted or owned.source.is_isolated:
                 is_prepared = yield from self._guard(self.quarantine.review(owned), [owned])
@@ -96,27 +97,11 @@ class Planner:
 
     def take_ready(self, spare: int = 0) -> list[HandlerCall]:
         """Return the calls to queue now. `spare` is the number that may be prefetched."""
-        table = self._table
-        batcher = self.batcher
         calls = self._ready[:]
         self._ready.clear()
-        if batcher.gathering_from or not batcher.waiting:
-            return calls  # The batcher is still filling a batch, or has no calls.
-        calls_ahead = calls + list(table.queued) + list(table.running)
-        load = len(calls_ahead)
-        is_behind_batch = any(len(call.leases) > 1 for call in calls_ahead)
-        while batcher.waiting:
-            # A cross-group batch is usually slow, so a call that was prefetched behind it would
-            # only be given back. The batch itself isn't prefetched either.
-            may_prefetch = not is_behind_batch and not batcher.is_next_mixable
-            capacity = table.concurrency + spare if may_prefetch else table.concurrency
-            if load >= capacity:
-                break
-            call = batcher.take()
-            calls.append(call)
-            load += 1
-            if len(call.leases) > 1:
-                is_behind_batch = True
+        # While the batcher is gathering, its batches are incomplete.
+        if self.batcher.waiting and not self.batcher.gathering_from:
+            calls += self._take_from_batcher(calls, spare)
         return calls
 
     def update(self, now: float) -> bool:
@@ -142,6 +127,28 @@ class Planner:
     def give_back(self, *, keep_splits: bool) -> None:
         """Give back the waiting leases, optionally except for the parts of a failed batch."""
         self._table.give_back(self.batcher.take_all(keep_splits=keep_splits))
+
+    def _take_from_batcher(self, ready: list[HandlerCall], spare: int) -> list[HandlerCall]:
+        """Take as many of the batcher's calls as the process has room for after `ready`."""
+        table = self._table
+        batcher = self.batcher
+        calls = []
+        calls_ahead = ready + list(table.queued) + list(table.running)
+        load = len(calls_ahead)
+        is_behind_batch = any(len(call.leases) > 1 for call in calls_ahead)
+        while batcher.waiting:
+            # A cross-group batch is usually slow, so a call that was prefetched behind it would
+            # only be given back. The batch itself isn't prefetched either.
+            may_prefetch = not is_behind_batch and not batcher.is_next_mixable
+            capacity = table.concurrency + spare if may_prefetch else table.concurrency
+            if load >= capacity:
+                break
+            call = batcher.take()
+            calls.append(call)
+            load += 1
+            if len(call.leases) > 1:
+                is_behind_batch = True
+        return calls
 
     def _build_calls(self, prepared: Sequence[OwnedLease]) -> None:
         """Give each lease a call of its own, or pass it to the cross-group batcher."""

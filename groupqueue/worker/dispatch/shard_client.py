@@ -51,8 +51,10 @@ class PendingFetch(NamedTuple):
     """A fetch that has been sent and is awaiting its reply."""
 
     groups: int
+    """The number of groups requested."""
     preference: Preference
     lease_size: int
+    """The number of messages requested from each group."""
     finished: Sequence[OwnedLease]
     """The leases that this fetch settles."""
     requested_at: float
@@ -226,7 +228,7 @@ class ShardClient:
             if owned.started and owned.error is None and settled.word == "ok":
                 continue  # An ordinary success.
             report_settlement(self._table, owned, settled, is_uncertain=owned in self._uncertain)
-            if not owned.started:
+            if not owned.started:  # A claim that ran nothing doesn't count towards the shares.
                 self._shares.refund(was_preferred=owned.was_preferred)
         self._uncertain.difference_update(fetch.finished)
 
@@ -321,8 +323,10 @@ def add_leases(
     if reply.rows:  # A reply without leases doesn't list the paused topics.
         source.paused_topics = reply.paused_topics
     table.add(Claims(source, reply.rows, reply.places, expires_at, lease_size, preferred))
-    signals.send_expired(source.queue.name, reply.expired)
-    signals.send_dead_lettered(source.queue.name, reply.dead_lettered)
+    if reply.expired:
+        signals.send_expired(source.queue.name, reply.expired)
+    if reply.dead_lettered:
+        signals.send_dead_lettered(source.queue.name, reply.dead_lettered)
 
 
 def report_settlement(

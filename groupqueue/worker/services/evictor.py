@@ -33,7 +33,8 @@ log = logging.getLogger("groupqueue.worker")
 WATCH_SECONDS = 30.0
 MIN_INTERVAL_SECONDS = 0.25
 MAX_INTERVAL_SECONDS = 5.0
-# If live work fills the server, scanning it again finds little. Pause for a multiple of that time.
+# If live work fills the server, scanning it again finds little. Pause for a multiple of the time
+# that the last scan took.
 PAUSE_FACTOR = 5
 MAX_PAUSE_SECONDS = 30.0
 LOG_INTERVAL_SECONDS = 60.0
@@ -112,14 +113,13 @@ class Evictor:
                 has_needed_room = has_evicted or not has_room
                 if has_needed_room:
                     deadline = now + WATCH_SECONDS
-                is_full_of_live_work = not has_room and not has_evicted
-                if is_full_of_live_work:
-                    interval_seconds = min(2 * interval_seconds, MAX_INTERVAL_SECONDS)
-                else:
-                    interval_seconds = MIN_INTERVAL_SECONDS
+                interval_seconds = _next_interval(
+                    interval_seconds, has_room=has_room, has_evicted=has_evicted
+                )
                 pause_seconds = interval_seconds
                 if not has_room:
-                    pause_seconds += min((now - started_at) * PAUSE_FACTOR, MAX_PAUSE_SECONDS)
+                    scan_seconds = now - started_at
+                    pause_seconds += min(scan_seconds * PAUSE_FACTOR, MAX_PAUSE_SECONDS)
                     # Keep the role during the pause, or another worker would repeat the scan.
                     eviction.hold_role(pause_seconds + ROLE_TTL_SECONDS)
                 if now >= deadline or self._stopped.wait(pause_seconds):
@@ -146,6 +146,14 @@ class Evictor:
                     if _identify_server(shard) == server:
                         shards.append(shard)
         return shards or [full_shard]
+
+
+def _next_interval(seconds: float, *, has_room: bool, has_evicted: bool) -> float:
+    """Return the next interval between checks, which grows while checking achieves nothing."""
+    is_full_of_live_work = not has_room and not has_evicted
+    if is_full_of_live_work:
+        return min(2 * seconds, MAX_INTERVAL_SECONDS)
+    return MIN_INTERVAL_SECONDS
 
 
 def _identify_server(shard: Shard) -> Hashable:
