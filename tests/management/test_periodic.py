@@ -10,12 +10,14 @@ import time
 from datetime import datetime, timedelta
 from itertools import pairwise
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.test import Client
 
 from groupqueue import Delivery, handler, handlers, publish
 from groupqueue.core.calls import Settlement
+from groupqueue.exceptions import ServerUnavailable
 from groupqueue.handlers import Handler
 from groupqueue.periodic import upcoming
 from groupqueue.worker.services import periodic_scheduler
@@ -251,6 +253,23 @@ def test_failing_schedule_does_not_stop_others(
     assert [(r.action, r.topic) for r in caplog.records] == [("tick_failed", "broken")]
 
 
+def test_scheduler_logs_the_end_of_an_outage(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "groupqueue.worker")
+    monkeypatch.setattr(periodic_scheduler, "RETRY_SECONDS", 0)
+    declare(JUST_NOW)
+    scheduler = make_scheduler(helper)
+    with monkeypatch.context() as patch:
+        patch.setattr(helper.transport, "perform", Mock(side_effect=ServerUnavailable("down")))
+        scheduler.publish_due()
+    assert "Reconnected" not in caplog.text
+
+    scheduler.publish_due()
+
+    assert "Reconnected" in caplog.text
+
+
 @pytest.mark.parametrize(("overlap", "backlog"), [("queue", 2), ("skip", 1)])
 def test_halted_schedule_is_reported_until_resumed(
     helper: QueueHelper,
@@ -283,6 +302,20 @@ def test_halted_schedule_is_reported_until_resumed(
     helper.queue.pause(TOPIC)
     assert upcoming(helper.queue)[0].state == "paused"
     assert hint not in run_cli("doctor").stdout
+
+
+def test_only_the_first_worker_to_submit_a_tick_reports_a_halted_schedule(
+    helper: QueueHelper, caplog: pytest.LogCaptureFixture
+) -> None:
+    declare(JUST_NOW)
+    make_tick_due(helper)
+    helper.publish(TOPIC)
+    helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "boom"))
+
+    for _ in range(3):
+        make_scheduler(helper).publish_due()
+
+    assert [record.action for record in caplog.records] == ["schedule_halted"]
 
 
 @pytest.mark.parametrize(("overlap", "state"), [("queue", "active"), ("skip", "halted")])

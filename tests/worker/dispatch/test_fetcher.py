@@ -232,3 +232,12 @@ def test_isolation_process_settles_before_claiming_except_in_an_outage(is_connec
     client.is_connected = is_connected
 
     assert dispatcher._groups_to_claim() == groups
+
+
+def test_claims_are_reported_before_decoding_can_crash_the_process() -> None:
+    dispatcher, [client] = make_dispatcher(FakeClient, max_messages=9)
+    dispatcher._on_claimed = lambda left: client.events.append(f"{left} left")
+
+    dispatcher._fetch_due()
+
+    assert client.events[:4] == ["a1 begins", "a1 ends", "8 left", "a1 dispatched"]

@@ -91,3 +91,14 @@ def test_only_messages_that_ran_count_as_attempted(worker):
 
     assert worker.outcomes == ["retry", "release"]
     assert worker.table.attempted == 1
+
+
+@pytest.mark.parametrize(("is_isolated", "lease_size"), [(False, 100), (True, 1)])
+def test_isolation_process_never_claims_batches(worker, is_isolated, lease_size):
+    worker.plan("mixed")
+    worker.client.source.is_isolated = is_isolated
+
+    fetch = worker.client.start_fetch(1)
+    worker.client.finish_fetch(fetch)
+
+    assert fetch.lease_size == lease_size
