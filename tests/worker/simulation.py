@@ -455,7 +455,7 @@ class Process:
                 records.append((owned.source, record(owned.source.prefix, entry, HandlerTimeout())))
             release_all(self.worker_id, {"default": transport}, sources, finished, records)
             for owned, settlement in ending.settlements.items():
-                interruption = shutdown._describe(owned, settlement)
+                interruption = shutdown._describe_interruption(owned, settlement)
                 rates = owned.source.queue.rates
                 transport.perform(interruption.settle(owned.source.prefix, self.worker_id, rates))
         self.kill()
