@@ -157,6 +157,17 @@ async def test_result_is_stored_after_a_redrive_has_moved_its_message(shard: Sha
     assert read_record(shard, task) == get_expected_record(task)
 
 
+async def test_task_at_its_leased_index_is_found_without_searching_the_group(sync_shard: Shard):
+    shard = sync_shard
+    await shard.publish("group", b"head", b"task")
+    [lease] = (await shard.turn(batch=2)).leases
+    settlement = with_result(Settlement.ack(lease, 2), lease.of(lease.rest[0]))
+
+    commands = await shard.count(shard.turn(settlement, want=0))
+
+    assert commands["cmdstat_lrange"] == 1  # Reads the task's record.
+
+
 async def test_result_is_dropped_once_the_head_has_changed(shard: Shard):
     await shard.publish("group", b"1", b"2")
     lease = await shard.claim()
