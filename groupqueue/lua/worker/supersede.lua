@@ -63,6 +63,10 @@ local function is_uuid7(id)
   return string.sub(id, 13, 13) == "7"
 end
 
+local function was_redriven(element)
+  return redis.call("EXISTS", prefix .. ":redriven:" .. string.sub(element, 1, ID_LENGTH)) == 1
+end
+
 local function is_older(id, published_ms, previous_id, previous_published_ms)
   if published_ms ~= previous_published_ms then return published_ms < previous_published_ms end
   -- Order messages from the same millisecond by id, but only if both ids are UUIDv7. Other clients may use
@@ -83,7 +87,7 @@ local function can_supersede(element, previous, any_order)
   if not any_order and is_older(id, published_ms, previous_id, previous_published_ms) then return false end
   if published_ms > previous_published_ms then return true end
   -- The times don't prove that the message is newer. Its position does, unless it was redriven.
-  return redis.call("EXISTS", prefix .. ":redriven:" .. id) == 0
+  return not was_redriven(element)
 end
 
 -- Return a lease's row of the reply: its status, and the messages that can each supersede the message before.
@@ -97,8 +101,13 @@ local function read_candidates(request, head)
   local token = nil -- Only read the messages, without adding them to the lease.
   local added = append_batch(shard, elements, request.group, token, #elements, #elements + limit)
   shard.lease_budget = shard.lease_budget - added * cost
+  local first_candidate = elements[2]
   for index = 2, #elements do
     if not can_supersede(elements[index], elements[index - 1], request.any_order) then return row end
+    -- can_replace_head never removes a redriven message that follows the head. Offer that message alone, so that it
+    -- becomes the head first. Otherwise, the worker would choose a later survivor and be rejected every time.
+    local is_second_candidate = index == 3
+    if is_second_candidate and was_redriven(first_candidate) then return { "more", first_candidate } end
     row[index] = elements[index]
   end
   local has_reached_limit = added == limit or shard.lease_budget_bytes <= 0
@@ -150,7 +159,7 @@ local function can_replace_head(request, survivor)
   -- A redrive inserts a message after the head, and a cancellation can then move the survivor back to its old
   -- position. The worker may not have seen the redriven message, so it must not be removed.
   local second = redis.call("LINDEX", prefix .. ":q:" .. request.group, "1")
-  return redis.call("EXISTS", prefix .. ":redriven:" .. string.sub(second, 1, ID_LENGTH)) == 0
+  return not was_redriven(second)
 end
 
 -- Process one lease, and return its row of the reply.

@@ -216,6 +216,21 @@ def test_redriven_message_does_not_supersede_newer_messages(harness, handled, to
     assert handled == ([3, 0] if to_tail else [1, 3])
 
 
+def test_several_redriven_messages_are_coalesced(harness):
+    queue = get_queue(harness.queue)
+    harness.publish_numbered("edit", ["g"], 4)
+    # A redriven message only supersedes a message from an earlier millisecond.
+    key = harness.keys.fifo("g")
+    for index, element in enumerate(harness.client.lrange(key, 0, -1)):
+        published = b"%d" % (1_700_000_000_000 + index)
+        harness.client.lset(key, index, element[:32] + published + element[45:])
+    for _ in range(4):
+        queue.skip("g", harness.group("g").head_id)
+    queue.redrive()
+
+    assert heads(fetch(make_client(harness))) == [3]
+
+
 def test_delayed_message_does_not_supersede_a_message_published_after_it(harness, handled):
     delayed, _ = publish_many(
         [Outgoing("edit", {"n": 0}, group="g", delay=HOUR), Outgoing("edit", {"n": 1}, group="g")],
