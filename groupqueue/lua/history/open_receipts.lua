@@ -15,7 +15,7 @@
 --@include watch_message
 local RENEW_BELOW_MS = 3600000
 
-local shard = open_shard(KEYS[1], { "scheduled:data" })
+local shard = open_shard(KEYS[1], { "paused", "scheduled:data" }) -- get_lease_name needs the flags in `paused`.
 local prefix = shard.prefix
 local checked = 0
 reset_read_budget(shard)

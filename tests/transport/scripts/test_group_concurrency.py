@@ -714,3 +714,15 @@ async def test_settlement_completes_even_if_group_list_key_has_wrong_type(shard:
 
             assert shard.redis.keys(shard.keys.lock("*")) == []
             assert stat(shard, counter) == 2
+
+
+async def test_outcome_is_recorded_for_a_message_followed_after_it_started(shard: Shard):
+    await publish_concurrent(shard, 1)
+    [lease] = await fetch(shard)
+    messages = [("group", lease.id)]
+
+    await shard.perform(calls.history.open_receipts, messages)
+    await settle(shard, Settlement.ack(lease))
+
+    [(status, _)] = await shard.perform(calls.inspection.message_status, messages)
+    assert status == b"handled"
