@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import redis
 from asgiref.sync import sync_to_async
-from django.db import close_old_connections, connection, connections, transaction
+from django.db import OperationalError, close_old_connections, connection, connections, transaction
 from django.db.models import F
 from django.db.models.signals import post_delete, post_save
 from django.db.transaction import TransactionManagementError
@@ -20,6 +20,7 @@ from groupqueue import Delivery, get_queue, handler, handlers, publish
 from groupqueue.exceptions import StaleLease
 from groupqueue.outbox import queries
 from groupqueue.outbox.inbox import queries as inbox_queries
+from groupqueue.outbox.inbox.exactly_once import STALE_READS_HINT
 from groupqueue.outbox.models import HandledMessages, InboxRecord, OutgoingMessage
 from groupqueue.outbox.sql import execute, select
 from groupqueue.testing import run_until_empty
@@ -150,6 +151,29 @@ def test_crashed_message_is_undecided_while_its_transaction_may_commit(*, commit
     assert InboxRecord.objects.count() == commits
 
 
+@requires_postgresql
+@pytest.mark.parametrize("database", [PostgreSQL], indirect=True)
+def test_probe_does_not_take_a_failed_read_for_an_open_transaction(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    deliveries: list[Delivery] = []
+
+    @handler("add", once=True)
+    def keep(delivery: Delivery) -> None:
+        deliveries.append(delivery)
+
+    def time_out(*_: object) -> None:
+        with connection.cursor() as cursor:
+            cursor.execute("DO $$ BEGIN RAISE lock_not_available; END $$")
+
+    publish("add", 1, group="group")
+    run_until_empty()
+    monkeypatch.setattr(inbox_queries, "read", time_out)
+
+    with pytest.raises(OperationalError):
+        inbox_queries.probe("default", deliveries[0])
+
+
 @pytest.mark.parametrize("legacy", [False, True])
 def test_committed_message_is_not_handled_again_after_skip_and_redrive(*, legacy: bool) -> None:
     declare()
@@ -221,6 +245,28 @@ def test_messages_are_handled_once_even_if_fencing_tokens_go_backwards(width: in
 
     assert run_until_empty().processed == 2
     assert effects() == [1, 2]
+
+
+def test_recent_fence_row_of_a_long_running_worker_survives_pruning(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    declare()
+    publish("add", 0, group="other")
+    run_until_empty()
+    next_week_ms = queries.now_ms() + 7 * 86_400_000
+    monkeypatch.setattr(queries, "now_ms", lambda: next_week_ms)
+    monkeypatch.setattr(inbox_queries, "now_ms", lambda: next_week_ms)
+    first = publish("add", 1, group="group")
+    publish("add", 2, group="group")
+    stale = claim()
+    get_queue().release("group")
+    get_queue().skip("group", first)
+    run_until_empty()
+
+    prune()
+    work(stale)
+
+    assert effects() == [0, 2]
 
 
 def test_stale_worker_cannot_commit_after_a_later_message_was_handled() -> None:
@@ -327,3 +373,32 @@ def test_error_from_a_handler_closing_its_database_connection_is_not_transient()
     assert isinstance(worker.owned.error, TransactionManagementError)
     assert not worker.source.queue.policy.is_outage(worker.owned.error)
     assert effects() == []
+
+
+@pytest.mark.parametrize("is_always_stale", [False, True])
+def test_outdated_read_of_the_inbox_is_retried_or_reported(
+    monkeypatch: pytest.MonkeyPatch, *, is_always_stale: bool
+) -> None:
+    declare()
+    publish("add", 1, group="group")
+    run_until_empty()
+    publish("add", 2, group="group")
+    read = inbox_queries.read
+    has_caught_up = False
+
+    def miss_the_fence_row(using: str, deliveries: list[Delivery]) -> inbox_queries.State:
+        nonlocal has_caught_up
+        if has_caught_up:
+            return read(using, deliveries)
+        has_caught_up = not is_always_stale
+        return inbox_queries.State(fences={}, handled_ids=set())
+
+    monkeypatch.setattr(inbox_queries, "read", miss_the_fence_row)
+    worker = claim()
+    outcome = work(worker)
+
+    if is_always_stale:
+        assert STALE_READS_HINT in str(worker.owned.error)
+        assert effects() == [1]
+    else:
+        assert (outcome, effects()) == ("ack", [1, 2])

@@ -189,11 +189,15 @@ def probe(using: str, delivery: Delivery) -> bool | None:
         if vendor == "mysql":
             query, values = _select_records(using, delivery.queue, [delivery.id])
             return bool(sql.select(using, f"{query} FOR UPDATE NOWAIT", values))
-        return _probe_postgresql(using, delivery)
+        _insert_record_and_roll_back(using, delivery)
+    except IntegrityError:
+        # Confirm the cause. The primary key can conflict too, if its sequence has been reset.
+        return delivery.id in read(using, [delivery]).handled_ids
     except OperationalError as error:
         if classify(error) is ErrorKind.LOCK_TIMEOUT:
             return None
         raise
+    return False  # The insert succeeded, so there was no record.
 
 
 def record_superseded(using: str, delivery: Delivery, message_ids: Collection[str]) -> None:
@@ -251,23 +255,20 @@ def _omit_recorded(using: str, queue: str, groups_by_id: Mapping[str, bytes]) ->
     return unrecorded
 
 
-def _probe_postgresql(using: str, delivery: Delivery) -> bool:
-    """Find out whether a message has a record, by inserting one and rolling it back.
+def _insert_record_and_roll_back(using: str, delivery: Delivery) -> None:
+    """Probe for a record on PostgreSQL, where only an insert notices an uncommitted row.
 
-    If another transaction has inserted the record but not committed it, this raises a lock timeout.
+    Raises:
+        IntegrityError: If the message has a committed record.
+        OperationalError: A lock timeout, if an open transaction has inserted the record.
     """
     queue_key = queries.get_queue_key(delivery.queue)
-    try:
-        with query_timeout(connections[using]), transaction.atomic(using=using):
-            limit = _limit_idle_time(TIMEOUT_SECONDS)
-            sql.insert(using, f"SELECT set_config('lock_timeout', '100ms', true), {limit}", [])
-            values = [delivery.id, _group_bytes(delivery), queue_key, now_ms()]
-            sql.insert(using, f"{_INSERT_RECORDS} VALUES (%s, %s, %s, %s)", values)
-            transaction.set_rollback(True, using=using)
-    except IntegrityError:
-        # Confirm the cause. The primary key can conflict too, if its sequence has been reset.
-        return delivery.id in read(using, [delivery]).handled_ids
-    return False
+    with query_timeout(connections[using]), transaction.atomic(using=using):
+        limit = _limit_idle_time(TIMEOUT_SECONDS)
+        sql.insert(using, f"SELECT set_config('lock_timeout', '100ms', true), {limit}", [])
+        values = [delivery.id, _group_bytes(delivery), queue_key, now_ms()]
+        sql.insert(using, f"{_INSERT_RECORDS} VALUES (%s, %s, %s, %s)", values)
+        transaction.set_rollback(True, using=using)
 
 
 def _get_fence_ms(queue: str) -> int:
@@ -357,6 +358,7 @@ def _write_postgresql(
 
 def _fence_statement(using: str, queue: str, write: _FenceWrite) -> sql.Fragment:
     """Return a statement that writes a fence row, unless it has changed since it was read."""
+    # In the order of `_INSERT_FENCES`, without its last column. The UPDATE uses the same order.
     values = [
         write.token,
         write.token,  # `recorded_token`
