@@ -58,7 +58,8 @@ local function verify_predecessor(shard, database, send, message, id)
   local position = UNKNOWN_POSITION
   if value then position = parse_kept(id, value) end
   local is_stored_in_order = position > (send.last[group] or 0)
-  -- A scheduled predecessor joins the group when it is due, so its position doesn't show the order.
+  -- A message must not stay pending behind a scheduled predecessor. After a loss, the predecessor could be due, and
+  -- be stored ahead of the message.
   local is_scheduled = shard.size.scheduled > 0 and redis.call("ZSCORE", shard.prefix .. ":scheduled", id)
   -- A message that is already stored may be ahead of its predecessor.
   local may_be_overtaken = send.positions[message.id]
@@ -103,7 +104,8 @@ end
 local function assign_positions(shard, database, send, messages, new_messages)
   local highest = {} -- By group, the highest position among this call's messages.
   local taken = {} -- By group, the set of these positions.
-  local unplaced = {}
+  local unplaced = {} -- The messages that need a position, in order.
+  -- Find the stored messages whose positions are unusable.
   for _, message in ipairs(messages) do
     local group = message.group
     local position = send.positions[message.id]
@@ -121,11 +123,12 @@ local function assign_positions(shard, database, send, messages, new_messages)
   for _, message in ipairs(new_messages) do unplaced[#unplaced + 1] = message end
   if #unplaced == 0 then return end
 
-  local fields = {}
+  local fields = {} -- The arguments of HSET: {id, value, …}.
   for _, message in ipairs(unplaced) do
     local group = message.group
-    -- Use the current time, unless the group already has a position that high.
-    local position = math.max(shard.now_us - 1, highest[group] or 0, send.last[group] or 0) + 1
+    -- A position follows the group's other positions, and is at least the current time.
+    local position = math.max(highest[group] or 0, send.last[group] or 0) + 1
+    if position < shard.now_us then position = shard.now_us end
     highest[group] = position
     send.positions[message.id] = position
     fields[#fields + 1] = message.id

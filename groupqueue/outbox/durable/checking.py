@@ -219,7 +219,10 @@ class Checker:
             yield from self._check_rows_up_to(last_key, can_cover=False)
 
     def _limit_coverage(self) -> None:
-        """Cover no key above the last row. After a reset of the sequence, new rows reuse them."""
+        """Stop covering the keys above that of the table's last row.
+
+        If the key sequence has been reset, new rows get these keys, and would count as checked.
+        """
         if not self._checkpoint.covered:
             return
         last_key = checkpoints.get_last_key(self._rows.using)
@@ -240,7 +243,9 @@ class Checker:
             if len(listed) < queries.MAX_BATCH_ROWS:
                 return
             after = listed[-1].cursor
-            if after.key > last_key:  # The other rows with this `checked` value are newer still.
+            if after.key > last_key:
+                # Rows are listed by `checked` and then by key, so the remaining rows with this
+                # `checked` value are too new as well. Skip to the next value.
                 after = CheckCursor(after.checked, MAX_KEY)
 
     def _check_page(self, page: Sequence[Unchecked], *, can_cover: bool) -> Flow[bool]:

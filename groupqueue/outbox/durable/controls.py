@@ -138,34 +138,47 @@ class Mirror:
         shard = self._shards.number(prefix)
         saved = _get_saved(stored, shard)
         # The marker ensures that the shard only gets a new token if it still has everything that
-        # was restored and read. The first look doesn't use it, so an idle shard isn't written to.
+        # was restored and read.
         marker = Marker()
-        preview = yield self._read_page(prefix, None, saved)
+        # Each step of a marker is a write, which an idle shard should be spared.
+        preview = yield self._read_page(prefix, marker=None, saved=saved)
         if _may_have_lost_controls(saved, preview):
             yield from self._restore(prefix, marker, saved)
         else:
             has_changes = yield from self._look_for_changes(prefix, saved, preview)
             if not has_changes:
                 return
+        yield from self._update_mirror(prefix, marker, stored, preview)
 
+    def _update_mirror(
+        self, prefix: str, marker: Marker, stored: Mapping[bytes, Any], preview: ControlPage | None
+    ) -> Flow[None]:
+        """Scan a shard's controls under the marker, give the shard a new token, and save both.
+
+        If the scan can't be trusted, the mirror is left as it is until the next pass.
+        """
+        shard = self._shards.number(prefix)
+        saved = _get_saved(stored, shard)
         first_page = yield self._read_page(prefix, marker, saved)
-        if first_page is None:
+        if first_page is None:  # The shard lacks the saved token, so controls may be missing.
             return
-        # If the layout has just changed, the next pass must decide again whether to restore.
+        # Whether to restore was decided from `preview`, which is outdated under another layout.
         if preview and preview.mirror_token_suffix != first_page.mirror_token_suffix:
             return
         scan = yield from self._scan(prefix, marker, saved, first_page)
         if scan is None:
             return
-        new = _Saved(_build_token(saved.token, first_page), first_page.now_ms, scan.digest)
-        yield from self._store_token(prefix, marker, saved, new.token)
-        self._save(shard, stored.get(_get_token_name(shard)), new, scan.controls)
+        token = _build_token(saved.token, first_page)
+        yield from self._store_token(prefix, marker, saved, token)
+        old = stored.get(_get_token_name(shard))
+        new = _Saved(token, mirrored_ms=first_page.now_ms, digest=scan.digest)
+        self._save(shard, old, new, scan.controls)
 
     def _look_for_changes(self, prefix: str, saved: _Saved, first_page: ControlPage) -> Flow[bool]:
         """If a scan is due, return whether the shard's controls differ from the mirror."""
         if time.monotonic() < self._next_scan_at.get(self._shards.number(prefix), 0.0):
             return False
-        scan = yield from self._scan(prefix, None, saved, first_page)
+        scan = yield from self._scan(prefix, marker=None, saved=saved, first_page=first_page)
         return scan is None or scan.digest != saved.digest
 
     def _scan(
@@ -240,10 +253,11 @@ class Mirror:
             # While a shard had lost its layout, it may have been given other shards' controls.
             if layout.is_changing or belongs_to_shard(name):
                 changes[name] = value
+
         for page in state.read_pages(self._rows.using, self._queue):
             for name, mirrored_value in page.items():
                 if changes.get(name) == mirrored_value:
-                    del changes[name]
+                    del changes[name]  # The mirror is already up to date.
                 elif name not in changes and belongs_to_shard(name):
                     changes[name] = None  # An operator has removed the control.
         return changes
@@ -259,10 +273,11 @@ def _may_have_lost_controls(saved: _Saved, page: ControlPage | None) -> bool:
     """Return whether a shard's reply to `read_controls` fails to prove that it has lost nothing."""
     if page is None:  # The shard lacks the saved token.
         return True
-    if not saved.token:  # A shard that has never been mirrored has no token to lose.
+    if not saved.token:  # The shard has never been mirrored, so a loss would go unnoticed.
         return True
     # Resharding can lose a group's control between two shards that both keep their tokens. A token
-    # therefore ends with the layout for which it is valid.
+    # therefore ends with the layout for which it is valid. Until resharding has ended, the suffix
+    # is empty, and matches any token.
     return not saved.token.endswith(page.mirror_token_suffix)
 
 

@@ -169,11 +169,12 @@ class _Action:
             try:
                 self._run_flow(self._apply_journal(rows))
             except GroupQueueError:
+                # Redis has lost the journal, or can't be reached.
                 unapplied_ids: set[str] = set()
                 for chunk in calls.common.chunked(journal_copy, queries.MAX_BATCH_ROWS):
                     unapplied_ids |= journal.apply_changes(rows, chunk)
                 self._repeat_in_redis(rows, journal_copy)
-                if unapplied_ids:
+                if unapplied_ids:  # The copy couldn't record the whole action either.
                     raise
 
     def _apply_journal(self, rows: KeptRows) -> Flow[None]:

@@ -174,7 +174,8 @@ class Restorer:
             has_more = size < len(listed)
             page = [row for row in listed[:size] if row.position <= tail.position]
             if not page:
-                # Repeat a row, because only the rows tell the script which group is meant.
+                # The rows were deleted, or are past the tail. The call may still have to mark the
+                # group as complete, and the script only learns the group from a row, so repeat one.
                 page = previous_page[-1:]
             yield from self._send(context, page, has_more=has_more)
             if not has_more:

@@ -43,7 +43,11 @@ _MOVE_ONE = (
     f" {_INSERT} %s, %s, %s, %s, %s, %s FROM gone"
 )
 # Parameters: arrays of the keys, the group names in hex, each of `_NUMBERS`, and the keys again;
-# then the queue key. A group is only moved if all of its rows could be locked.
+# then the queue key. The statement has these steps:
+#   input   turns the arrays into rows
+#   locked  locks the pending rows that still exist, skipping those that another sender has locked
+#   gone    deletes the pending rows of each group whose rows are all in `locked`
+# It then inserts the deleted rows as kept rows.
 _MOVE_MANY = (
     "WITH input AS (SELECT * FROM unnest(%s::bigint[], %s::text[],"
     f" {', '.join(['%s::bigint[]'] * len(_NUMBERS))}) AS input (key, name, {', '.join(_NUMBERS)})),"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 from asgiref.sync import sync_to_async
@@ -168,21 +168,9 @@ def _attempt(  # noqa: PLR0917
     The same transaction records them in the inbox as handled. See `call_once` for the arguments.
     """
     deliveries = _as_list(argument)
-    first = deliveries[0]
-
-    def check_lease() -> None:
-        # A handler that has seen `lease_lost` may have returned with half of its work done.
-        if any(delivery.lease_lost for delivery in deliveries) or not has_lease():
-            raise StaleLease(first.lease)
-
     with autocommit(using):
         state = _read_inbox(using, deliveries, read)
-        # A batch can contain an id twice if a publisher sent it again.
-        by_id = {delivery.id: delivery for delivery in deliveries}
-        new = [delivery for delivery in by_id.values() if delivery.id not in state.handled_ids]
-        repeated_ids = state.handled_ids.intersection(by_id)
-        if repeated_ids:
-            _skip_repeated(using, deliveries, repeated_ids, has_lease)
+        new = _skip_handled(using, deliveries, state, has_lease)
         if not new:
             on_commit()
             yield None
@@ -196,24 +184,22 @@ def _attempt(  # noqa: PLR0917
             with handler_transaction(using, has_lease, on_commit):
                 # Pass a copy, because a batch handler may modify the list.
                 yield list(new) if isinstance(argument, list) else new[0]
-                check_lease()
+                _check_lease(deliveries, has_lease)
                 has_handler_returned = True
                 inbox_queries.record(using, new, state.fences, idle_seconds)
                 is_recorded = True
                 if verifies_lease:
-                    _verify_lease(first)
-                check_lease()  # The insert may have waited for another transaction.
+                    _verify_lease(deliveries[0])
+                # Check again, because the insert may have waited for another transaction.
+                _check_lease(deliveries, has_lease)
         except BaseException as error:
             on_error()
             for delivery in new:
                 delivery.take_back()  # Undo any acknowledge() by the handler.
-            # A race with another worker may violate the handler's constraints before the inbox's.
             if isinstance(error, IntegrityError) and not is_recorded:
-                if inbox_queries.read(using, deliveries) != state:
-                    raise _Conflict from error
-                if has_handler_returned:
-                    text = f"the inbox rejected a write, but seems unchanged. {STALE_READS_HINT}"
-                    raise IntegrityError(text) from error
+                _diagnose_integrity_error(
+                    error, using, deliveries, state, is_from_inbox=has_handler_returned
+                )
             raise
         finally:
             once_database.set("")
@@ -229,13 +215,20 @@ def _read_inbox(using: str, deliveries: list[Delivery], read: Reader) -> inbox_q
     return state
 
 
-def _skip_repeated(
+def _skip_handled(
     using: str,
     deliveries: list[Delivery],
-    repeated_ids: Collection[str],
+    state: inbox_queries.State,
     has_lease: Callable[[], bool],
-) -> None:
-    """Acknowledge the messages that have already been handled, and extend their records' life."""
+) -> list[Delivery]:
+    """Acknowledge the messages that have already been handled, and return the others."""
+    # A batch can contain an id twice if a publisher sent it again.
+    by_id = {delivery.id: delivery for delivery in deliveries}
+    new = [delivery for delivery in by_id.values() if delivery.id not in state.handled_ids]
+    repeated_ids = state.handled_ids.intersection(by_id)
+    if not repeated_ids:
+        return new
+
     queue = deliveries[0].queue
     if connections[using].vendor == "sqlite":
         with handler_transaction(using, has_lease):  # This waits for SQLite's write lock.
@@ -246,6 +239,31 @@ def _skip_repeated(
     for delivery in deliveries:
         if delivery.id in repeated_ids:
             delivery.acknowledge()
+    return new
+
+
+def _check_lease(deliveries: list[Delivery], has_lease: Callable[[], bool]) -> None:
+    """Raise StaleLease if the worker knows, without asking Redis, that a lease has ended."""
+    # A handler that has seen `lease_lost` may have returned with half of its work done.
+    if any(delivery.lease_lost for delivery in deliveries) or not has_lease():
+        raise StaleLease(deliveries[0].lease)
+
+
+def _diagnose_integrity_error(
+    error: IntegrityError,
+    using: str,
+    deliveries: list[Delivery],
+    state_before: inbox_queries.State,
+    *,
+    is_from_inbox: bool,
+) -> None:
+    """Raise a more specific error, unless `error` is an ordinary failure of the handler."""
+    # A race with another worker may violate the handler's constraints before the inbox's.
+    if inbox_queries.read(using, deliveries) != state_before:
+        raise _Conflict from error
+    if is_from_inbox:
+        text = f"the inbox rejected a write, but seems unchanged. {STALE_READS_HINT}"
+        raise IntegrityError(text) from error
 
 
 def _has_committed_since(

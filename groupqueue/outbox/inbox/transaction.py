@@ -58,9 +58,11 @@ def handler_transaction(
     blocks = connection.atomic_blocks
     # A TestCase's transaction never commits, so the end of the block stands in for a commit.
     is_test = bool(blocks) and all(getattr(block, "_from_testcase", False) for block in blocks)
-    # After a connection error, the rollback needs a time limit: if it fails, Django reconnects to a
-    # server that may still be silent. The limit must begin inside atomic() and end outside it, so
-    # it is entered and left by hand. An ExitStack would cost a short handler over 1%.
+
+    # An OperationalError may mean that the server has stopped responding. atomic() then tries to
+    # roll back and, if that fails, to reconnect, which could hang. The timeout must cover only the
+    # exit of atomic(), which a `with` statement can't express, so it is entered and left by hand.
+    # An ExitStack would cost a short handler over 1%.
     rollback_timeout = None
     try:
         with transaction.atomic(using=using), _prevent_close(connection):
