@@ -392,3 +392,21 @@ def test_action_is_recorded_after_a_transaction_that_outlasts_its_marker(
     lose()
 
     assert (payloads(), count_rows()) == ([], (0, 0))
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_loss_before_the_commit_is_logged_if_the_action_cannot_be_recorded(
+    snapshots, caplog, is_kept
+) -> None:
+    [message_id] = publish_range(1)
+    if is_kept:
+        relay()
+
+    with transaction.atomic():
+        assert get_queue().skip("group", message_id) == "ok"
+        snapshots.flush()
+
+    errors = [entry.exc_info[0] for entry in caplog.records if entry.exc_info]
+    assert errors == ([] if is_kept else [ServerUnavailable])
+    relay()
+    assert dead_payloads() == ([0] if is_kept else [])

@@ -16,6 +16,7 @@ from groupqueue.core.inspection.dead_letters import ALL_DEAD_LETTERS
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import listing, pending_rows, queries
 from groupqueue.outbox.backlog import get_backlog
+from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.listing import count_rows as count_listed_rows
 from groupqueue.outbox.listing import list_rows
 from groupqueue.outbox.models import OutgoingMessage
@@ -156,6 +157,17 @@ def test_row_is_moved_if_sending_it_again_would_differ(configure, case) -> None:
     publish("t", 1, group="group")
 
     assert count_rows()[0] == 0
+
+
+def test_row_is_moved_if_a_pending_predecessor_is_scheduled(monkeypatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(KeptRows, "keep", lambda *_: set())
+        publish("t", 0, group="group", delay=3600)
+    assert count_rows() == (1, 0)
+
+    publish("t", 1, group="group")
+
+    assert count_rows() == (0, 2)
 
 
 def test_row_that_commits_late_keeps_its_position_after_a_loss(snapshots) -> None:

@@ -13,8 +13,9 @@ from groupqueue.core.operations.resharding import Resharding
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.relay import TableRelay
 from groupqueue.queues import get_queue
+from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
-from tests.durable.conftest import count_rows, payloads, relay
+from tests.durable.conftest import count_rows, payloads, record, relay
 from tests.shards.conftest import group_in_shard, reshard
 from tests.worker.traces import wait_until
 
@@ -127,3 +128,37 @@ def test_loss_during_resharding_keeps_the_order(
 
     assert payloads(MOVING) == list(range(DEPTH + 1))
     assert not get_queue().check_integrity().faults
+
+
+@pytest.mark.parametrize("group", ["group", None])
+def test_restored_message_is_counted_and_still_deduplicates(
+    configure, snapshots, default_client, group
+) -> None:
+    configure(SHARDS=2)
+    publish("t", "original", group=group, dedup_key="key")
+    snapshots.flush()
+    relay()
+
+    publish("t", "duplicate", group=group, dedup_key="key")
+
+    handled = record()
+    run_until_empty()
+    assert handled == ["original"]
+    counts = [
+        int(default_client.hget(f"{prefix}:stats", "restored") or 0)
+        for prefix in get_queue().shards.prefixes
+    ]
+    assert sum(counts) == 1
+
+
+def test_restored_dedup_key_only_applies_to_its_own_group(configure, snapshots) -> None:
+    configure(SHARDS=2)
+    publish("t", "first", group=STAYING, dedup_key="key")
+    layout = get_queue().shards.layout
+    neighbour = next(name for name in "abcdefgh" if layout.shard_of(name) == 0)
+    snapshots.flush()
+    relay()
+
+    publish("t", "second", group=neighbour, dedup_key="key")
+
+    assert (payloads(STAYING), payloads(neighbour)) == (["first"], ["second"])
