@@ -46,9 +46,8 @@ def resume_halted(
     calls.common.validate_per_second(per_second)
     flow = foreground_bulk_runner.resume_halted(context.queue.shards, groups, per_second)
     operation = _BulkOperation(context, selection, script="resume", groups=names)
-    try:
-        count = operation.run(flow)
-    except KeyboardInterrupt:
+    count = operation.run(flow)
+    if count is None:
         return operation.record_interruption()
     skipped = len(groups) - count
     data = {"groups": count, "left_alone": skipped}
@@ -227,9 +226,8 @@ def _process_dead_letters(
         queue.shards, codec, kind, selection, to_tail=to_tail, per_second=per_second, groups=groups
     )
     operation = _BulkOperation(context, selection, script=kind, groups=groups)
-    try:
-        count = operation.run(flow)
-    except KeyboardInterrupt:
+    count = operation.run(flow)
+    if count is None:
         return operation.record_interruption()
     if not count:
         return make_result("none", _("No matching dead letters."), letters=0)
@@ -261,10 +259,15 @@ class _BulkOperation:
     groups: Collection[str]
     changed: int = 0
 
-    def run(self, flow: Flow[int]) -> int:
-        """Return the flow's result. If the flow fails, log any changes before raising the error."""
+    def run(self, flow: Flow[int]) -> int | None:
+        """Return the flow's result, or None if the operator interrupts it with Ctrl-C.
+
+        If the flow fails, log any changes before raising the error.
+        """
         try:
             return perform_flow(flow, self._perform)
+        except KeyboardInterrupt:
+            return None
         except GroupQueueError:
             if self.changed:
                 self.record_interruption()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import getpass
 from typing import Any
 
@@ -170,3 +171,31 @@ def test_interrupted_bulk_action_logs_the_changes_made_so_far(
 
     assert run_cli(verb, "--all", *(["--yes"] if verb == "drop" else [])).code == code
     assert [(entry.action, entry.count) for entry in helper.queue.audit_log()] == [(verb, 1)]
+
+
+def test_interrupt_while_a_failure_is_logged_does_not_log_the_changes_twice(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    helper.dead_letter("a")
+    helper.dead_letter("b")
+    perform = RedisTransport.perform
+    scripts: list[str] = []
+
+    def fail_then_interrupt(self: RedisTransport, call: calls.ScriptCall[Any]) -> Any:
+        is_logging_failure = scripts.count("drop") == 2
+        scripts.append(call.script)
+        if is_logging_failure:
+            monkeypatch.setattr(RedisTransport, "perform", perform)
+            perform(self, call)
+            raise KeyboardInterrupt
+        if scripts.count("drop") == 2:
+            raise ServerUnavailable
+        return perform(self, call)
+
+    monkeypatch.setattr(RedisTransport, "perform", fail_then_interrupt)
+    monkeypatch.setattr(calls.dead_letters, "MAX_DROPPED_PER_CALL", 1)
+
+    with contextlib.suppress(KeyboardInterrupt):
+        run_cli("drop", "--all", "--yes")
+
+    assert [(entry.action, entry.count) for entry in helper.queue.audit_log()] == [("drop", 1)]
