@@ -74,6 +74,7 @@ def redrive(
     The result's data includes a cutoff: `until`, plus `upto` for a sharded queue. A filter that
     uses this cutoff excludes the messages that are dead-lettered again after the redrive.
     """
+    # The time just after the newest dead letter, or None if there are no dead letters.
     until = context.queue.dead_letters(limit=1).until
     shard_cutoff = get_shard_cutoff(context.queue)
     cutoff = {}

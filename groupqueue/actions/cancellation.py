@@ -99,7 +99,8 @@ def cancel_message(
     """
     if not (message_id.isascii() and message_id.isalnum()):
         return CancelStatus.GONE
-    # Look in the order in which a message moves, so that it can't be missed.
+    # Look in the order in which a message moves, so that it can't be missed. An unsent message is
+    # one that the caller has published in a transaction that is still open.
     unsent = transactions.find_unsent(queue.name, message_id)
     row = _find_row(queue.name, message_id)
     if row:
@@ -115,7 +116,7 @@ def cancel_message(
     if is_task:
         if not found_task or _has_committed(queue.name, message_id):
             return CancelStatus.GONE
-        request = request._replace(keeps_merged=True)
+        request = request._replace(keeps_merged=True)  # Reply MERGED instead of cancelling.
     if unsent:  # No worker has seen the call, so it can't have superseded others.
         request = request._replace(may_be_merged=False)
 
@@ -230,6 +231,7 @@ def _delete_row(row: _Row, *, is_uncommitted: bool) -> None:
 
     if row.outbox_key is None:  # The durable queue deletes a kept row as part of the action.
         return
+    # Senders can't see an uncommitted row, and they skip a rejected row.
     is_read_by_senders = not is_uncommitted and not row.is_rejected
     if is_read_by_senders and connections[row.using].in_atomic_block:
         return  # The caller's transaction would keep the row locked, and block the senders.

@@ -51,7 +51,8 @@ def retry(context: ActionContext, group: str) -> ActionResult:
     """Immediately retry a group's first message if it is halted or waiting for a retry."""
     explanation = context.queue.explain(group)
     view = explanation.group
-    # If a concurrent group has started messages, its head is only the next message to start.
+    # Find the id to report. If a concurrent group has started messages, the retry applies to them
+    # rather than to its head, which is only the next message to start.
     retries_head = not view.started
     message_id = explanation.halted_id
     if not message_id and retries_head:
@@ -116,16 +117,22 @@ def release(
 
 
 def purge(context: ActionContext, group: str, cutoff: str | None = None) -> ActionResult:
-    """Delete a group's messages, optionally up to a cutoff, and warn if any messages remain."""
+    """Delete a group's messages, and warn if any messages remain.
+
+    `cutoff` limits the purge to the messages that the group had when the operator was asked to
+    confirm it.
+    """
     # Count the outbox rows first, because purging a full group allows them to be relayed.
     backlog = get_backlog(context.queue.name, group)
     has_scheduled = _has_scheduled_messages(context.queue, group)
     count = context.queue.purge(group, cutoff=cutoff)
     config = get_config(context.queue.name)
-    # A durable queue's purge also deletes outbox rows, unless MAX_GROUP_DEPTH is set.
+    # A durable queue's purge also deletes outbox rows, unless MAX_GROUP_DEPTH is set. Count the
+    # rows again, so that the warning leaves out the deleted rows.
     may_have_purged_rows = config.durable and not config.max_group_depth
     if may_have_purged_rows and backlog and backlog.waiting:
         backlog = get_backlog(context.queue.name, group)
+
     remaining = context.queue.peek(group, limit=1).depth if cutoff else 0
     if remaining and not count:
         text = _(

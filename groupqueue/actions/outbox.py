@@ -94,11 +94,11 @@ def delete(context: ActionContext, ids: Collection[str], state: str | None = Non
     text = _("Deleted from the outbox: %s.") % ", ".join(row.id for row in deleted)
     result = ActionResult("interrupted" if failure else "ok", text, {"messages": len(deleted)})
     skipped = set(ids).difference(row.id for row in deleted)
-    if skipped:
-        warning = _(
-            "Messages skipped because they were already sent or their state changed: %d."
-        ) % len(skipped)
-        result = result.with_warning(failure or warning)
+    if skipped and failure:
+        result = result.with_warning(failure)
+    elif skipped:
+        warning = _("Messages skipped because they were already sent or their state changed: %d.")
+        result = result.with_warning(warning % len(skipped))
     return context.record(
         result, _get_target(deleted), count=len(deleted), groups={row.group for row in deleted}
     )
@@ -129,17 +129,18 @@ def discard_kept_rows(
     from groupqueue.outbox.durable import origins  # noqa: PLC0415 - needs the outbox app
     from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415
 
-    counts = []
+    deleted = 0
+    may_discard = False
     for using in databases:
         with translate_errors(using), autocommit(using):
             rows = KeptRows(context.queue.name, using)
             discardable = context.queue.run(origins.find_discardable(rows, is_all=is_all))
             if discardable:
-                counts.append(origins.discard(rows, discardable))
-    if not counts:
+                may_discard = True
+                deleted += origins.discard(rows, discardable)
+    if not may_discard:
         text = _("The database isn't known to be a copy. To delete all rows anyway, pass --all.")
         return ActionResult("none", text, {"messages": 0})
-    deleted = sum(counts)
     result = ActionResult("ok", _("Rows deleted: %d.") % deleted, {"messages": deleted})
     return context.record(result, count=deleted)
 
@@ -153,8 +154,9 @@ def _send_all(queue: str, using: str) -> int:
     # Poll first, because a poll restores lost controls, such as pauses, before it sends anything.
     table_relay = TableRelay(queue, using, "group_queues relay", transport)
     while True:
-        made_progress = table_relay.poll(leader_only=False) != 0
-        if not made_progress or not table_relay.is_busy or table_relay.is_failing:
+        count = table_relay.poll(leader_only=False)
+        has_more_work = count != 0 and table_relay.is_busy
+        if not has_more_work or table_relay.is_failing:
             break
     # A poll only logs its errors. Sending the rest directly raises them for the operator to see.
     sent_directly = BacklogSender(queue, using, transport).send_all(float("inf"))

@@ -74,7 +74,8 @@ class TopicDetails:
         """Summarize the last minutes, including the current one."""
         if not self.minutes:
             return None
-        stats = _sum(list(self.minutes.values())[-minutes:])
+        oldest_first = list(self.minutes.values())
+        stats = _sum(oldest_first[-minutes:])
         handled = stats["handled"]
         failed = stats["failed"]
         return PeriodSummary(

@@ -13,11 +13,14 @@ from django.test import Client
 from groupqueue import Outgoing, get_queue, handler, handlers, publish, publish_many
 from groupqueue.actions.message_details import find_message, lookup
 from groupqueue.admin.pages import message_detail
-from groupqueue.core.calls import Flow, Settlement
+from groupqueue.core.calls import Flow, ScriptCall, Settlement
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection import search
+from groupqueue.exceptions import InvalidMessage, ServerUnavailable
 from groupqueue.outbox.listing import OutboxUnavailable
 from groupqueue.testing import run_until_empty
+from groupqueue.transport.redis import RedisTransport
+from groupqueue.transport.shard_placement import FailedNodes
 from tests.admin.conftest import SignIn, admin_url, get_page
 from tests.admin.html_parser import Page
 from tests.admin.test_durable_actions import run_jobs
@@ -314,3 +317,45 @@ def test_search_is_incomplete_if_the_database_cannot_be_read(
     details = find_message(get_queue().partial(), new_id(), max_calls=10)
 
     assert (details.state, details.is_complete) == ("unknown", False)
+
+
+@pytest.mark.usefixtures("helper")
+def test_lookup_rejects_an_invalid_group() -> None:
+    with pytest.raises(InvalidMessage):
+        find_message(get_queue().partial(), new_id(), group="g" * 513, max_calls=1)
+
+
+@pytest.mark.usefixtures("helper")
+def test_lookup_without_a_row_fails_while_redis_is_unavailable(
+    settings: Any, tmp_path: Any
+) -> None:
+    configure(settings, CONNECTION=f"unix://{tmp_path}/missing.sock")
+
+    with pytest.raises(ServerUnavailable):
+        find_message(get_queue().partial(), new_id(), max_calls=1)
+
+
+def test_lookup_skips_an_unavailable_shard_unless_it_has_the_entry(
+    default_client: redis.Redis, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sharded = ShardedQueue(default_client, settings)
+    dead_id = sharded.dead_letter(1, "5-0")
+    queued_id = publish("note", "queued", group=GROUPS[2], on_commit=False)
+
+    def fail_on_one_shard(
+        self: FailedNodes, transport: RedisTransport, call: ScriptCall[Any]
+    ) -> Any:
+        if call.prefix == sharded.queue.shards.prefix(1):
+            raise ServerUnavailable("connection refused")
+        return transport.perform(call)
+
+    # The shards share a server, so a failure in the transport would count against all of them.
+    monkeypatch.setattr(FailedNodes, "perform", fail_on_one_shard)
+
+    queued = find_message(get_queue().partial(), queued_id, max_calls=10)
+    dead = find_message(get_queue().partial(), dead_id, max_calls=10)
+
+    assert (queued.state, queued.is_complete) == ("waiting", True)
+    assert (dead.state, dead.is_complete) == ("unknown", False)
+    with pytest.raises(ServerUnavailable):
+        find_message(get_queue().partial(), "", entry="5-0@1", max_calls=10)

@@ -199,3 +199,16 @@ def test_interrupt_while_a_failure_is_logged_does_not_log_the_changes_twice(
         run_cli("drop", "--all", "--yes")
 
     assert [(entry.action, entry.count) for entry in helper.queue.audit_log()] == [("drop", 1)]
+
+
+@pytest.mark.parametrize(("command", "verb"), [("redrive", "Redrove"), ("drop", "Deleted")])
+def test_audit_log_says_what_happened_to_dead_letters(
+    helper: QueueHelper, command: str, verb: str
+) -> None:
+    helper.dead_letter("a")
+    options = ["--yes"] if command == "drop" else []
+
+    run_cli(command, "--all", *options)
+
+    [entry] = helper.queue.audit_log()
+    assert entry.detail.startswith(verb)

@@ -122,3 +122,10 @@ def test_payload_that_changes_during_the_prompt_is_kept(
 
     assert "has changed" in run_cli("edit", "g", "--set", "total=3").error
     assert helper.waiting("g") == [ORDER | {"total": 2}]
+
+
+def test_corrupt_payload_cannot_be_edited(helper: QueueHelper) -> None:
+    helper.transport.publish("corrupt", b"not JSON")
+    helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", ""))
+
+    assert run_cli("edit", "corrupt", "1", "--yes", "--json").document["outcome"] == "unsupported"

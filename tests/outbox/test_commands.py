@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import DEFAULT, Mock
 
 import pytest
 from django.test import Client
 
 from groupqueue import publish
+from groupqueue.core import calls
+from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import backlog
 from groupqueue.outbox.models import OutgoingMessage
+from groupqueue.outbox.relay import TableRelay
 from groupqueue.queues import get_queue
 from support.servers import Server
 from tests.admin.conftest import admin_url, get_page
@@ -108,3 +112,35 @@ def test_relay_retries_rejected_rows_only_on_request(default_client) -> None:
     assert run_cli("relay", "--json").document["sent"] == 0
     assert run_cli("relay", "--rejected", "retry", "--json").document["sent"] == 1
     assert [message.id for message in get_queue().peek("group").messages] == ids
+
+
+@pytest.mark.usefixtures("configure")
+def test_relay_command_polls_until_a_poll_has_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    counts = [2, 1, 0]
+
+    def poll(self: TableRelay, *, leader_only: bool) -> int:
+        self.is_busy = True
+        return counts.pop(0)
+
+    monkeypatch.setattr(TableRelay, "poll", poll)
+
+    assert run_cli("relay").code == 0
+    assert not counts
+
+
+def test_outbox_delete_reports_and_logs_a_partial_failure(
+    configure: Configure, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    configure(MAX_GROUP_DEPTH=1)
+    _sent, *unsent = [publish("t", number, group="full") for number in range(3)]
+    failure = ServerUnavailable("connection refused")
+    withdraw = Mock(wraps=calls.publish.withdraw, side_effect=[DEFAULT, failure])
+    monkeypatch.setattr(calls.publish, "withdraw", withdraw)
+
+    document = run_cli("outbox-delete", *unsent, "--yes", "--json").document
+
+    assert (document["outcome"], document["messages"]) == ("interrupted", 1)
+    assert OutgoingMessage.objects.count() == 1
+    [entry] = get_queue().audit_log()
+    assert entry.count == 1
+    assert "connection refused" in entry.detail

@@ -22,6 +22,7 @@ from groupqueue.publishing import encoding
 from groupqueue.tasks import cancel
 from groupqueue.testing import run_until_empty
 from tests.durable.conftest import relay
+from tests.management.conftest import run_cli
 from tests.shards.conftest import Configure, configure, group_in_shard, reshard  # noqa: F401
 from tests.tasks import shop
 from tests.tasks.conftest import Define
@@ -225,3 +226,12 @@ def test_rejected_task_has_failed(configure: Configure, task: Any) -> None:  # n
 
     assert (result.status, result.args) == ("FAILED", [2])
     assert result.errors[-1].exception_class is DedupConflict
+
+
+def test_message_command_names_the_original_of_a_duplicate(define: Define) -> None:
+    duplicate_id = enqueue_twice(define("@task(group='group')\ndef job(): pass").job)
+    [original] = get_queue().peek("group").messages
+
+    document = run_cli("message", duplicate_id, "--json").document
+
+    assert (document["state"], document["replaced_by"]) == ("duplicate", original.id)

@@ -154,8 +154,10 @@ class MessageDetails:
         """Return the subcommands that apply, apart from `cancel` and `run-again`."""
         if self.dead_letter:
             return ("redrive", "drop")
+        if self.state in _UNQUEUED_ACTIONS:
+            return _UNQUEUED_ACTIONS[self.state]
         if not self.head or self.state not in _HEAD_ACTIONS:
-            return _UNQUEUED_ACTIONS.get(self.state, ())
+            return ()  # The message waits behind others, or has left its group.
         if self.head.state != "parked":
             return _HEAD_ACTIONS[self.state]
         if self.head.group.paused_topic:

@@ -7,6 +7,9 @@ order in which a message passes through them:
 2. The schedule and the message's group.
 3. The task's record, the dead letters and the history.
 
+If the message's group is unknown, step 2 starts by finding it, from the task's record or by
+searching the queue.
+
 A database row can remain after Redis has received the message, so a row only determines the state
 if Redis doesn't.
 """
@@ -129,17 +132,15 @@ class _Lookup:
 
         if not details.dead_letter:
             self._read_outbox()
-        is_rejected = details.row and details.row.rejection
-        if not is_rejected:
-            try:
-                yield from self._read_redis()
-            except GroupQueueError:
-                if not details.row:  # A row can still be shown while Redis is unavailable.
-                    raise
-        if details.state == "unknown":
-            if details.row:
+        if details.row:
+            if not details.row.rejection:  # The row may have been sent already.
+                with suppress(GroupQueueError):  # Show the row even if Redis is unavailable.
+                    yield from self._read_redis()
+            if details.state == "unknown":
                 self._read_row_content(details.row)
-            else:
+        else:
+            yield from self._read_redis()
+            if details.state == "unknown":
                 self._read_kept_row()
 
         if self._is_found():  # It doesn't matter that the scan of another source stopped early.
@@ -154,6 +155,7 @@ class _Lookup:
         return details.state not in ("unknown", "dead")
 
     def _read_redis(self) -> Flow[None]:
+        """Find the message's group if necessary, then the message or the records of its outcome."""
         details = self._details
         record = None
         if not details.group:
@@ -177,6 +179,7 @@ class _Lookup:
         if record:
             self._use_task_record(record)
         elif details.state in ("unknown", "superseded"):
+            # A duplicate or superseded call has no record, but may link to its replacement.
             yield from self._read_replacement()
 
     def _find_task_record(self) -> Flow[TaskRecord | None]:
@@ -202,7 +205,7 @@ class _Lookup:
             details.is_complete = False
         for location in found.messages:
             details.group = location.group
-            if location.entry:
+            if location.entry:  # Only a dead letter has an entry id.
                 yield from self._read_dead_letter(location.entry)
         if not found.messages and not found.is_complete:
             # A large task has no record while it waits, but its database row names the group.
@@ -319,6 +322,7 @@ class _Lookup:
         )
 
     def _read_kept_row(self) -> None:
+        """Look for a durable queue's copy of a message that wasn't found in Redis."""
         details = self._details
         try:
             kept = find_unfinished(self._queue.name, details.id)

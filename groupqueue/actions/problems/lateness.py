@@ -59,6 +59,7 @@ def is_falling_behind(evidence: Evidence, late: LateGroup) -> bool:
     turn_seconds = _get_call_seconds(evidence, late) + _get_seconds_between_turns(evidence, late)
     messages_behind_head = view.depth - 1
     drain_seconds = messages_behind_head * turn_seconds / _count_messages_per_turn(evidence, late)
+    # The time over which the group's current messages were published.
     arrival_seconds = late.head_age_seconds - late.tail_age_seconds
     # The last message will be later than the first if they drain slower than they arrived.
     if drain_seconds > max(arrival_seconds, limit):
@@ -223,6 +224,7 @@ def _is_draining_at_rate_limit(evidence: Evidence) -> bool:
 
 
 def _is_queue_growing(evidence: Evidence) -> bool:
+    """Return whether more messages were published than finished in every recent minute."""
     complete_minutes = evidence.minutes[:-1]
     return all(minute.published > minute.finished for minute in complete_minutes)
 
@@ -232,6 +234,7 @@ def _is_paced_by_rate_limit(evidence: Evidence, late: LateGroup) -> bool:
     message_seconds = _get_call_seconds(evidence, late) / _count_messages_per_turn(evidence, late)
     queue_rate = _get_rate(evidence.snapshot.rate, evidence.config.rates.queue)
     group_rate = _get_rate(late.view.rate, evidence.config.rates.group)
+    # A rate allows one message per interval. It sets the pace if a message takes less time.
     intervals = [rate.interval_us / 1_000_000 for rate in (queue_rate, group_rate) if rate]
     return any(seconds >= message_seconds for seconds in intervals)
 
@@ -265,6 +268,7 @@ def _get_seconds_between_turns(evidence: Evidence, late: LateGroup) -> float:
 
 
 def _count_messages_per_turn(evidence: Evidence, late: LateGroup) -> int:
+    """Estimate how many of a group's messages are handled at once, concurrently or in batches."""
     if _has_concurrency_limit(late.view.group):
         return late.view.in_flight or 1  # The workers may have fewer threads than the limit.
     count = late.view.width or 1

@@ -114,7 +114,7 @@ def _check_long_waits(evidence: Evidence) -> Iterator[Problem]:
             expected.append(_get_wait(late))
         else:
             unexpected.append(_get_wait(late))
-    waits = unexpected or expected
+    waits = unexpected or expected  # An expected wait mustn't hide a shorter, unexpected wait.
     if waits:
         text = _("%(group)s has been waiting %(time)s for a worker") % _format_wait(max(waits))
         hint = _advise_on_wait(evidence, is_expected=not unexpected)
