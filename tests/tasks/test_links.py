@@ -48,12 +48,12 @@ def send_heartbeat() -> None:
     queue.perform(calls.worker.heartbeat(queue.prefix, "worker", {"pid": 1}, retention_ms=9000))
 
 
-@pytest.mark.parametrize("group", [None, "group"])
+@pytest.mark.parametrize("option", ["group=None", "group='group'", "concurrency=2"])
 def test_link_outlasts_a_halt_and_then_expires_with_the_result(
-    define: Define, default_client: redis.Redis, group: str | None
+    define: Define, default_client: redis.Redis, option: str
 ) -> None:
     source = f"""
-        @task(group={group!r}, on_exhausted="halt", result_retention=600)
+        @task({option}, on_exhausted="halt", result_retention=600)
         def job():
             if errors: raise errors.pop()
     """

@@ -114,7 +114,12 @@ redis.call("HSETNX", prefix .. ":meta", "schema", schema)
 expire_workers()
 remove_future_heartbeats()
 register_worker()
-if redis.call("EXISTS", prefix .. ":links") == 1 then expire_links(shard, LINKS_PER_HEARTBEAT) end
+if redis.call("EXISTS", prefix .. ":links") == 1 then
+  -- Finding a task in a concurrent group needs the flags. Unlike open_shard, try_read tolerates a damaged `paused`
+  -- key, which must not stop heartbeats.
+  shard.flags = try_read("HGET", prefix .. ":paused", "") or ""
+  expire_links(shard, LINKS_PER_HEARTBEAT)
+end
 
 local lost_ms = check_evidence(shard, worker, evidence)
 local next_evidence = ""
