@@ -309,11 +309,14 @@ end
 --@include is_rate_override
 local BACKLOG_TIERS = { "0", "1", "2", "3", "4" }
 
--- Report incorrect counts and unknown tiers in `backlog`. `message_counts` is nil if there were too many to count.
-local function check_backlog(shard, message_counts, add_fault)
+-- Add a fault for each incorrect count and unknown tier in `backlog`. `message_counts` is nil if there were too many
+-- groups to count.
+local function check_backlog(shard, message_counts, faults)
   local function report(field, stored, actual)
     local parts = { string.sub(field, 1, MAX_FAULT_DETAIL), string.sub(stored, 1, MAX_FAULT_DETAIL), actual }
-    add_fault("wrong-backlog", table.concat(parts, ", "))
+    local fault = new_fault("wrong-backlog", table.concat(parts, ", "))
+    fault.field = field -- repair_backlog needs the exact name, which the detail may truncate.
+    table.insert(faults, fault)
   end
 
   local backlog = read_hash(shard.prefix .. ":backlog")
@@ -347,7 +350,7 @@ local function check_queue(shard)
   for _, counter in ipairs(state.invalid_counters) do add_fault("bad-counter", counter.name .. " " .. counter.value) end
 
   state.message_counts = count_messages(shard)
-  check_backlog(shard, state.message_counts, add_fault)
+  check_backlog(shard, state.message_counts, faults)
   -- Not a real fault: it tells the caller to count the messages itself, over several calls.
   if not state.message_counts then add_fault("uncounted") end
   return faults, state

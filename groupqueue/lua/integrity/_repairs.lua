@@ -240,9 +240,8 @@ local function repair_flag(shard, state, detail)
   end
 end
 
--- The fault's detail is "<field>, <stored count>, <actual count>". Return whether the field was repaired.
-local function repair_backlog(shard, state, detail)
-  local field = string.match(detail, "^[^,]*")
+-- Correct a tier's count in `backlog`, or delete a field that isn't a tier. Return whether the field was repaired.
+local function repair_backlog(shard, state, field)
   local is_tier = string.find(field, "^[0-4]$")
   if not is_tier then
     redis.call("HDEL", shard.prefix .. ":backlog", field)
@@ -253,10 +252,11 @@ local function repair_backlog(shard, state, detail)
   return true
 end
 
-local function repair_queue(shard, state, code, detail)
+local function repair_queue(shard, state, fault)
   local prefix = shard.prefix
+  local code = fault.code
   if code == "wrong-flag" then
-    repair_flag(shard, state, detail)
+    repair_flag(shard, state, fault.detail)
   elseif code == "bad-pause" then
     redis.call("HSET", prefix .. ":meta", "stopped", format_repaired_record(shard, state.stop_record))
   elseif code == "bad-rate" then
@@ -267,7 +267,7 @@ local function repair_queue(shard, state, code, detail)
   elseif code == "bad-counter" then
     for _, counter in ipairs(state.invalid_counters) do redis.call("HDEL", prefix .. ":stats", counter.name) end
   elseif code == "wrong-backlog" then
-    return repair_backlog(shard, state, detail)
+    return repair_backlog(shard, state, fault.field)
   else
     return false
   end

@@ -61,7 +61,7 @@ function repairers.queue(name)
   local faults, state = find_faults(shard, kind, name)
   local repaired = {}
   for _, fault in ipairs(faults) do
-    if repair_queue(shard, state, fault.code, fault.detail) then table.insert(repaired, fault) end
+    if repair_queue(shard, state, fault) then table.insert(repaired, fault) end
   end
   return repaired
 end

@@ -535,6 +535,17 @@ async def test_repair_recalculates_a_non_numeric_backlog_counter(sync_shard: Sha
         assert await get_faults(shard) == []
 
 
+@pytest.mark.parametrize("field", ["a,b", "2,b", "x" * 51])
+async def test_repair_deletes_a_stray_backlog_field_with_any_name(sync_shard: Shard, field: str):
+    shard = sync_shard
+    await waiting(shard)
+    backlog = shard.redis.hgetall(shard.named("backlog"))
+    shard.redis.hset(shard.named("backlog"), field, "1")
+
+    assert [fault.code for fault in (await repair(shard)).faults] == ["wrong-backlog"]
+    assert shard.redis.hgetall(shard.named("backlog")) == backlog
+
+
 def test_approximate_backlog_count_tolerates_concurrent_changes():
     close = [(5, {5}), (5, set()), (1000, {990, 1010}), (1000, {1020, 1060})]
     apart = [(5, {6}), (1000, {1200, 1210})]
