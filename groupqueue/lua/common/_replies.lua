@@ -2,7 +2,8 @@
 
 --@define each_pair
 -- Iterate over a flat reply two items at a time: the fields and values of a hash, or the members and scores of a
--- sorted set. This costs a function call per pair, so the scripts that publish and claim messages use an index instead.
+-- sorted set. This costs a function call per pair, so use an index instead when publishing or claiming messages, and
+-- in loops over thousands of pairs.
 local function each_pair(reply)
   local index = -1
   return function()

@@ -42,43 +42,36 @@ end
 local function add_lease_fields(shard, summary)
   local lock_key = shard.prefix .. ":lock:" .. summary.group
   summary.token = read("GET", lock_key) or ""
-  if summary.token == "" then
-    summary.left_ms = 0
-    summary.holder = ""
-    summary.heard_ms = ""
-  else
-    summary.left_ms = redis.call("PTTL", lock_key)
-    summary.holder = read_group_field(shard, "holders", summary.group)
-    summary.heard_ms = read("ZSCORE", shard.prefix .. ":workers", summary.holder) or ""
-  end
+  if summary.token == "" then return end
+  summary.left_ms = redis.call("PTTL", lock_key)
+  summary.holder = read_group_field(shard, "holders", summary.group)
+  summary.heard_ms = read("ZSCORE", shard.prefix .. ":workers", summary.holder) or ""
 end
 
 -- Describe the group's first message. Call add_lease_fields first.
 local function add_head_fields(shard, summary)
   local prefix = shard.prefix
   local group = summary.group
-  local head = read("LINDEX", prefix .. ":q:" .. group, 0) or ""
+  local head = read("LINDEX", prefix .. ":q:" .. group, "0") or ""
   local id = string.sub(head, 1, ID_LENGTH)
   summary.head = string.sub(head, 1, HEADER_LENGTH)
   summary.deliveries = string.match(read_group_field(shard, "attempts", group), "^%d+") or ""
   summary.failures = get_failure_count(shard, group)
 
   local blame = read_blame(shard, group) -- The record may be about an earlier head.
-  summary.interruptions = 0
   if blame and blame.id == id then summary.interruptions = blame.interruptions end
 
-  summary.is_quarantined = 0
   local is_leased = summary.token ~= ""
   if not is_leased and is_in_quarantine(shard, group, id) then summary.is_quarantined = 1 end
 
-  summary.is_holding = 0
   if shard.size.holding > 0 then summary.is_holding = redis.call("HEXISTS", prefix .. ":scheduled:held", id) end
 end
 
 local function add_error_fields(shard, summary)
   summary.error = read_group_field(shard, "errors", summary.group)
-  summary.error_kind = normalize_error(summary.error)
   summary.unhandled = read_group_field(shard, "unhandled", summary.group)
+  if summary.error == "" and summary.unhandled == "" then return end
+  summary.error_kind = normalize_error(summary.error)
   -- The entries of both `details` and `unhandled` start with the line "<ms> <topic>".
   local details
   if summary.error ~= "" then details = read("HGET", shard.prefix .. ":details", summary.group) end
@@ -102,11 +95,8 @@ end
 -- Count the subgroups of a concurrent group. Call add_error_fields first.
 local function add_slot_fields(shard, summary)
   local width = get_width(shard, summary.group)
-  summary.width = width or 0
-  summary.started = 0
-  summary.in_flight = 0
-  summary.halted = 0
   if not width then return end
+  summary.width = width
   local slots_key = shard.prefix .. ":places:" .. summary.group
   local started = try_read("ZCARD", slots_key)
   if not started then return end -- The key has the wrong type.
@@ -121,15 +111,22 @@ end
 local function describe_group(shard, group, tier, due)
   tier = tier or get_tier(shard, group)
   due = due or redis.call("ZSCORE", shard.prefix .. ":ready:" .. tier, group)
-  local summary = { group = group, tier = tier, due = due or "" }
+  local summary = {
+    group = group, tier = tier, due = due or "",
+    paused = read_group_field(shard, "paused", group),
+    rate = read_flagged_field(shard, "rates", "rates", group),
+    -- The defaults for the four steps below, one line for each step.
+    left_ms = 0, holder = "", heard_ms = "",
+    interruptions = 0, is_quarantined = 0, is_holding = 0,
+    error_kind = "", topic = "", origin = "",
+    width = 0, started = 0, in_flight = 0, halted = 0,
+  }
   add_lease_fields(shard, summary)
   add_head_fields(shard, summary)
   add_error_fields(shard, summary)
   add_slot_fields(shard, summary)
   summary.depth = read("LLEN", shard.prefix .. ":q:" .. group)
-  summary.paused = read_group_field(shard, "paused", group)
   summary.free_us = get_next_allowed_us(shard, group)
-  summary.rate = read_flagged_field(shard, "rates", "rates", group)
   return summary
 end
 
@@ -218,7 +215,6 @@ end
 --@include get_paused_topic
 --@include flatten
 --@include get_tier
---@include each_pair
 local MAX_UNHANDLED_GROUPS = 10000
 local MAX_UNHANDLED_TOPICS = 100
 
@@ -226,7 +222,7 @@ local MAX_UNHANDLED_TOPICS = 100
 local function count_parked_group(tally, group, entry)
   local since, topic = string.match(entry, "^(%d+) (.*)$")
   if not topic then return end -- The entry is corrupt.
-  local paused_topic = get_paused_topic(entry)
+  local paused_topic = get_paused_topic(topic)
   if paused_topic then
     tally.pause_counts[paused_topic] = (tally.pause_counts[paused_topic] or 0) + 1
     return
@@ -256,10 +252,8 @@ local function scan_unhandled(shard)
   repeat
     local entries
     cursor, entries = unpack(redis.call("HSCAN", shard.prefix .. ":unhandled", cursor, "COUNT", "1000"))
-    for group, entry in each_pair(entries) do
-      count_parked_group(tally, group, entry)
-      scanned = scanned + 1
-    end
+    for index = 1, #entries, 2 do count_parked_group(tally, entries[index], entries[index + 1]) end
+    scanned = scanned + #entries / 2
   until cursor == "0" or scanned >= MAX_UNHANDLED_GROUPS
   return tally
 end

@@ -24,47 +24,47 @@ local limit = tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "errors", "details", "unhandled", "failures", "paused" })
 local kinds_by_error = {} -- A cache, because many groups tend to have the same error.
 
--- Return the values of `groups` in a hash, at the same indexes. Missing values are false or nil.
-local function read_fields(hash, groups)
-  local values = {}
-  if shard.size[hash] == 0 then return values end
-  for start = 1, #groups, CHUNK_SIZE do
-    local stop = math.min(start + CHUNK_SIZE - 1, #groups)
-    local chunk = redis.call("HMGET", shard.prefix .. ":" .. hash, unpack(groups, start, stop))
-    for index = 1, #chunk do values[start + index - 1] = chunk[index] end
-  end
-  return values
+-- Return a hash's values for groups[start] to groups[stop], as a list. Missing values are false or nil.
+local function read_fields(hash, groups, start, stop)
+  if shard.size[hash] == 0 then return {} end
+  return redis.call("HMGET", shard.prefix .. ":" .. hash, unpack(groups, start, stop))
 end
 
--- Scan `errors`. Return the next cursor, a list of the failing groups, and a table of the errors by group.
+-- Add the groups on a page of `errors`, {group, error, …}, to `failing`. Skip those that are also in `unhandled`.
+local function add_page(failing, entries)
+  local groups = {}
+  for index = 1, #entries / 2 do groups[index] = entries[2 * index - 1] end
+  for start = 1, #groups, CHUNK_SIZE do
+    local stop = math.min(start + CHUNK_SIZE - 1, #groups)
+    local unhandled = read_fields("unhandled", groups, start, stop)
+    for index = start, stop do
+      local index_in_chunk = index - start + 1
+      if unhandled[index_in_chunk] then
+        failing.skipped = failing.skipped + 1
+      else
+        failing.count = failing.count + 1
+        failing.groups[failing.count] = groups[index]
+        failing.errors[failing.count] = entries[2 * index]
+      end
+    end
+  end
+end
+
+-- Scan `errors`. Return the next cursor and the failing groups.
 local function find_failing_groups(cursor)
-  local failing = {}
-  local errors = {}
-  local skipped = 0
+  -- errors[n] belongs to groups[n]. Two lists are faster than a table for each group.
+  local failing = { groups = {}, errors = {}, count = 0, skipped = 0 }
   repeat
     -- Don't let the pages become tiny near the limit, because most of a page may be skipped.
     local min_page_size = math.min(limit, CHUNK_SIZE)
-    local page_size = math.max(limit - #failing, min_page_size)
+    local page_size = math.max(limit - failing.count, min_page_size)
     local entries
     cursor, entries = unpack(redis.call("HSCAN", shard.prefix .. ":errors", cursor, "COUNT", format_int(page_size)))
-    local groups = {}
-    for index = 1, #entries, 2 do -- Faster than each_pair, and a page has thousands of groups.
-      local group = entries[index]
-      groups[#groups + 1] = group
-      errors[group] = entries[index + 1]
-    end
-    local unhandled = read_fields("unhandled", groups)
-    for index, group in ipairs(groups) do
-      if unhandled[index] then
-        skipped = skipped + 1
-      else
-        failing[#failing + 1] = group
-      end
-    end
+    add_page(failing, entries)
     -- Further pages are only read to make up for skipped groups.
-    local needs_more = skipped > 0 and #failing < limit
-  until cursor == "0" or not needs_more or skipped >= MAX_SKIPPED
-  return cursor, failing, errors
+    local needs_more = failing.skipped > 0 and failing.count < limit
+  until cursor == "0" or not needs_more or failing.skipped >= MAX_SKIPPED
+  return cursor, failing
 end
 
 -- The last three arguments are the group's entries in the hashes with those names, or "".
@@ -83,17 +83,18 @@ local function format_row(group, text, details, failures, paused)
     .. FIELD_SEPARATOR .. (last_failure_ms or "")
 end
 
-local next_cursor, groups, errors = find_failing_groups(first_cursor)
+local next_cursor, failing = find_failing_groups(first_cursor)
 local rows = {}
 -- Work in chunks, so that few tracebacks are in memory at a time.
-for start = 1, #groups, CHUNK_SIZE do
-  local stop = math.min(start + CHUNK_SIZE - 1, #groups)
-  local chunk = { unpack(groups, start, stop) }
-  local details = read_fields("details", chunk)
-  local failures = read_fields("failures", chunk)
-  local paused = read_fields("paused", chunk)
-  for index, group in ipairs(chunk) do
-    rows[#rows + 1] = format_row(group, errors[group], details[index] or "", failures[index] or "", paused[index] or "")
+for start = 1, failing.count, CHUNK_SIZE do
+  local stop = math.min(start + CHUNK_SIZE - 1, failing.count)
+  local details = read_fields("details", failing.groups, start, stop)
+  local failures = read_fields("failures", failing.groups, start, stop)
+  local paused = read_fields("paused", failing.groups, start, stop)
+  for index = start, stop do
+    local index_in_chunk = index - start + 1
+    rows[index] = format_row(failing.groups[index], failing.errors[index],
+      details[index_in_chunk] or "", failures[index_in_chunk] or "", paused[index_in_chunk] or "")
   end
 end
 local total = math.max(0, shard.size.errors - shard.size.unhandled)

@@ -15,7 +15,6 @@
 --@include describe_group
 --@include flatten
 --@include get_parent_group
---@include each_pair
 local source = ARGV[1]
 local cursor = ARGV[2]
 local page_size = ARGV[3]
@@ -26,24 +25,28 @@ local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "h
   "unhandled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local lowercase_text = string.lower(text)
 
-local function is_partial_match(group)
-  if group == "" then return false end -- The empty field of `paused` holds the queue's flags.
-  local is_exact = group == text or group == lowercase_text
-  return not is_exact and not get_parent_group(group)
-end
-
--- Return the partial matches on a page of the scan, beginning with the names that start with the text.
-local function sort_matches(entries)
-  local matches = {}
+-- Select the best partial matches on a page of the scan, beginning with the names that start with the text. Return
+-- at most `limit` names, and the number of all partial matches.
+local function select_matches(entries)
+  local prefix_matches = {}
   local other_matches = {}
-  for group in each_pair(entries) do
-    if is_partial_match(group) then
+  local total = 0
+  for index = 1, #entries, 2 do
+    local group = entries[index]
+    local is_exact = group == text or group == lowercase_text
+    -- The empty field of `paused` holds the queue's flags.
+    if group ~= "" and not is_exact and not get_parent_group(group) then
+      total = total + 1
       local starts_with_text = string.lower(string.sub(group, 1, #text)) == lowercase_text
-      table.insert(starts_with_text and matches or other_matches, group)
+      local matches = starts_with_text and prefix_matches or other_matches
+      if #matches < limit then table.insert(matches, group) end
     end
   end
-  for _, group in ipairs(other_matches) do table.insert(matches, group) end
-  return matches
+  local selected = prefix_matches
+  for _, group in ipairs(other_matches) do
+    if #selected < limit then table.insert(selected, group) end
+  end
+  return selected, total
 end
 
 local rows = {}
@@ -58,7 +61,6 @@ if source == "prio" and cursor == "0" then
 end
 local source_key = shard.prefix .. ":" .. source
 local next_cursor, entries = unpack(redis.call("HSCAN", source_key, cursor, "MATCH", pattern, "COUNT", page_size))
-local matches = sort_matches(entries)
-local shown = math.min(limit, #matches)
-for index = 1, shown do add_row(matches[index]) end
-return { shard.now_ms, shard.size[source], next_cursor, #matches - shown, rows }
+local selected, total_matches = select_matches(entries)
+for _, group in ipairs(selected) do add_row(group) end
+return { shard.now_ms, shard.size[source], next_cursor, total_matches - #selected, rows }

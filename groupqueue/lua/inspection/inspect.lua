@@ -39,6 +39,7 @@
 --@include describe_group
 --@include get_next_allowed_us
 --@include flatten
+--@include format_int
 --@include get_tier
 --@include summarize_snoozes
 --@include read_data_loss
@@ -73,18 +74,19 @@ local function scan_leases()
   repeat
     local holders
     cursor, holders = unpack(redis.call("HSCAN", prefix .. ":holders", cursor, "COUNT", "500"))
-    for group in each_pair(holders) do
-      leases.scanned = leases.scanned + 1
+    for index = 1, #holders, 2 do
+      local group = holders[index]
       local token = read("GET", prefix .. ":lock:" .. group)
       if token then -- An expired lease is still in `holders`.
         local tier = get_tier(shard, group)
         local due = redis.call("ZSCORE", prefix .. ":ready:" .. tier, group) or ""
-        table.insert(leases.list, { group = group, token = tonumber(token) or 0, tier = tier, due = due })
+        leases.list[#leases.list + 1] = { group = group, token = tonumber(token) or 0, tier = tier, due = due }
         leases.has_group[group] = true
         leases.count_by_tier[tier] = (leases.count_by_tier[tier] or 0) + 1
         if due == "inf" then leases.held_by_tier[tier] = (leases.held_by_tier[tier] or 0) + 1 end
       end
     end
+    leases.scanned = leases.scanned + #holders / 2
   until cursor == "0" or leases.scanned >= MAX_SCANNED
   return leases
 end
@@ -103,7 +105,7 @@ end
 -- Return {group, score, …} for a tier's first `count` groups in a range of scores.
 local function read_ready(tier, min_score, max_score, count)
   local ready_key = prefix .. ":ready:" .. tier
-  return redis.call("ZRANGE", ready_key, min_score, max_score, "BYSCORE", "LIMIT", 0, count, "WITHSCORES")
+  return redis.call("ZRANGE", ready_key, min_score, max_score, "BYSCORE", "LIMIT", "0", format_int(count), "WITHSCORES")
 end
 
 -- Add to `rows` up to `limit` unleased groups from a reply of read_ready.
@@ -176,7 +178,9 @@ local function scan_held()
   repeat
     local next_cursor, entries = unpack(redis.call("HSCAN", prefix .. ":paused", held.cursor, "COUNT", "500"))
     held.cursor = next_cursor
-    for group, record in each_pair(entries) do
+    for index = 1, #entries, 2 do
+      local group = entries[index]
+      local record = entries[index + 1]
       local is_halted = string.sub(record, 1, 6) == "halted"
       -- The empty field holds the queue's flags.
       if group ~= "" then table.insert(is_halted and held.halted or held.paused, group) end

@@ -25,6 +25,7 @@ local MAX_FAILED_GROUPS = 1000
 local MAX_ERROR_PAGES = 20
 local MAX_HEAD_BYTES = 16384
 local MAX_READ_BYTES = 16777216
+local TIMEOUT_PREFIX = "HandlerTimeout: "
 
 local age_ms = tonumber(ARGV[1])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
@@ -95,8 +96,9 @@ local function examine_timed_out_groups()
   for _ = 1, MAX_ERROR_PAGES do
     local errors
     cursor, errors = unpack(redis.call("HSCAN", prefix .. ":errors", cursor, "COUNT", "1000"))
-    for group, text in each_pair(errors) do
-      if timeouts < MAX_GROUPS and string.find(text, "^HandlerTimeout: ") then
+    for index = 2, #errors, 2 do -- The page is {group, error, …}.
+      if string.sub(errors[index], 1, #TIMEOUT_PREFIX) == TIMEOUT_PREFIX and timeouts < MAX_GROUPS then
+        local group = errors[index - 1]
         timeouts = timeouts + 1
         report_if_old(group)
       end
@@ -149,7 +151,9 @@ end
 local function list_failing_messages()
   local messages = {}
   local _, entries = unpack(redis.call("HSCAN", prefix .. ":failures", "0", "COUNT", MAX_FAILED_GROUPS))
-  for group, failures in each_pair(entries) do
+  for index = 1, #entries, 2 do
+    local group = entries[index]
+    local failures = entries[index + 1]
     local message = describe_failing(group, failures)
     if message then table.insert(messages, message) end
   end

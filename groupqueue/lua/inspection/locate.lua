@@ -70,22 +70,23 @@ local function check_waiting(group, index, element)
   table.insert(matches, { "waiting " .. format_int(index), group, string.sub(element, 1, ID_LENGTH), "", data })
 end
 
+-- `index` is a string, because formatting the constant indexes for every group would be slow.
 local function read_id_at(group, index)
-  local element = try_read("LINDEX", prefix .. ":q:" .. group, format_int(index)) or ""
+  local element = try_read("LINDEX", prefix .. ":q:" .. group, index) or ""
   spend(1, #element)
   return string.sub(element, 1, ID_LENGTH)
 end
 
 local function search_head(group)
   groups_scanned = groups_scanned + 1
-  check_waiting(group, 0, read_id_at(group, 0))
+  check_waiting(group, 0, read_id_at(group, "0"))
 end
 
 -- Binary-search a group. Ids sort by time, so most lists are sorted. Return the index at which the search ended.
 local function search_sorted(group)
   groups_scanned = groups_scanned + 1
-  local head_id = read_id_at(group, 0)
-  local may_follow_head = head_id < id and id <= read_id_at(group, -1)
+  local head_id = read_id_at(group, "0")
+  local may_follow_head = head_id < id and id <= read_id_at(group, "-1")
   if not may_follow_head then
     check_waiting(group, 0, head_id)
     return 0
@@ -94,13 +95,13 @@ local function search_sorted(group)
   local high = redis.call("LLEN", prefix .. ":q:" .. group) - 1
   while low < high do
     local middle = math.floor((low + high) / 2)
-    if read_id_at(group, middle) < id then
+    if read_id_at(group, format_int(middle)) < id then
       low = middle + 1
     else
       high = middle
     end
   end
-  check_waiting(group, low, read_id_at(group, low))
+  check_waiting(group, low, read_id_at(group, format_int(low)))
   return low
 end
 

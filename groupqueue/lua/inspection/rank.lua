@@ -62,7 +62,9 @@ end
 local function scan_held()
   local next_cursor, entries = unpack(redis.call("HSCAN", prefix .. ":paused", cursor, "COUNT", page_size))
   local halted = 0
-  for group, record in each_pair(entries) do
+  for index = 1, #entries, 2 do
+    local group = entries[index]
+    local record = entries[index + 1]
     if string.sub(record, 1, 6) == "halted" then halted = halted + 1 end
     if limit > 0 and group ~= "" then -- The empty field holds the queue's flags.
       local since_ms = tonumber(string.match(record, "^%a+ (%d+)")) or 0
@@ -87,7 +89,7 @@ local function scan_messages()
     end
   end
   local next_cursor, entries = unpack(redis.call("HSCAN", prefix .. ":prio", cursor, "COUNT", page_size))
-  for index = 1, #entries, 2 do -- Faster than each_pair, and a page has thousands of groups.
+  for index = 1, #entries, 2 do
     local group = entries[index]
     if not is_considered[group] then consider_depth(group) end
   end

@@ -78,7 +78,9 @@ local function count_halted_messages()
     if not page then break end -- The key has the wrong type.
     local entries
     cursor, entries = unpack(page)
-    for group, record in each_pair(entries) do
+    for index = 1, #entries, 2 do
+      local group = entries[index]
+      local record = entries[index + 1]
       scanned = scanned + 1
       if string.sub(record, 1, 6) == "halted" then
         total = total + (try_read("LLEN", prefix .. ":q:" .. group) or 0)

@@ -4,11 +4,12 @@
 --@const PTTL_NEVER_EXPIRES -1
 
 --@define classify_key
--- Given a key name without the prefix, return {type, must_expire, family, suffix}, or nil if the key is unknown. Only
--- keys such as `lock:<group>` have a family ("lock") and a suffix (the group).
+-- Given a key name without the prefix, return {type, must_expire, family} and a suffix, or nil if the key is unknown.
+-- Only keys such as `lock:<group>` have a family ("lock") and a suffix (the group).
 -- Every key is listed here, including `wake:high` from earlier versions.
 
--- The keys with fixed names that `survey` checks for the source "own".
+-- The keys with fixed names that `survey` checks for the source "own". If one of them has the wrong type, the audit
+-- skips all groups and nothing is repaired.
 local KEY_TYPES = {
   prio = "hash", attempts = "hash", failures = "hash", outages = "hash", errors = "hash",
   unhandled = "hash", details = "hash", holders = "hash", paused = "hash", doomed = "hash",
@@ -21,7 +22,8 @@ local KEY_TYPES = {
   history = "zset", ["history:state"] = "string", watched = "string", ["workers:lost"] = "zset",
   durable = "string",
 }
--- The other keys with fixed names, which `survey` only finds by scanning.
+-- The other keys with fixed names, which `survey` finds by scanning. A wrong type is reported, but doesn't stop the
+-- audit or a repair.
 local OTHER_KEY_TYPES = { quarantine = "zset", tasks = "zset", links = "list", ["snoozed:logged"] = "string" }
 local EXPIRING_KEYS = {
   clock = true, watched = true, deep = true, history = true, ["history:state"] = true, ["workers:lost"] = true,
@@ -39,18 +41,25 @@ local OTHER_FAMILY_TYPES = {
   kept = "hash", restoring = "hash", restored = "hash",
   lock = "string", -- Locks must expire too, but check_group verifies that.
 }
+local known_families = {} -- A cache, because a scan classifies many keys of the same family.
+
+local function describe_family(family)
+  local family_type = EXPIRING_FAMILY_TYPES[family] or OTHER_FAMILY_TYPES[family]
+  if not family_type then return nil end
+  return { type = family_type, must_expire = EXPIRING_FAMILY_TYPES[family] ~= nil, family = family }
+end
 
 local function classify_key(name)
   local fixed_type = KEY_TYPES[name] or OTHER_KEY_TYPES[name]
   if fixed_type then return { type = fixed_type, must_expire = EXPIRING_KEYS[name] } end
 
   local family, suffix = string.match(name, "^(%a+):(.*)$")
-  local family_type = EXPIRING_FAMILY_TYPES[family] or OTHER_FAMILY_TYPES[family]
-  if not family_type then return nil end
+  if not family then return nil end
   if suffix == "" and family ~= "tat" then return nil end -- Only the queue-wide rate limiter has an empty suffix.
   local is_per_minute = family == "stats" or family == "work"
   if is_per_minute and not string.find(suffix, "^%d+$") then return nil end
-  return { type = family_type, must_expire = EXPIRING_FAMILY_TYPES[family] ~= nil, family = family, suffix = suffix }
+  if not known_families[family] then known_families[family] = describe_family(family) end
+  return known_families[family], suffix
 end
 
 --@define read_group_state
@@ -143,7 +152,6 @@ end
 -- ready sets, because a group may be missing from either.
 --@include format_int
 --@include try_read
---@include each_pair
 local MAX_GROUPS_COUNTED = 10000
 local COUNTED_PAGE_SIZE = 1000
 local COUNTED_TIERS = { "0", "1", "2", "3", "4" }
@@ -161,8 +169,8 @@ local function count_messages(shard)
   -- Each group counts once, for the first valid tier in which it is found.
   local is_counted = {}
   local function count_group(group, tier)
-    local is_valid_tier = counts[tier] ~= nil
-    if is_counted[group] or not is_valid_tier then return end
+    if is_counted[group] then return end
+    if not counts[tier] then return end -- The tier is invalid.
     is_counted[group] = true
     counts[tier] = counts[tier] + (try_read("LLEN", prefix .. ":q:" .. group) or 0)
   end
@@ -171,7 +179,7 @@ local function count_messages(shard)
   repeat
     local entries
     cursor, entries = unpack(redis.call("HSCAN", prefix .. ":prio", cursor, "COUNT", format_int(COUNTED_PAGE_SIZE)))
-    for group, tier in each_pair(entries) do count_group(group, tier) end
+    for index = 1, #entries, 2 do count_group(entries[index], entries[index + 1]) end
   until cursor == "0"
   for _, tier in ipairs(COUNTED_TIERS) do
     for start = 0, shard.size["ready:" .. tier] - 1, COUNTED_PAGE_SIZE do

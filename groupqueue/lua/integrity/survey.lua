@@ -39,8 +39,7 @@ local function add_fault(name, code, detail)
 end
 
 -- Check the expiry and the value of a key that has the expected type.
-local function check_contents(name, expected)
-  local key = prefix .. ":" .. name
+local function check_contents(key, name, expected)
   if expected.must_expire and redis.call("PTTL", key) == PTTL_NEVER_EXPIRES then add_fault(name, "no-expiry", "") end
   local invalid_value = find_invalid_value(shard, name, expected.family)
   if invalid_value then add_fault(name, "bad-value", invalid_value) end
@@ -63,17 +62,18 @@ local function collect_group_of_key(family, group)
   end
 end
 
-local function check_key(name)
-  local actual_type = redis.call("TYPE", prefix .. ":" .. name).ok
+local function check_key(key)
+  local actual_type = redis.call("TYPE", key).ok
   if actual_type == "none" then return end
-  local expected = classify_key(name)
+  local name = string.sub(key, #prefix + 2)
+  local expected, suffix = classify_key(name)
   if not expected then
     add_fault(name, "unknown-key", actual_type)
   elseif actual_type ~= expected.type then
     add_fault(name, "wrong-type", actual_type)
   else
-    check_contents(name, expected)
-    collect_group_of_key(expected.family, expected.suffix)
+    check_contents(key, name, expected)
+    collect_group_of_key(expected.family, suffix)
   end
 end
 
@@ -81,10 +81,7 @@ end
 local function scan_keys()
   local escaped_prefix = string.gsub(prefix, "[%*%?%[%]\\]", "\\%0") -- These characters are special in MATCH.
   local next_cursor, keys = unpack(redis.call("SCAN", cursor, "MATCH", escaped_prefix .. ":*", "COUNT", limit))
-  for _, key in ipairs(keys) do
-    local name = string.sub(key, #prefix + 2)
-    check_key(name)
-  end
+  for index = 1, #keys do check_key(keys[index]) end
   return next_cursor
 end
 
@@ -133,7 +130,7 @@ local function scan_members()
 end
 
 if source == "own" then
-  for name in pairs(KEY_TYPES) do check_key(name) end -- The section classify_key defines KEY_TYPES.
+  for name in pairs(KEY_TYPES) do check_key(prefix .. ":" .. name) end -- The section classify_key defines KEY_TYPES.
 elseif source == "keys" then
   reply.cursor = scan_keys()
 elseif source == "dead" then

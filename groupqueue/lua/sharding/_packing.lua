@@ -144,7 +144,8 @@ function packers.copy(shard, batch, name)
   local key = shard.prefix .. ":" .. name
   local key_type = redis.call("TYPE", key).ok
   -- check_id_route must know which tasks are in transit. A link has a `task:` key, but no record in `result:`.
-  local result_id = key_type == "list" and string.match(name, "^result:(.*)$")
+  local result_id
+  if key_type == "list" then result_id = string.match(name, "^result:(.*)$") end
   local task_id = result_id or string.match(name, "^task:(.*)$")
   if task_id then table.insert(batch.ids, task_id) end
 

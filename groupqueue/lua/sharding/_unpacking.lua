@@ -1,7 +1,7 @@
 -- Apply the rows of a migration batch on its target shard. sharding/_migration.lua describes the protocol.
 
 --@define unpack_row
--- Apply one row, {kind, values}, by passing its values to unpackers[kind]. The rows of a batch share this state:
+-- Apply one row by passing its values to unpackers[kind]. The rows of a batch share this state:
 --   shard.arriving  {group, tier, due} of the last "group" row, to which "message" rows belong
 --   shard.has_gap   whether an earlier batch from the same source has been lost; see unpackers.follows
 --   shard.due       group → due time, for the groups that received messages. The caller creates this table, and
@@ -178,6 +178,6 @@ function unpackers.topics(shard, _, lines)
   add_topic_pauses(shard, lines)
 end
 
-local function unpack_row(shard, row)
-  unpackers[row.kind](shard, unpack(row.values))
+local function unpack_row(shard, kind, ...)
+  unpackers[kind](shard, ...)
 end

@@ -36,8 +36,10 @@ local shared_rows = {} -- The rows of the reply.
 -- Return the `listed` field of `move`. It only advances past a page once the caller has delivered that page's rows, so
 -- a lost reply makes the next call read the same page again.
 local function advance_position()
+  -- `listed` is the position of the current page, and `following` is the position that the page's reply returned.
   local listed, following = unpack(redis.call("HMGET", move_key, "listed", "following"))
-  if delivered_position == following and not is_listed(listed) then
+  local is_page_delivered = delivered_position == following
+  if is_page_delivered and not is_listed(listed) then
     listed = following == END_OF_SCAN and LIST_COMPLETE or following
     redis.call("HSET", move_key, "listed", listed)
   elseif listed == LIST_SEALED and shard.move.phase == "listing" then

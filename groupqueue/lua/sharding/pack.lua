@@ -96,26 +96,34 @@ local function take_intent(group)
   return redis.call("HDEL", move_key, "drained " .. group) == 1
 end
 
--- Take an unleased group through the next of the steps that the header lists.
+-- Pack as much of a group as fits. Return whether all of it did, and whether any data was packed.
+local function pack_next_part(group)
+  redis.call("HSET", moving_key, group, MOVING_OPEN) -- Block claims on this shard.
+  batch.add("arriving", group, get_last_token(shard)) -- Block claims on the target shard.
+  local length_before = batch.length
+  local is_fully_packed = pack_group(shard, batch, group)
+  return is_fully_packed, batch.length > length_before
+end
+
+-- Take an unleased group one step further: pack its data, record the intent to hand it over, or hand it over.
 local function migrate_group(group)
   -- Once a group has been in a batch, its value in `moving` is a number: MOVING_OPEN or a time.
   local was_in_earlier_batch = tonumber(redis.call("HGET", moving_key, group) or "") ~= nil
-  redis.call("HSET", moving_key, group, MOVING_OPEN)
-  batch.add("arriving", group, get_last_token(shard))
-  local length_before = batch.length
-  local is_fully_packed = pack_group(shard, batch, group)
-  local had_data = batch.length > length_before
-
+  local is_fully_packed, had_data = pack_next_part(group)
   if not is_fully_packed then
     -- The batch is full. New data cancels an intent, but a mere lack of room doesn't.
     if had_data then take_intent(group) end
     return
   end
+
   local had_intent = take_intent(group)
+  -- Every earlier batch has been delivered, so the target has all of a group that had nothing more to pack.
   local is_drained = was_in_earlier_batch and not had_data
   if not is_drained then
-    close_group(group)
+    close_group(group) -- This batch has the group's last part.
   elseif has_replicas and not had_intent then
+    -- Record the intent first. If a failover loses the handover, the intent tells the new primary that publishers may
+    -- already use the target shard; see may_have_left.
     redis.call("HSET", move_key, "drained " .. group, primary_id)
     close_group(group)
   else

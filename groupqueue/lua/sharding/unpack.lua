@@ -28,29 +28,29 @@ local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "outages", "
   "ready:4" })
 local prefix = shard.prefix
 
--- Split the remaining arguments into {{kind, values}, …}.
-local function parse_rows()
-  local rows = {}
+-- Raise an error if a row would add to a key of the wrong type. open_shard has checked the keys with fixed names.
+local function check_key_types()
   local offset = FIRST_ROW_OFFSET
   while offset < #ARGV do
-    local row_end = offset + tonumber(ARGV[offset])
-    table.insert(rows, { kind = ARGV[offset + 1], values = { unpack(ARGV, offset + 2, row_end) } })
-    offset = row_end + 1
+    local row_length, kind, name = unpack(ARGV, offset, offset + 2)
+    if kind == "group" then
+      read("LLEN", prefix .. ":q:" .. name)
+    elseif kind == "lane" then
+      local parent = ARGV[offset + 3]
+      read("ZCARD", prefix .. ":places:" .. parent)
+    elseif kind == "relayed" then
+      read("ZCARD", prefix .. ":" .. name)
+    end
+    offset = offset + 1 + tonumber(row_length)
   end
-  return rows
 end
 
--- Raise an error if a row would add to a key of the wrong type. open_shard has checked the keys with fixed names.
-local function check_key_type(row)
-  if row.kind == "group" then
-    local group = unpack(row.values)
-    read("LLEN", prefix .. ":q:" .. group)
-  elseif row.kind == "lane" then
-    local _, parent = unpack(row.values)
-    read("ZCARD", prefix .. ":places:" .. parent)
-  elseif row.kind == "relayed" then
-    local name = unpack(row.values)
-    read("ZCARD", prefix .. ":" .. name)
+local function apply_rows()
+  local offset = FIRST_ROW_OFFSET
+  while offset < #ARGV do
+    local row_length = tonumber(ARGV[offset])
+    unpack_row(shard, unpack(ARGV, offset + 1, offset + row_length))
+    offset = offset + 1 + row_length
   end
 end
 
@@ -69,8 +69,7 @@ if is_from_pack then
   local last_received = tonumber(redis.call("HGET", prefix .. ":move", sender) or "0")
   if number <= last_received then return { "repeated" } end
 end
-local rows = parse_rows()
-for _, row in ipairs(rows) do check_key_type(row) end
+check_key_types()
 -- As in a publish, the arriving messages must not overtake scheduled messages that are already due.
 if is_from_pack and is_scheduled_due(shard) then
   local has_more_due = promote_before_publish(shard)
@@ -78,7 +77,7 @@ if is_from_pack and is_scheduled_due(shard) then
 end
 
 shard.due = {} -- unpack_row adds the due time of each group that receives messages.
-for _, row in ipairs(rows) do unpack_row(shard, row) end
+apply_rows()
 -- Each of these flags says whether the hash of the same name has entries.
 for _, flag in ipairs({ "moving", "rates", "doomed", "wide" }) do
   set_flag(shard, flag, redis.call("HLEN", prefix .. ":" .. flag) > 0)

@@ -195,3 +195,16 @@ async def test_counters_are_cumulative(shard: Shard):
     await shard.transport.ack(await shard.transport.claim("worker", 60))
 
     assert (await get_snapshot(shard)).counters == {"published": 2, "delivered": 1, "acked": 1}
+
+
+async def test_only_existing_results_have_a_size(sync_shard: Shard):
+    shard = sync_shard
+    shard.redis.rpush(shard.named("result:a"), "x" * 1000)
+
+    async def measure(name: str) -> int:
+        call = calls.eviction.measure_results(shard.prefix, [name])
+        _, size = await shard.transport.perform(call)
+        return size
+
+    assert await measure("result:a") > 1000
+    assert await measure("task:a") == 0

@@ -403,6 +403,19 @@ async def test_audit_stops_if_a_queue_key_has_the_wrong_type(sync_shard: Shard):
                 shard.redis.restore(shard.named(name), 0, backup)
 
 
+@pytest.mark.parametrize("name", ["quarantine", "tasks", "links", "snoozed:logged"])
+async def test_auxiliary_key_of_the_wrong_type_does_not_prevent_repairs(
+    sync_shard: Shard, name: str
+):
+    shard = sync_shard
+    await waiting(shard)
+    shard.redis.hdel(shard.named("prio"), "group")
+    shard.redis.sadd(shard.named(name), "foreign")
+
+    assert (await repair(shard)).is_complete
+    assert await get_faults(shard) == [(name, "wrong-type")]
+
+
 # Concurrency and limits -------------------------------------------------------------------
 
 
