@@ -61,6 +61,8 @@ class Attempt:
         """The result that was sent with `task_started`, or None if nothing would have read it."""
         self._encoded_value = b""
         """The task's return value, once `keep` has been called."""
+        self.has_raised = False
+        """Whether the task's function has raised an error, as opposed to a commit hook."""
         self.has_finish_receivers = False
         """Whether `task_finished` had receivers when the task started."""
         self.stores_result = self._options.result_retention > 0

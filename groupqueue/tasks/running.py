@@ -168,6 +168,7 @@ def _run(
         try:
             value = task.call(*args, **kwargs)
         except Exception as error:
+            attempt.has_raised = True
             translate_error(task, args, kwargs, error)
             raise
         finally:
@@ -181,8 +182,11 @@ def _run(
 
     try:
         has_run = once(call, delivery) if once else call(delivery)
-    except TaskCancelled as error:  # The worker doesn't send `message_failed` for this.
-        _record_failure(delivery, error, retry_seconds=None)
+    except TaskCancelled as error:
+        # The worker sends no `message_failed` for a cancelled task. A commit hook is too late to
+        # cancel the task, so the worker treats its TaskCancelled like any other error.
+        if attempt.has_raised:
+            _record_failure(delivery, error, retry_seconds=None)
         raise
     if not has_run:
         attempt.skip()
@@ -208,6 +212,7 @@ async def _arun(
         try:
             value = await task.acall(*args, **kwargs)
         except Exception as error:
+            attempt.has_raised = True
             translate_error(task, args, kwargs, error)
             raise
         finally:
@@ -224,8 +229,11 @@ async def _arun(
             has_run = await once(call, delivery)
         else:
             has_run = await call(delivery)
-    except TaskCancelled as error:  # The worker doesn't send `message_failed` for this.
-        await sync_to_async(_record_failure)(delivery, error, retry_seconds=None)
+    except TaskCancelled as error:
+        # The worker sends no `message_failed` for a cancelled task. A commit hook is too late to
+        # cancel the task, so the worker treats its TaskCancelled like any other error.
+        if attempt.has_raised:
+            await sync_to_async(_record_failure)(delivery, error, retry_seconds=None)
         raise
     if not has_run:
         await _call_sync(attempt.skip, uses_redis=attempt.stores_result, has_receivers=False)

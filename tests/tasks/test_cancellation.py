@@ -281,7 +281,10 @@ def test_running_task_stops_and_once_rolls_back(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_commit_hook_cannot_cancel_a_once_task(define: Define) -> None:
+@pytest.mark.parametrize("source", ["def job(): work()", "async def job(): await awork()"])
+def test_commit_hook_cannot_cancel_a_once_task(
+    define: Define, finished: list[Any], source: str
+) -> None:
     def stop() -> None:
         raise TaskCancelled
 
@@ -289,12 +292,14 @@ def test_commit_hook_cannot_cancel_a_once_task(define: Define) -> None:
         Group.objects.create(name="committed")
         transaction.on_commit(stop)
 
-    result = define_job(define, work, "once=True").enqueue()
+    jobs = define(f"@task(once=True)\n{source}", work=work, awork=sync_to_async(work))
+    result = jobs.job.enqueue()
 
     run = run_until_empty(raise_errors=False, advance_parked=True)
 
     result.refresh()
     assert (run.processed, result.status, Group.objects.count()) == (1, "SUCCESSFUL", 1)
+    assert [sent.status for sent in finished] == ["SUCCESSFUL"]
 
 
 def test_task_may_wrap_the_error_of_its_check(define: Define) -> None:
