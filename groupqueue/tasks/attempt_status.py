@@ -6,8 +6,8 @@ an entry at the cost of a round trip, so a first attempt that succeeds usually a
 1. `start` only adds a *local* entry, in memory. Readers infer the start from the group's lease.
 2. `keep` attaches the return value to the delivery, and the settlement stores both entries.
 
-Entries are written at once if the task fails or is redelivered, or if the project's code may read
-them before the settlement: through `takes_context`, or in a receiver of Django's signals.
+A failure is always written at once. For the starts and successes that are too, see
+`must_record_start` and `must_record_success`.
 """
 
 from __future__ import annotations
@@ -85,7 +85,8 @@ class Attempt:
         """
         self.has_finish_receivers = has_custom_receivers(task_finished)
         if self.must_record_start(needs_history=needs_history):
-            # Without `needs_history`, a first attempt that crashed has left no entry.
+            # Unless it needs its history, a task doesn't record the start of its first attempt. If
+            # that attempt crashed, the script must add the missing entry.
             may_lack_first_attempt = self._delivery.crashes > 0 and not needs_history
             try:
                 self._record("RUNNING", unrecorded="crash" if may_lack_first_attempt else "")
@@ -228,7 +229,7 @@ class Attempt:
         start = TaskEvent(_NO_TOKEN, "RUNNING", now_ms, self.worker_id)
         self._entries = (start,)
         earlier_deliveries = self._delivery.deliveries - 1
-        if earlier_deliveries:
+        if earlier_deliveries:  # A start's `detail` is its worker's id.
             placeholders = [start._replace(detail=b"unknown")] * earlier_deliveries
             self._entries = (*placeholders, start)
 

@@ -31,7 +31,8 @@ def get_coalescing_group(
     arguments = _name_arguments(task, args, kwargs)
     has_only_defaults = arguments == _name_arguments(task, args=(), kwargs={})
     if has_only_defaults:
-        # Omit the digest, so that a schedule keeps its group if SECRET_KEY changes.
+        # There are no arguments to hide. Without a digest, a schedule also keeps its group if
+        # SECRET_KEY changes.
         return generate_group(COALESCE_PREFIX, task.module_path)
     digest = _sign(task.module_path, _to_canonical_json(arguments))
     return generate_group(COALESCE_PREFIX, f"{task.module_path}:{digest}")

@@ -37,8 +37,8 @@ def load_task(path: str) -> Task[..., Any]:
         task = import_string(path)
     except (Exception, SystemExit) as error:
         text = f"the task {path!r} cannot be imported: {get_message(error)}"
-        lacks_name = module in sys.modules
-        # The missing module could also be a dependency that the task's module imports.
+        lacks_name = module in sys.modules  # The module was imported, so the name is missing.
+        # Compare the path, because a missing dependency raises ModuleNotFoundError too.
         lacks_module = isinstance(error, ModuleNotFoundError) and path.startswith(f"{error.name}.")
         if lacks_name or lacks_module:
             raise _not_found(path, text) from error

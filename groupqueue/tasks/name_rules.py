@@ -93,7 +93,8 @@ def _get_template_values(
     except TypeError as error:
         raise TypeError(f"the task {task.module_path} takes different arguments: {error}") from None
     bound.apply_defaults()
-    return bound.kwargs | bound.arguments  # The former has the names that `**kwargs` collects.
+    # `bound.arguments` nests the extra keywords under "kwargs". `bound.kwargs` has them by name.
+    return bound.kwargs | bound.arguments
 
 
 @functools.lru_cache(maxsize=1024)

@@ -102,13 +102,15 @@ def get_options(task: Task[..., Any], alias: str) -> dict[str, Any]:
     derived = _get_derived_group(task)
     if derived is None:
         changes = _find_changes(task, own, declared)
-    else:
-        # This is `result.task`, whose `group` is the name for one call, such as "order:7". A new
-        # call has other arguments, so go back to the rule, such as "order:{id}", if there is one.
-        del own["group"]
-        changes = _find_changes(task, own, declared)
-        current_rule = apply_settings(path, alias, declared).get("group")
-        changes["group"] = derived.rule or current_rule or FixedName(derived.name)
+        return apply_settings(path, alias, declared, **changes)
+
+    # This is `result.task`, whose `group` is the name for one call, such as "order:7". A new call
+    # has other arguments, so go back to the rule, such as "order:{id}". A result that was read from
+    # Redis doesn't know its rule, and uses the task's current rule. Without either, keep the name.
+    del own["group"]
+    changes = _find_changes(task, own, declared)
+    current_rule = apply_settings(path, alias, declared).get("group")
+    changes["group"] = derived.rule or current_rule or FixedName(derived.name)
     return apply_settings(path, alias, declared, **changes)
 
 

@@ -129,8 +129,9 @@ def _get_errors(record: TaskRecord, codec: Codec) -> list[TaskError]:
     ]
     has_final_error = record.entries and record.entries[-1].state == "FAILED"
     if record.cancelled_ms:
-        # A task that was running has raised TaskCancelled itself.
-        if not errors or errors[-1].exception_class_path != _class_path(TaskCancelled):
+        # A running task raises TaskCancelled itself, but a waiting task has no such error yet.
+        has_raised = errors and errors[-1].exception_class_path == _class_path(TaskCancelled)
+        if not has_raised:
             errors.append(TaskError(**serialize_error(TaskCancelled())))
     elif record.rejection:  # The queue has rejected the task's outbox row.
         path = _class_path(DedupConflict)

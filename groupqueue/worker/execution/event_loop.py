@@ -34,8 +34,8 @@ from groupqueue.worker.timeouts import get_thread_stack, summarize_frames
 
 log = logging.getLogger("groupqueue.worker")
 
-# The most that lag postpones cancelling a call, which must happen before the process restarts. A
-# call with more lag is marked as delayed, because it may not have caused its own timeout.
+# Lag postpones a call's cancellation by at most this long, so that the call is cancelled before the
+# process restarts. A call with more lag is marked as delayed: it may not have caused its timeout.
 MAX_LAG_SECONDS = 5.0
 # A longer interval between two polls means that the whole process was suspended.
 MAX_POLL_INTERVAL_SECONDS = 1.0
@@ -317,8 +317,9 @@ class _TimedCall:
 
     async def _run(self, function: Function, argument: Any) -> Any:
         """Await the handler. After `cancel`, raise the call's HandlerTimeout for any error."""
+        # `call.timeout` is that exception. The watchdog sets it before it cancels the call.
         if self.is_cancelled and self._call.timeout:
-            raise self._call.timeout  # The time ran out before the handler, as in a middleware.
+            raise self._call.timeout  # For example, a slow middleware has used up the time.
         self._is_in_handler = True
         try:
             return await function(argument)

@@ -5,8 +5,9 @@ A call has these layers, outermost first:
 1. `run` enters the middleware.
 2. `invoke` sends the signals, and turns the handler's outcome into a `CallResult`.
 3. With `once`, `inbox.run_once` opens a transaction that records the messages in the inbox.
-4. `_in_scope` gives the handler a `Scope`, which the threads and tasks that it starts inherit.
-   Closing the scope stops them from querying after the transaction or middleware has ended.
+4. `_call_in_scope` gives the handler a `Scope`, which the threads and tasks that it starts inherit.
+   Closing the scope stops them from querying after the transaction or middleware has ended. A sync
+   handler only needs a scope with `once` or a required middleware.
 
 A handler may call `os.fork()`, and then returns in both processes. The child is recognised by its
 process id, and must exit before the outer layers commit or settle anything.
@@ -117,16 +118,16 @@ def invoke(
             for delivery in call.deliveries:
                 signals.send(signals.message_started, handler, delivery=delivery)
 
-        function: Function = handler
-        if handler.once:
-            function = _with_once(call, partial(_in_scope, call))
-        elif middleware is not None and middleware.has_required:
-            function = _in_scope(call, handler)
         argument = call.deliveries[0] if handler.batch is None else list(call.deliveries)
         try:
-            function(argument)
+            if handler.once:
+                _call_with_once(call, argument)
+            elif middleware is not None and middleware.has_required:
+                _call_in_scope(call, handler, argument)
+            else:
+                handler(argument)
         finally:
-            if os.getpid() != call.leases[0].source.pid:
+            if os.getpid() != call.leases[0].source.pid:  # This is a child that the handler forked.
                 exit_fork(sys.exception())
         check()
     except catch as error:
@@ -162,8 +163,7 @@ async def ainvoke(
 
         argument = call.deliveries[0] if handler.batch is None else list(call.deliveries)
         if handler.once:
-            function = _with_once(call, partial(_in_async_scope, call, wrap))
-            await function(argument)
+            await _call_with_once(call, argument, wrap)
         else:
             await _await_in_scope(call, wrap(handler), argument)
         await check()
@@ -199,23 +199,26 @@ def log_internal_error(error: BaseException) -> None:
     )
 
 
-def _with_once(call: HandlerCall, add_scope: Callable[[Function], Function]) -> Function:
-    """Return a function that runs the call's handler in the transaction of `once`.
-
-    `add_scope` wraps the code that runs inside the transaction.
-    """
+def _call_with_once(
+    call: HandlerCall, argument: Any, wrap: Callable[[Function], Function] = _unchanged
+) -> Any:
+    """Call a `once` handler. If it is async, apply `wrap` to it and return a coroutine."""
     handler = call.handler
     inbox = _import_inbox()
 
-    def run_once(function: Function, argument: Any) -> Any:
-        return inbox.run_once(call, add_scope(function), argument)
+    def run_in_transaction(function: Function, argument: Any) -> Any:
+        if handler.is_async:
+            scoped = partial(_await_in_scope, call, wrap(function))
+        else:
+            scoped = partial(_call_in_scope, call, function)
+        return inbox.run_once(call, scoped, argument)
 
     if handler.defers_once:
-        # A task's handler records its status outside the transaction, so it calls `run_once`
-        # itself, for the task's function alone.
+        # A task's status must be recorded outside the transaction. Its handler therefore receives
+        # `run_in_transaction`, and applies it to the task's function alone.
         run_task: Callable[..., Any] = handler.function
-        return lambda argument: run_task(argument, run_once)
-    return partial(run_once, handler)
+        return run_task(argument, run_in_transaction)
+    return run_in_transaction(handler, argument)
 
 
 @cache
@@ -232,30 +235,21 @@ def _recover_commit(call: HandlerCall) -> bool:
     return recover_commit(call)
 
 
-def _in_scope(call: HandlerCall, function: Function) -> Function:
-    """Return a version of a sync function that runs in a new scope."""
-
-    def run_in_scope(argument: Any) -> Any:
-        call.scope = Scope()
-        token = current_scope.set(call.scope)
-        try:
-            return function(argument)
-        finally:
-            if os.getpid() != call.leases[0].source.pid:  # Before the transaction of `once` ends.
-                exit_fork(sys.exception())
-            current_scope.reset(token)
-
-    return run_in_scope
-
-
-def _in_async_scope(
-    call: HandlerCall, wrap: Callable[[Function], Function], function: Function
-) -> Function:
-    """Async version of `_in_scope`, which also applies `wrap` to the function."""
-    return partial(_await_in_scope, call, wrap(function))
+def _call_in_scope(call: HandlerCall, function: Function, argument: Any) -> Any:
+    """Call a sync function in a new scope."""
+    call.scope = Scope()
+    token = current_scope.set(call.scope)
+    try:
+        return function(argument)
+    finally:
+        # A child that the function forked must exit before it can end the transaction of `once`.
+        if os.getpid() != call.leases[0].source.pid:
+            exit_fork(sys.exception())
+        current_scope.reset(token)
 
 
 async def _await_in_scope(call: HandlerCall, function: Function, argument: Any) -> Any:
+    """Async version of `_call_in_scope`."""
     call.scope = Scope()
     previous = current_scope.get()
     current_scope.set(call.scope)

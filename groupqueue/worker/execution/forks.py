@@ -21,15 +21,18 @@ def exit_fork(error: BaseException | None) -> NoReturn:
     Otherwise, a forked process that returned from the handler would end the parent's transaction,
     and settle and claim messages under the worker's id.
     """
-    # Choose the exit code as Python does. For example, sys.exit("text") prints the text.
-    code: object = 0
-    if isinstance(error, SystemExit):
-        code = 0 if error.code is None else error.code
-    elif error is not None:
+    # Report the error and choose the exit code as Python does.
+    if error is None:
+        code = 0
+    elif not isinstance(error, SystemExit):
         sys.stderr.write(format_traceback(error))
         code = 1
-    if not isinstance(code, int):
-        sys.stderr.write(f"{code}\n")
+    elif error.code is None:
+        code = 0
+    elif isinstance(error.code, int):
+        code = error.code
+    else:  # As in sys.exit("text").
+        sys.stderr.write(f"{error.code}\n")
         code = 1
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError):

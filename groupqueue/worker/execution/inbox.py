@@ -39,9 +39,10 @@ def run_once(call: HandlerCall, function: Callable[[Any], Any], argument: Any) -
         on_commit=call.record_commit,
         on_error=call.record_error,
         idle_seconds=max(call.leases[0].source.visibility_seconds, MIN_IDLE_SECONDS),
-        # If Redis loses this message, its restored copy may supersede messages whose changes this
-        # call hasn't seen. A commit would make the inbox skip that copy, so ask Redis first.
-        # Without DURABLE there is usually no copy, and rolling back would lose the message.
+        # If Redis loses this message during the call, the restored copy may be coalesced with
+        # messages that this call hasn't seen. After a commit, the inbox would skip the copy, and so
+        # those messages too. Therefore only commit if Redis confirms the lease. Without DURABLE
+        # there is usually no copy, and rolling back would lose the message.
         verifies_lease=handler.coalesce and call.queue.durable,
     )
 

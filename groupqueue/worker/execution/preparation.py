@@ -136,8 +136,8 @@ def finish_call(
         following = table.proceed(call, prepared)
     if following is None:
         return None
-    involves_task = call.handler.get_result or following.handler.get_result
-    if involves_task:  # Its status must not wait for the lease's settlement.
+    # Only tasks have `get_result`. A task's status must not wait for the lease's settlement.
+    if call.handler.get_result or following.handler.get_result:
         task_progress.unsettled.add(owned)
     return following
 
@@ -198,22 +198,22 @@ def _prepare_following(call: HandlerCall, owned: OwnedLease) -> HandlerCall | No
     handler = get_handler(delivery.topic)
     if handler is None:
         return None
-    needs_own_claim = (
-        # Its group must be parked.
+    if (
+        # The topic is paused, so the group must be parked.
         (owned.source.paused_topics and _get_paused_topic(owned, delivery))
         # Sync and async handlers run in different threads.
         or handler.is_async != call.handler.is_async
         # Only the planner can wait for a batching window.
         or (handler.window_ms and is_within_window(handler, delivery.lease))
-        # Validation returns an error message.
-        or (handler.read_payload and validate_payload(handler, delivery))
-    )
-    if needs_own_claim:
+    ):
+        return None
+    is_invalid = handler.read_payload and validate_payload(handler, delivery)
+    if is_invalid:
         return None
     if handler.resolve:
         handler = handler.resolve(delivery)
-    if handler.coalesce:  # Only the planner can merge messages.
-        return None
+    if handler.coalesce:
+        return None  # Only the planner can merge messages.
     batch = _decode_batch(owned, handler, delivery, index) if handler.batch else ()
     return HandlerCall(handler, call.leases, [delivery, *batch])
 
@@ -246,5 +246,5 @@ def _decode_later(owned: OwnedLease, index: int) -> Delivery | None:
     try:
         leased = owned.lease.rest[index - 1]
         return Delivery(owned.lease, config.codec.decode(leased.payload), config.name, leased)
-    except Exception:
+    except Exception:  # IndexError after the last message, or any error from the codec.
         return None

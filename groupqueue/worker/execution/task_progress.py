@@ -31,7 +31,8 @@ def _record(owned: OwnedLease) -> None:
 
     # Read each field once, because the handler's thread or another flush may change it.
     done = owned.done
-    finished = [delivery for delivery in owned.deliveries[:done] if not delivery.result_stored_at]
+    deliveries = owned.deliveries
+    finished = [delivery for delivery in deliveries[:done] if not delivery.result_stored_at]
     results = []
     for delivery in finished:
         result = delivery.task_result
@@ -39,9 +40,11 @@ def _record(owned: OwnedLease) -> None:
             results.append(result)
 
     started = None
-    if done < len(owned.deliveries):
-        running = owned.deliveries[done]
-        retention_ms = running.task_start_ms  # 0 unless the task's start has yet to be recorded.
+    if done < len(deliveries):
+        running = deliveries[done]
+        # `task_start_ms` is how long to keep the record of the task's start. It is 0 if the start
+        # is already recorded, or needn't be.
+        retention_ms = running.task_start_ms
         if retention_ms:
             started = running
             results.append(TaskSuccess(running.lease, _STILL_RUNNING, retention_ms))
