@@ -71,6 +71,7 @@ def test_task_finished_signal_is_sent_even_if_the_result_cannot_be_stored(
     run_until_empty(raise_errors=False)
 
     assert [(result.status, len(result.errors)) for result in finished] == [(state, 1 - divisor)]
+    assert finished[0].attempts == 1
 
 
 def test_start_after_a_loss_does_not_leave_a_failed_result(

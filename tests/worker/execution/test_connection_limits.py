@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -58,3 +58,24 @@ def test_thread_with_a_deadline_connects_without_a_permit(monkeypatch: pytest.Mo
 
     limit.run(permits, connect)
     permits.acquire.assert_called_once()
+
+
+def test_each_function_holds_one_permit_until_it_has_disconnected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    events = Mock()
+    connection = SimpleNamespace(vendor="postgresql", get_new_connection=events.connect)
+    connections = MagicMock(settings={"default": {"OPTIONS": {}}}, close_all=events.close_all)
+    connections.__getitem__.return_value = connection
+    monkeypatch.setattr(connection_limits, "connections", connections)
+    limit = ConnectionLimit(persistent_permits=threading.Semaphore(0))
+
+    def connect_twice() -> None:
+        connection.get_new_connection({})
+        connection.get_new_connection({})
+
+    limit.run(events.permits, connect_twice)
+    limit.run(events.permits, connect_twice)
+
+    names = [name for name, _args, _kwargs in events.mock_calls]
+    assert names == ["permits.acquire", "connect", "connect", "close_all", "permits.release"] * 2
