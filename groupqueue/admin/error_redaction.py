@@ -66,6 +66,7 @@ def should_redact(queue: str, permissions: Permissions) -> bool:
 
 def reject_error_filters(queue: str, permissions: Permissions, params: Mapping[str, str]) -> None:
     """Raise PermissionDenied if a filter could be used to guess redacted exception text."""
+    # A blank `error` reveals nothing: it is either ignored, or rejected by the filter's class.
     is_by_text = params.get("error", "").strip() or params.get("error_kind")
     is_by_reason = params.get("reason", "").strip() not in _BUILT_IN_REASONS
     if (is_by_text or is_by_reason) and should_redact(queue, permissions):

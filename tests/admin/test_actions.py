@@ -169,6 +169,23 @@ def test_action_creates_log_entry(manager: Client, shard: RedisTransport) -> Non
     assert head in entry.get_change_message()
 
 
+def test_group_page_offers_retry_only_if_it_would_have_an_effect(
+    manager: Client, shard: RedisTransport
+) -> None:
+    for group in ("parked", "paused"):
+        shard.nack(publish_and_claim(shard, group, 0, messages=1), 300, error="KeyError")
+    get_queue().pause("paused")
+    shard.publish("due", b"", 0)
+
+    def offers_retry(group: str) -> bool:
+        page = get_page(manager, admin_url("group"), group=group)
+        return any(form.action == act_url("retry") for form in page.forms)
+
+    assert offers_retry("parked")
+    assert not offers_retry("paused")
+    assert not offers_retry("due")
+
+
 def test_group_page_buttons_perform_and_log_their_actions(
     manager: Client, shard: RedisTransport
 ) -> None:

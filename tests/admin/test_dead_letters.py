@@ -74,6 +74,17 @@ def test_only_selected_dead_letters_are_changed(
     }
 
 
+def test_pages_say_which_dead_letters_an_action_affects(
+    sharded: ShardedQueue, manager: Client
+) -> None:
+    listing = get_page(manager, admin_url("dead"))
+    selection = get_page(manager, admin_url("dead"), action="drop", selected="3-0@0")
+
+    assert f"Matching dead letters: {COUNT}." in listing.html
+    assert "all matching" in listing.html
+    assert "all matching" not in selection.html
+
+
 def test_invalid_selections_offer_no_action(
     sharded: ShardedQueue, manager: Client, sign_in: SignIn
 ) -> None:

@@ -90,6 +90,17 @@ def test_hidden_error_text_cannot_be_searched(show_errors, admin_client):
     assert admin_client.post(control_url("redrive"), form).status_code == 403
 
 
+def test_hidden_error_text_cannot_be_searched_for_whitespace(show_errors, admin_client):
+    show_errors(False, SHOW_PAYLOADS=False)
+    job_count = len(get_queue().jobs())
+    form = {"queue": "default", "wanted": "error=%20&until=2100-01-01T00:00:00Z"}
+
+    response = admin_client.post(control_url("resume-many"), form, follow=True)
+
+    assert "must not be empty" in response.content.decode()
+    assert len(get_queue().jobs()) == job_count
+
+
 def test_filtering_by_a_hidden_rejection_reason_is_forbidden(show_errors, admin_client):
     show_errors(False, SHOW_PAYLOADS=False)
 
