@@ -198,6 +198,7 @@ class _Lookup:
             self._shards,
             details.id,
             limit=1,
+            # This search shares its calls between several scans, so it needs a higher limit.
             max_calls=2 * self._max_calls,
             skipped=self._queue.skipped,
         )
