@@ -139,7 +139,9 @@ class Watchdog(PeriodicThread):
     def _enforce_timeout(self, call: HandlerCall, now: float) -> None:
         """Report an overdue call once, and cancel it or restart the process when that is due."""
         if call.timeout is None:
-            self._report_timeout(call)
+            was_running = self._report_timeout(call)
+            if not was_running:
+                return
         if not call.handler.is_async:
             self._restart_once()
             return
@@ -234,8 +236,11 @@ class Watchdog(PeriodicThread):
         next_expiry = self._expire_leases()
         return next_expiry - time.monotonic()
 
-    def _report_timeout(self, call: HandlerCall) -> None:
-        """Set `call.timeout` to an error that shows where the call hangs, and log the error."""
+    def _report_timeout(self, call: HandlerCall) -> bool:
+        """Set `call.timeout` to an error that shows where the call hangs, and log the error.
+
+        Return False, and report nothing, if the call ends while its stack is being read.
+        """
         if call.handler.is_async:
             read_stack = self._loop.get_stack_reader()
             frames = read_stack(call)
@@ -246,12 +251,15 @@ class Watchdog(PeriodicThread):
         entries = [self._table.board.read(owned.offset) for owned in call.leases]
         # The board names a lease's first message, but with --batch a later one may be running.
         entries[0] = entries[0]._replace(message_id=call.deliveries[0].id)
-        if call not in self._table.running:
-            return  # The call has just ended, so its entries may already show other leases.
+        # With --batch, an ended call stays in `running`, without a deadline, until the next starts.
+        has_ended = call not in self._table.running or call.deadline == math.inf
+        if has_ended:
+            return False  # The entries may already describe other messages.
         error = timeouts.describe(entries, frames)
         call.timeout = error
         queue = call.queue.name
         log_thread.call(partial(timeouts.report, error, queue, entries[0], frames, next_step))
+        return True
 
 
 def _get_extended_deadline(call: HandlerCall) -> float:

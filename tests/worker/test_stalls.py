@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from traceback import FrameSummary
 from unittest import mock
 
 import pytest
 
 from groupqueue import handler, handlers
-from groupqueue.worker import watchdog
-from groupqueue.worker.call import HandlerCall
+from groupqueue.worker import timeouts, watchdog
+from groupqueue.worker.call import CallResult, HandlerCall
+from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.supervisor import hang_detection
 from groupqueue.worker.supervisor.child_process import ChildProcess
@@ -25,6 +28,7 @@ class Process:
         self.call: HandlerCall = worker.start(*worker.claim())
         worker.table.begin(self.call)
         self.restart, self.popen = mock.Mock(), mock.Mock(**{"poll.return_value": None})
+        self.table = worker.table
         self._board = worker.table.board
         self._child = ChildProcess(0, WorkerOptions(queues=(queue,)), self.popen, board=self._board)
         self._watchdog = watchdog.Watchdog(
@@ -85,3 +89,20 @@ def test_process_that_stays_unresponsive_after_a_suspension_is_killed(process: P
     process.run(3, is_responsive=False)
 
     assert process.popen.kill.called
+
+
+@pytest.mark.parametrize("end", [LeaseTable.finish, LeaseTable.advance])
+def test_call_that_ends_while_its_stack_is_read_has_not_timed_out(
+    process: Process, monkeypatch: pytest.MonkeyPatch, end: Callable[..., None]
+) -> None:
+    def end_call(_thread: int) -> list[FrameSummary]:
+        end(process.table, process.call, CallResult(finished=process.call.deliveries, seconds=5))
+        return []
+
+    monkeypatch.setattr(timeouts, "get_thread_stack", end_call)
+
+    process.run(6)
+
+    assert process.call.leases[0].done == 1
+    assert not process.restart.called
+    assert process.call.timeout is None
