@@ -26,6 +26,11 @@ class LeaseId(NamedTuple):
     shard: int
     token: int
 
+    @classmethod
+    def from_report(cls, row: Sequence[Any]) -> LeaseId:
+        """Decode a JSON array, ignoring any fields that a newer release has added."""
+        return cls(*row[: len(cls._fields)])
+
 
 class FinishedTask(NamedTuple):
     """A task whose result must be stored when its interrupted lease is settled."""
@@ -34,6 +39,11 @@ class FinishedTask(NamedTuple):
     detail: str
     """The encoded return value."""
     retention_ms: int
+
+    @classmethod
+    def from_report(cls, row: Sequence[Any]) -> FinishedTask:
+        """Decode a JSON array, ignoring any fields that a newer release has added."""
+        return cls(*row[: len(cls._fields)])
 
     @classmethod
     def from_success(cls, success: TaskSuccess) -> FinishedTask:
@@ -75,8 +85,8 @@ class Interruption(NamedTuple):
         raw = cls(*row[: len(cls._fields)])
         # The nested records have arrived as plain lists.
         return raw._replace(
-            result=FinishedTask(*raw.result) if raw.result else None,
-            other_results=[FinishedTask(*task) for task in raw.other_results],
+            result=FinishedTask.from_report(raw.result) if raw.result else None,
+            other_results=[FinishedTask.from_report(task) for task in raw.other_results],
         )
 
     def settle(self, prefix: str, worker_id: str, rates: Rates) -> calls.ScriptCall[Any]:
@@ -125,7 +135,7 @@ class ForcedExit(NamedTuple):
         """Decode a process's report, ignoring any fields that a newer release has added."""
         crashed, interrupted, is_timeout, *_ = report
         return cls(
-            crashed=[LeaseId(*row) for row in crashed],
+            crashed=[LeaseId.from_report(row) for row in crashed],
             interrupted=[Interruption.from_report(row) for row in interrupted],
             is_timeout=is_timeout,
         )

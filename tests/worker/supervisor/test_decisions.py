@@ -50,6 +50,19 @@ def test_forced_exit_keeps_its_format_across_releases() -> None:
     assert create_child({"exit": newer_report}).status.forced_exit == forced_exit
 
 
+def test_new_fields_of_nested_records_are_ignored() -> None:
+    task_row = ["a", "1", 60, "new field"]
+    row = [0, 1, 8, ["a"], "group", 1, 0, False, "", task_row, [task_row]]
+
+    forced_exit = ForcedExit.from_report([[[0, 1, 7, "new field"]], [row], False])
+
+    assert forced_exit.crashed == [LeaseId(queue=0, shard=1, token=7)]
+    [interruption] = forced_exit.interrupted
+    task = FinishedTask(id="a", detail="1", retention_ms=60)
+    assert interruption.result == task
+    assert interruption.other_results == [task]
+
+
 def test_each_reservation_must_be_granted() -> None:
     status = ProcessStatus(reservation_seconds=30, reserved_until=100)
 
