@@ -53,12 +53,19 @@ class Evidence(NamedTuple):
 
 
 def judge_undecoded(evidence: Evidence, limit: int, highest_limit: int) -> Verdict:
-    """Return whether a message is safe to decode, given the queue's and the highest crash limit."""
+    """Return whether a message is safe to decode.
+
+    Its handler isn't known yet. `limit` is the queue's crash limit, and `highest_limit` is the
+    highest limit of the queue and all handlers.
+    """
     stage, is_proven, crashes, has_timed_out = evidence
     if stage == DECODE and is_proven and crashes >= limit:
         return Verdict.POISON
-    if stage in (LOAD, CALL, TIMEOUT) or (has_timed_out and crashes < highest_limit):
-        return Verdict.RUN  # It has been decoded before.
+    if stage in (LOAD, CALL, TIMEOUT):
+        return Verdict.RUN  # An earlier delivery got past decoding.
+    # A timeout suggests the same. Don't trust that forever, because decoding can time out too.
+    if has_timed_out and crashes < highest_limit:
+        return Verdict.RUN
     # Isolate one crash before the limit, so that the last crash can be proven. A single crash is
     # left to `judge`, which knows the handler's own limit.
     is_suspect = stage == QUARANTINED or crashes >= max(2, highest_limit - 1)
@@ -74,7 +81,8 @@ def judge(evidence: Evidence, limit: int, *, is_async: bool = False) -> Verdict:
     # A limit of one crash allows no second run, in which the cause could be proven.
     if crashes >= limit and (is_proven_cause or limit == 1):
         return Verdict.POISON
-    if stage in (DECODE, LOAD, COALESCE, CALL, QUARANTINED) or crashes >= limit:
+    is_already_suspect = stage in (DECODE, LOAD, COALESCE, CALL, QUARANTINED)
+    if is_already_suspect or crashes >= limit:
         return Verdict.ISOLATE
     if has_timed_out and is_async:
         # Another timeout would be evidence enough, and cancelling it disturbs no other call.
@@ -86,8 +94,9 @@ def judge(evidence: Evidence, limit: int, *, is_async: bool = False) -> Verdict:
 def get_reservation_seconds(evidence: Evidence, limit: int) -> float:
     """Return how long a suspect must have the whole worker to itself, or 0.
 
-    If a worker dies as a whole, only that can prove the cause. The time doubles with each crash, so
-    that a message that is slow to kill its worker is stopped too.
+    A stage without proof means that the supervisor may have died too. Such a death can only be
+    blamed on a message if nothing else was running. The time doubles with each crash beyond the
+    limit, so that a message that is slow to kill its worker is stopped too.
     """
     if evidence.is_proven or evidence.stage not in (DECODE, LOAD, CALL):
         return 0.0

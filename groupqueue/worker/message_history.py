@@ -25,7 +25,8 @@ def encode_history(
     if limits is None:
         return b""
     entries = map(_encode_entries, finished, settlements)
-    return _TERMINATOR.join((limits.argument.encode(), *entries, b""))
+    parts = (limits.argument.encode(), *entries, b"")  # The empty part adds the last terminator.
+    return _TERMINATOR.join(parts)
 
 
 def _encode_entries(owned: OwnedLease, settlement: Settlement) -> bytes:

@@ -30,7 +30,7 @@ from groupqueue.worker.execution.session_termination import SessionTerminator
 from groupqueue.worker.exit_codes import EXIT_INTERNAL_ERROR, EXIT_TIMEOUT, RECYCLING
 from groupqueue.worker.interruptions import FinishedTask, ForcedExit, Interruption, LeaseId
 from groupqueue.worker.lease_renewal import release_all
-from groupqueue.worker.leases import PREPARING, OwnedLease
+from groupqueue.worker.leases import PREPARING, OwnedLease, Source
 from groupqueue.worker.logs import InterruptedMessage, log_interrupted
 from groupqueue.worker.message_history import encode_history
 from groupqueue.worker.options import WorkerOptions
@@ -103,6 +103,8 @@ class Shutdown:
             if reason != RECYCLING and needs_timer:
                 self.has_deadline = True
                 self._force_after(timeout)
+
+            # A process can be told to stop several times. The remaining steps only run once.
             if self._is_draining:
                 return
             self._is_draining = True
@@ -216,13 +218,17 @@ class Shutdown:
     def _leave_leases(
         self, has_crashed: Callable[[OwnedLease], bool], causes: Sequence[HandlerCall]
     ) -> None:
-        """Settle the finished leases, and leave the others to the supervisor."""
+        """Settle the finished leases, and leave the others to the supervisor.
+
+        `causes` are the timed-out calls whose own message is known to be the cause.
+        """
         # Closing the table marks every lease as lost, so first note which were really lost.
         running = [
             InterruptedMessage(delivery, seconds, is_lost=delivery.lease_lost)
             for delivery, seconds in self._table.get_running()
         ]
-        # No call can end within this block. Each lease that was still valid gets a settlement.
+        # No call can end within this block. `settlements` covers every lease that was still valid,
+        # whereas `owned.settlement` is only set if the lease has finished.
         with self._table.closing(has_manual_commits=has_manual_commits()) as settlements:
             finished = {owned: owned.settlement for owned in settlements if owned.settlement}
             timeout_records = self._build_timeout_records(causes)
@@ -235,13 +241,17 @@ class Shutdown:
         self._report({"exit": ForcedExit(crashed_ids, interrupted, is_timeout=self._is_restarting)})
         # The log says that the messages are being released, which only a supervisor can do.
         if not self.is_orphaned:
+            # Lost leases count as crashes too, but aren't suspected of causing this exit.
             suspects = [owned for owned in crashed if owned in settlements]
             _log_interrupted_except(running, suspects)
 
-        rotations = self._dispatcher.rotations.values()
-        sources = [client.source for rotation in rotations for client in rotation.clients]
         records = [(owned.source, record) for owned, record in timeout_records.items()]
-        release_all(self._worker_id, self._transports, sources, finished, records)
+        release_all(self._worker_id, self._transports, self._get_sources(), finished, records)
+
+    def _get_sources(self) -> list[Source]:
+        """Return a source for each shard of each queue."""
+        rotations = self._dispatcher.rotations.values()
+        return [client.source for rotation in rotations for client in rotation.clients]
 
     def _build_timeout_records(
         self, causes: Sequence[HandlerCall]

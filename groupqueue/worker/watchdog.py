@@ -216,13 +216,14 @@ class Watchdog(PeriodicThread):
 
         A call has no deadline until it starts, so it could otherwise wait forever.
         """
-        # Allow the same two grace periods that a running async call gets before a restart.
-        blocked_seconds = self._loop.blocked_seconds - 2 * GRACE_SECONDS
-        if blocked_seconds <= 0:
+        # Don't count the first two grace periods, which a running async call would get too.
+        excess_seconds = self._loop.blocked_seconds - 2 * GRACE_SECONDS
+        if excess_seconds <= 0:
             return False
         for call in list(self._table.running):
             if call.handler.is_async and not call.started_at:
-                waited_seconds = min(blocked_seconds, now - call.admitted_at)
+                # The call may have been admitted after the loop became blocked.
+                waited_seconds = min(excess_seconds, now - call.admitted_at)
                 timeout_seconds = call.handler.timeout_for(call.queue)
                 if timeout_seconds and waited_seconds > timeout_seconds:
                     return True

@@ -106,7 +106,8 @@ class Isolation:
         if status.reserved_until is None or time.monotonic() < status.reserved_until:
             return
         # Once other processes run again, the worker's death no longer proves anything about the
-        # holder's message. Redis must know that first, which can take several steps.
+        # holder's message. Redis must know that first. It is stored in the background, so the
+        # reservation lasts until a later call to `step` finds it stored.
         is_recorded = self._reaper.record_ending(holder, blame.UNKNOWN)
         if is_recorded:
             status.reservation_seconds = 0.0

@@ -156,12 +156,8 @@ class _DeadProcess:
 
         self._is_forced = child.status.forced_exit is not None
         """Whether the process ended itself, and reported which leases it was leaving behind."""
-        self._exit = child.status.forced_exit
+        self._exit = _determine_exit(child, self._entries)
         """Which leases crashed and which were interrupted. If None, all count as crashes."""
-        # Without a report, the board shows what was running, provided that the process used it.
-        if self._exit is None and child.board and child.board.pulsed_at:
-            overdue = [hang.entry for hang in child.hangs]
-            self._exit = _infer_exit(self._entries, overdue)
 
         crashed_ids = set(self._exit.crashed) if self._exit else set()
         self.crashed = [entry for entry in self._entries if _get_lease_id(entry) in crashed_ids]
@@ -235,7 +231,7 @@ class _DeadProcess:
             if not shard.has(interruption):
                 continue
             lease = interruption
-            # The count belongs to the lease's first message, so skip it if that has finished.
+            # Interruptions are only counted for a lease's first message, unless it has finished.
             if lease.done == 0:
                 self._count_interruption(transport, shard, lease, is_timeout=self._exit.is_timeout)
                 # Releasing a lease that has `is_alone` set would delete the count.
@@ -259,7 +255,8 @@ class _DeadProcess:
         # A message that other calls' timeouts keep interrupting may only ever finish alone.
         is_starved = is_timeout and count >= blame.MAX_INTERRUPTIONS
         if self._options.is_isolated:
-            stage = blame.QUARANTINED  # The stage that it had reached must not look like a crash.
+            # Replace the stage that this run had reached, which would look like a crash there.
+            stage = blame.QUARANTINED
         elif is_starved and not stored.stage:
             stage = blame.QUARANTINED
         else:
@@ -329,6 +326,15 @@ def _build_blame(
 
 def _get_lease_id(entry: Entry) -> LeaseId:
     return LeaseId(entry.queue, entry.shard, entry.token)
+
+
+def _determine_exit(child: ChildProcess, entries: Sequence[Entry]) -> ForcedExit | None:
+    """Return what a process left behind, from its report or else its board. None means unknown."""
+    if child.status.forced_exit is not None:
+        return child.status.forced_exit
+    if child.board is None or not child.board.pulsed_at:  # The process never used the board.
+        return None
+    return _infer_exit(entries, overdue=[hang.entry for hang in child.hangs])
 
 
 def _infer_exit(entries: Sequence[Entry], overdue: Sequence[Entry]) -> ForcedExit:

@@ -228,6 +228,7 @@ class Supervisor:
             can_force_stop = not self._options.ignore_repeated_sigterm
         else:
             can_force_stop = True
+        # The first signal drains the worker. Counting a second signal stops it immediately.
         if self._signals_seen == 0 or can_force_stop:
             self._signals_seen += 1
         self._wake()
@@ -424,7 +425,7 @@ class Supervisor:
             self._finish_recycling(child, code)
         elif child.is_suspended:
             child.is_done = True  # Until the isolation process no longer reserves the worker.
-        elif child.options.max_messages == 0:
+        elif child.options.max_messages == 0:  # Nothing remains of its share.
             child.is_done = True
             text = (
                 "Worker process died (%s); not restarting it because it had already claimed its"
