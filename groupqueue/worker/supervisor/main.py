@@ -25,6 +25,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
+# Service threads import this module when they start, by which time no file descriptor may be free.
+from groupqueue.common import thread_state  # noqa: F401
 from groupqueue.periodic import describe_schedules
 from groupqueue.worker import blame, debugging, log_thread, subprocesses
 from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_TIMEOUT, FINAL_STOP_REASONS

@@ -129,7 +129,8 @@ def test_process_is_restarted_after_any_exit(harness: WorkerHarness) -> None:
 def test_start_is_retried_when_out_of_file_descriptors(
     harness: WorkerHarness,
 ) -> None:
-    worker = harness.start_worker()
+    # With a launcher, the worker gets a new interpreter, in which no modules are preloaded.
+    worker = harness.start_worker(launcher=["env"])
     [first] = harness.wait_for_processes()
     limits = resource.prlimit(worker.pid, resource.RLIMIT_NOFILE)
     resource.prlimit(worker.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
