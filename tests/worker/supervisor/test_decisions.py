@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
+import selectors
 import time
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -116,3 +119,29 @@ def test_failed_imports_count_until_the_next_process_reports() -> None:
     assert worker.readiness_errors() == ["process 1: could not import shop.tasks"]
     child.status.update({"unimported": []})
     assert worker.readiness_errors() == []
+
+
+@pytest.fixture
+def supervisor() -> Iterator[main.Supervisor]:
+    """A supervisor that hasn't started any processes."""
+    supervisor = main.Supervisor(WorkerOptions(queues=(), processes=3, max_messages=8))
+    yield supervisor
+    supervisor._selector.close()
+    os.close(supervisor._wakeup_read_fd)
+    os.close(supervisor._wakeup_write_fd)
+
+
+def test_shares_of_max_messages_add_up(supervisor: main.Supervisor) -> None:
+    assert [child.options.max_messages for child in supervisor._children] == [3, 3, 2]
+
+
+def test_closed_report_pipe_stops_waking_the_supervisor(supervisor: main.Supervisor) -> None:
+    child = create_child({})
+    child.report_fd, write_fd = os.pipe()
+    os.close(write_fd)
+    with open(child.report_fd, "rb"):
+        supervisor._selector.register(child.report_fd, selectors.EVENT_READ, child)
+
+        supervisor._read_reports(child)
+
+        assert supervisor._selector.select(0) == []
