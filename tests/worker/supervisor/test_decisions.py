@@ -8,14 +8,17 @@ import selectors
 import time
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from groupqueue.worker.board import Activity
 from groupqueue.worker.exit_codes import EXIT_TIMEOUT
 from groupqueue.worker.interruptions import FinishedTask, ForcedExit, Interruption, LeaseId
 from groupqueue.worker.options import WorkerOptions
-from groupqueue.worker.supervisor import health, main
+from groupqueue.worker.supervisor import health, lease_reaper, main
 from groupqueue.worker.supervisor.child_process import ChildProcess
+from groupqueue.worker.supervisor.isolation import Isolation
 from groupqueue.worker.supervisor.process_status import ProcessStatus
 
 LAST_REPORT = {"processed": 0, "failed": 0, "reason": ""}
@@ -145,3 +148,32 @@ def test_closed_report_pipe_stops_waking_the_supervisor(supervisor: main.Supervi
         supervisor._read_reports(child)
 
         assert supervisor._selector.select(0) == []
+
+
+def test_process_is_supervised_again_after_a_reservation() -> None:
+    child = create_child({})
+    child.is_suspended = True
+    child.is_done = True
+    start = mock.Mock()
+
+    Isolation([child], child.options, mock.Mock(), start=start, send=mock.Mock()).step()
+
+    start.assert_called_once_with(child)
+    assert not child.is_done
+    assert not child.is_suspended
+
+
+def test_crash_log_lists_the_first_groups_and_counts_the_others(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(lease_reaper, "MAX_LOGGED_INTERRUPTIONS", 2)
+    entries = [
+        mock.Mock(key=key, queue=0, label="topic", activity=Activity.RUNNING)
+        for key in (b"a", b"b", b"c")
+    ]
+
+    lease_reaper.Reaper(["default"])._log_running("worker", entries)
+
+    [record] = caplog.records
+    assert vars(record)["groups"] == ["a", "b"]
+    assert record.getMessage().endswith("and 1 more")
