@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from groupqueue.conf import PENDING_RESULT_RETENTION_SECONDS
+from groupqueue.core.calls import durable
 from groupqueue.core.inspection.worker_status import HEARTBEAT_TIMEOUT_SECONDS
 from groupqueue.core.messages import HEADER_LENGTH, ID_LENGTH, TIMESTAMP_LENGTH
 from groupqueue.transport import scripts
@@ -97,6 +98,21 @@ def test_constants_match_their_python_counterparts():
         "CHANGE_RESCHEDULED": "S",
         "CHANGE_REDRIVEN_TO_FRONT": "R",
         "CHANGE_REDRIVEN_TO_TAIL": "T",
+        "CHANGE_DEAD": "D",
+        "CHANGE_EDITED": "E",
+        "CHANGE_ID_START": durable._ID_START + 1,
+        "CHANGE_HEADER_LENGTH": durable._DETAIL_START,
+        "CONTROL_STOP": "S",
+        "CONTROL_PAUSE": "P",
+        "CONTROL_TOPIC_PAUSE": "N",
+        "CONTROL_RATE": "R",
+        "UNKNOWN_POSITION": 0,
+        "MAX_FAULT_DETAIL": 50,
+        "PTTL_NEVER_EXPIRES": -1,
+        "LIST_COMPLETE": "complete",
+        "LIST_SEALED": "all",
+        "MOVING_LEASED": "leased",
+        "MOVING_OPEN": "0",
         "ONE_MICROSECOND": 0.001,
         "WAIT_INDEFINITELY": -1,
         "SLOT_NONE": "0",
