@@ -154,10 +154,8 @@ def _find_row(queue: str, message_id: str) -> _Row | None:
                     envelope = queries.deserialize(bytes(data))
                     return _Row(envelope, using, outbox_key=key, is_rejected=bool(rejection))
             kept = find_unfinished(queue, message_id, [using])
-        if kept:
-            envelope, is_dead = kept
-            if not is_dead:
-                return _Row(envelope, using)
+        if kept and not kept.is_dead:
+            return _Row(kept.envelope, using)
     return None
 
 

@@ -116,16 +116,14 @@ def find_row(queue: str, message_id: str, databases: Sequence[str] = ()) -> Foun
     return None
 
 
-def find_unfinished(
-    queue: str, message_id: str, databases: Sequence[str] = ()
-) -> tuple[Envelope, bool] | None:
-    """Return a durable queue's message that has a row, and whether it is a dead letter."""
+def find_unfinished(queue: str, message_id: str, databases: Sequence[str] = ()) -> FoundRow | None:
+    """Return the row of a durable queue's message or dead letter, unless it was rejected."""
     if not conf.get_config(queue).durable:
         return None
     row = find_row(queue, message_id, databases)
     if row is None or row.rejection:
         return None
-    return row.envelope, row.is_dead
+    return row
 
 
 def has_kept_rows(queue: str, using: str) -> bool:

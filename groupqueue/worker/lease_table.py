@@ -26,7 +26,6 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from groupqueue.core.calls.worker import MAX_BATCH
 from groupqueue.core.calls.worker.lease_rows import (
     FAILURES_INDEX,
     FIXED_FIELDS,
@@ -441,7 +440,7 @@ class LeaseTable:
                 owned.was_preferred = index < preferred
                 # In both conditions, the first clause only saves a call for an ordinary row.
                 if len(row) > FIXED_FIELDS and is_last_message(row):
-                    owned.claim_size = MAX_BATCH  # There is nothing to extend the lease with.
+                    owned.is_last_message = True
                 if row[FAILURES_INDEX] != NO_FAILURES and was_interrupted(row):
                     owned.was_interrupted = True
                 self._leases[offset] = owned

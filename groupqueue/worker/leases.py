@@ -99,16 +99,15 @@ class OwnedLease:
     expires_at: float
     """The monotonic time at which the lease expires unless it is renewed."""
     claim_size: int
-    """The number of messages requested, or MAX_BATCH if Redis said that the group had no more.
-
-    Either way, a lease with fewer messages than this can't be extended.
-    """
+    """The number of messages that the claim requested."""
     offset: int
     """The offset of the lease's entry on the board."""
     deliveries: list[Delivery]
     """The messages that have been decoded so far, in order."""
     was_preferred: bool = False
     """Whether the group was claimed for its priority, rather than for its waiting time."""
+    is_last_message: bool = False
+    """Whether the claim's reply said that the group had no message behind its head."""
     state: State = CLAIMED
     was_interrupted: bool = False
     """Whether a shutdown or another call's timeout ended an earlier run of the first message."""

@@ -169,12 +169,15 @@ class Shutdown:
             self._report_stopped()
         except BaseException:
             log.exception("Error during forced shutdown", extra={"action": "hand_back_failed"})
+        # Send what has been reported since the first flush, including any error logged above.
         integrations.flush(LAST_FLUSH_SECONDS)
         # Without a supervisor, the process must end its own SQL statements and subprocesses. Its
         # remaining leases expire, as when a host dies.
         if self.is_orphaned:
             with contextlib.suppress(Exception):
                 SessionTerminator(self._table.board, self._worker_id).wait()
+        # Close the logs after the last step that may log, but before killing the subprocesses,
+        # because a log handler may write to a subprocess.
         log_thread.call(logging.shutdown)
         if self.is_orphaned:
             subprocesses.kill_tagged(self.tag, is_own=True)

@@ -331,7 +331,7 @@ class _Lookup:
             details.is_complete = False
             return
         if kept:
-            envelope, _is_dead = kept
+            envelope = kept.envelope
             details.state = "kept"
             details.group = envelope.group
             details.message = self._decode(envelope.body)

@@ -122,6 +122,21 @@ class Unchecked(NamedTuple):
         return CheckCursor(self.checked, self.key)
 
 
+class _FullRow(NamedTuple):
+    """The columns that restoring a message needs. The field names are used in the query."""
+
+    id: int
+    envelope: bytes | memoryview
+    joins: int
+    """The time at which the message joins its group or the dead letters, in microseconds."""
+    changed_us: int
+    dead: bytes | memoryview | None
+    place: int
+    """The position that the shard gave the message."""
+    committed_ms: int
+    due_ms: int
+
+
 class _GroupCursor(NamedTuple):
     """A place among a group's rows, which are ordered by `joins` and then by primary key."""
 
@@ -237,20 +252,25 @@ class KeptRows:
         """Return the messages of the rows that still exist, in the same order."""
         keys = [row.key for row in listed]
         table, condition, values = sql.by_keys(self.using, KeptMessage, keys, "gq_kept_message")
-        columns = "id, envelope, joins, changed_us, dead, place, committed_ms, due_ms"
+        columns = ", ".join(_FullRow._fields)
         # ORDER BY makes the planner use the primary key, rather than another index that has `id`.
         query = f"SELECT {columns} FROM {table} WHERE {condition} ORDER BY id"
-        rows = sql.select(self.using, query, values)
         found = {}
-        for key, data, joins, changed_us, dead, position, committed_ms, due_ms in rows:
-            envelope = queries.deserialize(bytes(data))
+        for record in sql.select(self.using, query, values):
+            kept = _FullRow(*record)
+            envelope = queries.deserialize(bytes(kept.envelope))
             failure = failures.get(envelope.group)
             failed_head = ""
             # A group's failure doesn't affect a message that joined it, or was redriven, later.
-            if failure and max(joins, changed_us) <= failure.time_us:
+            if failure and max(kept.joins, kept.changed_us) <= failure.time_us:
                 failed_head = failure.head_id
-            found[key] = KeptEnvelope(
-                envelope, position, committed_ms, due_ms, bytes(dead or b""), failed_head
+            found[kept.id] = KeptEnvelope(
+                envelope,
+                position=kept.place,
+                committed_ms=kept.committed_ms,
+                due_ms=kept.due_ms,
+                dead=bytes(kept.dead or b""),
+                failed_head=failed_head,
             )
         return [found[row.key] for row in listed if row.key in found]
 

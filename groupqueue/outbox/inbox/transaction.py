@@ -74,10 +74,10 @@ def handler_transaction(
                 yield
             except OperationalError:
                 rollback_timeout = query_timeout(connection)
-                rollback_timeout.__enter__()
+                rollback_timeout.__enter__()  # Starts just before atomic() rolls back.
                 raise
     except BaseException as error:
-        if rollback_timeout:
+        if rollback_timeout:  # atomic() has exited, so the rollback is over.
             rollback_timeout.__exit__(type(error), error, error.__traceback__)
         raise
     if on_commit and is_test:

@@ -96,7 +96,11 @@ class KeepingDisposal(Disposal):
         self._predecessors = None
 
     def dispose(self, reply: Reply) -> Outcome:
-        """Keep the rows that the shard has stored, and delete those that it didn't need."""
+        """Keep the rows that the shard has stored, and delete those that it didn't need.
+
+        If a row could not be appended to its group, the group is returned as outdated. It is also
+        returned as broken if the shard has lost its tail, which is its last kept row.
+        """
         durable_ids = self._keep_or_leave(reply)  # Messages that are both in Redis and in a row.
         unneeded_ids = set()  # Messages such as duplicates, whose rows can be deleted.
         outdated_keys = set()  # Groups that must be listed and sent again.
@@ -104,18 +108,23 @@ class KeepingDisposal(Disposal):
         for (position, _due_ms), row in zip(reply.result.kept, reply.rows, strict=True):
             if position == NOT_STORED:
                 unneeded_ids.add(row.envelope.id)
-            elif row.envelope.id not in durable_ids:
-                # The shard lacks earlier messages, or another sender has extended the tail first.
-                group_key = queries.get_group_key(row.envelope.group)
-                outdated_keys.add(group_key)
-                if position == BROKEN:
-                    missing_tail_ids.add(self._tails[group_key].message_id)
+                continue
+            if row.envelope.id in durable_ids:
+                continue
+            # The shard lacks earlier messages, or another sender has extended the tail first.
+            group_key = queries.get_group_key(row.envelope.group)
+            outdated_keys.add(group_key)
+            if position == BROKEN:
+                missing_tail_ids.add(self._tails[group_key].message_id)
 
         sent_ids = durable_ids | unneeded_ids
         sent = [row for row in reply.accepted if row.envelope.id in sent_ids]
-        queries.delete(self._using, [row for row in sent if row.envelope.id in unneeded_ids])
+        unneeded = [row for row in sent if row.envelope.id in unneeded_ids]
+        queries.delete(self._using, unneeded)
+
         # A missing tail may just have finished. It was only lost if its row still exists.
-        broken = set(self._rows.confirm_lost(missing_tail_ids).values())
+        groups_by_lost_id = self._rows.confirm_lost(missing_tail_ids)
+        broken = set(groups_by_lost_id.values())
         return Outcome(sent, outdated_keys, broken, are_pending=reply.result.may_leave)
 
     def restore(self, groups: Collection[str]) -> set[str]:

@@ -154,6 +154,8 @@ class LeaseExtender:
             return False
         if owned.lease.lane or owned.lease.is_alone:  # Subgroups and suspects have one message.
             return False
+        if owned.is_last_message:
+            return False
         # A batch that is shorter than requested already has all the available messages.
         may_have_more = len(owned.deliveries) == owned.claim_size
         return may_have_more and owned.claim_size < self._max_size(owned)

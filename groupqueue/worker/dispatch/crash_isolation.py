@@ -50,11 +50,18 @@ class Quarantine:
     """Reviews the messages that have crashed or been interrupted before."""
 
     def __init__(
-        self, table: LeaseTable, ready: list[HandlerCall] | None, reserve: Reserve | None = None
+        self,
+        table: LeaseTable,
+        ready: list[HandlerCall],
+        reserve: Reserve | None,
+        *,
+        runs_suspects: bool,
     ) -> None:
-        """If `ready` is given, suspects run in this process, and their calls are added to it."""
         self._table = table
+        self._runs_suspects = runs_suspects
+        """Whether this process runs suspects itself, instead of quarantining them."""
         self._ready = ready
+        """The planner's list of calls to start, to which the calls of suspects are added."""
         self._reserve = reserve
         self._reserved_until = math.inf
         self._unconfirmed: list[OwnedLease] = []
@@ -74,7 +81,7 @@ class Quarantine:
         Return True if the planner should continue with the lease as usual. Otherwise the lease has
         been finished, or its call has been added to `ready`.
         """
-        stored = yield from self._blame(owned)
+        stored = yield from self._read_evidence(owned)
         evidence = Evidence(
             stored.stage,
             is_proven=stored.ending == blame.PROVEN,
@@ -121,8 +128,7 @@ class Quarantine:
         if verdict in (Verdict.POISON, Verdict.TIMED_OUT):
             self._convict(owned, stored)
             return False
-        runs_alone = verdict is Verdict.ISOLATE or owned.source.is_isolated
-        if runs_alone and self._ready is not None:
+        if self._runs_suspects and _must_run_alone(owned, verdict):
             call = yield from self._prepare_call(owned, handler, stored)
             if call is not None:
                 self._ready.append(call)
@@ -131,7 +137,7 @@ class Quarantine:
             # Coalesce here, so that the new head inherits the number of interruptions.
             yield from coalesce(self._table, [owned])
             if owned.state is WAITING:
-                yield from self._blame(owned, interruptions=stored.interruptions)
+                yield from self._update_evidence(owned, interruptions=stored.interruptions)
         return owned.state is WAITING
 
     def _prepare_call(
@@ -141,11 +147,11 @@ class Quarantine:
         # Coalescing decodes later messages. If that crashed last time, this message isn't the
         # cause, and runs without coalescing.
         if handler.coalesce and stored.stage != COALESCE:
-            yield from self._blame(owned, COALESCE)
+            yield from self._update_evidence(owned, COALESCE)
             yield from coalesce(self._table, [owned])
         if owned.state is not WAITING:
             return None
-        yield from self._blame(owned, CALL, stored.interruptions)
+        yield from self._update_evidence(owned, CALL, stored.interruptions)
         return HandlerCall.of([owned])
 
     def _enter(self, owned: OwnedLease, verdict: Verdict, stage: str) -> Flow[bool]:
@@ -153,20 +159,26 @@ class Quarantine:
 
         If the message is running alone, store the stage as evidence in case the process crashes.
         """
-        runs_suspects = self._ready is not None
-        if verdict is Verdict.ISOLATE and not runs_suspects:
-            lease = owned.lease
-            parked = _release_with_evidence(owned, PARKED_SECONDS)
-            self._table.resolve(owned, parked._replace(note="quarantine"))
-            self._unconfirmed.append(owned)
-            _log_quarantined(owned.source.queue.name, lease.group, lease.id, lease.crashes)
+        if verdict is Verdict.ISOLATE and not self._runs_suspects:
+            self._quarantine(owned)
             return False
-        if verdict is Verdict.ISOLATE or owned.source.is_isolated:
+        if _must_run_alone(owned, verdict):
             _clear_evidence_when_settled(owned)
-            yield from self._blame(owned, stage)
+            yield from self._update_evidence(owned, stage)
         return True
 
-    def _blame(
+    def _quarantine(self, owned: OwnedLease) -> None:
+        """Park a suspect's group, and list it for the isolation process."""
+        lease = owned.lease
+        parked = _release_with_evidence(owned, PARKED_SECONDS)
+        self._table.resolve(owned, parked._replace(note="quarantine"))
+        self._unconfirmed.append(owned)
+        _log_quarantined(owned.source.queue.name, lease.group, lease.id, lease.crashes)
+
+    def _read_evidence(self, owned: OwnedLease) -> Flow[Blame]:
+        return self._update_evidence(owned)  # An update without values only reads.
+
+    def _update_evidence(
         self, owned: OwnedLease, stage: str = "", interruptions: int | None = None
     ) -> Flow[Blame]:
         """Return the evidence against a message, and replace the parts that are given."""
@@ -266,6 +278,11 @@ def _log_quarantined(queue: str, group: str, message_id: str, crashes: int) -> N
             "message_quarantined", None, message_id=message_id, group=group, queue=queue
         ),
     )
+
+
+def _must_run_alone(owned: OwnedLease, verdict: Verdict) -> bool:
+    # The isolation process runs every message that it claims alone, whatever the verdict.
+    return verdict is Verdict.ISOLATE or owned.source.is_isolated
 
 
 def _release_with_evidence(owned: OwnedLease, delay_seconds: float = 0) -> Settlement:

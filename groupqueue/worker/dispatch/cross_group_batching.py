@@ -139,15 +139,24 @@ class CrossGroupBatcher:
         """
         if not self.gathering_from:
             return False
-        # Each lease must be certain to add just one message. If only its head was requested, the
-        # lease may still be extended.
-        if any(owned.lease.rest or owned.claim_size == 1 for owned in claimed):
-            return False
+        # The checks below count each lease as one message, so no lease may add more than that.
+        for owned in claimed:
+            if owned.lease.rest:  # It already has several messages.
+                return False
+            # If the claim only asked for the head, planning may lease the messages behind it too.
+            may_grow = owned.claim_size == 1 and not owned.is_last_message
+            if may_grow:
+                return False
         size_bytes = sum(len(owned.lease.payload) for owned in claimed)
         if len(claimed) >= self.room or size_bytes >= self.remaining_bytes:
             return False
-        # All leases so far have joined the same batch, and they are enough to be a fair sample.
-        return len(self.waiting) == 1 and len(self.waiting[0].leases) >= len(claimed) // 2
+        # The topics of unplanned leases aren't known. Expect these leases to join the batch if all
+        # the planned leases did, and there were enough planned leases to be a fair sample.
+        all_joined_one_batch = len(self.waiting) == 1
+        if not all_joined_one_batch:
+            return False
+        sample_size = len(self.waiting[0].leases)
+        return sample_size >= len(claimed) // 2
 
     def stop_gathering(self) -> None:
         """Stop adding leases to the waiting batches."""

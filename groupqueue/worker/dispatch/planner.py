@@ -54,7 +54,7 @@ class Planner:
         self._ready: list[HandlerCall] = []
         """Calls that bypass the batcher. The quarantine shares this list, so never replace it."""
         self.batcher = CrossGroupBatcher()
-        self.quarantine = Quarantine(table, self._ready if runs_suspects else None, reserve)
+        self.quarantine = Quarantine(table, self._ready, reserve, runs_suspects=runs_suspects)
 
     @property
     def may_claim(self) -> bool:

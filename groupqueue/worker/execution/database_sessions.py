@@ -185,7 +185,7 @@ def _ask_driver(connection: Any, driver: Any) -> Identity:
         return Identity(_get_id(connection, driver), connection.close_at, time.monotonic())
     descriptor = getattr(driver, "_sock", driver).fileno()  # PyMySQL has no fileno().
     with socket.socket(fileno=os.dup(descriptor)) as duplicate:
-        port = int(duplicate.getsockname()[1])
+        port = int(duplicate.getsockname()[1])  # The address starts with (host, port).
     return Identity(_get_id(connection, driver), port, port)
 
 

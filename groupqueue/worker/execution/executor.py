@@ -202,16 +202,20 @@ def log_internal_error(error: BaseException) -> None:
 def _call_with_once(
     call: HandlerCall, argument: Any, wrap: Callable[[Function], Function] = _unchanged
 ) -> Any:
-    """Call a `once` handler. If it is async, apply `wrap` to it and return a coroutine."""
+    """Call a `once` handler in its inbox transaction.
+
+    From the outside in, the layers are the transaction, a new scope, `wrap` (if the handler is
+    async), and the project's function. For an async handler, return a coroutine to await.
+    """
     handler = call.handler
     inbox = _import_inbox()
 
-    def run_in_transaction(function: Function, argument: Any) -> Any:
+    def run_in_transaction(function: Function, function_argument: Any) -> Any:
         if handler.is_async:
-            scoped = partial(_await_in_scope, call, wrap(function))
+            call_in_scope = partial(_await_in_scope, call, wrap(function))
         else:
-            scoped = partial(_call_in_scope, call, function)
-        return inbox.run_once(call, scoped, argument)
+            call_in_scope = partial(_call_in_scope, call, function)
+        return inbox.run_once(call, call_in_scope, function_argument)
 
     if handler.defers_once:
         # A task's status must be recorded outside the transaction. Its handler therefore receives
