@@ -173,7 +173,7 @@ end
 --@include clear_halt
 --@include release_slot
 --@include keep_width_if_active
---@include decrement_doomed
+--@include reduce_or_clear_doom
 local function clear_group_state(shard, group, tier)
   redis.call("DEL", shard.prefix .. ":lock:" .. group, shard.prefix .. ":batch:" .. group,
     shard.prefix .. ":blame:" .. group)
@@ -188,5 +188,5 @@ local function clear_group_state(shard, group, tier)
   clear_halt(shard, group)
   keep_width_if_active(shard, group)
   release_slot(shard, group, 0) -- Unconditional, because a manual edit may have cleared the `wide` flag.
-  decrement_doomed(shard, group)
+  reduce_or_clear_doom(shard, group)
 end

@@ -72,7 +72,7 @@ end
 --@include try_read
 --@include clear_head_state
 --@include dead_letter
---@include decrement_doomed
+--@include reduce_or_clear_doom
 --@include place_groups
 --@lazy record_removed
 local DEAD_LETTER_CHUNK_SIZE = 100
@@ -103,7 +103,7 @@ local function dead_letter_remaining(shard, group, tier)
   if not depth then return false end
   local count, head_id = string.match(record, "^([1-9]%d*) (.*)$")
   if not count or depth == 0 then -- Only possible after a manual edit.
-    decrement_doomed(shard, group)
+    reduce_or_clear_doom(shard, group)
     return false
   end
 
@@ -119,9 +119,9 @@ local function dead_letter_remaining(shard, group, tier)
 
   record_removed(shard, group, elements, "dead")
   if moved < depth then
-    decrement_doomed(shard, group, moved)
+    reduce_or_clear_doom(shard, group, moved)
   else
-    decrement_doomed(shard, group) -- The group is empty, so clear the mark whatever its count.
+    reduce_or_clear_doom(shard, group) -- The group is empty, so clear the mark whatever its count.
   end
   shard.drop_budget = shard.drop_budget - moved
   place_groups(shard, { { group, tier, format_score(shard.now), depth - moved } })
@@ -130,7 +130,7 @@ local function dead_letter_remaining(shard, group, tier)
   return true
 end
 
---@define decrement_doomed
+--@define reduce_or_clear_doom
 -- Subtract `removed` from the number of a group's messages awaiting dead-lettering. Clear the mark if the
 -- count reaches zero or `removed` is nil.
 -- `position` is the position of a single removed message (1 for the head). Messages beyond the count were
@@ -140,7 +140,7 @@ end
 --@include has_flag
 --@include set_flag
 --@lazy record_doom
-local function decrement_doomed(shard, group, removed, position, is_redriven)
+local function reduce_or_clear_doom(shard, group, removed, position, is_redriven)
   local key = shard.prefix .. ":doomed"
   local record = has_flag(shard, "doomed") and redis.call("HGET", key, group)
   if not record then return end

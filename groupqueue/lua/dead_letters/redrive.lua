@@ -21,7 +21,7 @@
 --@include increment_stat
 --@include clear_head_state
 --@include get_batch_size
---@include decrement_doomed
+--@include reduce_or_clear_doom
 --@include wake_worker
 --@include watch_message
 --@include record_changes
@@ -105,7 +105,7 @@ local function prepend(group)
   if not group.is_leased then clear_head_state(shard, { group.name }) end
   -- The failed head is back, so stop dead-lettering the messages that were behind it.
   local is_redriven = true
-  decrement_doomed(shard, group.name, nil, nil, is_redriven)
+  reduce_or_clear_doom(shard, group.name, nil, nil, is_redriven)
 end
 
 local function make_due(group, tier, due_ms)

@@ -15,7 +15,7 @@
 --@include dead_letter
 --@include clear_head_state
 --@include clear_halt
---@include decrement_doomed
+--@include reduce_or_clear_doom
 --@include place_groups
 --@include wake_worker
 --@include read
@@ -46,7 +46,7 @@ record_removed(shard, group, { head }, "skipped")
 clear_head_state(shard, { group })
 redis.call("HDEL", prefix .. ":holders", group) -- Left by an expired lease.
 clear_halt(shard, group)
-decrement_doomed(shard, group, 1)
+reduce_or_clear_doom(shard, group, 1)
 local remaining = redis.call("LLEN", prefix .. ":q:" .. group)
 place_groups(shard, { { group, tier, format_score(shard.now), remaining } })
 increment(prefix .. ":backlog", tier, "-1")

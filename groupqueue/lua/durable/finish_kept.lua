@@ -6,9 +6,11 @@
 -- ARGV[3] database  string   database name
 -- ARGV[4] version   string   the scan version from before the sweep
 -- ARGV[5] ids       string   up to 500 space-separated ids
--- ARGV[6] swept     string   the number of unrecorded removals that have been swept, "+<n>" to add to it, or ""
+-- ARGV[6] swept     string   "<n>" sets the swept count, "+<n>" adds to it, and "" leaves it unchanged
 -- Reply {"ok"} | {"lost"} | {"changed"} if the scan may have missed a message
 -- Invariants: a repeated call changes nothing.
+-- Some removals, such as a purge, aren't journalled, so the relay "sweeps": it scans the shard to find rows whose
+-- messages are gone. The swept count is how many of these unrecorded removals the sweeps have covered.
 --@include open_shard
 --@include read
 --@include format_int
@@ -23,7 +25,9 @@ local id_list = ARGV[5]
 local swept = ARGV[6]
 local shard = open_shard(KEYS[1], { "meta" })
 
+-- Read the marker before advance_marker overwrites it with this step.
 local is_repeated = read("GET", shard.prefix .. ":marker:" .. marker) == format_int(step)
+-- A redrive or resharding changes the version, because it can move a message past the scan.
 local is_current = get_scan_version(shard) == version
 if not advance_marker(shard, marker, step) then return { "lost" } end
 if not is_current then return { "changed" } end

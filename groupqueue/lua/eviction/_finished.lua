@@ -179,7 +179,7 @@ local function has_finished(shard, task)
 end
 
 -- Return whether a link's target has finished, given that it has no record.
-local function has_target_finished(shard, link_id, target_id)
+local function has_unrecorded_target_finished(shard, link_id, target_id)
   local kept_group = find_kept_group(shard, target_id)
   -- A kept id belongs to a dead letter, or to a message anywhere in its group, so search as for an unstarted task.
   if kept_group then return has_finished(shard, { id = target_id, group = kept_group, status = "UNSTARTED" }) end
@@ -195,12 +195,14 @@ local function describe_if_finished(shard, task, cutoff_ms)
   return finished
 end
 
+-- Return the result of read_finished_task for a link. Both the link and its target must be unchanged since the cutoff.
+-- Any `outbox_id` is the target's id, because only the target can still run.
 local function read_finished_link(shard, link_id, target_id, cutoff_ms)
   local created_ms = get_id_time_ms(link_id)
   if created_ms > cutoff_ms then return nil end
   local target = read_last_change(shard, target_id)
   if not target then
-    if not has_target_finished(shard, link_id, target_id) then return nil end
+    if not has_unrecorded_target_finished(shard, link_id, target_id) then return nil end
     -- Without a record, nothing shows that the target ever left the outbox.
     return { at_ms = created_ms, outbox_id = target_id }
   end

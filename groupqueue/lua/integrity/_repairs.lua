@@ -9,7 +9,7 @@
 --@include has_flag
 --@include is_timestamp
 --@include is_valid_due_time
---@include decrement_doomed
+--@include reduce_or_clear_doom
 --@include get_tier
 --@include get_expected_slot
 --@include clear_group_state
@@ -67,7 +67,7 @@ local function repair_controls(shard, state, has_fault)
     if head_id then -- The record is well-formed, but counts more messages than the group has.
       redis.call("HSET", prefix .. ":doomed", group, format_int(state.depth) .. " " .. head_id)
     else
-      decrement_doomed(shard, group) -- Without a count, this deletes the record.
+      reduce_or_clear_doom(shard, group) -- Without a count, this deletes the record.
     end
   end
 end

@@ -24,7 +24,7 @@
 --@include delete_scheduled
 --@include clear_head_state
 --@include clear_halt
---@include decrement_doomed
+--@include reduce_or_clear_doom
 --@include place_groups
 --@include wake_worker
 --@include is_repeated
@@ -130,7 +130,7 @@ local function delete_covered(covered, ids)
   redis.call("HDEL", prefix .. ":holders", group)
   clear_head_state(shard, { group })
   clear_halt(shard, group)
-  decrement_doomed(shard, group, covered)
+  reduce_or_clear_doom(shard, group, covered)
   local remaining = current.depth - covered
   place_groups(shard, { { group, tier, format_score(shard.now), remaining } })
   increment(prefix .. ":backlog", tier, format_int(-covered))

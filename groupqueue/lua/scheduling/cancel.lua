@@ -15,7 +15,7 @@
 --@include increment_stat
 --@include clear_head_state
 --@include delete_scheduled
---@include decrement_doomed
+--@include reduce_or_clear_doom
 --@include place_groups
 --@include wake_worker
 --@include is_repeated
@@ -80,7 +80,7 @@ local function cancel_holding(group)
   local tier = get_tier(shard, group)
   redis.call("LREM", list, 1, element)
   increment(prefix .. ":backlog", tier, "-1")
-  decrement_doomed(shard, group, 1, position)
+  reduce_or_clear_doom(shard, group, 1, position)
   finish_cancellation()
   if is_head then
     clear_head_state(shard, { group })

@@ -140,13 +140,14 @@ local packers = {}
 
 -- Copy a string, a hash or a task's record, given its key without the prefix. Return whether it exists.
 -- Dedup keys are copied rather than moved, because publishers check them here until the group has migrated.
+-- A task's id is also added to `batch.ids`, so that check_id_route rejects calls about the task while it migrates.
 function packers.copy(shard, batch, name)
   local key = shard.prefix .. ":" .. name
   local key_type = redis.call("TYPE", key).ok
-  -- check_id_route must know which tasks are in transit. A link has a `task:` key, but no record in `result:`.
-  local result_id
-  if key_type == "list" then result_id = string.match(name, "^result:(.*)$") end
-  local task_id = result_id or string.match(name, "^task:(.*)$")
+  local is_task_record = key_type == "list" and string.find(name, "^result:") ~= nil
+  -- A duplicate or superseded task has only a `task:` key, so both kinds of key identify a task.
+  local task_id = string.match(name, "^task:(.*)$")
+  if is_task_record then task_id = string.match(name, "^result:(.*)$") end
   if task_id then table.insert(batch.ids, task_id) end
 
   local values
@@ -154,8 +155,8 @@ function packers.copy(shard, batch, name)
     values = { redis.call("GET", key) }
   elseif key_type == "hash" then
     values = flatten(read_hash(key))
-  elseif result_id then
-    values = read_task_record(shard, result_id)
+  elseif is_task_record then
+    values = read_task_record(shard, task_id)
   else
     return false
   end

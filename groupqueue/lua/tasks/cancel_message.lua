@@ -30,7 +30,7 @@
 --@include get_tier
 --@include clear_head_state
 --@include clear_halt
---@include decrement_doomed
+--@include reduce_or_clear_doom
 --@include place_groups
 --@include wake_worker
 --@include delete_scheduled
@@ -160,7 +160,7 @@ local function remove_from_group(position, element, depth)
   local direction = position > depth / 2 and "-1" or "1" -- Search from the nearer end.
   redis.call("LREM", list, direction, element)
   increment(prefix .. ":backlog", tier, "-1")
-  decrement_doomed(shard, lease_name, 1, position)
+  reduce_or_clear_doom(shard, lease_name, 1, position)
   if is_behind then return end
   clear_head_state(shard, { lease_name })
   redis.call("HDEL", prefix .. ":holders", lease_name) -- Left by an expired lease.

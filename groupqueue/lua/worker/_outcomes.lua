@@ -47,7 +47,7 @@ local function parse_outcome(settlement)
   if outcome == "release" then settlement.release_kind = parse_release(settlement, note) end
 end
 
---@define settle_unacked
+--@define apply_failure_or_release
 -- Apply an outcome other than ack. Return the number of messages removed and the group's next due time. If the
 -- group must get an exact score instead, set `settlement.place`.
 --@include format_int
@@ -67,7 +67,7 @@ end
 --@lazy settle_cancelled
 --@lazy keep_task_record
 
--- One function for each outcome, with the same arguments and results as settle_unacked.
+-- One function for each outcome, with the same arguments and results as apply_failure_or_release.
 local outcomes = {}
 
 function outcomes.retry(shard, settlement)
@@ -155,24 +155,26 @@ end
 function outcomes.dead_group(shard, settlement)
   -- In a batch, the failed message may differ from settlement.id, which is the first leased message.
   local id = string.sub(redis.call("LINDEX", shard.prefix .. ":q:" .. settlement.group, 0), 1, ID_LENGTH)
-  local parent = get_parent_group(settlement.group) or settlement.group
-  local remaining = try_read("LLEN", shard.prefix .. ":q:" .. parent) or 0
-  if parent == settlement.group then remaining = remaining - 1 end -- Don't count the head.
+  -- The messages that follow a subgroup's head wait in its parent's list.
+  local doomed_group = get_parent_group(settlement.group) or settlement.group
+  local remaining = try_read("LLEN", shard.prefix .. ":q:" .. doomed_group) or 0
+  if doomed_group == settlement.group then remaining = remaining - 1 end -- Don't count the head.
   if remaining <= 0 then return outcomes.dead(shard, settlement) end
 
   -- Journal this first, so that the head is never restored as a dead letter while the rest would run.
-  record_doom(shard, parent, id)
+  record_doom(shard, doomed_group, id)
   local popped, due = outcomes.dead(shard, settlement)
-  if popped == 0 then
-    record_doom(shard, parent, "") -- The group has halted instead, so revoke the journal entry.
+  local has_halted_instead = popped == 0
+  if has_halted_instead then
+    record_doom(shard, doomed_group, "") -- An empty id revokes the journal entry.
   else
-    redis.call("HSET", shard.prefix .. ":doomed", parent, format_int(remaining) .. " " .. id)
+    redis.call("HSET", shard.prefix .. ":doomed", doomed_group, format_int(remaining) .. " " .. id)
     set_flag(shard, "doomed", true)
   end
   return popped, due
 end
 
-local function settle_unacked(shard, settlement)
+local function apply_failure_or_release(shard, settlement)
   local outcome = settlement.outcome
   local would_redeliver = outcome == "retry" or outcome == "crash" or outcome == "release"
   if would_redeliver then

@@ -23,7 +23,7 @@
 --   tier        the group's tier
 --   now         when the group is due again if the outcome has no delay
 --   head        for an outcome other than ack, the group's first element
---   place       an exact score for the group, which overrides its due time; see settle_unacked
+--   place       an exact score for the group, which overrides its due time; see apply_failure_or_release
 --   is_recorded whether settle_cancelled has added the head to the history
 -- With `is_strict`, a group key of the wrong type raises an error. Otherwise only that settlement is
 -- rejected.
@@ -41,7 +41,7 @@
 --@include end_leases
 --@lazy ack_batch_prefix
 --@lazy parse_outcome
---@lazy settle_unacked
+--@lazy apply_failure_or_release
 --@lazy record_acks
 --@lazy match_any_head
 --@lazy record_task_results
@@ -120,7 +120,8 @@ end
 -- For example, "dead" for the third of five messages acknowledges two, pops one and releases two.
 local function apply_settlement(shard, settlement, counts)
   local acked_before = 0
-  if settlement.batch_size then
+  if settlement.batch_size then -- Only a batch or an isolated message has a size.
+    -- For an ack this returns 0: its messages are popped and counted at the end of this function.
     acked_before = ack_batch_prefix(shard, settlement)
     local attempted = tonumber(settlement.done)
     if settlement.outcome ~= "ack" then attempted = attempted + 1 end
@@ -133,8 +134,8 @@ local function apply_settlement(shard, settlement, counts)
   if settlement.outcome ~= "ack" then
     local COUNTERS = { retry = "retried", crash = "retried", release = "released", dead = "dead",
       dead_group = "dead", halt = "halted", cancel = "cancelled" }
-    local popped, due = settle_unacked(shard, settlement)
-    local counter = COUNTERS[settlement.outcome] -- settle_unacked may have changed the outcome.
+    local popped, due = apply_failure_or_release(shard, settlement)
+    local counter = COUNTERS[settlement.outcome] -- The outcome may have changed, e.g. from retry to cancel.
     counts[counter] = (counts[counter] or 0) + 1
     return acked_before, popped, due
   end
