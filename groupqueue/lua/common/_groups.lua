@@ -137,15 +137,16 @@ local function find_position(shard, group, id)
 end
 
 --@define clear_halt
--- Clear a group's halt once the halted head is gone. Restore any earlier pause, which is stored on the second
--- line.
+-- Clear a group's halt once the halted head is gone. Restore any earlier pause.
+--@lazy parse_pause_record
 local function clear_halt(shard, group)
   local key = shard.prefix .. ":paused"
   local record = shard.size.paused > 0 and redis.call("HGET", key, group)
-  if not record or string.sub(record, 1, 6) ~= "halted" then return end
-  local paused = string.match(record, "\n(.*)")
-  if paused then
-    redis.call("HSET", key, group, paused)
+  if not record then return end
+  local parsed = parse_pause_record(record)
+  if not parsed.is_halted then return end
+  if parsed.pause then
+    redis.call("HSET", key, group, parsed.pause)
   else
     redis.call("HDEL", key, group)
   end

@@ -81,6 +81,7 @@ end
 --@include set_flag
 --@lazy mark_for_migration
 --@lazy add_topic_pauses
+--@lazy parse_pause_record
 
 -- Pause a group, unless it is already paused. A halted group's pause goes on the second line of its record.
 local function restore_pause(shard, group, pause)
@@ -88,8 +89,7 @@ local function restore_pause(shard, group, pause)
   local current = redis.call("HGET", paused, group)
   local record = pause
   if current then
-    local is_only_halted = string.sub(current, 1, 6) == "halted" and not string.find(current, "\n")
-    if not is_only_halted then return end
+    if parse_pause_record(current).pause then return end
     record = current .. "\n" .. pause
   end
   redis.call("HSET", paused, group, record)
@@ -98,13 +98,13 @@ local function restore_pause(shard, group, pause)
 end
 
 local function restore_control(shard, control, keeps_current_rates)
-  if control.kind == "P" then
+  if control.kind == CONTROL_PAUSE then
     restore_pause(shard, control.group, control.value)
-  elseif control.kind == "R" then
+  elseif control.kind == CONTROL_RATE then
     local command = keeps_current_rates and "HSETNX" or "HSET"
     redis.call(command, shard.prefix .. ":rates", control.group, control.value)
     set_flag(shard, "rates", true)
-  elseif control.kind == "N" then
+  elseif control.kind == CONTROL_TOPIC_PAUSE then
     add_topic_pauses(shard, control.value)
   elseif not has_flag(shard, "stopped") then -- The kind is "S".
     redis.call("HSET", shard.prefix .. ":meta", "stopped", control.value)

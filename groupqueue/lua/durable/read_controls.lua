@@ -41,7 +41,7 @@ local function add_pauses(position)
     -- If a group is both halted and paused, the pause is on the second line.
     local last_line = string.match(fields[index + 1], "[^\n]*$")
     local is_queue_flags = group == ""
-    if not is_queue_flags and string.sub(last_line, 1, 6) == "paused" then add("P" .. group, last_line) end
+    if not is_queue_flags and string.sub(last_line, 1, 6) == "paused" then add(CONTROL_PAUSE .. group, last_line) end
   end
   return next_position
 end
@@ -49,14 +49,14 @@ end
 -- Add a page of rate limits, and return the next HSCAN cursor.
 local function add_rate_limits(position)
   local next_position, fields = unpack(redis.call("HSCAN", shard.prefix .. ":rates", position, "COUNT", "500"))
-  for index = 1, #fields, 2 do add("R" .. fields[index], fields[index + 1]) end
+  for index = 1, #fields, 2 do add(CONTROL_RATE .. fields[index], fields[index + 1]) end
   return next_position
 end
 
 local suffix = get_mirror_token_suffix(shard)
 if cursor == "" then
-  if has_flag(shard, "stopped") then add("S", redis.call("HGET", shard.prefix .. ":meta", "stopped")) end
-  if has_flag(shard, "topics") then add("N", redis.call("HGET", shard.prefix .. ":meta", "topics")) end
+  if has_flag(shard, "stopped") then add(CONTROL_STOP, redis.call("HGET", shard.prefix .. ":meta", "stopped")) end
+  if has_flag(shard, "topics") then add(CONTROL_TOPIC_PAUSE, redis.call("HGET", shard.prefix .. ":meta", "topics")) end
   cursor = "P0"
 end
 -- A scan starts and ends at "0". The call that reads the last pauses goes on to the first rate limits.

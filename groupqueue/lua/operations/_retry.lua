@@ -50,7 +50,8 @@ end
 
 --@define is_halted_group
 -- Return whether a group or subgroup is halted.
+--@include is_halt_record
 local function is_halted_group(shard, group)
   local record = redis.call("HGET", shard.prefix .. ":paused", group) or ""
-  return string.sub(record, 1, 6) == "halted"
+  return is_halt_record(record)
 end

@@ -19,6 +19,7 @@
 --@include is_repeated
 --@include record_call
 --@include delete_pause
+--@lazy parse_pause_record
 --@include watch_group
 --@include watch_head
 --@include offer_all_slots
@@ -50,7 +51,7 @@ end
 
 if halted_ms ~= "" then
   local record = redis.call("HGET", prefix .. ":paused", group) or ""
-  if string.match(record, "^halted (%d+)") ~= halted_ms then return { "not paused" } end
+  if parse_pause_record(record).halted_ms ~= halted_ms then return { "not paused" } end
 end
 
 local previous_state = resume_group(group, shard.now)

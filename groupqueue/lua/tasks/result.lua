@@ -8,6 +8,7 @@
 --   | {"linked", id of the task that runs in its place, 1 if it was superseded or else 0}; that id may be linked too
 -- Invariants: read-only. At most the first 1,000 messages of the group are searched.
 --@include open_shard
+--@include is_halt_record
 --@lazy check_id_route
 --@include reset_read_budget
 --@include try_read
@@ -56,7 +57,7 @@ local function locate_message(group, record)
   if head_id == id then
     record[TASK_RECORD_BODY] = string.sub(head, BODY_START) -- An operator may have edited the arguments.
     local pause_record = redis.call("HGET", prefix .. ":paused", group) or ""
-    if string.find(pause_record, "^halted") then return "halted" end
+    if is_halt_record(pause_record) then return "halted" end
     return "head"
   end
   -- To keep polling cheap in a long group, assume that a task newer than the head is still waiting unless it has
