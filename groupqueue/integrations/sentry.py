@@ -42,6 +42,7 @@ _REPORTED_ACTIONS = (
     "process_replaced",
     "retiring_process_died",
 )
+_TASK_LOGGERS = ("django.tasks", "django_tasks")
 # Lazy parsing relies on SDK internals. Versions that don't have them use `continue_trace()`.
 _CAN_PARSE_LAZILY = hasattr(Scope, "_propagation_context") and hasattr(
     getattr(tracing_utils, "PropagationContext", None), "from_incoming_data"
@@ -365,5 +366,13 @@ def _set_span_data(span: Any, attributes: Mapping[str, Any]) -> None:
 def _drop_duplicate_log_events(event: Any, hint: Any) -> Any:
     """Drop the log events about failures that are reported separately."""
     record: Any = (hint or {}).get("log_record")
-    is_reported = getattr(record, "action", "") in _REPORTED_ACTIONS
-    return None if is_reported and record.name == "groupqueue.worker" else event
+    if record is None:
+        return event
+    if record.name == "groupqueue.worker" and getattr(record, "action", "") in _REPORTED_ACTIONS:
+        return None
+    if record.name in _TASK_LOGGERS and record.exc_info:
+        # Django may log a failed task before the log thread has reported its timeout.
+        _type, error, _traceback = record.exc_info
+        if isinstance(error, HandlerTimeout):
+            return None
+    return event

@@ -75,6 +75,19 @@ def test_event_is_not_a_duplicate_of_its_log_record(sentry: MemoryTransport) -> 
     assert [event["contexts"]["groupqueue"] for event in sentry.events] == [FIELDS]
 
 
+@pytest.mark.parametrize("logger", ["django.tasks", "django_tasks"])
+def test_stack_is_sent_if_django_logs_the_failed_task_first(
+    sentry: MemoryTransport, logger: str
+) -> None:
+    error = HandlerTimeout()
+
+    logging.getLogger(logger).error("Task failed", exc_info=error)
+    integrations.report_timeout(error, hang(), FIELDS)
+    logging.getLogger(logger).error("Task failed", exc_info=ValueError())
+
+    assert [event["contexts"].get("groupqueue") for event in sentry.events] == [FIELDS, None]
+
+
 def test_reporting_never_raises(
     sentry: MemoryTransport, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
