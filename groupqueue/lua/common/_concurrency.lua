@@ -2,7 +2,9 @@
 --
 -- When a message of a concurrent group starts, it moves to a subgroup: a single-message group that is leased
 -- and settled like any other. A subgroup needs one of its parent's slots to be in flight. The parent's width is
--- its number of slots.
+-- its number of slots. The hash `wide` has the widths, and the queue flag "wide" is set while that hash has entries.
+--
+-- A holding head was published with `hold`, and blocks its group until the message is due.
 
 -- The slot state of a subgroup, which is its score in `places:<parent>`.
 -- The subgroup has no slot, for example because it is parked for a retry.
@@ -88,7 +90,8 @@ local function set_width(shard, group, width)
     set_flag(shard, "wide", true)
     return
   end
-  if not try_read("ZCARD", shard.prefix .. ":places:" .. group) then return end
+  local has_damaged_slots = not try_read("ZCARD", shard.prefix .. ":places:" .. group) -- A wrong type; 0 is truthy.
+  if has_damaged_slots then return end
   local new_slots = tonumber(width) - previous
   for _ = 1, new_slots do
     local has_woken_subgroup = offer_slot(shard, group)
@@ -113,7 +116,7 @@ end
 
 --@define start_next
 -- Move the head of a concurrent group to a new subgroup if a slot is free. Return the subgroup, or nil if
--- nothing can start.
+-- nothing can start. In that case, the parent has been rescheduled, or removed from the ready set if it is empty.
 --@include format_score
 --@include get_subgroup_name
 --@include try_read
@@ -136,7 +139,7 @@ local function move_head_state(shard, parent, subgroup)
       redis.call("HSET", shard.prefix .. ":" .. name, subgroup, value)
       redis.call("HDEL", shard.prefix .. ":" .. name, parent)
       redis.call("DEL", shard.prefix .. ":batch:" .. parent) -- A concurrent group has no batches.
-      if name == "attempts" then move_blame(shard, parent, subgroup) end
+      if name == "attempts" then move_blame(shard, parent, subgroup) end -- The evidence about the head's crashes.
     end
   end
   redis.call("HDEL", shard.prefix .. ":holders", parent)
@@ -147,7 +150,7 @@ local function start_next(shard, parent, tier, width)
   local list = prefix .. ":q:" .. parent
   local slots_key = prefix .. ":places:" .. parent
   local element = redis.pcall("LINDEX", list, 0)
-  -- The group may still hold a lease from before it became concurrent.
+  -- The list may be empty or have the wrong type, or the group may still hold a lease from before it became concurrent.
   if type(element) ~= "string" or redis.call("EXISTS", prefix .. ":lock:" .. parent) == 1 then
     handle_damaged_group(shard, parent, tier, element)
     return nil
@@ -221,6 +224,7 @@ local function offer_slot(shard, parent)
   local prefix = shard.prefix
   local slots_key = prefix .. ":places:" .. parent
   local depth = try_read("LLEN", prefix .. ":q:" .. parent) or 0
+  -- If the group has no subgroups either, keep_width_if_active deletes its width and returns false.
   local is_drained = depth == 0 and not keep_width_if_active(shard, parent)
   if is_drained then
     redis.call("HDEL", prefix .. ":prio", parent)
@@ -228,6 +232,7 @@ local function offer_slot(shard, parent)
   end
   if redis.call("HEXISTS", prefix .. ":paused", parent) == 1 then return false end
 
+  -- Below, XX LT only brings an existing due time forward. The slot itself is taken when a worker claims the message.
   local subgroup = redis.call("ZRANGE", slots_key, SLOT_WAITING, SLOT_WAITING, "BYSCORE", "LIMIT", "0", "1")[1]
   if subgroup then
     redis.call("ZADD", slots_key, SLOT_NONE, subgroup) -- The next free slot goes to another subgroup.

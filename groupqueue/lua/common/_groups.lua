@@ -9,7 +9,7 @@
 
 --@define get_tier
 -- Return a group's tier as a string. `stored` is its `prio` value, if the caller has already read it. If that
--- is invalid, search the ready sets so that the group never ends up in two tiers.
+-- is invalid or missing (false), search the ready sets so that the group never ends up in two tiers.
 --@include read
 local function get_tier(shard, group, stored)
   local tier = stored
@@ -23,7 +23,8 @@ end
 
 --@define place_groups
 -- Apply placements to the ready sets: schedule the groups that have messages, and remove the drained groups.
--- A pause or a holding head takes precedence over the placement's due time.
+-- A pause takes precedence over the placement's due time, and so does a head that was published with `hold` and is due
+-- later. The "wide" flag means that there are concurrent groups; see _concurrency.lua for their subgroups and slots.
 --@lazy apply_hold
 --@include has_flag
 --@lazy keep_width_if_active
@@ -40,6 +41,7 @@ local function place_groups(shard, placements)
     if placement[PLACEMENT_REMAINING] == 0 then
       drained_by_tier[tier] = drained_by_tier[tier] or {}
       table.insert(drained_by_tier[tier], group)
+      -- keep_width_if_active also deletes the concurrency limit of a group that has no subgroups left.
       local has_subgroups = has_flag(shard, "wide") and keep_width_if_active(shard, group)
       if not has_subgroups then table.insert(finished, group) end
     else
@@ -84,7 +86,7 @@ end
 --@define read_window
 -- Return the headers of a group's first messages, and whether they cover the whole group. Read at
 -- most 1,000 messages within `shard.read_budget_bytes`, and charge both read budgets. The result is cached
--- for the rest of the call.
+-- for the rest of the call. A header is a stored message without its body: its id, publish time and expiry time.
 --@include format_int
 --@include try_read
 local MAX_WINDOW_SIZE = 1000
@@ -187,7 +189,8 @@ local function clear_group_state(shard, group, tier)
   redis.pcall("HDEL", shard.prefix .. ":unhandled", group)
   redis.pcall("HDEL", shard.prefix .. ":details", group)
   clear_halt(shard, group)
-  keep_width_if_active(shard, group)
-  release_slot(shard, group, 0) -- Unconditional, because a manual edit may have cleared the `wide` flag.
-  reduce_or_clear_doom(shard, group)
+  keep_width_if_active(shard, group) -- Deletes the concurrency limit, unless the group still has subgroups.
+  local remaining = 0
+  release_slot(shard, group, remaining) -- Unconditional, because a manual edit may have cleared the `wide` flag.
+  reduce_or_clear_doom(shard, group) -- Without a count, this ends any dead-lettering of the whole group.
 end

@@ -28,7 +28,7 @@ end
 --@include try_read
 local function get_rate(shard, group, default)
   local override = has_flag(shard, "rates") and redis.call("HGET", shard.prefix .. ":rates", group)
-  if override == "none" then return nil end
+  if override == "none" then return nil end -- An operator has lifted the limit.
   local interval_us, burst = parse_rate(override or default)
   if override and not interval_us then interval_us, burst = parse_rate(default) end
   if not interval_us then return nil end
@@ -37,7 +37,7 @@ local function get_rate(shard, group, default)
     -- The layout is "<version> <shards>". During resharding, "<previous shards> <listing or moving>" follows.
     local current_shards = tonumber(string.match(layout, " (%d+)") or "1")
     local previous_shards = tonumber(string.match(layout, " (%d+) %a+ing$") or "1")
-    local shards = math.max(current_shards, previous_shards)
+    local shards = math.max(current_shards, previous_shards) -- Both old and new shards deliver during resharding.
     interval_us = interval_us * shards
     burst = math.max(1, math.floor(burst / shards))
   end

@@ -8,8 +8,9 @@
 -- which returns an error as a table. A missing value is false, not nil.
 
 --@define init_shard
--- Create the shard context: the key prefix and the server time, read once. If the call has a group routing
--- key, verify it with check_route.
+-- Create the shard context: the key prefix and the server time, read once.
+-- A caller that routes by group passes its shard layout and the group in further KEYS. check_route then raises an error
+-- if the call belongs in another shard, and sets `shard.move` during resharding; see sharding/_routing.lua.
 --@lazy check_route
 local function init_shard(prefix)
   local time = redis.call("TIME") -- {seconds, microseconds}
@@ -55,7 +56,7 @@ local function open_shard(prefix, names)
   end
   if size.paused > 0 then shard.flags = redis.call("HGET", prefix .. ":paused", "") or "" end
   if shard.flags ~= "" then
-    -- Keys that are only used while the corresponding flag is set.
+    -- Also type-check the keys that are only used while the corresponding flag is set.
     local FLAG_KEYS = { stopped = "meta", rates = "rates", doomed = "doomed", wide = "wide", moving = "moving",
       topics = "meta" }
     for flag in string.gmatch(shard.flags, "%a+") do
@@ -131,7 +132,7 @@ local function set_flag(shard, flag, enabled)
   shard.flags = table.concat(flags, " ")
   if #flags > 0 then
     redis.call("HSET", shard.prefix .. ":paused", "", shard.flags)
-    shard.size.paused = math.max(shard.size.paused, 1)
+    shard.size.paused = math.max(shard.size.paused, 1) -- The hash is no longer empty.
   else
     redis.call("HDEL", shard.prefix .. ":paused", "")
   end

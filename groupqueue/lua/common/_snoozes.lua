@@ -83,7 +83,7 @@ local function take_snooze(shard, group, head)
 end
 
 --@define summarize_snoozes
--- Return {groups, the group that has snoozed longest, for how many ms, 1 if all entries were checked}, or {}.
+-- Return {number of groups, the group that has snoozed longest, for how many ms, 1 if all entries were checked}, or {}.
 -- Paused groups are left out.
 --@include try_read
 --@include read_snoozes
@@ -117,6 +117,7 @@ local function review_snoozes(shard)
   local key = shard.prefix .. ":snoozed"
   prune_snoozes(shard, 500)
   if redis.call("EXISTS", shard.prefix .. ":snoozed:logged") == 1 then return nil end
+  -- This cheap check also counts stale entries and paused groups, so the summary must confirm it.
   if redis.call("ZCOUNT", key, "-inf", format_int(shard.now_ms - LONG_SNOOZE_MS)) == 0 then return nil end
   local summary = summarize_snoozes(shard)
   local _, _, longest_ms = unpack(summary)

@@ -13,9 +13,13 @@
 --@include format_int
 --@include delete_scheduled
 --@include record_dead_letter
-local MAX_WITH_TRACEBACK = 10000
+local MAX_WITH_TRACEBACK = 10000 -- To save memory, a stream of this length gets no more tracebacks.
 
--- Return a dead letter's optional fields as {name, value, …}.
+-- Return a dead letter's optional fields as {name, value, …}:
+--   width      the limit of a concurrent group, which a redrive restores
+--   traceback  everything after the first line of `details`
+--   redriven   "<number of redrives> <time of the first dead-lettering>"; see `redrive`
+-- A key that is missing or has the wrong type yields no string, so its field is left out.
 local function get_optional_fields(shard, group, parent, id, details)
   local fields = {}
   local width = get_width(shard, parent)
@@ -38,7 +42,7 @@ local function dead_letter(shard, group, tier, reason, error_text, details)
   local prefix = shard.prefix
   local list = prefix .. ":q:" .. group
   local element = redis.call("LINDEX", list, 0)
-  local parent = get_parent_group(group) or group
+  local parent = get_parent_group(group) or group -- A subgroup's message is recorded under its concurrent group.
   local id = string.sub(element, 1, ID_LENGTH)
   local fields = {
     "group", parent,
@@ -52,7 +56,7 @@ local function dead_letter(shard, group, tier, reason, error_text, details)
   }
   local added = redis.pcall("XADD", prefix .. ":dead", "*", unpack(fields))
   if type(added) == "table" and added.err then return false, added.err end
-  record_dead_letter(shard, fields)
+  record_dead_letter(shard, fields) -- In the journal of a durable queue.
   redis.call("LPOP", list)
   -- The message may have been published with `hold`.
   if shard.size.holding > 0 then delete_scheduled(shard, { id }) end
@@ -78,7 +82,8 @@ end
 local DEAD_LETTER_CHUNK_SIZE = 100
 local DEAD_LETTER_RETRY_MS = 1000
 
--- Dead-letter up to `limit` leading messages. Return their elements, and the error if one prevented the rest.
+-- Dead-letter up to `limit` leading messages, and list them in `shard.dead_lettered` for the reply of `fetch`. Return
+-- their elements, and the error if one prevented the rest.
 local function dead_letter_chunk(shard, group, tier, limit, head_id)
   local elements = {}
   local dead = shard.prefix .. ":dead"
@@ -111,7 +116,7 @@ local function dead_letter_remaining(shard, group, tier)
   local limit = math.max(1, math.min(DEAD_LETTER_CHUNK_SIZE, shard.drop_budget, tonumber(count), depth))
   local elements, error_text = dead_letter_chunk(shard, group, tier, limit, head_id)
   local moved = #elements
-  if moved == 0 then
+  if moved == 0 then -- The stream is unusable. Show the error to operators, and try again later.
     redis.call("HSET", prefix .. ":errors", group, error_text)
     redis.call("ZADD", prefix .. ":ready:" .. tier, "XX", format_int(shard.now_ms + DEAD_LETTER_RETRY_MS), group)
     return true
@@ -152,9 +157,11 @@ local function reduce_or_clear_doom(shard, group, removed, position, is_redriven
     return
   end
   redis.call("HDEL", key, group)
-  -- A durable queue may have more of the group to restore. Only a redrive saves those messages from dead-lettering.
+  -- A durable queue journals that the mark is gone. If the group is only partly restored from a database, however, the
+  -- mark stays there, because the messages still to come must be dead-lettered too. Only a redrive saves them.
+  local no_failed_head = ""
   local unless_partial = not is_redriven
-  record_doom(shard, group, "", unless_partial)
+  record_doom(shard, group, no_failed_head, unless_partial)
   if redis.call("HLEN", key) == 0 then set_flag(shard, "doomed", false) end
 end
 

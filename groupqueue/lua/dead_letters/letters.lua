@@ -21,6 +21,7 @@ local function was_resharded()
   if not KEYS[3] then return false end -- The caller doesn't route by shard; see check_route.
   local layout = redis.call("GET", shard.prefix .. ":layout")
   if not layout then return false end
+  -- The layout starts with "<version> <shards>", as in "1 4". Resharding increases the version.
   local is_first_version = string.find(layout, "^1 %d+$")
   return not is_first_version
 end

@@ -41,19 +41,19 @@ local function read_dead_letter(entry_id)
   return nil
 end
 
--- Return the current state of a dead letter's group.
+-- Return the state of a dead letter's group before the redrive.
 local function read_target_group(letter)
   local depth = read("LLEN", prefix .. ":q:" .. letter.group)
   local token = read("GET", prefix .. ":lock:" .. letter.group)
   return {
     name = letter.group,
-    depth = depth,
+    was_empty = depth == 0,
     is_leased = token and depth > 0,
     lease_size = get_batch_size(shard, letter.group),
     elements = {}, -- The messages to redrive.
     -- These two come from the dead letters, and only apply if the group no longer exists.
     tier = letter.tier,
-    width = nil,
+    width = nil, -- The limit of a concurrent group.
   }
 end
 
@@ -85,7 +85,7 @@ local function collect_dead_letters()
       end
       table.insert(group.elements, letter.element)
       group.width = group.width or string.match(letter.width or "", "^%d+$")
-      if group.width then read("HLEN", prefix .. ":wide") end
+      if group.width then read("HLEN", prefix .. ":wide") end -- Check the type of the key that set_width writes.
       table.insert(entry_ids, entry_id)
       local id = string.sub(letter.element, 1, ID_LENGTH)
       redrive_records[id] = count_redrive(letter, entry_id)
@@ -105,23 +105,28 @@ local function prepend(group)
   if not group.is_leased then clear_head_state(shard, { group.name }) end
   -- The failed head is back, so stop dead-lettering the messages that were behind it.
   local is_redriven = true
+  -- Passing neither a count nor a position clears the group's entry in `doomed`.
   reduce_or_clear_doom(shard, group.name, nil, nil, is_redriven)
 end
 
+-- Schedule an unleased group in its ready set. The score of a paused or halted group is +inf, so it is never due.
 local function make_due(group, tier, due_ms)
   local is_paused = shard.size.paused > 0 and redis.call("HEXISTS", prefix .. ":paused", group.name) == 1
   local due = is_paused and "+inf" or format_score(due_ms)
-  if to_front and group.depth > 0 then
-    -- The new head does not inherit the previous head's delay.
+  local has_replaced_head = to_front and not group.was_empty
+  if has_replaced_head then
+    -- The new head does not inherit the previous head's delay. XX LT only lowers an existing score, so a group that is
+    -- already due keeps its place.
     redis.call("ZADD", prefix .. ":ready:" .. tier, "XX", "LT", due, group.name)
   else
+    -- NX adds a group that was empty. Any other group still has the same head, so it keeps its score.
     redis.call("ZADD", prefix .. ":ready:" .. tier, "NX", due, group.name)
   end
 end
 
 local function redrive_group(group, due_ms)
   local tier = redis.call("HGET", prefix .. ":prio", group.name)
-  local is_new = not tier and group.depth == 0
+  local is_new = not tier and group.was_empty
   if not tier then
     if is_new then
       tier = group.tier
@@ -136,6 +141,7 @@ local function redrive_group(group, due_ms)
     redis.call("RPUSH", prefix .. ":q:" .. group.name, unpack(group.elements))
   end
   if not group.is_leased then make_due(group, tier, due_ms) end
+  -- Create receipts, from which the operator can later read the outcome of each message.
   for _, element in ipairs(group.elements) do watch_message(shard, group.name, element) end
   local change_kind = to_front and CHANGE_REDRIVEN_TO_FRONT or CHANGE_REDRIVEN_TO_TAIL
   record_changes(shard, change_kind, group.elements, format_int(shard.now_us))
@@ -151,7 +157,7 @@ for index, group in ipairs(groups) do
 end
 for id, record in pairs(redrive_records) do
   redis.call("SET", prefix .. ":redriven:" .. id, record, "EX", REDRIVEN_TTL_SECONDS)
-  keep_task_record(shard, id)
+  keep_task_record(shard, id) -- A task's result must not expire while the task waits to run again.
 end
 redis.call("XDEL", prefix .. ":dead", unpack(entry_ids))
 increment_stat(shard, "redriven", #entry_ids)

@@ -5,6 +5,7 @@
 -- ARGV[2] id         string  expected head id; guards against skipping the wrong message
 -- ARGV[3] operation  string  unique id, used to detect retries
 -- Reply {"ok", messages left} | {"leased"} | {"moved"} | {"repeated"}
+--   "moved" means that the message isn't the head, and "repeated" that this operation has already taken effect.
 -- Invariants: a leased head is never removed. The other messages keep their order.
 --@include open_shard
 --@include increment
@@ -46,12 +47,13 @@ record_removed(shard, group, { head }, "skipped")
 clear_head_state(shard, { group })
 redis.call("HDEL", prefix .. ":holders", group) -- Left by an expired lease.
 clear_halt(shard, group)
-reduce_or_clear_doom(shard, group, 1)
+reduce_or_clear_doom(shard, group, 1) -- If the whole group is being dead-lettered, one message fewer is left to move.
 local remaining = redis.call("LLEN", prefix .. ":q:" .. group)
 place_groups(shard, { { group, tier, format_score(shard.now), remaining } })
 increment(prefix .. ":backlog", tier, "-1")
 increment_stat(shard, "dead", 1)
 watch_group(shard, requested_group) -- So that the operator can follow the messages that were blocked.
 record_call(shard, operation, "1")
+-- place_groups sets `has_free_slot` if removing a subgroup lets another message of its concurrent group start.
 if remaining > 0 or shard.has_free_slot then wake_worker(shard) end
 return { "ok", remaining }

@@ -51,6 +51,7 @@ local function trim_by_age()
   return redis.call("XTRIM", dead, "MINID", "=", format_int(cutoff_ms))
 end
 
+-- XTRIM applies one limit at a time. If both are exceeded, a later call applies the age limit.
 local trimmed = 0
 if read_durable(shard) then
   trimmed = trim_durable()

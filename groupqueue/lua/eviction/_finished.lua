@@ -1,4 +1,10 @@
 -- Decide whether a task has finished, so that its result can be deleted before it expires.
+--
+-- A task can have two keys; see tasks/_results.lua and tasks/_links.lua:
+--   result:<id>  its record: a list of its group, its body and an entry for each status change
+--   task:<id>    a hash with its `group` and any of these: the `token` of its last progress report, the time when it
+--                was `cancelled`, `merged` if it has superseded other calls, or a `link` to the task that runs instead
+-- An id is kept while a durable queue still has the message's database row.
 
 --@define open_results
 -- Create the shard context that read_finished_task needs.
@@ -10,7 +16,7 @@ local MAX_HOPS_PER_CALL = 10000
 
 local function open_results(prefix)
   local shard = open_shard(prefix, { "paused", "scheduled" })
-  load_move(shard, try_read("GET", prefix .. ":layout"))
+  load_move(shard, try_read("GET", prefix .. ":layout")) -- Sets `shard.move` during resharding.
   reset_read_budget(shard)
   shard.final_targets = {} -- The cache of find_final_target.
   shard.hops_left = MAX_HOPS_PER_CALL -- How many more links find_final_target may follow.

@@ -17,7 +17,7 @@ local shard = open_results(KEYS[1])
 read("HLEN", shard.prefix .. ":meta") -- Check the type before the first write.
 local deleted = 0
 for id in string.gmatch(ids, "%S+") do
-  local task = read_finished_task(shard, id, cutoff_ms)
+  local task = read_finished_task(shard, id, cutoff_ms) -- nil if it may be unfinished, or changed after the cutoff.
   if task then
     redis.call("DEL", shard.prefix .. ":result:" .. id)
     if not task.has_cancellation then redis.call("DEL", shard.prefix .. ":task:" .. id) end

@@ -4,6 +4,8 @@
 -- ARGV[1] cursor     string   from the last reply; "0" at first
 -- ARGV[2] cutoff_ms  integer  ignore tasks that changed after this time
 -- Reply {cursor, or "0" at the end, {{id, at_ms, outbox_id or ""}, …}}; see read_finished_task
+--   at_ms      when the task last changed
+--   outbox_id  a task that isn't known to have started; the caller must check that it isn't still in the outbox
 -- Invariants: read-only. A call examines about 500 keys, and searches about 4 MB of messages.
 --@include open_results
 --@include read_finished_task

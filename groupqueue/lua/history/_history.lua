@@ -21,6 +21,7 @@ local LIMITS_VALID_MS = 86400000
 local function open_history(shard, limits)
   local stored = redis.pcall("GET", shard.prefix .. ":history:state")
   if type(stored) == "table" then return nil end
+  -- save_history writes these values. The table at the end of this function explains them.
   local size, last_score, tail_score, tail_size, trimmed_ms, stored_confirmed_ms, stored_limits =
     string.match(stored or "", "^(%d+) (%d+) (%d+) (%d+) (%d+) (%d+) (%d+ %d+ [01])$")
   local confirmed_ms = shard.now_ms
@@ -60,7 +61,7 @@ local function save_history(shard, history)
 end
 
 --@define get_page_size
--- Return the number of entries in a page, and the position of the first.
+-- Return the number of entries in a page, and the byte position of its first entry.
 local function get_page_size(page)
   local digits = string.match(page, "^%d?%d?%d?%d?%d?") -- Up to five digits.
   return tonumber(digits) or 0, #digits + 1
@@ -115,7 +116,8 @@ end
 
 -- Return how many entries this shard may keep. During resharding, use the smaller of the two shard counts.
 local function get_history_share(shard, history)
-  local layout = try_read("GET", shard.prefix .. ":layout") or "" -- See check_layout.
+  -- The layout is "<version> <shards>". During resharding, "<previous shards> <phase>" follows; see check_layout.
+  local layout = try_read("GET", shard.prefix .. ":layout") or ""
   local current_shards, previous_shards, phase = string.match(layout, "^%d+ ([1-9]%d*) ?(%d*) ?(%a*)")
   local shards = tonumber(current_shards) or 1
   if phase == "listing" or phase == "moving" then shards = math.min(shards, tonumber(previous_shards) or 1) end
@@ -126,6 +128,7 @@ local function trim_history(shard, history)
   local MAX_TRIMMED_PAGES = 200
   local TRIM_INTERVAL_MS = 1000
   local share = get_history_share(shard, history)
+  -- Use the absolute difference, because the clock may have moved backwards.
   local was_just_trimmed = math.abs(shard.now_ms - history.trimmed_ms) < TRIM_INTERVAL_MS
   if history.size <= share and was_just_trimmed then return end
   history.trimmed_ms = shard.now_ms
@@ -154,8 +157,10 @@ local function trim_history(shard, history)
 end
 
 --@define record_settled
--- Record the messages that `settle` removed. `argument` is the limits, followed by the entries that the worker
--- prepared for each settlement; each part ends with PART_END.
+-- Record the messages that `settle` removed. The worker has already encoded their entries, so `argument` is:
+--   <limits for open_history> PART_END <entries of settlement 1> PART_END <entries of settlement 2> PART_END …
+-- `settle` has set `shard.removed[number]` to the number of messages to record for each settlement. It is nil if the
+-- settlement was rejected or removed nothing.
 --@include open_history
 --@include append_history
 --@include trim_history
@@ -225,6 +230,7 @@ end
 
 local function record_removed(shard, group, elements, outcome, is_behind)
   if #elements == 0 or shard.has_no_records then return end
+  -- A receipt keeps the outcome of a message that an operator follows. `watched` exists if there may be any receipts.
   local is_watched = try_read("GET", shard.prefix .. ":watched")
   local history = open_history(shard)
   shard.has_no_records = not (is_watched or history) -- Saves these reads for the call's other groups.

@@ -1,8 +1,9 @@
 -- Keep the outcome of messages that an operator retried, redrove or followed, even without HISTORY.
 -- `receipt:<id>` is "<outcome> <group>". The outcome is empty until the message has finished.
+-- The key `watched` lasts as long as the newest receipt. While it is absent, scripts don't look for receipts.
 
 --@define watch_message
--- Create an empty receipt, which the script that finishes the message fills in.
+-- Create an empty receipt, which the script that finishes the message fills in. `element` need only start with the id.
 --@include get_parent_group
 --@lazy mark_for_migration
 local RECEIPT_TTL_MS = "7200000" -- Longer than a bulk job tracks its messages.
@@ -33,7 +34,8 @@ local MAX_WATCHED = 200 -- One page of `peek`.
 
 local function watch_group(shard, group)
   for _, subgroup in ipairs(get_subgroups(shard, group)) do
-    watch_message(shard, group, string.sub(subgroup, -ID_LENGTH))
+    local id = string.sub(subgroup, -ID_LENGTH) -- A subgroup's name ends with the id of its only message.
+    watch_message(shard, group, id)
   end
   reset_read_budget(shard)
   local headers = read_window(shard, group)
@@ -77,7 +79,8 @@ end
 
 --@define record_acks
 -- Record the messages that validated settlements are about to acknowledge, in their receipts if `is_watched` and in
--- the journals of a durable queue.
+-- the journals of a durable queue. A settlement with a `batch_size` acknowledges its first `done` messages, whatever
+-- its outcome. Any other settlement covers one message; see `settle` in worker/_settle.lua.
 --@include format_int
 --@include write_receipts
 --@include record_changes
@@ -94,7 +97,8 @@ local function record_acks(shard, settlements, is_watched)
     elseif settlement.outcome == "ack" then
       done = 1
     end
-    -- A settlement only has the id of its first message.
+    -- Collect single ids to record them together, which saves commands. A settlement only has the id of its first
+    -- message, so several messages must be read from the group.
     if done == 1 then
       ids[#ids + 1] = settlement.id
     elseif done > 1 then

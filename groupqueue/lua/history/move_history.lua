@@ -1,7 +1,7 @@
 -- move_history: add and delete pages of the history during resharding.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
--- ARGV[1] limits  string  the source shard's limits; see open_history
+-- ARGV[1] limits  string  the source shard's "<count> <age in ms> <1 for the default codec>"; see open_history
 -- then per page: score, page; an empty score deletes the page
 -- Reply {"ok"}
 -- Invariants: repeating a call changes nothing. Scores stay unique, because scans use them as cursors.
@@ -13,10 +13,12 @@
 --@include get_page_size
 local limits = ARGV[1]
 local shard = init_shard(KEYS[1])
+-- Raise an error if a key has the wrong type, for which open_history would only return nil.
 read("ZCARD", shard.prefix .. ":history")
 read("GET", shard.prefix .. ":history:state")
 local history = open_history(shard) or open_history(shard, limits) -- Prefer this shard's own limits.
 
+-- Add a page of entries at the first unused score from `score`, its time in µs. `history.size` counts entries.
 local function add_page(page, score)
   while redis.call("ZCOUNT", history.key, format_int(score), format_int(score)) > 0 do score = score + 1 end
   local is_added = redis.call("ZADD", history.key, "NX", format_int(score), page) == 1
@@ -38,6 +40,7 @@ for offset = 2, #ARGV, 2 do
     delete_page(page)
   end
 end
-history.tail_size = 0 -- Start a new tail, so that append_history doesn't merge the moved pages.
+-- append_history merges the newest small pages, called the tail. Start a new tail to leave the moved pages out of it.
+history.tail_size = 0
 save_history(shard, history)
 return { "ok" }

@@ -18,18 +18,20 @@ local RENEW_BELOW_MS = 3600000
 local shard = open_shard(KEYS[1], { "paused", "scheduled:data" }) -- get_lease_name needs the flags in `paused`.
 local prefix = shard.prefix
 local checked = 0
-reset_read_budget(shard)
+reset_read_budget(shard) -- find_in_group subtracts the messages and bytes that it searches from these budgets.
 
+-- Return whether to create or renew a message's receipt. A receipt is "<outcome> <group>", and is open while its
+-- outcome is empty; see _receipts.lua.
 local function needs_receipt(group, id)
   local key = prefix .. ":receipt:" .. id
   local receipt = try_read("GET", key)
-  local is_open = receipt == " " .. group -- It has no outcome yet.
+  local is_open = receipt == " " .. group
   if is_open and redis.call("PTTL", key) > RENEW_BELOW_MS then return false end
   local scheduled = redis.call("HGET", prefix .. ":scheduled:data", id)
   if scheduled then return parse_scheduled_group(scheduled) == group end
-  local position, is_complete = find_in_group(shard, get_lease_name(shard, group, id), id)
+  local position, has_read_whole_group = find_in_group(shard, get_lease_name(shard, group, id), id)
   if position then return true end
-  if is_complete then return false end
+  if has_read_whole_group then return false end
   -- The message may lie beyond the search limits, but that is no reason to discard a recorded outcome.
   return is_open or not receipt
 end

@@ -9,7 +9,7 @@
 --@include init_shard
 --@include try_read
 local MAX_BYTES = 4194304
-local BODY_INDEX = "1" -- See read_task_record.
+local BODY_INDEX = "1" -- `result:<id>` is a list of the group, the body and the status entries.
 
 local count = tonumber(ARGV[1])
 local shard = init_shard(KEYS[1])

@@ -20,6 +20,8 @@ local max_bytes = tonumber(ARGV[4])
 local shard = init_shard(KEYS[1])
 local key = shard.prefix .. ":history"
 
+-- Return the time of a page's oldest entry. A page consists of runs of entries, oldest first. Each run is followed by
+-- HISTORY_RUN_END and its time in µs; see _history.lua.
 local function get_oldest_us(page)
   return tonumber(string.match(page, HISTORY_RUN_END .. "(%d+)") or "0")
 end
@@ -49,7 +51,8 @@ repeat
       rows[#rows + 1] = { tonumber(score), page }
       returned_bytes = returned_bytes + #page
     end
-    cursor = "(" .. score
+    cursor = "(" .. score -- "(" excludes this page from the next chunk.
   end
-until #chunk < 2 * CHUNK_SIZE
+  local pages_in_chunk = #chunk / 2
+until pages_in_chunk < CHUNK_SIZE
 return { shard.now_ms, oldest_us, 0, rows }

@@ -1,4 +1,10 @@
 -- Link the id of a task that will never run to the task that runs in its place; see "Links" in README.md.
+--
+-- A link is the hash `task:<id>` of a duplicate or superseded call, and its `link` field is the id of that other task,
+-- the target. A link should expire with the target's record, but that time is unknown until the target finishes. Until
+-- then, the link's id waits in the list `links`, which expire_links works through.
+--
+-- A record is the list `result:<id>`: group, body, then "<token> <status> <ms> <detail>" entries; see _results.lua.
 
 --@define follow_links
 -- Follow up to `max_hops` links from an id, and return:
@@ -33,7 +39,8 @@ end
 local function is_target_waiting(shard, id)
   local key = shard.prefix .. ":result:" .. id
   local group = try_read("LINDEX", key, "0")
-  -- A task without a record is waiting if it heads the group that is named after it, or if a database keeps it.
+  -- A task without a record is waiting if it heads the group that is named after it (as an ungrouped task does), or if
+  -- a durable queue still has its database row.
   if not group then return is_task_head(shard, id, id) or is_kept(shard, id) end
   local status = string.match(redis.call("LINDEX", key, "-1"), "^%d+ (%u+) ")
   if status == "SUCCESSFUL" then return false end
@@ -47,6 +54,7 @@ local function read_link_target(shard, id)
   shard.link_targets = shard.link_targets or {}
   if not shard.link_targets[id] then
     local target = follow_links(shard, id)
+    -- If the chain was too long to follow to its end, assume that the task there is waiting.
     target.is_waiting = not target.is_complete or is_target_waiting(shard, target.id)
     local ttl_ms = redis.call("PTTL", shard.prefix .. ":result:" .. target.id)
     if ttl_ms > 0 then target.ttl_ms = ttl_ms end
@@ -65,7 +73,7 @@ end
 --@include load_move
 
 -- Set a link's final TTL if its target has finished. Return whether the link must be checked again later.
-local function check_link(shard, id)
+local function expire_link_if_finished(shard, id)
   local key = shard.prefix .. ":task:" .. id
   local target_id, is_merged, group = unpack(try_read("HMGET", key, "link", "merged", "group") or {})
   if is_merged then
@@ -89,12 +97,14 @@ end
 local function expire_links(shard, count)
   local list = shard.prefix .. ":links"
   if (try_read("LLEN", list) or 0) == 0 then return end
-  -- During resharding, a target may be in another shard. A worker's call hasn't read the layout.
+  -- Check nothing during resharding, when a target may be in another shard. A worker's call doesn't set `shard.move`,
+  -- so let load_move set `move` on a stand-in for the shard.
   local routing = { prefix = shard.prefix }
   load_move(routing, try_read("GET", shard.prefix .. ":layout"))
   if routing.move then return end
   for _, id in ipairs(redis.call("LPOP", list, format_int(count))) do
-    if check_link(shard, id) then redis.call("RPUSH", list, id) end
+    local is_pending = expire_link_if_finished(shard, id)
+    if is_pending then redis.call("RPUSH", list, id) end
   end
   redis.call("PEXPIRE", list, format_int(PENDING_TASK_TTL_MS))
 end
@@ -117,7 +127,8 @@ local function link_tasks(shard, links)
   if #links == 0 then return end
   local prefix = shard.prefix
   expire_links(shard, CHECKS_PER_LINK * #links)
-  -- A worker's call has no routing key, so the layout may not have been read.
+  -- During resharding, new keys must be listed to migrate with their groups. A worker's call doesn't set `shard.move`,
+  -- so let load_move set `move` on a stand-in for the shard.
   local routing = { prefix = prefix }
   load_move(routing, try_read("GET", prefix .. ":layout"))
   local ids = {}

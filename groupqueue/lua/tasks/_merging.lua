@@ -1,7 +1,8 @@
 -- Remember which tasks have superseded other calls, so that cancelling one doesn't discard their work.
 
 --@define mark_merged
--- Set the `merged` field of a survivor's `task:<id>`. Like a link, it is kept until the task has finished.
+-- Set the `merged` field in `task:<id>` for a task that has superseded others. The key must last until the task has
+-- finished, so add the id to the list `links`, from which expire_links then sets its final TTL; see _links.lua.
 -- Invariants: a key of the wrong type raises no error, because the caller has already written.
 --@include format_int
 --@include try_read
@@ -15,7 +16,8 @@ local function mark_merged(shard, group, id)
   redis.call("PEXPIRE", prefix .. ":task:" .. id, format_int(PENDING_TASK_TTL_MS))
   redis.pcall("RPUSH", prefix .. ":links", id)
   redis.call("PEXPIRE", prefix .. ":links", format_int(PENDING_TASK_TTL_MS))
-  -- A worker's call has no routing key, so the layout has not been read.
+  -- During resharding, the key must be listed to migrate with its group. A worker's call doesn't set `shard.move`, so
+  -- let load_move set `move` on a stand-in for the shard.
   local routing = { prefix = prefix }
   load_move(routing, try_read("GET", prefix .. ":layout"))
   if routing.move then mark_for_migration(routing, group, "key task:" .. id) end
@@ -26,7 +28,8 @@ end
 local function may_have_lost_mark(shard, id)
   if redis.call("EXISTS", shard.prefix .. ":redriven:" .. id) == 1 then return true end
   local enqueued_ms = tonumber(string.sub(id, 1, 12), 16) or 0 -- A UUIDv7 starts with its time.
-  -- Both fields end with the time of the last such event.
+  -- `loss` describes the last detected loss of data, and `replayed` the last restore of messages from the database.
+  -- Both are "<number> <time in ms>".
   for _, event in ipairs(redis.call("HMGET", shard.prefix .. ":meta", "loss", "replayed")) do
     local at_ms = string.match(event or "", " (%d+)$")
     if at_ms and enqueued_ms <= tonumber(at_ms) then return true end

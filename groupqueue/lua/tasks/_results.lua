@@ -21,7 +21,7 @@ local function is_task_head(shard, group, id)
 end
 
 --@define find_kept_group
--- Return the group of a message that a database keeps, or nil.
+-- Return the group of a message whose database row a durable queue still keeps, or nil; see durable/_kept.lua.
 --@include try_read
 --@include read_durable
 --@include parse_kept
@@ -67,7 +67,7 @@ local function keep_task_record(shard, id)
 end
 
 --@define mark_cancelled
--- Set the `cancel` field of an existing `task:<id>`. Any state but "asked" starts the retention of its result.
+-- Record a cancellation in an existing `task:<id>`: the field `cancelled` gets the time, and `cancel` gets `state`:
 --   asked    the task is leased, and has been asked to stop
 --   stopped  it has stopped by raising TaskCancelled
 --   ended    its lease has ended in another way, so it may have taken effect
@@ -75,11 +75,15 @@ end
 --@include format_int
 local function mark_cancelled(shard, id, state)
   local key = shard.prefix .. ":task:" .. id
+  -- The caller has already written, so a wrong type must not raise an error. tonumber turns the error reply into nil.
   local retention_ms = tonumber(redis.pcall("HGET", key, "retention"))
   if not retention_ms then return end -- `cancel_message` sets this field first, if the message is a task.
   redis.call("HSET", key, "cancel", state, "cancelled", format_int(shard.now_ms))
   redis.call("PEXPIRE", key, format_int(math.max(retention_ms, MIN_TASK_TTL_MS)))
-  if state ~= "asked" and retention_ms > 0 then
+  -- The retention of the result starts when the task ends.
+  local has_ended = state ~= "asked"
+  local are_results_stored = retention_ms > 0
+  if has_ended and are_results_stored then
     redis.call("PEXPIRE", shard.prefix .. ":result:" .. id, format_int(retention_ms))
   end
 end
@@ -93,9 +97,16 @@ local function format_start_entry(shard, token, holder, at_ms)
 end
 
 --@define write_task_record
--- Apply a status change to a task's key and to `record`, its current contents. `change` has the arguments of the
--- `record_task` script as fields, and optionally `holder`, the lease's worker, and `started_ms`. Return whether a later
--- lease has written.
+-- Apply a status change to `result:<id>` and to `record`, its current contents. Return true, and change nothing, if the
+-- change is stale because a later lease has written. `change` has these fields:
+--   id, group, body  the task's message
+--   token, status    for the new entry
+--   detail           the encoded error or return value; "" stores `holder` instead
+--   ttl_ms           the record's new TTL
+--   missing          which attempt may lack its RUNNING entry: "start" for this lease's attempt, "crash" for a first
+--                    attempt that crashed, or "" for none
+--   holder           optional: the lease's worker
+--   started_ms       optional: the time for a missing "start"
 --@include format_int
 --@include format_start_entry
 
@@ -187,6 +198,7 @@ local function unpack_tasks(first_task)
 end
 
 -- Return a task's element, or nil if it is gone or the lease's first message is no longer the head.
+-- `settlement.id` is the id of that first message, and `settlement.list` is the key of the group's messages.
 local function find_task_element(shard, settlement, task)
   local head = settlement.task.head or try_read("LINDEX", settlement.list, "0")
   if not head or string.sub(head, 1, ID_LENGTH) ~= settlement.id then return nil end
@@ -202,12 +214,12 @@ local function find_task_element(shard, settlement, task)
   return redis.call("LINDEX", settlement.list, format_int(position - 1))
 end
 
--- Record the success or the start of one task.
+-- Record the success or the start of one task. `routing.move` is set during resharding. `holder` is the lease's worker.
 local function record_task_result(shard, routing, settlement, task, holder)
   local element = find_task_element(shard, settlement, task)
   if not element then return end
   local record = read_task_record(shard, task.id, try_read)
-  if not record then return end
+  if not record then return end -- The key has the wrong type. A missing record is an empty table.
   local has_finished = task.detail ~= ""
   if not has_finished and record[TASK_RECORD_FIRST_ENTRY] then
     -- A start must not follow the outcome of the same attempt.
@@ -233,6 +245,7 @@ local function record_task_result(shard, routing, settlement, task, holder)
   write_task_record(shard, record, change)
 end
 
+-- At least one settlement must have a `task`, because HMGET needs at least one field.
 local function record_task_results(shard, settlements)
   local with_task = {}
   local groups = {}
@@ -243,7 +256,8 @@ local function record_task_results(shard, settlements)
     end
   end
   local holders = redis.call("HMGET", shard.prefix .. ":holders", unpack(groups))
-  -- A fetch has no routing key, so the layout has not been read.
+  -- During resharding, new records must be listed to migrate with their groups. A fetch doesn't set `shard.move`, so
+  -- let load_move set `move` on `routing`, a stand-in for the shard that has just what mark_for_migration needs.
   local routing = { prefix = shard.prefix }
   load_move(routing, try_read("GET", shard.prefix .. ":layout"))
   for index, settlement in ipairs(with_task) do

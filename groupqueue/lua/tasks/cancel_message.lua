@@ -61,17 +61,19 @@ local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "h
   "scheduled", "scheduled:data", "scheduled:dedup", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
 local is_task = retention_ms ~= ""
-local lease_name = get_lease_name(shard, group, id)
+local lease_name = get_lease_name(shard, group, id) -- The group, or the message's own subgroup in a concurrent group.
 local list = prefix .. ":q:" .. lease_name
 local relayed = prefix .. ":relayed:" .. database
 local task_key = prefix .. ":task:" .. id
 
+-- The entries of a task's record are "<token> <status> <ms> <detail>"; see _results.lua.
 local function has_succeeded()
   local last_entry = read("LINDEX", prefix .. ":result:" .. id, "-1") or ""
   return string.find(last_entry, "^%d+ SUCCESSFUL ") ~= nil
 end
 
--- Return whether the shard has a record of receiving the message from the database.
+-- Return whether the shard has a record of receiving the message from the database: in `relayed:<database>` for an
+-- outbox row, or in `kept:<database>` for the row of a durable queue.
 local function was_received()
   return read("ZSCORE", relayed, id) or read("HMGET", prefix .. ":kept:" .. database, id)[1]
 end
@@ -79,6 +81,7 @@ end
 -- Return whether the task has superseded other calls, or may have done so before the shard lost that information.
 local function counts_as_merged(is_unsent)
   if may_be_merged then
+    -- The shard may have had this message and lost it, together with its `merged` field.
     local may_await_restore = is_unsent and source == "durable"
     if may_await_restore or may_have_lost_mark(shard, id) then return true end
   end
@@ -90,7 +93,8 @@ local function find_dedup_key()
   local name = redis.call("HGET", prefix .. ":scheduled:dedup", id)
   if not name then return nil end
   local key = prefix .. ":dedup:" .. name
-  if string.sub(read("GET", key) or "", 1, ID_LENGTH) ~= id then return nil end
+  local owner_id = string.sub(read("GET", key) or "", 1, ID_LENGTH)
+  if owner_id ~= id then return nil end
   return key
 end
 
@@ -115,7 +119,7 @@ local function search(depth, version)
   return { unread = unread }
 end
 
--- Store a task's cancellation, so that its result shows it. See mark_cancelled for the states.
+-- Store a task's cancellation, so that its result shows it. `state` is "asked" (to stop) or "removed".
 local function mark_task(state, task_body)
   if tonumber(retention_ms) > 0 then create_task_record(shard, id, group, task_body, retention_ms) end
   if shard.move then mark_for_migration(shard, group, "key task:" .. id) end
@@ -127,10 +131,12 @@ end
 local function cancel_unsent()
   local has_row = source ~= "caller"
   if has_row then
-    -- Record the message as received, so that a sender that has already read the row skips it.
+    -- Record the message as received, so that a sender that has already read the row skips it. A negative score means
+    -- that the row hasn't been deleted yet.
     redis.call("ZADD", relayed, format_int(-shard.now_ms), id)
+    -- For a durable queue, also add the id to `kept:<database>` and journal it as finished, so that its row is deleted.
     if source == "durable" then unpack_kept(shard, database, id, group, "finished") end
-    if shard.move then
+    if shard.move then -- During resharding, both entries migrate with the group. "+inf" sends an entry last.
       mark_for_migration(shard, group, "relayed " .. id .. database)
       mark_for_migration(shard, group, "kept " .. id, "+inf")
     end
@@ -139,6 +145,7 @@ local function cancel_unsent()
   if is_task then mark_task("removed", body) end
 end
 
+-- A lease covers the head, or the first messages if it is a batch.
 local function is_leased(position)
   return redis.call("EXISTS", prefix .. ":lock:" .. lease_name) == 1 and position <= get_batch_size(shard, lease_name)
 end
@@ -153,6 +160,7 @@ local function ask_to_stop(position, element)
   mark_task("asked", task_body)
 end
 
+-- Remove an unleased message from a group of `depth` messages. If it was the head, let the group continue.
 local function remove_from_group(position, element, depth)
   local is_behind = position > 1
   record_removed(shard, lease_name, { element }, "cancelled", is_behind)
@@ -160,12 +168,14 @@ local function remove_from_group(position, element, depth)
   local direction = position > depth / 2 and "-1" or "1" -- Search from the nearer end.
   redis.call("LREM", list, direction, element)
   increment(prefix .. ":backlog", tier, "-1")
-  reduce_or_clear_doom(shard, lease_name, 1, position)
+  reduce_or_clear_doom(shard, lease_name, 1, position) -- The message may have been waiting to be dead-lettered.
   if is_behind then return end
   clear_head_state(shard, { lease_name })
   redis.call("HDEL", prefix .. ":holders", lease_name) -- Left by an expired lease.
   clear_halt(shard, lease_name)
-  place_groups(shard, { { lease_name, tier, format_score(shard.now), depth - 1 } })
+  local due = format_score(shard.now)
+  local remaining = depth - 1
+  place_groups(shard, { { lease_name, tier, due, remaining } })
   wake_worker(shard)
 end
 
@@ -194,7 +204,7 @@ local dedup_key = find_dedup_key() -- This checks a type, so it precedes the fir
 local scheduled = redis.call("HGET", prefix .. ":scheduled:data", id)
 if scheduled then
   local element = parse_scheduled_element(scheduled)
-  local is_behind = true
+  local is_behind = true -- It isn't the head, so the head's attempts don't belong in its history entry.
   record_removed(shard, lease_name, { element }, "cancelled", is_behind)
   finish_removal(element, dedup_key)
   return { "ok", "" }

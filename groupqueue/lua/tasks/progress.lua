@@ -5,9 +5,9 @@
 -- ARGV[2] token   integer  fencing token
 -- ARGV[3] id      string   the id of the lease's first message
 -- ARGV[4] ttl_ms  integer  result retention of the first task; see record_task_results for this and the rest
--- ARGV[5] index   integer
--- ARGV[6] tasks   bytes    the first task's id, followed by the other tasks
--- ARGV[7] detail  bytes
+-- ARGV[5] index   integer  the first task's index in the lease, from 0
+-- ARGV[6] tasks   bytes    the first task's id, then "<index> <ttl_ms> <length of detail> <id><detail>" per other task
+-- ARGV[7] detail  bytes    the first task's encoded return value, or "" if it has only started
 -- Reply {"ok" | "stale"}
 -- Invariants: requires the token and the head's id, so nothing is written after the settlement. Retries are
 -- idempotent.
@@ -23,5 +23,6 @@ local list = shard.prefix .. ":q:" .. group
 if read("GET", shard.prefix .. ":lock:" .. group) ~= token then return { "stale" } end
 task.head = read("LINDEX", list, "0")
 if not task.head or string.sub(task.head, 1, ID_LENGTH) ~= id then return { "stale" } end
+-- record_task_results takes settlements, so describe the lease as one. It only writes the tasks' records.
 record_task_results(shard, { { group = group, token = token, id = id, list = list, task = task } })
 return { "ok" }

@@ -44,13 +44,15 @@ local function is_message_lost()
   return string.sub(head, 1, ID_LENGTH) ~= change.id
 end
 
-local is_lost = is_message_lost()
--- This also fills in `record`, which the reply needs even if the message is lost.
+local is_lost = is_message_lost() -- Check this before write_task_record fills in `record`.
+-- write_task_record updates both the key and the table `record`. A lost message must have no key, but the reply still
+-- needs the updated table, so write in either case and then delete the key.
 local is_stale = write_task_record(shard, record, change)
 if is_lost then redis.call("DEL", shard.prefix .. ":result:" .. change.id) end
 
--- A halted task may run again, so halt_group extends the TTL of its record. A crash is recorded after the halt,
--- however, in which case write_task_record has just shortened the TTL again.
+-- A task that has halted its group may run again, so its record must outlast `ttl_ms`, which was just applied. If the
+-- caller still has the lease, the halt is yet to come, and halt_group will extend the TTL. If the lease has ended and
+-- the task is still the head, the halt came first (as it does for a crash), so extend the TTL here.
 if change.status == "FAILED" and is_task_head(shard, change.group, change.id) then
   local lock = shard.prefix .. ":lock:" .. get_lease_name(shard, change.group, change.id)
   local has_lease_ended = try_read("GET", lock) ~= change.token

@@ -16,6 +16,7 @@ local count = tonumber(ARGV[2])
 local shard = init_shard(KEYS[1])
 local key = shard.prefix .. ":result:" .. id
 
+-- Return the part that identifies an entry: "<token> <status> <ms> ". The encoded error follows it.
 local function get_heading(entry)
   return string.match(entry, "^%d+ %u+ %d+ ")
 end

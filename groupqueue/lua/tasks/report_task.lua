@@ -33,7 +33,7 @@ end
 if number ~= "0" and is_latest_report() then
   if shard.move then mark_for_migration(shard, group, "key task:" .. id) end
   redis.call("HSET", key, "group", group, "token", token, "number", number, "progress", progress)
-  -- expire_links sets the expiry of a task that has superseded others.
+  -- If the task has superseded others, its key must last until it finishes. expire_links then sets the expiry.
   if not is_merged then redis.call("PEXPIRE", key, format_int(math.max(tonumber(ttl_ms), MIN_TASK_TTL_MS))) end
 end
 return { cancel_state and 1 or 0 }

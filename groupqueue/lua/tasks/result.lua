@@ -4,6 +4,7 @@
 -- ARGV[1] id      string  the task's message id
 -- Reply {location, lease token or "", last error of the head or "", progress or "", time of cancellation or "", group,
 -- body, entry, …}; see `record_task` and `report_task`
+--   entry     "<token> <status> <ms> <detail>"; the group, the body and the entries make up the task's record
 --   location  "head", "halted" (head of a halted group), "behind", "gone", "cancelled" or "unknown"
 --   | {"linked", id of the task that runs in its place, 1 if it was superseded or else 0}; that id may be linked too
 -- Invariants: read-only. At most the first 1,000 messages of the group are searched.
@@ -26,8 +27,9 @@ local MAX_HOPS = 1000
 local id = ARGV[1]
 local shard = open_shard(KEYS[1], { "paused", "errors", "scheduled:data" })
 local prefix = shard.prefix
-if shard.move then check_id_route(shard, id) end
+if shard.move then check_id_route(shard, id) end -- Raises an error if the task is in transit between shards.
 reset_read_budget(shard)
+-- A duplicate or superseded call never runs. Its id links to the task that runs in its place; see _links.lua.
 local target = follow_links(shard, id, MAX_HOPS)
 if target.id ~= id then return { "linked", target.id, target.is_superseded and 1 or 0 } end
 
@@ -39,7 +41,8 @@ local function build_record()
     group = parse_scheduled_group(scheduled)
     element = parse_scheduled_element(scheduled)
   else
-    group = find_kept_group(shard, id) or id -- The group of an ungrouped task is named after its id.
+    -- A durable queue knows each message's group. Otherwise, try the id, which names the group of an ungrouped task.
+    group = find_kept_group(shard, id) or id
     element = try_read("LINDEX", prefix .. ":q:" .. get_lease_name(shard, group, id), 0)
   end
   if not element or string.sub(element, 1, ID_LENGTH) ~= id then return nil end
@@ -69,7 +72,8 @@ local function locate_message(group, record)
   return "gone"
 end
 
--- Return the reply's `location`. See mark_cancelled for the values of `cancel_state`.
+-- Return the reply's `location`. A `cancel_state` of "asked" means that the task was asked to stop and may still be
+-- running. Any other state means that the cancellation is complete; see mark_cancelled.
 local function get_location(group, record, cancel_state)
   if not cancel_state then return locate_message(group, record) end
   if cancel_state ~= "asked" then return "cancelled" end
