@@ -1,8 +1,9 @@
 -- Read the ids of stored messages.
 
 --@define read_id_page
--- Return the reply of `scan_ids` for the items that start at ARGV[offset]. The caller must type-check `paused`,
--- `dead` and `scheduled:data`.
+-- Read the ids of `count` items, each a group and a cursor, that start at ARGV[offset]. Return the reply of `scan_ids`:
+-- {version, {id, …}, items finished, cursor of the next item or ""}. The version changes if messages have moved in a
+-- way that a scan could miss. The caller must type-check `paused`, `dead` and `scheduled:data`.
 --@include reset_read_budget
 --@include format_int
 --@include get_scan_version
@@ -22,6 +23,7 @@ end
 local id_readers = {}
 
 -- Look for one message outside its group's list: among the scheduled messages, and in a subgroup.
+-- For this source, an item has the message's id in place of a cursor.
 function id_readers.messages(shard, ids, group, id)
   local is_scheduled = redis.call("HEXISTS", shard.prefix .. ":scheduled:data", id) == 1
   if is_scheduled or get_lease_name(shard, group, id) ~= group then collect_id(shard, ids, id) end

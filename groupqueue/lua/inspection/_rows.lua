@@ -58,7 +58,7 @@ local function add_head_fields(shard, summary)
   summary.deliveries = string.match(read_group_field(shard, "attempts", group), "^%d+") or ""
   summary.failures = get_failure_count(shard, group)
 
-  local blame = read_blame(shard, group) -- The record may be about an earlier head.
+  local blame = read_blame(shard, group) -- Evidence of crashes and interruptions, possibly of an earlier head.
   if blame and blame.id == id then summary.interruptions = blame.interruptions end
 
   local is_leased = summary.token ~= ""
@@ -219,6 +219,7 @@ local MAX_UNHANDLED_GROUPS = 10000
 local MAX_UNHANDLED_TOPICS = 100
 
 -- Add a group to the tally of scan_unhandled, given its entry in `unhandled`.
+-- The entry is "<ms> <topic>", followed by "\npaused <topic>" if the reason is a pause.
 local function count_parked_group(tally, group, entry)
   local since, topic = string.match(entry, "^(%d+) (.*)$")
   if not topic then return end -- The entry is corrupt.

@@ -1,4 +1,7 @@
 -- Work out which due messages the limits of concurrent groups allow to start.
+--
+-- A concurrent group has as many slots as its width, which is stored in `wide`. A subgroup holds one started message of
+-- a concurrent group, and `places:<group>` maps each subgroup to its slot state; see common/_concurrency.lua.
 
 --@define count_free_slots
 -- Return how many more of a concurrent group's messages may be in flight, or nil for any other group.
@@ -73,6 +76,7 @@ local function count_runnable(shard, due_count)
     end
     local is_paused = redis.call("HEXISTS", prefix .. ":paused", group) == 1
     local free = 0
+    -- If its width or slots are unreadable, count the group as an ordinary group, which starts one call.
     if waiting > 0 and not is_paused then free = count_free_slots(shard, group) or 1 end
     count = count - already_counted + math.min(waiting, free)
   end

@@ -68,6 +68,7 @@ local function find_failing_groups(cursor)
 end
 
 -- The last three arguments are the group's entries in the hashes with those names, or "".
+-- They start with "<last failure in ms> <topic>", "<count> <first failure in ms>" and, for a halt, "halted <ms>".
 local function format_row(group, text, details, failures, paused)
   if not kinds_by_error[text] then kinds_by_error[text] = normalize_error(text) end
   local last_failure_ms, topic = string.match(details, "^(%d+) ([^\n]*)")
@@ -97,5 +98,5 @@ for start = 1, failing.count, CHUNK_SIZE do
       details[index_in_chunk] or "", failures[index_in_chunk] or "", paused[index_in_chunk] or "")
   end
 end
-local total = math.max(0, shard.size.errors - shard.size.unhandled)
+local total = math.max(0, shard.size.errors - shard.size.unhandled) -- Every group in `unhandled` is in `errors` too.
 return { total, next_cursor, shard.now_ms, table.concat(rows, ROW_SEPARATOR) }

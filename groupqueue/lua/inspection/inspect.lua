@@ -33,6 +33,9 @@
 --   eviction         see read_eviction in eviction/_memory.lua
 -- Invariants: read-only. To bound the cost, a call scans at most 2,000 leases, 2,000 paused or halted groups,
 -- 10,000 groups without a handler, and 100 groups per tier published with arrival "front".
+--
+-- A group's score in its tier's ready set says when it can be claimed. The score is in the past for a waiting group, in
+-- the future for a leased or parked group, and infinite for a held group.
 --@include open_shard
 --@include read
 --@include try_read
@@ -120,7 +123,8 @@ local function add_unleased(rows, tier, entries, leases)
   end
 end
 
--- Return when a tier's longest-waiting group became due, or nil. `due_entries` lists the tier's first due groups.
+-- Return when a tier's longest-waiting group became due, or nil. `due_entries` is {group, score, …} for the
+-- tier's first due groups.
 local function get_oldest_due_ms(tier, due_entries)
   local _, first_score = unpack(due_entries, 1, 2)
   if not first_score then return nil end

@@ -10,6 +10,9 @@
 -- Invariants: read-only. To bound the cost, a call scans about 20,000 errors and stops after 16 MB of messages. It
 -- examines about 100 groups of each kind: timed out, quarantined, largest, leased, and paused, and about 1,000 that
 -- have failed.
+--
+-- `deep` has the last recorded depth of each large group. A label is a message's topic, followed by its task's name if
+-- it is a task.
 --@include open_shard
 --@include try_read
 --@include describe_group
@@ -117,6 +120,7 @@ local function examine_groups_in(hash)
   end
 end
 
+-- Return whether the head's handler has snoozed it since its last failure. Assume not once the byte limit is reached.
 local function is_snoozing(group)
   if redis.call("EXISTS", prefix .. ":snoozed") == 0 or bytes_read > MAX_READ_BYTES then return false end
   local member = get_snooze_member(shard, group, read_head(group))
@@ -132,7 +136,7 @@ end
 -- Return a "failing message" of the reply, given the entry of a group or subgroup in `failures`. Return nil unless its
 -- head first failed at least age_ms ago, and is still being retried.
 local function describe_failing(group, failures)
-  local first_ms = tonumber(string.match(failures, " (%d+)$") or "")
+  local first_ms = tonumber(string.match(failures, " (%d+)$") or "") -- The entry is "<count> <time of the first>".
   if not first_ms or shard.now_ms - first_ms < age_ms then return nil end
   local reported_name = get_parent_group(group) or group
   local own_pause, parent_pause = unpack(redis.call("HMGET", prefix .. ":paused", group, reported_name))

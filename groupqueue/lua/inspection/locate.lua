@@ -17,6 +17,9 @@
 --   group  may be a subgroup; see common/_concurrency.lua
 --   data   only for the source `group`: a waiting message's element, or a scheduled one's `list_scheduled` row
 -- Invariants: read-only. A call stops after 4 MB.
+--
+-- The search functions add what they find to `matches`, charge their reads to `budget`, and set `is_truncated` if they
+-- leave out messages that no later call will search.
 --@include open_shard
 --@include format_int
 --@include try_read
@@ -63,7 +66,7 @@ local function matches_id(element)
 end
 
 -- Report the message at a zero-based index of a group if it matches. `element` only needs to include the id.
-local function check_waiting(group, index, element)
+local function add_if_matching(group, index, element)
   if not matches_id(element) then return end
   local data
   if source == "group" then data = redis.call("LINDEX", prefix .. ":q:" .. group, format_int(index)) or nil end
@@ -79,16 +82,17 @@ end
 
 local function search_head(group)
   groups_scanned = groups_scanned + 1
-  check_waiting(group, 0, read_id_at(group, "0"))
+  add_if_matching(group, 0, read_id_at(group, "0"))
 end
 
 -- Binary-search a group. Ids sort by time, so most lists are sorted. Return the index at which the search ended.
+-- The start of an id sorts just before the whole id, so it is found too. The end of an id only matches by chance.
 local function search_sorted(group)
   groups_scanned = groups_scanned + 1
   local head_id = read_id_at(group, "0")
   local may_follow_head = head_id < id and id <= read_id_at(group, "-1")
   if not may_follow_head then
-    check_waiting(group, 0, head_id)
+    add_if_matching(group, 0, head_id)
     return 0
   end
   local low = 0
@@ -101,7 +105,7 @@ local function search_sorted(group)
       high = middle
     end
   end
-  check_waiting(group, low, read_id_at(group, format_int(low)))
+  add_if_matching(group, low, read_id_at(group, format_int(low)))
   return low
 end
 
@@ -113,7 +117,7 @@ local function search_unsorted(group)
   if shard.read_budget > 0 then headers, is_complete = read_window(shard, group) end
   if not is_complete then is_truncated = true end
   spend(math.max(1, #headers), 0) -- read_window has its own limit on bytes.
-  for position, header in ipairs(headers) do check_waiting(group, position - 1, header) end
+  for position, header in ipairs(headers) do add_if_matching(group, position - 1, header) end
 end
 
 -- Search a group from index `stop` - 1 down to `first`, until a message matches or the budget is spent. Return whether
@@ -125,7 +129,7 @@ local function search_backwards(group, first, stop)
     local elements = redis.call("LRANGE", prefix .. ":q:" .. group, format_int(start), format_int(stop - 1))
     for offset, element in ipairs(elements) do
       spend(1, #element)
-      check_waiting(group, start + offset - 1, element)
+      add_if_matching(group, start + offset - 1, element)
     end
     stop = start
     if #matches > matches_before then return true, stop end
@@ -162,6 +166,7 @@ local function search_whole_group(group, cursor)
   return format_int(unread)
 end
 
+-- Report a scheduled message. A holding message has no `scheduled:data`, because it waits in its group's list.
 local function add_scheduled(scheduled_id, due)
   local data = redis.call("HGET", prefix .. ":scheduled:data", scheduled_id)
   local group
@@ -237,7 +242,8 @@ end
 local next_cursor
 if source == "group" then
   search_scheduled()
-  next_cursor = search_whole_group(get_lease_name(shard, known_group, id), first_cursor)
+  local group_or_subgroup = get_lease_name(shard, known_group, id)
+  next_cursor = search_whole_group(group_or_subgroup, first_cursor)
 elseif source == "moment" then
   next_cursor = search_by_time(first_cursor)
 elseif source == "attempts" then

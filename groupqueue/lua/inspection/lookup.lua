@@ -12,6 +12,9 @@
 --   Each source is {next cursor or "", matches omitted, {row, …}}. The rows are those of `list_scheduled`, those of
 --   `letters`, and history pages that may contain a match.
 -- Invariants: read-only. Dead letters and history are read newest first.
+--
+-- The history is a sorted set of pages. A page is a string with the entries of several finished messages, scored by the
+-- time of its newest entry. This script only selects pages, and the caller decodes them.
 --@include open_shard
 --@include read
 --@include parse_scheduled_group

@@ -24,6 +24,7 @@ reset_read_budget(shard)
 -- Return the status of a message that wasn't found in its group. `is_complete` says whether all of the group was read.
 local function get_missing_status(group, id, is_complete)
   if redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1 then return "waiting" end
+  -- A receipt is "<outcome> <group>". Only watched messages have one, and its outcome is empty until they finish.
   local receipt = try_read("GET", prefix .. ":receipt:" .. id) or ""
   local outcome, receipt_group = string.match(receipt, "^(%a+) (.*)$")
   if receipt_group == group then return outcome end
@@ -42,7 +43,7 @@ end
 
 -- Return {status, last error}.
 local function describe_message(group, id)
-  local name = get_lease_name(shard, group, id)
+  local name = get_lease_name(shard, group, id) -- The message's subgroup if it has one, otherwise its group.
   local position, is_complete = find_in_group(shard, name, id)
   if not position then return { get_missing_status(name, id, is_complete), "" } end
   local last_error = ""

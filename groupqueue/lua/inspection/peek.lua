@@ -6,6 +6,9 @@
 -- ARGV[3] limit   integer  1..500
 -- Reply {depth, {element, …}}
 -- Invariants: read-only.
+--
+-- A subgroup holds one started message of a concurrent group, and `places:<group>` maps each subgroup to its slot
+-- state; see common/_concurrency.lua.
 --@include open_shard
 --@include format_int
 --@include read

@@ -64,7 +64,7 @@ local function scan_held()
   local halted = 0
   for index = 1, #entries, 2 do
     local group = entries[index]
-    local record = entries[index + 1]
+    local record = entries[index + 1] -- "paused <ms> <reason>" or "halted <ms> <reason>".
     if string.sub(record, 1, 6) == "halted" then halted = halted + 1 end
     if limit > 0 and group ~= "" then -- The empty field holds the queue's flags.
       local since_ms = tonumber(string.match(record, "^%a+ (%d+)")) or 0

@@ -16,6 +16,7 @@ local rows = {}
 for index = 1, count do
   local worker = ARGV[2 + index]
   local status_key = shard.prefix .. ":worker:" .. worker
+  -- `worker:<id>:calls` has the report, which core/inspection/running_calls.py decodes.
   local call_count = try_read("HGET", status_key .. ":calls", "count")
   local report
   if not call_count then

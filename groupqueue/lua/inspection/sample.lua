@@ -20,7 +20,7 @@ local shard = open_shard(KEYS[1], { "prio", "deep", "ready:0", "ready:1", "ready
 local prefix = shard.prefix
 local is_large = {} -- The groups that have their own part of the reply.
 local large_messages_by_tier = {} -- The number of messages in those groups.
-local draws = 0
+local draws = 0 -- How often pick_index has been called.
 
 -- Return the index for pick `number`, when picking `count` of `total` items. The items are divided into `count` equal
 -- slices, and each pick comes from a different slice.
@@ -91,6 +91,7 @@ end
 
 local parts = {}
 -- A sample of groups would usually miss the few that hold most of the messages, so sample the largest separately.
+-- `deep` has the last recorded depth of each large group.
 local last_rank = math.floor(size / MESSAGES_PER_LARGE_GROUP)
 local large_groups = redis.call("ZRANGE", prefix .. ":deep", "0", format_int(last_rank), "REV")
 for _, group in ipairs(large_groups) do

@@ -12,6 +12,9 @@
 --   `scheduled` counts messages that are not in the backlog yet, and `halted` those in halted groups.
 --   With labels, each row is only one string: the metrics of those labels.
 -- Invariants: read-only. To bound the cost, a call scans about 10,000 paused or halted groups at most.
+--
+-- Each minute has two hashes: `stats:<minute>` for the counters, and `work:<minute>` for the metrics by label. A label
+-- is a topic, followed by the task's name for a task.
 --@include init_shard
 --@include format_int
 --@include try_read

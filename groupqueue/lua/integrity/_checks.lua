@@ -2,6 +2,16 @@
 --
 -- Each inconsistency is a "fault". core/operations/integrity.py describes the fault codes and their details, and says
 -- which faults are repairable.
+--
+-- A group's `state` has its entries in the shard's keys; see read_group_state in _state.lua. The less obvious are:
+--   due          its ready-set score, as a string
+--   tier         `stored_tier`, if that is valid
+--   left_ms      the PTTL of its lock
+--   holder       the worker that last claimed it, unless that lease was settled
+--   holds_until  when its head is due, if that is a holding message: one that was published with `hold`
+--   doomed       "<count> <id of the failed head>" while its first `count` messages await dead-lettering
+--   width        for a concurrent group, how many messages may be in flight, each in a subgroup
+--   slot         for a subgroup, its slot state: its score in `places:<parent>`
 
 -- Corrupt values are truncated to this length in a fault's detail.
 --@const MAX_FAULT_DETAIL 50
@@ -178,6 +188,7 @@ local function check_group(shard, state)
   if state.is_leased then check_lock(shard, state, add_fault) end
   if state.due then check_score(shard, state, add_fault) end
   check_width(state, add_fault)
+  -- Only a subgroup has a readable slot.
   if state.is_slot_readable and state.slot ~= get_expected_slot(shard, state) then
     add_fault("no-place", state.slot or "none")
   end
@@ -246,6 +257,7 @@ local function read_scheduled_state(shard, id)
     holding_group = redis.call("HGET", prefix .. ":scheduled:held", id),
     dedup_key = redis.call("HGET", prefix .. ":scheduled:dedup", id),
   }
+  -- `presence` is "present", "absent", or "unknown" if the group is too long to search.
   if state.holding_group then state.presence = find_in_window(shard, state.holding_group, id) end
   return state
 end
@@ -339,7 +351,7 @@ local function check_queue(shard)
   local faults, state = check_flags(shard)
   local function add_fault(code, detail) table.insert(faults, new_fault(code, detail)) end
 
-  local last_token = shard.size.fence
+  local last_token = shard.size.fence -- For this key, open_shard stores the value instead of a size.
   if last_token and not is_token(shard, last_token) then
     add_fault("bad-fence", string.sub(last_token, 1, MAX_FAULT_DETAIL))
   end
@@ -376,6 +388,7 @@ local function are_flags_valid(text)
   return #flags > 0 and table.concat(flags, " ") == text
 end
 
+-- The flags are words in the empty field of `paused`, such as "rates wide". Each says that some other data exists.
 local function check_flags(shard)
   local prefix = shard.prefix
   local stop_record = redis.call("HGET", prefix .. ":meta", "stopped")

@@ -1,4 +1,8 @@
 -- Repair the inconsistencies found by the integrity checks.
+--
+-- _checks.lua finds the faults, and read_group_state in _state.lua describes a group's `state`. A subgroup holds one
+-- started message of a concurrent group, and `places:<group>` maps each subgroup to its slot state; see
+-- common/_concurrency.lua.
 
 --@define repair_group
 -- Repair a group, given the result of read_group_state and `has_fault`, the set of its fault codes. Most faults need no
@@ -47,7 +51,7 @@ local function repair_slot(shard, state, tier)
   redis.call("HSETNX", shard.prefix .. ":prio", state.parent, tier)
 end
 
--- Repair or delete malformed pause, halt, rate and dead-lettering records.
+-- Repair or delete malformed pause, halt, rate and dead-lettering records. Keep `state.paused` up to date.
 local function repair_controls(shard, state, has_fault)
   local prefix = shard.prefix
   local group = state.group
@@ -63,6 +67,7 @@ local function repair_controls(shard, state, has_fault)
     set_flag(shard, "rates", redis.call("HLEN", prefix .. ":rates") > 0)
   end
   if has_fault["bad-doom"] then
+    -- The record is "<count> <id of the failed head>": the first `count` messages await dead-lettering.
     local head_id = string.match(state.doomed, "^[1-9]%d* (.*)$")
     if head_id then -- The record is well-formed, but counts more messages than the group has.
       redis.call("HSET", prefix .. ":doomed", group, format_int(state.depth) .. " " .. head_id)
@@ -114,7 +119,8 @@ local function repair_score(shard, state, has_fault, tier)
   else
     due = choose_due_time(shard, state, tier)
   end
-  place_groups(shard, { { state.group, tier, due, state.depth } })
+  local placement = { state.group, tier, due, state.depth }
+  place_groups(shard, { placement }) -- A pause or a holding head takes precedence over `due`.
 end
 
 local function repair_group(shard, state, has_fault)
@@ -183,7 +189,7 @@ end
 -- A message is recorded both as ordinarily scheduled and as holding. It really is holding if its group contains it.
 local function repair_scheduled_twice(shard, state)
   local prefix = shard.prefix
-  if state.presence == "unknown" then return false end
+  if state.presence == "unknown" then return false end -- The group is too long to search.
   if state.presence == "present" then
     redis.call("HDEL", prefix .. ":scheduled:data", state.id)
   else
@@ -196,11 +202,11 @@ end
 local function repair_message(shard, state, code)
   if code == "bad-schedule" then return false end -- The malformed data is the only copy.
   if code == "scheduled-twice" then return repair_scheduled_twice(shard, state) end
-  if code == "never-due" or code == "bad-moment" then
+  if code == "never-due" or code == "bad-moment" then -- The due time is missing or invalid.
     redis.call("ZADD", shard.prefix .. ":scheduled", format_int(shard.now_ms), state.id)
     return true
   end
-  if code == "data-alone" then
+  if code == "data-alone" then -- The data is malformed and has no due time.
     local is_saved = dead_letter_corrupt_data(shard, state)
     if not is_saved then return false end
   end
@@ -224,7 +230,7 @@ local function rewrite_flags(shard, known_flags)
     if has_flag(shard, flag) then table.insert(enabled, flag) end
   end
   shard.flags = ""
-  redis.call("HDEL", shard.prefix .. ":paused", "")
+  redis.call("HDEL", shard.prefix .. ":paused", "") -- This field holds the flags.
   for _, flag in ipairs(enabled) do set_flag(shard, flag, true) end
 end
 
@@ -257,12 +263,12 @@ local function repair_queue(shard, state, fault)
   local code = fault.code
   if code == "wrong-flag" then
     repair_flag(shard, state, fault.detail)
-  elseif code == "bad-pause" then
+  elseif code == "bad-pause" then -- For the queue, this is a malformed stop record.
     redis.call("HSET", prefix .. ":meta", "stopped", format_repaired_record(shard, state.stop_record))
   elseif code == "bad-rate" then
     redis.call("HDEL", prefix .. ":rates", WHOLE_QUEUE)
     set_flag(shard, "rates", redis.call("HLEN", prefix .. ":rates") > 0)
-  elseif code == "bad-fence" then
+  elseif code == "bad-fence" then -- The last fencing token is invalid.
     redis.call("DEL", prefix .. ":fence") -- Tokens continue from the clock.
   elseif code == "bad-counter" then
     for _, counter in ipairs(state.invalid_counters) do redis.call("HDEL", prefix .. ":stats", counter.name) end

@@ -143,6 +143,7 @@ local function read_group_state(shard, group)
     state.is_slot_readable = true
     state.slot = redis.call("ZSCORE", prefix .. ":places:" .. state.parent, group) or nil
   end
+  -- `tat:<group>` is the rate limiter's state. A subgroup shares its parent's limit.
   state.is_rate_limited = redis.call("EXISTS", prefix .. ":tat:" .. (state.parent or group)) == 1
   return state
 end
@@ -192,11 +193,12 @@ local function count_messages(shard)
 end
 
 --@define get_expected_slot
--- Return the slot state that a subgroup should have in `places:<group>`; see offer_slot.
+-- Return the slot state that a subgroup should have in `places:<group>`: SLOT_IN_FLIGHT if it occupies one of its
+-- concurrent group's slots, SLOT_WAITING if it waits for one, SLOT_HALTED, or else SLOT_NONE.
 --@include get_paused_topic
 --@include is_in_quarantine
 local SLOT_TOLERANCE_MS = 1000
-local SLOT_WAIT_MS = 60000 -- See acquire_slot.
+local SLOT_WAIT_MS = 60000 -- How long acquire_slot parks a subgroup that finds no free slot.
 
 -- Return whether an unleased subgroup has a reason to hold a slot or to wait for one. A backoff is no such reason.
 local function may_need_slot(shard, state)
@@ -238,6 +240,7 @@ end
 -- comes from classify_key.
 --@include try_read
 -- By family, or by name for a key without a family. A value must match one of the patterns.
+-- The table of keys in README.md says what the values mean.
 local VALUE_FORMATS = {
   batch = { max_length = 40, patterns = { "^[1-9]%d* %d+$", "^%-[1-9]%d*$" } },
   blame = { max_length = 128, patterns = { "^.* %d+ %S+$" } },

@@ -48,6 +48,7 @@ local function check_list(group)
   return faults
 end
 
+-- Check that a dead letter isn't dated in the future, is well-formed, and isn't also still in its group.
 local function check_dead_letter(entry_id)
   local entry = read_dead_letters(shard, entry_id, entry_id, 1)[1]
   if not entry then return {} end -- Redriven or deleted since the scan.

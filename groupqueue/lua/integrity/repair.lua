@@ -52,7 +52,8 @@ function repairers.message(id)
   local faults, state = find_faults(shard, "message", id)
   local repaired = {}
   for _, fault in ipairs(faults) do
-    if repair_message(shard, state, fault.code) then table.insert(repaired, fault) end
+    local is_repaired = repair_message(shard, state, fault.code)
+    if is_repaired then table.insert(repaired, fault) end
   end
   return repaired
 end
@@ -61,7 +62,8 @@ function repairers.queue(name)
   local faults, state = find_faults(shard, kind, name)
   local repaired = {}
   for _, fault in ipairs(faults) do
-    if repair_queue(shard, state, fault) then table.insert(repaired, fault) end
+    local is_repaired = repair_queue(shard, state, fault)
+    if is_repaired then table.insert(repaired, fault) end
   end
   return repaired
 end
@@ -86,6 +88,7 @@ function repairers.worker(worker)
   return faults
 end
 
+-- `places:<group>` lists a concurrent group's subgroups. find_faults only returns a state for an empty subgroup.
 function repairers.places(member)
   local faults, subgroup_state = find_faults(shard, "places:" .. slots_group, member)
   if subgroup_state then

@@ -66,6 +66,7 @@ local function check_key(key)
   local actual_type = redis.call("TYPE", key).ok
   if actual_type == "none" then return end
   local name = string.sub(key, #prefix + 2)
+  -- For `lock:<group>`, for example, `expected` has the type "string" and the family "lock". The suffix is the group.
   local expected, suffix = classify_key(name)
   if not expected then
     add_fault(name, "unknown-key", actual_type)

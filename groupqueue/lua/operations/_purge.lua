@@ -16,7 +16,7 @@ local function get_purge_cutoff(shard, group)
   local list = prefix .. ":q:" .. group
   local subgroups_checksum = 0
   for _, subgroup in ipairs(get_subgroups(shard, group)) do
-    local id = string.sub(subgroup, -ID_LENGTH)
+    local id = string.sub(subgroup, -ID_LENGTH) -- A subgroup's name ends in its message's id.
     subgroups_checksum = subgroups_checksum + checksum_id(id)
   end
   local counters = try_read("HMGET", prefix .. ":stats", "redriven") or {}
@@ -32,7 +32,7 @@ local function get_purge_cutoff(shard, group)
 end
 
 --@define format_purge_cutoff
--- Encode the result of get_purge_cutoff for the caller.
+-- Encode the result of get_purge_cutoff for the caller, as five numbers separated by colons.
 --@include format_int
 local function format_purge_cutoff(cutoff)
   return table.concat({

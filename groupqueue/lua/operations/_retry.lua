@@ -21,16 +21,17 @@ local function get_front_score(shard, ready_key)
 end
 
 local function retry_head(shard, group)
-  watch_head(shard, group)
+  watch_head(shard, group) -- Create a receipt, so that `message_status` can report the outcome.
   local ready_key = shard.prefix .. ":ready:" .. get_tier(shard, group)
-  local was_held = delete_pause(shard, group)
-  if was_held then
+  local deleted_record = delete_pause(shard, group) -- The halt or pause, if there was one.
+  if deleted_record then
     clear_head_state(shard, { group })
     offer_all_slots(shard, group)
   end
   local parent = get_parent_group(group)
   -- A subgroup requests a slot when it is next claimed.
   if parent then redis.call("ZADD", shard.prefix .. ":places:" .. parent, "XX", SLOT_NONE, group) end
+  -- A head that was published with `hold` still waits for its due time.
   local due = apply_hold(shard, group, get_front_score(shard, ready_key))
   redis.call("ZADD", ready_key, "XX", due, group)
 end

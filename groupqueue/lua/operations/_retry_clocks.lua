@@ -18,7 +18,7 @@ end
 --@define read_failures
 -- Return a head's `failures` entry, followed by its `outages` entry if it has one, or "0" if it hasn't failed. Each
 -- entry is "<count> <time of the first>". A time before the head's last resume is replaced with the time of that
--- resume, both in the result and in Redis.
+-- resume, both in the result and in Redis. `outages` only counts the failures that were transient errors.
 --@include format_int
 --@include try_read
 --@include get_parent_group

@@ -48,6 +48,7 @@ end
 
 --@define get_paused_topic
 -- Return the topic whose pause has parked a group, given its entry in `unhandled`, or nil if it lacks a handler.
+-- The entry is "<ms> <topic>", followed by "\npaused <topic>" if the reason is a pause.
 local function get_paused_topic(entry)
   return string.match(entry, "\npaused (.*)$")
 end

@@ -18,6 +18,7 @@ local digest = ARGV[4]
 local shard = open_shard(KEYS[1], { "log" })
 
 -- Return whether an entry names the target, or is a bulk action whose `groups` may include it.
+-- `groups` has a digest of each affected group's name, or is "*" if there were too many groups.
 local function has_target(fields)
   for name, value in each_pair(fields) do
     if name == "target" and value == target then return true end

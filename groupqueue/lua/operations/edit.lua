@@ -19,6 +19,8 @@
 --@include record_call
 --@include watch_group
 --@include record_changes
+local ONLY_CALL = "1" -- The sequence number for detecting retries. This operation has just one call.
+
 local group = ARGV[1]
 local id = ARGV[2]
 local old_body = ARGV[3]
@@ -26,8 +28,8 @@ local new_body = ARGV[4]
 local operation = ARGV[5]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-if is_repeated(shard, operation, "1") then return { "repeated" } end
-local name = get_lease_name(shard, group, id)
+if is_repeated(shard, operation, ONLY_CALL) then return { "repeated" } end
+local name = get_lease_name(shard, group, id) -- The message's subgroup if it has one, otherwise its group.
 local is_subgroup = name ~= group
 -- retry_head updates a subgroup's slot, so check the type of that key before the first write.
 if is_subgroup then read("ZCARD", shard.prefix .. ":places:" .. group) end
@@ -42,7 +44,7 @@ redis.call("LPOP", list) -- LSET would need another ACL permission.
 redis.call("LPUSH", list, string.sub(head, 1, HEADER_LENGTH) .. new_body)
 record_changes(shard, CHANGE_EDITED, { id }, new_body) -- A durable queue must edit its kept row too.
 retry_head(shard, name)
-watch_group(shard, group)
-record_call(shard, operation, "1")
+watch_group(shard, group) -- Create receipts, so that `message_status` can report the outcomes.
+record_call(shard, operation, ONLY_CALL)
 wake_worker(shard)
 return { "ok" }

@@ -28,5 +28,6 @@ if job_id == "" then
   local ids = redis.call("ZRANGE", prefix .. ":jobs", "0", "99") -- `submit_job` keeps at most 100 jobs.
   return { "0", read_jobs(ids), {} }
 end
+-- `followed:<job>` maps the id of each message that the job has resumed or redriven to its group.
 local next_cursor, messages = unpack(read("HSCAN", prefix .. ":followed:" .. job_id, cursor, "COUNT", "500"))
 return { next_cursor, read_jobs({ job_id }), messages }

@@ -8,11 +8,12 @@
 --@include open_shard
 --@include is_repeated
 --@include record_call
+local ONLY_CALL = "1" -- The sequence number for detecting retries. This operation has just one call.
 local MAX_LOG_ENTRIES = "5000"
 
 local operation = ARGV[1]
 local shard = open_shard(KEYS[1], { "log" })
-if is_repeated(shard, operation, "1") then return { "repeated" } end
+if is_repeated(shard, operation, ONLY_CALL) then return { "repeated" } end
 redis.call("XADD", shard.prefix .. ":log", "MAXLEN", "~", MAX_LOG_ENTRIES, "*", unpack(ARGV, 2))
-record_call(shard, operation, "1")
+record_call(shard, operation, ONLY_CALL)
 return { "ok" }

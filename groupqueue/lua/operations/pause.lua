@@ -13,18 +13,21 @@
 --@include is_repeated
 --@include record_call
 --@include record_control
+local ONLY_CALL = "1" -- The sequence number for detecting retries. This operation has just one call.
+
 local group = ARGV[1]
 local reason = ARGV[2]
 local operation = ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "paused",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
-if is_repeated(shard, operation, "1") then return { "repeated" } end
+if is_repeated(shard, operation, ONLY_CALL) then return { "repeated" } end
 if redis.call("HEXISTS", prefix .. ":paused", group) == 1 then return { "already" } end
 redis.call("HSET", prefix .. ":paused", group, "paused " .. format_int(shard.now_ms) .. " " .. reason)
 redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, group), "XX", "+inf", group)
+-- Delete the record of any earlier resume, which could keep a durable queue from restoring this pause after a loss.
 local is_removed = false
 record_control(shard, CONTROL_PAUSE .. group, is_removed)
-if shard.move then mark_for_migration(shard, group) end
-record_call(shard, operation, "1")
+if shard.move then mark_for_migration(shard, group) end -- During resharding, the pause must move with its group.
+record_call(shard, operation, ONLY_CALL)
 return { "ok" }

@@ -7,6 +7,10 @@
 -- Invariants: lists are deleted with UNLINK, which does not block the server. Settling a purged message
 -- returns "stale". Pauses are kept. A call scans 1,000 holding messages across all groups; any other records are
 -- removed when they are due. It deletes at most 1,000 subgroups, so the caller repeats it for more.
+--
+-- A holding message was published with `hold`: it waits in its group's list, and blocks the group until it is due. A
+-- subgroup holds one started message of a concurrent group, and `places:<group>` maps each subgroup to its slot state;
+-- see common/_concurrency.lua.
 --@include open_shard
 --@include read
 --@include increment_stat

@@ -44,13 +44,15 @@ local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "h
 local prefix = shard.prefix
 local list = prefix .. ":q:" .. group
 if is_repeated(shard, operation, "1") then
-  -- The first call stored its reply as its sequence number; see the end of this script.
+  -- The first call stored its reply, which is at least 1, as its sequence number; see the end of this script.
   return { redis.call("GET", prefix .. ":publisher:" .. operation) }
 end
 local current = get_purge_cutoff(shard, group) -- The same fields as `cutoff`, but as they are now.
+-- Resharding since the cutoff may have moved the group here, and the redrive counts of two shards can't be compared.
 if not cutoff or cutoff.layout_version ~= current.layout_version then return { 0 } end
 
 -- Return how many messages of the list are covered, or nil if that is unknown.
+-- `depth` is the length of the list, and `last_checksum` identifies its last message; see _purge.lua.
 local function count_covered()
   if cutoff.depth == 0 then
     -- The cutoff only covers subgroups. If they have changed, one of them may hold a later message.
@@ -81,7 +83,7 @@ local function read_first_ids(count)
   return ids
 end
 
--- `names` are message ids or subgroups, whose names end in an id.
+-- Return whether any of the messages has been redriven. `names` are ids or subgroups, whose names end in an id.
 local function any_redriven(names)
   for _, name in ipairs(names) do
     if redis.call("EXISTS", prefix .. ":redriven:" .. string.sub(name, -ID_LENGTH)) == 1 then return true end
@@ -92,7 +94,8 @@ end
 -- Return whether a redrive since the cutoff may have put a message among the messages that would be deleted.
 local function may_include_redriven(covered, ids, subgroups)
   -- During resharding, equal counts prove nothing, because the cutoff may have been read from another shard.
-  if current.redriven == cutoff.redriven and not shard.move then return false end
+  local has_same_redrive_count = current.redriven == cutoff.redriven
+  if has_same_redrive_count and not shard.move then return false end
   if #ids < covered then return true end -- There are too many messages to check.
   return any_redriven(ids) or any_redriven(subgroups)
 end
@@ -125,14 +128,22 @@ end
 local function delete_covered(covered, ids)
   local tier = get_tier(shard, group)
   trim_list(covered)
+  -- A message that was published with `hold` is in the list, but also has scheduling records.
   if shard.size.holding > 0 then delete_scheduled(shard, ids) end
+
+  -- The lease, crash evidence, counters and halt all belonged to the deleted head.
   redis.call("DEL", prefix .. ":lock:" .. group, prefix .. ":batch:" .. group, prefix .. ":blame:" .. group)
   redis.call("HDEL", prefix .. ":holders", group)
   clear_head_state(shard, { group })
   clear_halt(shard, group)
+  -- If the group is being dead-lettered, `doomed` counts its first messages that have yet to be moved. Subtract the
+  -- deleted messages, so that later messages aren't dead-lettered in their place.
   reduce_or_clear_doom(shard, group, covered)
+
+  local due = format_score(shard.now)
   local remaining = current.depth - covered
-  place_groups(shard, { { group, tier, format_score(shard.now), remaining } })
+  local placement = { group, tier, due, remaining }
+  place_groups(shard, { placement }) -- If no messages remain, this removes the group from its ready set.
   increment(prefix .. ":backlog", tier, format_int(-covered))
 end
 

@@ -10,6 +10,9 @@
 -- Invariants: the rate applies from the next claim, whatever the group's state. Setting the same rate again
 -- does not reset its usage. Groups deferred by the previous rate become due now. A call scans about 500
 -- subgroups.
+--
+-- `tat:<group>` is the rate limiter's state, which includes when it allows the next message. A claim before that time
+-- defers the group, by making that time its ready-set score.
 --@include open_shard
 --@lazy mark_for_migration
 --@include format_score
@@ -34,16 +37,18 @@ local shard = open_shard(KEYS[1], { "prio", "paused", "rates", "scheduled", "rea
 local prefix = shard.prefix
 
 local function store_rate()
-  if shard.move then mark_for_migration(shard, group) end
+  if shard.move then mark_for_migration(shard, group) end -- During resharding, the rate must move with its group.
   if rate == "" then
     redis.call("HDEL", prefix .. ":rates", group)
   else
     redis.call("HSET", prefix .. ":rates", group, rate)
   end
+  -- Record a removal, so that a durable queue doesn't take the override for lost and restore it.
   local is_removed = rate == ""
   record_control(shard, CONTROL_RATE .. group, is_removed)
   set_flag(shard, "rates", redis.call("HLEN", prefix .. ":rates") > 0)
-  redis.pcall("HSET", prefix .. ":meta", "rated", format_int(shard.now_ms)) -- See apply_controls.
+  -- This time keeps a durable queue from replacing the rate with an older copy; see restore_after_loss.
+  redis.pcall("HSET", prefix .. ":meta", "rated", format_int(shard.now_ms))
 end
 
 -- Make a group or subgroup due if the previous rate deferred it. Its score then equals the time of that deferral to
@@ -60,6 +65,7 @@ end
 local function cancel_deferrals(deferred_until_us)
   cancel_deferral(group, deferred_until_us)
   local slots_key = prefix .. ":places:" .. group
+  -- Only concurrent ("wide") groups have subgroups. try_read is false if the key has the wrong type.
   if not has_flag(shard, "wide") or not try_read("ZCARD", slots_key) then return "0" end
   local next_cursor, slots = unpack(redis.call("ZSCAN", slots_key, cursor, "COUNT", "500"))
   for member in each_pair(slots) do
@@ -76,7 +82,8 @@ local function start_change()
   redis.call("DEL", prefix .. ":tat:" .. group) -- The new rate starts with a full burst.
   local next_cursor = "0"
   if deferred_until_us then next_cursor = cancel_deferrals(deferred_until_us) end
-  -- With `tat` deleted, continue_change needs a copy of the time. It takes the place of a sequence number.
+  -- With `tat` deleted, continue_change needs a copy of the time. record_call stores it in
+  -- `publisher:<operation>`, in place of a sequence number.
   if next_cursor ~= "0" then record_call(shard, operation, format_int(deferred_until_us)) end
   wake_worker(shard)
   return next_cursor
@@ -92,5 +99,11 @@ local function continue_change()
 end
 
 local previous = redis.call("HGET", prefix .. ":rates", group) or ""
-if cursor == "0" and previous ~= rate then return { previous, start_change() } end
-return { previous, continue_change() }
+local is_new_change = cursor == "0" and previous ~= rate
+local next_cursor
+if is_new_change then
+  next_cursor = start_change()
+else
+  next_cursor = continue_change()
+end
+return { previous, next_cursor }

@@ -18,6 +18,8 @@
 --@include is_repeated
 --@include record_call
 --@include watch_group
+local ONLY_CALL = "1" -- The sequence number for detecting retries. This operation has just one call.
+
 local group = ARGV[1]
 local expected_token = ARGV[2]
 local max_token = tonumber(ARGV[3]) or math.huge
@@ -25,7 +27,7 @@ local operation = ARGV[4]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "holders", "paused", "scheduled",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
-if is_repeated(shard, operation, "1") then return { "repeated" } end
+if is_repeated(shard, operation, ONLY_CALL) then return { "repeated" } end
 
 local function should_release(token)
   if expected_token ~= "" and token ~= expected_token then return false end
@@ -33,23 +35,24 @@ local function should_release(token)
   return not is_too_new
 end
 
+-- The started messages of a concurrent group are leased separately, each in a subgroup.
 local names = get_subgroups(shard, group, SLOT_IN_FLIGHT)
 table.insert(names, 1, group)
 -- Just before now, so that a released subgroup precedes the messages of its group that haven't started.
 local due = format_score(shard.now - ONE_MICROSECOND)
-local rows = {}
+local placements = {} -- Where each released group returns to the ready sets; see place_groups.
 local released_token
 for _, name in ipairs(names) do
   local token = read("GET", prefix .. ":lock:" .. name)
   if token and should_release(token) then
     local depth = read("LLEN", prefix .. ":q:" .. name)
-    table.insert(rows, { name, get_tier(shard, name), due, depth })
+    table.insert(placements, { name, get_tier(shard, name), due, depth })
     released_token = token
   end
 end
-if #rows == 0 then return { "not leased" } end
-release_leases(shard, rows)
-watch_group(shard, group)
-record_call(shard, operation, "1")
+if #placements == 0 then return { "not leased" } end
+release_leases(shard, placements)
+watch_group(shard, group) -- Create receipts, so that `message_status` can report the outcomes.
+record_call(shard, operation, ONLY_CALL)
 wake_worker(shard)
 return { "ok", released_token }

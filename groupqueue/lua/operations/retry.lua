@@ -7,6 +7,9 @@
 -- Reply {"ok"} | {"not retryable"} | {"repeated"}
 -- Invariants: leases, holds and rate limits are respected, and so is the pause of a group that is not halted.
 -- Up to 1,000 subgroups are retried with their parent, halted ones first.
+--
+-- A group is parked if it is unleased and its ready-set score is in the future. A holding message was published with
+-- `hold`: it waits in its group's list, and blocks the group until it is due.
 --@include open_shard
 --@include read
 --@include try_read
@@ -21,6 +24,7 @@
 --@include is_repeated
 --@include record_call
 --@include watch_group
+local ONLY_CALL = "1" -- The sequence number for detecting retries. This operation has just one call.
 local MAX_RETRIED = 1000
 
 local group = ARGV[1]
@@ -29,10 +33,9 @@ local failed_ms = tonumber(ARGV[3])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
-if is_repeated(shard, operation, "1") then return { "repeated" } end
-if redis.call("HEXISTS", prefix .. ":paused", group) == 1 and not is_halted_group(shard, group) then
-  return { "not retryable" }
-end
+if is_repeated(shard, operation, ONLY_CALL) then return { "repeated" } end
+local is_paused_or_halted = redis.call("HEXISTS", prefix .. ":paused", group) == 1
+if is_paused_or_halted and not is_halted_group(shard, group) then return { "not retryable" } end
 local next_allowed_us = tonumber(get_next_allowed_us(shard, group))
 
 -- Return whether a group or subgroup is halted, failing or parked, and isn't waiting for a lease, hold or rate limit.
@@ -43,6 +46,7 @@ local function is_retryable(name)
   local due_ms = tonumber(redis.call("ZSCORE", prefix .. ":ready:" .. get_tier(shard, name), name) or "")
   if not due_ms or is_holding(shard, head) then return false end
   local is_parked = due_ms > shard.now
+  -- A rate limit parks a group until exactly the time at which it allows the next message.
   local due_us = math.floor(due_ms * 1000 + 0.5)
   local is_rate_limited = is_parked and due_us == next_allowed_us
   if is_rate_limited then return false end
@@ -71,14 +75,15 @@ end
 if not failed_ms then
   add_retryable({ group })
   add_retryable(get_subgroups(shard, group, SLOT_HALTED))
-  add_retryable(get_subgroups(shard, group, SLOT_NONE))
+  add_retryable(get_subgroups(shard, group, SLOT_NONE)) -- These include the subgroups in a backoff.
 elseif is_backing_off() then
   add_retryable({ group })
 end
-watch_group(shard, group) -- Even if a worker has just started the retry, the caller may follow its outcome.
+-- Create receipts for `message_status` even if nothing is retryable: a worker may have just started the retry.
+watch_group(shard, group)
 if #names == 0 then return { "not retryable" } end
 -- In reverse, because each name goes ahead of the names that were retried before it.
 for index = #names, 1, -1 do retry_head(shard, names[index]) end
-record_call(shard, operation, "1")
+record_call(shard, operation, ONLY_CALL)
 wake_worker(shard)
 return { "ok" }

@@ -26,6 +26,7 @@ local prefix = shard.prefix
 local exists = false -- Whether this call has found the group or any of its subgroups.
 local has_moved = false -- Whether any of them was in another tier.
 
+-- Move a group or subgroup and its backlog count to `tier`. Update `exists` and `has_moved`.
 local function move(name)
   local depth = try_read("LLEN", prefix .. ":q:" .. name) or 0
   -- A concurrent group has a tier even if its list is empty, while it has messages in subgroups.
@@ -47,6 +48,7 @@ end
 -- Move a page of the group's subgroups. Return the next cursor.
 local function move_subgroups()
   local slots_key = prefix .. ":places:" .. group
+  -- Only concurrent ("wide") groups have subgroups. try_read is false if the key has the wrong type.
   if not has_flag(shard, "wide") or not try_read("ZCARD", slots_key) then return "0" end
   local next_cursor, slots = unpack(redis.call("ZSCAN", slots_key, cursor, "COUNT", "500"))
   for member in each_pair(slots) do

@@ -12,7 +12,7 @@
 --@include format_int
 --@include read
 local MAX_JOBS = 100
-local JOB_TTL_SECONDS = "2592000"
+local JOB_TTL_SECONDS = "2592000" -- 30 days.
 
 local id = ARGV[1]
 local request = ARGV[2]

@@ -14,7 +14,7 @@
 --@include read
 --@include is_job_claimed
 local FINAL_STATES = { stopped = true, done = true, failed = true }
-local FOLLOWED_TTL_SECONDS = "2592000"
+local FOLLOWED_TTL_SECONDS = "2592000" -- 30 days.
 local FIRST_MESSAGE_OFFSET = 6
 
 local id = ARGV[1]
@@ -25,6 +25,7 @@ local error_text = ARGV[5]
 local shard = open_shard(KEYS[1], { "jobs", "workers" })
 local prefix = shard.prefix
 local job_key = prefix .. ":job:" .. id
+-- Message id → group, for the messages that the job has resumed or redriven. `jobs` reads them back.
 local followed_key = prefix .. ":followed:" .. id
 read("HLEN", followed_key) -- Check the type before the first write.
 local stored_state, holder = unpack(read("HMGET", job_key, "state", "worker"))
@@ -35,6 +36,7 @@ end
 
 local is_worker = worker ~= ""
 local is_holder = worker == holder
+-- A worker can only take over a job whose holder is no longer registered. An operator doesn't need to hold the job.
 if is_worker and not is_holder and is_job_claimed(shard, id) then return { "taken" } end
 local has_ended = FINAL_STATES[stored_state]
 -- After an operator has stopped the job, its worker may still report the progress that it made before it noticed.
@@ -46,7 +48,7 @@ if is_worker then redis.call("HSET", job_key, "worker", worker) end
 if state ~= "" then redis.call("HSET", job_key, "state", state) end
 if FINAL_STATES[state] then
   redis.call("HSET", job_key, "ended", format_int(shard.now_ms))
-  redis.call("ZADD", prefix .. ":jobs", format_int(shard.now_ms), id)
+  redis.call("ZADD", prefix .. ":jobs", format_int(shard.now_ms), id) -- With an end time, `submit_job` may evict it.
   redis.call("DEL", followed_key)
 elseif #ARGV >= FIRST_MESSAGE_OFFSET then
   redis.call("HSET", followed_key, unpack(ARGV, FIRST_MESSAGE_OFFSET))

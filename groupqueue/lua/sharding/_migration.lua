@@ -43,7 +43,7 @@ local function mark_for_migration(shard, group, related, order)
   local target = hash_group(group) % shard.move.shards
   if target == shard.number then return end
   local leaving_key = shard.prefix .. ":leaving"
-  if shard.move.is_listing then redis.call("ZADD", leaving_key, format_int(target), group) end
+  if shard.move.is_listing then redis.call("ZADD", leaving_key, format_int(target), group) end -- Not sealed yet.
   if related and redis.call("ZSCORE", leaving_key, group) then
     redis.call("ZADD", shard.prefix .. ":belongings:" .. group, order or "-1", related)
   end
@@ -92,7 +92,7 @@ end
 -- Return the shard's last fencing token, or "0" if it has no valid token. The caller must name `fence` in open_shard.
 --@include is_token
 local function get_last_token(shard)
-  local token = shard.size.fence
+  local token = shard.size.fence -- For this key, open_shard stores the value instead of a size.
   if token and is_token(shard, token) then return token end
   return "0"
 end

@@ -2,6 +2,10 @@
 --
 -- sharding/pack.lua defines `batch`. Each batch.add(kind, …) appends a row, which the target shard passes to
 -- unpackers[kind] in sharding/_unpacking.lua. A row's values are the parameters of that function.
+--
+-- A durable queue keeps a database row for each message, and the shard lists their ids in `kept:<database>`. pack_kept
+-- moves such an id, and does nothing in other queues. `relayed:<database>` has the ids of the outbox messages that the
+-- shard has stored. An id's score is negative until its outbox row is deleted.
 
 --@define pack_group
 -- Pack as much of a group as fits in the migration batch. Return whether the group is fully packed.
@@ -37,9 +41,9 @@ local function pack_group_state(shard, batch, name)
     end
   end
   redis.call("HDEL", shard.prefix .. ":holders", name) -- Left by an expired lease.
-  pack_related(shard, batch, "key", "batch:" .. name)
-  pack_related(shard, batch, "key", "blame:" .. name)
-  pack_related(shard, batch, "key", "tat:" .. name)
+  pack_related(shard, batch, "key", "batch:" .. name) -- How many messages must be leased individually.
+  pack_related(shard, batch, "key", "blame:" .. name) -- Evidence about the head's crashes.
+  pack_related(shard, batch, "key", "tat:" .. name) -- The rate limiter's state.
 end
 
 -- Return the ready-set score that a group or subgroup should get in the target shard.
@@ -57,9 +61,10 @@ end
 local function pack_head(shard, batch, list)
   local element = redis.call("LPOP", list)
   local id = string.sub(element, 1, ID_LENGTH)
-  pack_kept(shard, batch, id)
+  pack_kept(shard, batch, id) -- First, because unpackers.message may need to know whether the message is kept.
   batch.add("message", element)
-  pack_related(shard, batch, "key", "redriven:" .. id)
+  pack_related(shard, batch, "key", "redriven:" .. id) -- The message's redrive count.
+  -- A message that was published with `hold` is in the list, but also has scheduling records.
   if shard.size.holding > 0 then pack_related(shard, batch, "scheduled", id, "scheduled:held") end
 end
 
@@ -70,6 +75,8 @@ local function pack_list(shard, batch, name)
   local depth = read("LLEN", list)
   local tier = get_tier(shard, name)
   local head = redis.call("LINDEX", list, "0") or ""
+  -- If the head has been snoozed, take_snooze deletes its entry in `snoozed`. The entry's name includes the failure
+  -- count, so this must precede pack_group_state, which removes that count.
   local snoozed_ms, snooze_member = take_snooze(shard, name, head)
   if snoozed_ms then batch.add("snooze", snooze_member, snoozed_ms) end
   pack_group_state(shard, batch, name)
@@ -107,7 +114,7 @@ end
 
 local function pack_group(shard, batch, group)
   local function pack_item(member)
-    local kind, name = string.match(member, "^(%a+) (.*)$")
+    local kind, name = string.match(member, "^(%a+) (.*)$") -- Such as "key result:<id>".
     pack_related(shard, batch, kind, name)
   end
 
@@ -167,7 +174,8 @@ end
 
 -- Move a key, given its name without the prefix.
 function packers.key(shard, batch, name)
-  if packers.copy(shard, batch, name) then redis.call("DEL", shard.prefix .. ":" .. name) end
+  local is_copied = packers.copy(shard, batch, name)
+  if is_copied then redis.call("DEL", shard.prefix .. ":" .. name) end
 end
 
 -- Copy the record that an outbox message has been stored, so that the target doesn't store the message again.
@@ -203,7 +211,7 @@ function packers.dead(shard, batch, padded_id)
   end
   local element = get_entry_elements({ entry })[1]
   pack_kept(shard, batch, string.sub(element, 1, ID_LENGTH))
-  batch.add("dead", "", unpack(fields))
+  batch.add("dead", "", unpack(fields)) -- Every row has a name, but a dead letter needs none.
   redis.call("XDEL", shard.prefix .. ":dead", entry_id)
 end
 
@@ -217,7 +225,7 @@ function packers.scheduled(shard, batch, id, hash)
   local due = redis.call("ZSCORE", prefix .. ":scheduled", id) or "0"
   local dedup_key = redis.call("HGET", prefix .. ":scheduled:dedup", id) or ""
   batch.add("scheduled", id, due, hash, stored, dedup_key)
-  table.insert(batch.ids, id)
+  table.insert(batch.ids, id) -- Calls about this message are rejected while it is in transit.
   delete_scheduled(shard, { id })
 end
 

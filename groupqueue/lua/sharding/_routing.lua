@@ -29,9 +29,11 @@ local function check_route(shard)
   check_layout(shard, read("GET", shard.prefix .. ":layout"))
   if KEYS[4] then
     local marker, step = string.match(KEYS[4], "#(%x+) (%d+)$")
-    advance_marker(shard, marker, tonumber(step)) -- If an earlier step was lost, the next step reports that.
+    -- Store the step's number, which lets the caller detect a loss of data between its calls. If an earlier step was
+    -- lost, nothing is stored, and the next step reports that.
+    advance_marker(shard, marker, tonumber(step))
   end
-  if not shard.move then return end
+  if not shard.move then return end -- check_layout only sets this during resharding.
   local sign, group = string.match(KEYS[3], "^:(.)(.*)$", #shard.prefix + 1)
   if group == "" then return end
   local location = locate_group(shard, group)
@@ -48,7 +50,7 @@ end
 --@lazy check_message_routes
 local function check_publish_route(shard, layout)
   check_layout(shard, layout)
-  if not shard.move then return end
+  if not shard.move then return end -- check_layout only sets this during resharding.
   local messages = {}
   local group
   -- After its four fixed arguments, `publish` has a group, an id and a body for each message.
@@ -102,6 +104,7 @@ local function check_message_routes(shard, messages, database, is_durable)
   if #migrated_ids > 0 or must_wait then
     reject_call(shard, "MESSAGESMOVE", table.concat(migrated_ids, " "), "these messages are migrating to other shards")
   end
+  -- The dedup key and the outbox's `relayed` record must follow the group, so that its new shard detects duplicates.
   for _, route in ipairs(routes) do
     if route.dedup_name then
       mark_for_migration(shard, route.group, "copy " .. route.dedup_name)
@@ -125,7 +128,7 @@ local function find_group_of_id(prefix, id)
   if data then return parse_scheduled_group(data) end
   local holding_group = redis.call("HGET", prefix .. ":scheduled:held", id)
   if holding_group then return holding_group end
-  local task_group = try_read("LINDEX", prefix .. ":result:" .. id, "0")
+  local task_group = try_read("LINDEX", prefix .. ":result:" .. id, "0") -- A task's record starts with its group.
   return task_group or id
 end
 
@@ -212,6 +215,7 @@ local MAX_CLOSED_MS = 2000 -- Longer than `pack` ever closes a group for.
 
 -- Return whether an earlier primary may have handed a group over, and sent its publishers to the new shard.
 local function may_have_left(prefix, group)
+  -- Before `pack` hands a fully copied ("drained") group over, it stores its primary's id in this field.
   local drained_by = redis.call("HGET", prefix .. ":move", "drained " .. group)
   if not survived_failover(drained_by) then return false end
   -- If the group has received more data since it was drained, it can't have been handed over.

@@ -1,4 +1,7 @@
 -- Apply the rows of a migration batch on its target shard. sharding/_migration.lua describes the protocol.
+--
+-- A durable queue keeps a database row for each message, and the shard lists their ids in `kept:<database>`. A holding
+-- message was published with `hold`: it waits in its group's list, and blocks the group until it is due.
 
 --@define unpack_row
 -- Apply one row by passing its values to unpackers[kind]. The rows of a batch share this state:
@@ -19,7 +22,7 @@
 --@include record_dead_letter
 local unpackers = {}
 
--- Store the id of a durable queue's message.
+-- Store the id of a durable queue's message. `state` is "finished", or "" if the message follows.
 function unpackers.kept(shard, database, id, group, state)
   unpack_kept(shard, database, id, group, state)
 end
@@ -36,7 +39,7 @@ end
 -- Make this shard's future fencing tokens greater than `token`, the last token of the source.
 function unpackers.token(shard, token)
   local token_us = tonumber(token)
-  local own_token_us = tonumber(shard.size.fence) or 0
+  local own_token_us = tonumber(shard.size.fence) or 0 -- For this key, open_shard stores the value instead of a size.
   -- New tokens already follow both the clock and the shard's own last token.
   if token_us <= math.max(shard.now_us, own_token_us) then return end
   shard.size.fence = token
@@ -69,6 +72,7 @@ function unpackers.group(shard, group, tier, due, packed_at)
   shard.arriving = { group = group, tier = get_tier(shard, group), due = format_score(due_ms) }
 end
 
+-- Append a message to the group of the last "group" row.
 function unpackers.message(shard, element)
   local group = shard.arriving.group
   -- After a lost batch, this message could overtake earlier messages of its group. If the database keeps the message,
@@ -121,7 +125,8 @@ local function has_later_tick(key, arriving_fields)
   return stored_tick_ms > arriving_tick_ms
 end
 
--- Add a link or a merged task to `links`, so that expire_links finds it. The source's `links` doesn't migrate.
+-- A task that will never run has a `link` to the task that runs in its place, and a task that has superseded others is
+-- `merged`. Add either kind to `links`, so that expire_links finds it. The source's `links` doesn't migrate.
 local function list_if_linked(shard, id)
   local link, is_merged = unpack(redis.call("HMGET", shard.prefix .. ":task:" .. id, "link", "merged"))
   if not link and not is_merged then return end
@@ -129,6 +134,7 @@ local function list_if_linked(shard, id)
   redis.call("PEXPIRE", shard.prefix .. ":links", format_int(PENDING_TASK_TTL_MS))
 end
 
+-- A receipt records a message's outcome for `message_status`.
 -- Settlements only update receipts while `watched` exists, so it must last as long as an arriving receipt.
 local function extend_watched(shard, ttl_ms)
   local key = shard.prefix .. ":watched"

@@ -6,6 +6,8 @@
 -- Reply {cursor, or "" at the end}
 -- Invariants: nothing is deleted under any other layout. The keys that move_status counts are deleted last, so an
 -- interrupted run is detected. The scan restarts after a failover.
+--
+-- A shard is retired when resharding has reduced the shard count, and the shard is no longer used.
 --@include read
 --@include classify_key
 --@include get_primary_id
@@ -21,6 +23,7 @@ if read("GET", prefix .. ":layout") ~= layout then return { "" } end
 local function should_delete_now(name)
   local known_key = classify_key(name)
   if not known_key then return false end -- Not one of groupqueue's keys.
+  -- A key such as `publisher:<id>` is listed under its family, "publisher".
   return not PRESERVED[known_key.family or name] and not DELETED_LAST[name]
 end
 

@@ -6,10 +6,13 @@
 -- Reply {the shard's layout, or ""}
 -- Invariants: versions only increase. A shard with a layout has schema 2, which stops workers that do not
 -- support sharding.
+--
+-- A layout is "<version> <shards>", or "<version> <shards> <previous shards> <phase>", as in "7 4 2 moving". Resharding
+-- has the phases listing, moving and moved.
 --@include open_shard
 --@include read
 --@include set_flag
-local proposed = ARGV[1]
+local newer = ARGV[1]
 local if_unused = ARGV[2]
 local shard = open_shard(KEYS[1], { "meta", "stats", "prio", "paused", "workers" })
 local prefix = shard.prefix
@@ -38,7 +41,8 @@ end
 local stored = read("GET", prefix .. ":layout") or ""
 local has_data = shard.size.stats + shard.size.prio + shard.size.paused + shard.size.workers > 0
 local is_unused = stored == "" and not has_data
-if proposed == "" and is_unused then proposed = if_unused end
+local proposed = newer
+if newer == "" and is_unused then proposed = if_unused end
 if parse_version(proposed) <= parse_version(stored) then return { stored } end
 redis.call("SET", prefix .. ":layout", proposed)
 
@@ -47,8 +51,8 @@ local phase = string.match(proposed, "%a+$")
 -- Only the moving phase needs the state of the phase before it.
 if phase ~= "moving" then clear_migration() end
 if phase == "listing" or phase == "moving" then
-  -- An unused shard has nothing to migrate, so skip its scan. However, if a durable queue has mirrored the shard's
-  -- controls, there may be `removed:` keys; see record_control.
+  -- An unused shard has nothing to migrate, so skip its scan. However, if a durable queue has copied the shard's
+  -- pauses and rates to its database, there may be `removed:` keys that must migrate; see record_control.
   if is_unused and redis.call("HEXISTS", meta_key, "mirrored") == 0 then
     redis.call("HSET", prefix .. ":move", "listed", LIST_COMPLETE)
   end

@@ -7,6 +7,11 @@
 -- Invariants: groups keep running. Scripts mark any data that they write during the scan; see
 -- mark_for_migration. The cursor is stored with the results, so a failover rolls back both. The scan restarts
 -- on a different server, because SCAN cursors are not portable. sharding/_migration.lua describes the protocol.
+--
+-- To mark a group is to add it to `leaving`, if it belongs in another shard. A mark can also name related data for
+-- `pack`: "key <name>" moves a key with the group, and "copy <name>" copies it. A durable queue keeps a database row
+-- for each message, and the shard lists their ids in `kept:<database>`. `relayed:<database>` has the ids of the outbox
+-- messages that the shard has stored. An id's score is negative until its outbox row is deleted.
 --@include open_shard
 --@include format_int
 --@include read
@@ -27,14 +32,15 @@ local PAGE_SIZE = "1000"
 local SCHEDULED_PAGE_SIZE = "50" -- Smaller, because the values are whole messages.
 local END_OF_SCAN = "all" -- The position after the last page.
 
-local delivered_position = ARGV[1]
+local delivered_position = ARGV[1] -- The caller's cursor is a position; see open_scan.
 local shard = open_shard(KEYS[1], { "fence", "meta", "leaving", "move", "dead", "scheduled" })
 local prefix = shard.prefix
 local move_key = prefix .. ":move"
 local shared_rows = {} -- The rows of the reply.
 
--- Return the `listed` field of `move`. It only advances past a page once the caller has delivered that page's rows, so
--- a lost reply makes the next call read the same page again.
+-- Update and return the `listed` field of `move`: the position to scan next or, once the scan has finished, a value for
+-- which is_listed is true. It only advances past a page once the caller has delivered that page's rows, so a lost reply
+-- makes the next call read the same page again.
 local function advance_position()
   -- `listed` is the position of the current page, and `following` is the position that the page's reply returned.
   local listed, following = unpack(redis.call("HMGET", move_key, "listed", "following"))
@@ -101,9 +107,9 @@ end
 -- Return the group with which the key "<family>:<suffix>" must migrate, or a false value if it needs no mark.
 local function find_group_of_key(key, family, suffix)
   if family == "tat" then
-    return suffix
+    return suffix -- `tat:<group>` is the state of the group's rate limiter.
   elseif family == "removed" then
-    return string.sub(suffix, 2) -- The first letter is the kind of control; see record_control.
+    return string.sub(suffix, 2) -- A removed pause or rate: a letter, then the group; see record_control.
   elseif family == "resumed" then
     return string.match(suffix, "^P(.+)") -- Only "P<group>" belongs to a group; see record_resume.
   elseif family == "result" then

@@ -3,6 +3,7 @@
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] cursor  string  from the last reply; "0" at first
 -- Reply {layout or "", groups, scheduled messages, dead letters, cursor or "0" at the end, {group, state, …}}
+--   state  the group's value in `moving`: "leased", "0" or a time in ms; see sharding/_routing.lua
 -- Invariants: read-only.
 --@include open_shard
 --@include read

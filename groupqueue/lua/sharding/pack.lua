@@ -44,10 +44,12 @@ local shard = open_shard(KEYS[1], { "prio", "holders", "paused", "fence", "dead"
   "leaving", "moving", "move", "parcel", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 if shard.move.is_listing then return { NOT_LISTED, 0, "0", "0", {} } end
 local prefix = shard.prefix
-local leaving_key = prefix .. ":leaving"
+local leaving_key = prefix .. ":leaving" -- Group → target shard, until the group is handed over.
+-- The groups that can't be claimed. The value is MOVING_LEASED until a lease ends, MOVING_OPEN while publishers may
+-- append, or the time until which the group is closed to publishers.
 local moving_key = prefix .. ":moving"
-local move_key = prefix .. ":move"
-local batch_key = prefix .. ":parcel"
+local move_key = prefix .. ":move" -- The progress of resharding, including the batch's number and the intents.
+local batch_key = prefix .. ":parcel" -- The batch's rows.
 local primary_id = has_replicas and get_primary_id()
 
 local stored_number, stored_target = unpack(redis.call("HMGET", move_key, "parcel", "target"))
@@ -139,7 +141,8 @@ local function prepare_groups()
     if has_more_due then return false end
   end
   -- Workers don't mark the dead letters that they add, so mark any that are new since the scan.
-  return mark_dead_letters(shard)
+  local are_all_marked = mark_dead_letters(shard)
+  return are_all_marked
 end
 
 local function start_batch(target)
@@ -156,11 +159,13 @@ local function start_batch(target)
   end
 end
 
+-- Build a new batch from the next page of `leaving`. The batch stays empty if no group can migrate yet.
 local function fill_batch()
   local last_rank = offset + GROUPS_PER_BATCH - 1
   local leaving = redis.call("ZRANGE", leaving_key, format_int(offset), format_int(last_rank), "WITHSCORES")
   if #leaving == 0 then return end
-  if not prepare_groups() then return end
+  local is_prepared = prepare_groups()
+  if not is_prepared then return end
 
   -- A group's score is its target shard. A batch goes to a single shard, so the first group decides.
   local first_target = leaving[2]

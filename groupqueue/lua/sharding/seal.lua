@@ -11,6 +11,7 @@
 local should_commit = ARGV[1] == "1"
 local shard = open_shard(KEYS[1], { "move" })
 local move_key = shard.prefix .. ":move"
+-- After the scan, `listed` is LIST_COMPLETE, then "prepared <primary id>", and finally LIST_SEALED.
 local listed = redis.call("HGET", move_key, "listed")
 if not is_listed(listed) then return { "unlisted" } end
 

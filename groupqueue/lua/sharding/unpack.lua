@@ -35,7 +35,7 @@ local function check_key_types()
     local row_length, kind, name = unpack(ARGV, offset, offset + 2)
     if kind == "group" then
       read("LLEN", prefix .. ":q:" .. name)
-    elseif kind == "lane" then
+    elseif kind == "lane" then -- A subgroup's row: its name, its parent and its slot state.
       local parent = ARGV[offset + 3]
       read("ZCARD", prefix .. ":places:" .. parent)
     elseif kind == "relayed" then
@@ -45,6 +45,7 @@ local function check_key_types()
   end
 end
 
+-- For example, the values 2, "arrived", "order:7" are one row, of the kind "arrived".
 local function apply_rows()
   local offset = FIRST_ROW_OFFSET
   while offset < #ARGV do
