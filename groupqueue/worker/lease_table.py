@@ -9,11 +9,18 @@ are derived from the table. A lease normally passes through these methods:
     enqueue                 and builds its call.
     start_next              The call is admitted: it now counts towards --concurrency.
     begin                   A handler thread or the event loop runs the call.
-    advance, proceed        With --batch, the next call of the same lease follows.
+    record_success          With --batch, a call that succeeds
+    replace_call            is followed by the next call of the same lease.
     finish                  The lease gets its settlement and joins `Source.finished`.
     remove                  A later fetch has delivered the settlement to Redis.
 
 `resolve` and `give_back` finish a lease without a call.
+
+The *board* is shared memory with an entry for each lease, at `owned.offset`. It shows the
+supervisor what the process was doing if it hangs or dies.
+
+A lease covers its group's first message, the *head*, and any later messages in `lease.rest`.
+`owned.started` of these messages have been passed to a handler, and `owned.done` are finished.
 """
 
 from __future__ import annotations
@@ -51,12 +58,12 @@ from groupqueue.worker.leases import (
     Source,
 )
 
-# Looking up an enum member is too slow for the hot path.
-_UNSTARTED = int(Activity.UNSTARTED)
-_PREPARING = int(Activity.PREPARING)
-_RUNNING = int(Activity.RUNNING)
-_RUNNING_OTHERS = int(Activity.RUNNING_OTHERS)
-_RAN = int(Activity.RAN)
+# The activities that the board shows. Looking up an enum member is too slow for the hot path.
+_BOARD_UNSTARTED = int(Activity.UNSTARTED)
+_BOARD_PREPARING = int(Activity.PREPARING)
+_BOARD_RUNNING = int(Activity.RUNNING)
+_BOARD_RUNNING_OTHERS = int(Activity.RUNNING_OTHERS)
+_BOARD_RAN = int(Activity.RAN)
 
 IDLE_AFTER_SECONDS = 1.0
 MAX_IDLE_WAIT_SECONDS = 5.0
@@ -68,6 +75,7 @@ class Claims(NamedTuple):
     source: Source
     rows: Sequence[LeaseRow]
     places: Sequence[bytes]
+    """For each row, the group's place in line before the claim, which `give_back` restores."""
     expires_at: float
     lease_size: int
     """The number of messages per lease that the fetch requested."""
@@ -187,7 +195,7 @@ class LeaseTable:
         now = time.monotonic()
         messages = []
         for call in list(self.running):
-            if not call.started_at:
+            if not call.started_at:  # The call has been admitted, but hasn't begun.
                 continue
             acknowledged = set(call.get_acknowledged())
             for owned in call.leases:
@@ -208,7 +216,9 @@ class LeaseTable:
             self._undecoded.append(claims)
             self.unplanned += len(claims.rows)
         if not self._is_active.is_set():
-            self.board.pulse()  # A handler may take the GIL before the pulse thread resumes.
+            # The pulse, which shows the supervisor that the process responds, slows down while the
+            # process is idle. A handler may take the GIL before the pulse thread resumes.
+            self.board.pulse()
             self._is_active.set()
         source = claims.source
         self.claimed_from = source
@@ -231,7 +241,8 @@ class LeaseTable:
         lease = owned.lease
         # This always equals `lease.key`, but is faster for a group that isn't concurrent.
         key = lease.key if lease.lane else lease.group.encode("utf-8", "surrogateescape")
-        started_at, deadline = 0.0, math.inf
+        started_at = 0.0
+        deadline = math.inf
         if timeout_seconds:
             # An import may take longer than the handler is allowed to.
             started_at = time.monotonic()
@@ -248,13 +259,13 @@ class LeaseTable:
             deadline,
             threading.get_ident(),
             label.encode("utf-8", "replace") if label else b"",
-            _PREPARING,
+            _BOARD_PREPARING,
         )
 
     def mark_waiting(self, owned: OwnedLease) -> None:
         """Record that a lease is waiting in the planner."""
         owned.move(WAITING)
-        self.board.write_activity(owned.offset, _RAN if owned.started else _UNSTARTED)
+        self.board.write_activity(owned.offset, _BOARD_RAN if owned.started else _BOARD_UNSTARTED)
 
     def enqueue(self, calls: Iterable[HandlerCall]) -> None:
         """Queue calls until they can be admitted."""
@@ -326,8 +337,9 @@ class LeaseTable:
             call.deadline = now + seconds
         for owned in call.leases:
             owned.started = len(owned.deliveries)
+            # After a hang, the supervisor needs to know whether only the head can be the cause.
             is_head_only = owned.started == 1 and len(call.leases) == 1
-            activity = _RUNNING if is_head_only else _RUNNING_OTHERS
+            activity = _BOARD_RUNNING if is_head_only else _BOARD_RUNNING_OTHERS
             self.board.write_status(
                 owned.offset, now, call.deadline, thread, handler.label, activity
             )
@@ -352,10 +364,10 @@ class LeaseTable:
                 settlement = _add_task_result(settlement, call)
             self._finish(owned, settlement, result.error)
 
-    def advance(self, call: HandlerCall, result: CallResult) -> None:
+    def record_success(self, call: HandlerCall, result: CallResult) -> None:
         """Apply a successful result, but count the call as running while preparing the next one.
 
-        The caller must then call `proceed`.
+        The caller must then call `replace_call`.
         """
         owned = call.leases[0]
         with self._lock:
@@ -367,9 +379,9 @@ class LeaseTable:
         if seconds := call.handler.timeout_for(call.queue):
             self.prepare(owned, seconds)  # This also replaces the call's deadline on the board.
         else:
-            self.board.write_activity(owned.offset, _PREPARING)
+            self.board.write_activity(owned.offset, _BOARD_PREPARING)
 
-    def proceed(self, call: HandlerCall, following: HandlerCall | None) -> HandlerCall | None:
+    def replace_call(self, call: HandlerCall, following: HandlerCall | None) -> HandlerCall | None:
         """Replace a call with its lease's next call and return that, or finish the lease."""
         owned = call.leases[0]
         with self._lock:
@@ -378,7 +390,7 @@ class LeaseTable:
                 self._finish(owned, Settlement.ack(owned.lease, owned.done))
                 return None
             owned.move(RUNNING)
-            self.board.write_activity(owned.offset, _RAN)
+            self.board.write_activity(owned.offset, _BOARD_RAN)
             following.admitted_at = call.admitted_at
             owned.handler = following.handler
             owned.deliveries += following.deliveries
@@ -479,7 +491,7 @@ class LeaseTable:
         `is_charged` says whether an unacknowledged message counts towards --max-messages.
         """
         owned.move(FINISHED)
-        self.board.write_activity(owned.offset, _RAN if owned.started else _UNSTARTED)
+        self.board.write_activity(owned.offset, _BOARD_RAN if owned.started else _BOARD_UNSTARTED)
         # The usual lease has one message, which has run: nothing is unused, and `finish` has
         # already added any task result.
         if owned.lease.rest or not owned.started:
@@ -584,7 +596,7 @@ def _release_unfinished(owned: OwnedLease, call: HandlerCall | None) -> Settleme
     else:
         settlement = Settlement.release(lease)
     settlement = _add_unused(settlement, owned)
-    if call and call.is_committed:
+    if call and call.is_committed:  # The transaction of `once` has made the task's work permanent.
         settlement = _add_task_result(settlement, call)
     elif not done:
         # Coalescing may just have replaced the head in Redis. An empty id matches any head.

@@ -3,6 +3,10 @@
 A thread can't be killed, so a forced exit is the only way to end a sync call. The process records
 its evidence, settles the calls that have ended, and exits. It never releases the group of a call
 that is still running: the supervisor does that, as it does after a crash.
+
+Each started lease is reported to the supervisor as *crashed*, which counts against its message, or
+as *interrupted*. A call is *committed* once the transaction of `once` has recorded its messages.
+To *recycle* a process is to replace it routinely, for example because of its memory use.
 """
 
 from __future__ import annotations
@@ -343,7 +347,7 @@ def _describe_interruption(owned: OwnedLease, settlement: Settlement) -> Interru
         shard=source.shard,
         token=lease.token,
         ids=[lease.id, *(leased.id for leased in lease.rest)],
-        key=lease.key.decode("latin-1"),
+        key=lease.key.decode("latin-1"),  # The report is JSON, and Latin-1 preserves any bytes.
         done=settlement.done,
         unused=settlement.unused,
         is_alone=lease.is_alone,

@@ -138,7 +138,7 @@ class Watchdog(PeriodicThread):
 
     def _enforce_timeout(self, call: HandlerCall, now: float) -> None:
         """Report an overdue call once, and cancel it or restart the process when that is due."""
-        if call.timeout is None:
+        if call.timeout is None:  # Reporting sets this to the call's HandlerTimeout.
             was_running = self._report_timeout(call)
             if not was_running:
                 return
@@ -156,6 +156,7 @@ class Watchdog(PeriodicThread):
             self._loop.cancel(call)
 
     def _check_event_loop(self, now: float) -> None:
+        """Measure how long the loop has been blocked, and restart the process if it is stuck."""
         self._loop.poll(now)
         if not self._is_restarting and self._is_loop_stuck(now):
             self._restart_once()

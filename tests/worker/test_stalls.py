@@ -91,7 +91,7 @@ def test_process_that_stays_unresponsive_after_a_suspension_is_killed(process: P
     assert process.popen.kill.called
 
 
-@pytest.mark.parametrize("end", [LeaseTable.finish, LeaseTable.advance])
+@pytest.mark.parametrize("end", [LeaseTable.finish, LeaseTable.record_success])
 def test_call_that_ends_while_its_stack_is_read_has_not_timed_out(
     process: Process, monkeypatch: pytest.MonkeyPatch, end: Callable[..., None]
 ) -> None:

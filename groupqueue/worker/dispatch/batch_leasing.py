@@ -1,7 +1,8 @@
 """Extend leases to cover several messages when the handler accepts batches.
 
 Lua scripts cannot read topics. A worker therefore claims and decodes the first message of each
-group, and extends the leases of batch handlers in a second call.
+group, and extends the leases of batch handlers in a second call. That first message is the
+*head*, and the lease's later messages are in `lease.rest`.
 """
 
 from __future__ import annotations
@@ -130,14 +131,15 @@ class LeaseExtender:
                 error,
                 extra={"action": "extend_failed", "queue": source.queue.name},
             )
-            # The call may have run and stored a batch record, which the next claim would mistake
-            # for a crashed batch. Settling a single message only deletes that with `is_alone`.
+            # The call may have run, and recorded in Redis that these leases cover batches. If such
+            # a record remained, the next claim would conclude that the batch had crashed. Settling
+            # a batch deletes the record, but settling a single message only does with `is_alone`.
             return [owned.lease._replace(is_alone=not owned.lease.rest) for owned in chunk]
         return leases
 
     def _apply_reply(self, chunk: Sequence[OwnedLease], leases: Sequence[Lease]) -> _Added:
         """Store the leases that `_request` has returned, and decode their new messages."""
-        added: list[bytes] = []
+        added: list[bytes] = []  # The new messages, still encoded.
         leases_reached = 0
         for index, (owned, lease) in enumerate(zip(chunk, leases, strict=True)):
             if lease is owned.lease:
@@ -156,7 +158,8 @@ class LeaseExtender:
             return False
         if owned.is_last_message:
             return False
-        # A batch that is shorter than requested already has all the available messages.
+        # `owned.claim_size` is the number of messages that the claim requested. A batch that is
+        # shorter than that already has all the available messages.
         may_have_more = len(owned.deliveries) == owned.claim_size
         return may_have_more and owned.claim_size < self._max_size(owned)
 

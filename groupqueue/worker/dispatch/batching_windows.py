@@ -1,4 +1,8 @@
-"""Park groups in Redis while messages accumulate for the window of a handler or task."""
+"""Park groups in Redis while messages accumulate for the window of a handler or task.
+
+A window is stored under its handler's *label*. That is the handler's topic, except that a task's
+label also includes the task's name.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +77,8 @@ def skip_windows(transport: RedisTransport, prefix: str) -> None:
     """Close the batching windows that other workers have opened in a shard."""
     labels = [handler.label for handler in _get_handlers()] + list(_task_windows)
     for label in labels:
-        # Each call closes one page of windows, and returns the number that are still open.
+        # With a duration of 0, each call closes one page of windows. It returns the number that
+        # are still open.
         call = calls.worker.sweep_windows(prefix, Window(label, duration_ms=0))
         while transport.perform(call):
             continue
@@ -121,6 +126,7 @@ class WindowSweeper:
         return self._watched[prefix]
 
     def _start_sweeping(self) -> None:
+        """Sweep periodically. With --burst, sweep only once, and wait until that has ended."""
         for queue in self._options.queues:
             self._transports[queue] = new_transport(queue, fail_fast=True)
         if self._options.burst:
@@ -135,7 +141,8 @@ class WindowSweeper:
                 self._threads.run(config.name, shard, partial(self._sweep_shard, config, shard))
 
     def _sweep_shard(self, config: conf.QueueConfig, shard: int) -> None:
-        transport, prefix = self._transports[config.name], config.shards.prefix(shard)
+        transport = self._transports[config.name]
+        prefix = config.shards.prefix(shard)
         try:
             if self._options.burst:
                 skip_windows(transport, prefix)

@@ -7,6 +7,13 @@ when the group is due again, the next claim quarantines it again.
 The isolation process takes the suspect through the *stages* DECODE, LOAD, COALESCE and CALL, and
 stores each stage in Redis before entering it. After a crash, the stored stage is the *evidence* of
 what the process was doing. Settling the lease deletes the evidence.
+
+From the evidence and the number of crashes, `blame` derives one of four *verdicts*:
+
+    RUN        Continue as with any other message.
+    ISOLATE    The message is a suspect, and must run alone.
+    TIMED_OUT  The message caused its timeout. Apply the handler's policy for timeouts.
+    POISON     The message has reached its crash limit, and must not run again.
 """
 
 from __future__ import annotations
@@ -64,6 +71,7 @@ class Quarantine:
         """The planner's list of calls to start, to which the calls of suspects are added."""
         self._reserve = reserve
         self._reserved_until = math.inf
+        """The monotonic time until which a suspect is assumed to have the worker to itself."""
         self._unconfirmed: list[OwnedLease] = []
         """The quarantined leases that `take_confirmed` hasn't counted yet."""
 
@@ -97,7 +105,10 @@ class Quarantine:
             self._exhaust(owned, handler)
             return False
         may_load = yield from self._enter(owned, verdict, LOAD)
-        if not may_load or not load(self._table, owned, handler):
+        if not may_load:
+            return False
+        is_valid = load(self._table, owned, handler)
+        if not is_valid:
             return False
         handler = owned.handler or handler  # Loading a task selects its own options.
         return (yield from self._apply_verdict(owned, handler, verdict, stored))
@@ -113,6 +124,8 @@ class Quarantine:
             self._exhaust(owned, None)
             return None
         if self._reserve:
+            # This is 0 unless the message may have killed the whole worker. Reserving 0 seconds
+            # ends any earlier reservation.
             seconds = blame.get_reservation_seconds(evidence, highest_limit)
             self._reserved_until = self._reserve(seconds)
             if seconds and not self._reserved_until:  # This process was stopped while it waited.
@@ -124,35 +137,34 @@ class Quarantine:
     def _apply_verdict(
         self, owned: OwnedLease, handler: Handler[Any], verdict: Verdict, stored: Blame
     ) -> Flow[bool]:
-        """Act on the verdict for a prepared lease. Return whether it continues as usual."""
+        """Act on a prepared lease's verdict. Return whether the planner must build its call."""
         if verdict in (Verdict.POISON, Verdict.TIMED_OUT):
-            self._convict(owned, stored)
+            self._finish_without_call(owned, stored)
             return False
         if self._runs_suspects and _must_run_alone(owned, verdict):
-            call = yield from self._prepare_call(owned, handler, stored)
-            if call is not None:
-                self._ready.append(call)
+            yield from self._queue_call_alone(owned, handler, stored)
             return False
         if handler.coalesce and owned.was_interrupted:
             # Coalesce here, so that the new head inherits the number of interruptions.
             yield from coalesce(self._table, [owned])
-            if owned.state is WAITING:
-                yield from self._update_evidence(owned, interruptions=stored.interruptions)
+            if owned.state is not WAITING:  # Coalescing has finished the lease.
+                return False
+            yield from self._update_evidence(owned, interruptions=stored.interruptions)
         return owned.state is WAITING
 
-    def _prepare_call(
+    def _queue_call_alone(
         self, owned: OwnedLease, handler: Handler[Any], stored: Blame
-    ) -> Flow[HandlerCall | None]:
-        """Return the call of a suspect, unless coalescing has finished its lease."""
+    ) -> Flow[None]:
+        """Take a suspect through its last stages, and add a call of its own to `_ready`."""
         # Coalescing decodes later messages. If that crashed last time, this message isn't the
         # cause, and runs without coalescing.
         if handler.coalesce and stored.stage != COALESCE:
             yield from self._update_evidence(owned, COALESCE)
             yield from coalesce(self._table, [owned])
-        if owned.state is not WAITING:
-            return None
+        if owned.state is not WAITING:  # Coalescing has finished the lease.
+            return
         yield from self._update_evidence(owned, CALL, stored.interruptions)
-        return HandlerCall.of([owned])
+        self._ready.append(HandlerCall.of([owned]))
 
     def _enter(self, owned: OwnedLease, verdict: Verdict, stage: str) -> Flow[bool]:
         """Return whether a lease may enter a stage in this process, and quarantine it if not.
@@ -201,7 +213,7 @@ class Quarantine:
             raise StaleLease(lease)
         return stored
 
-    def _convict(self, owned: OwnedLease, stored: Blame) -> None:
+    def _finish_without_call(self, owned: OwnedLease, stored: Blame) -> None:
         """Apply the policy to a prepared message that crashed or timed out, unless it committed."""
         call = HandlerCall.of([owned])
         handler = call.handler
@@ -215,6 +227,7 @@ class Quarantine:
             self._table.resolve(owned, Settlement.release(owned.lease, PARKED_SECONDS))
         elif is_committed:  # Run no more of the project's code, which may crash again.
             _clear_evidence_when_settled(owned)
+            # Only tasks have `get_result`. Their acknowledgement also stores a result.
             result = handler.get_result(call.deliveries[0]) if handler.get_result else None
             self._table.resolve(owned, Settlement.ack(owned.lease)._replace(result=result))
         elif stored.stage == TIMEOUT:
@@ -231,7 +244,7 @@ class Quarantine:
         settlement = failures.timeout_settlement(lease, handler, config, lease.crashes, error)
         seconds = handler.timeout_for(config) or 0.0
         retry_seconds = None
-        if settlement.outcome == "crash":
+        if settlement.outcome == "crash":  # Any other outcome exhausts the message.
             # The earlier delivery already counts as a crash, so only apply the delay.
             retry_seconds = failures.get_retry_seconds(settlement)
             settlement = Settlement.release(lease, retry_seconds or 0)

@@ -30,6 +30,7 @@ CLAIM_GROWTH = 8
 MAX_WAIT_SECONDS = 1.0
 
 _RELEASE_NOW = 0.0
+"""A value of `_Call.release_at` for a call that is given back unless it can start at once."""
 
 
 @dataclass(slots=True)
@@ -84,7 +85,7 @@ class CrossGroupBatcher:
             return []
         call.leases.remove(earlier)
         call.messages -= len(earlier.deliveries)
-        if not call.leases:
+        if not call.leases:  # Discard the empty batch.
             self.waiting = deque(other for other in self.waiting if other is not call)
             self._open = {key: other for key, other in self._open.items() if other is not call}
         return [earlier] if earlier.state is WAITING else []
@@ -94,7 +95,7 @@ class CrossGroupBatcher:
         if not is_mixable(owned):
             self._add_alone(owned)
             return
-        if not self.gathering_from:
+        if not self.gathering_from:  # Start gathering.
             self.gathering_from = owned.source.queue.name
             self.room = owned.batch_size
             self.remaining_bytes = MAX_LEASED_BYTES
@@ -121,7 +122,8 @@ class CrossGroupBatcher:
         """Return how many more groups to claim for the waiting batches.
 
         `claimed` are the leases that haven't been planned yet. If the result is 0, plan them and
-        ask again, or stop if there are none.
+        ask again, or stop if there are none. Otherwise the caller is assumed to make the claim, so
+        the count of added leases starts again.
         """
         if not self.has_room:
             return 0
@@ -221,6 +223,7 @@ class CrossGroupBatcher:
         """Return the open batch that a lease can join, or open a new batch."""
         config = owned.source.queue
         headers = owned.deliveries[0].headers
+        # Middleware runs once per call, so it may keep messages apart, for example by tenant.
         partition = partition_key(config.middleware, headers) if config.middleware else ()
         key = config.name, owned.handler, partition
         call = self._open.get(key)

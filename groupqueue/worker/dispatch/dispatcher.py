@@ -4,6 +4,10 @@ A fetch settles a shard's finished leases and claims new leases, in one round tr
 turns the new leases into calls, and the handler pool runs the calls. Fetches are normally
 pipelined: the leases from one fetch are planned while Redis runs the next fetch.
 
+A shard is *polled* by a fetch at its client's `next_due` time, or sooner after a *wake-up signal*,
+with which Redis tells one waiting worker that there is work. To *give back* a lease is to release
+it before its handler has run.
+
 Threads and locks:
 
 - Only the thread that holds `_role_lock` may fetch, plan or process events, so the planner and the
@@ -224,9 +228,12 @@ class Dispatcher:
         if not self.stop_reason:
             self._check_limits(now)
         self._update_plan(now)
-        if now >= self._next_fetch_at() and self._fetch_due():
-            return True
-        if self._plan():
+        if now >= self._next_fetch_at():
+            has_fetched = self._fetch_due()
+            if has_fetched:
+                return True
+        has_planned = self._plan()
+        if has_planned:
             return True
         # After a stop, there is nothing to wait for once the last lease has been settled.
         return bool(self.stop_reason) and not len(self.table)
@@ -237,19 +244,25 @@ class Dispatcher:
         is_idle = not len(self.table)
         if now >= self.deadline:
             self.stop("max_seconds")
-        elif is_idle and self.table.messages_left == 0:
+            return
+        if is_idle and self.table.messages_left == 0:
             self.stop("max_messages")
-        elif self._is_burst and self._is_drained(is_idle=is_idle):
-            self.stop("quarantine empty" if self._is_isolated else "burst")
-        elif self._recycling:
+            return
+        if self._is_burst:
+            is_drained = self._schedule_burst_polls(is_idle=is_idle)
+            if is_drained:
+                self.stop("quarantine empty" if self._is_isolated else "burst")
+                return
+        if self._recycling:
             self._recycling.check()
 
-    def _is_drained(self, *, is_idle: bool) -> bool:
-        """Return whether a --burst worker has run out of work and can exit.
+    def _schedule_burst_polls(self, *, is_idle: bool) -> bool:
+        """With --burst, schedule an immediate poll of the shards that may have more messages.
 
-        If it can't exit yet, schedule an immediate poll of the shards that may have more messages.
+        Return whether the worker has run out of work and can exit.
         """
-        charged = self.table.charged  # Read it once, because handler threads increase it.
+        # This counts the messages that have run. Read it once, because handler threads increase it.
+        charged = self.table.charged
         has_handler_finished = charged != self._charged_at_last_poll
         if has_handler_finished:
             self._charged_at_last_poll = charged
@@ -287,7 +300,7 @@ class Dispatcher:
         source = self.table.claimed_from
         if source is None:
             return False
-        leases = self.table.claimed
+        leases = self.table.claimed  # Planning takes this list from the table.
         client = self._get_client(source)
         has_returned_messages = client.run(self._planner.plan(client.extender))
         if has_returned_messages:
@@ -302,7 +315,7 @@ class Dispatcher:
     def _update_plan(self, now: float) -> None:
         """Start the calls that were waiting, and give back those that can't start."""
         planner = self._planner
-        if planner.batcher.gathering_from:
+        if planner.batcher.gathering_from:  # A cross-group batch is being filled.
             self._gather()
         must_settle_first = planner.update(now)
         if must_settle_first:
@@ -377,10 +390,11 @@ class Dispatcher:
         has_fetched = has_claimed = False
         for client, may_claim in self._fetcher.iterate_due(self._groups_to_claim):
             has_fetched = True
-            if self._fetch_to_capacity(client, may_claim=may_claim):
+            has_new_leases = self._fetch_to_capacity(client, may_claim=may_claim)
+            if has_new_leases:
                 has_claimed = True
         if has_claimed:
-            self._fetcher.rotate()
+            self._fetcher.rotate()  # Let another queue claim first next time.
         return has_fetched
 
     def _fetch_to_capacity(self, client: ShardClient, *, may_claim: bool = True) -> bool:
@@ -394,7 +408,11 @@ class Dispatcher:
     def _fetch(
         self, client: ShardClient, groups: int, free_threads: int, max_messages: int | None
     ) -> bool:
-        """Settle and claim on one shard. Return whether anything was claimed."""
+        """Settle and claim on one shard. Return whether anything was claimed.
+
+        Claim up to `groups` groups, of which `free_threads` could start immediately, with at most
+        `max_messages` messages in total.
+        """
         with self._fetch_lock:
             fetch = client.start_fetch(groups, free_threads, max_messages)
             self._last_fetch = fetch
@@ -406,6 +424,7 @@ class Dispatcher:
             client.finish_fetch(fetch)
         self._fetched_at = time.monotonic()
         if self._on_quarantined:
+            # The isolation process can only claim a suspect once a fetch has settled its lease.
             quarantined = self._planner.quarantine.take_confirmed()
             if quarantined:
                 self._on_quarantined(quarantined)
@@ -437,7 +456,8 @@ class Dispatcher:
     def _next_fetch_at(self) -> float:
         """Return the time of the next fetch.
 
-        The fetch is delayed while many calls are queued, so that it can settle more at once.
+        The fetch is delayed while many calls are queued, so that it can settle more at once. "Many"
+        is more than half of `spare`, the number of calls that may be prefetched.
         """
         queued = len(self.table.queued)
         if queued and self._prefetch.is_enabled and queued > self._prefetch.spare // 2:
@@ -603,11 +623,11 @@ class Dispatcher:
         """Fetch from a shard and queue the next calls. The caller holds `_role_lock`."""
         now = time.monotonic()
         rotation = self.rotations[client.config.name]
-        is_retired = client.shard >= len(rotation.active)
+        is_retired = client.shard >= len(rotation.active)  # The number of shards has been reduced.
         if is_retired or not client.is_ready(now):
             return
         self._fetch_to_capacity(client)
         self._plan()
         clean_used_connections()  # Receivers, codecs and validators have run in this thread.
-        if client.is_unavailable:
+        if client.is_unavailable:  # The fetch got no reply.
             self._fetcher.recover(rotation, client, now)

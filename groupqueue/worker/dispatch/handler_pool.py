@@ -57,7 +57,8 @@ class HandlerPool:
             prefetch: Is told when calls start and how long they take.
             on_finished: Called from any thread when the table has leases to settle. A thread that
                 has just run a sync call passes its source, and takes the next call afterwards.
-            on_loop_ended: Called if the event loop stops unexpectedly.
+                The callback may then fetch in that thread. With None, it must not block.
+            on_loop_ended: Called to exit the process if the event loop stops or can't start.
         """
         self.is_stopping = False
         """Whether to give queued leases back instead of handling them."""
@@ -86,6 +87,7 @@ class HandlerPool:
         """Guards the two thread counts."""
         self._threads = self._idle_threads = 1  # The thread that calls `serve`.
         self._has_hit_thread_limit = False
+        """Whether the operating system has ever refused to start a handler thread."""
 
     def serve(self) -> None:
         """Run sync handlers in this thread until the pool is closed."""
@@ -117,12 +119,12 @@ class HandlerPool:
         """Admit queued calls, start the async ones, and return the next sync call, if any."""
         while self._table.queued:
             call = self._table.start_next()
-            self._prefetch.wake_if_low()
+            self._prefetch.wake_if_low()  # The dispatcher may be waiting for the queue to shrink.
             if call is None:  # Usually because the concurrency limit has been reached.
                 break
             if not call.may_start(is_stopping=self.is_stopping):
                 self._table.withdraw(call)
-                self._on_finished(None)
+                self._on_finished(None)  # The leases that were given back must be settled.
                 continue
             if not call.handler.is_async:
                 return call
@@ -132,7 +134,9 @@ class HandlerPool:
                 log.exception(
                     "Could not start the event loop", extra={"action": "event_loop_ended"}
                 )
-                self._on_loop_ended()
+                self._on_loop_ended()  # The process exits, so the call is left to another process.
+        # An empty queue doesn't wake the dispatcher while the process is at capacity. Check again,
+        # even if nothing was admitted, because the caller may just have finished a call.
         self._prefetch.wake_if_low()
         return None
 
@@ -220,6 +224,7 @@ class HandlerPool:
             self._returning_thread = None
             if self._has_hit_thread_limit:
                 # Admitted calls may be waiting in `_queue` with no other thread to run them.
+                # Run those first. The notification makes a thread admit more calls afterwards.
                 self._notify()
                 return
             call = self._next_sync_call()

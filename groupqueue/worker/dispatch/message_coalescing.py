@@ -49,6 +49,9 @@ def coalesce(table: LeaseTable, leases: Sequence[OwnedLease]) -> Flow[None]:
 
     Leases are ignored if the handler doesn't coalesce or the group is concurrent. If a call fails,
     the heads of the groups are unknown, and the caller must release the leases.
+
+    The leases are updated in place. A lease that can't continue, for example because it has ended
+    in Redis, is finished, so the caller must check which leases are still WAITING.
     """
     pending: dict[OwnedLease, _Request] = {}
     for owned in leases:
@@ -60,7 +63,7 @@ def coalesce(table: LeaseTable, leases: Sequence[OwnedLease]) -> Flow[None]:
         if not pending:
             return
         pending = yield from _run_round(table, leases[0].source, pending)
-    for owned in pending:
+    for owned in pending:  # These groups continue at their next claim.
         table.resolve(owned, Settlement.release(owned.lease))
 
 
@@ -93,6 +96,7 @@ def _build_first_request(owned: OwnedLease, handler: Handler[Any]) -> _Request:
     # The tasks in a generated group are equal, so an older task may replace a newer task. Not so
     # with `once`: the older task may have been restored after it ran, and would then be skipped.
     any_order = is_generated(head.group) and not handler.once
+    # "result" is for a task that keeps results: the removed tasks then report the survivor's.
     survivor = survivor._replace(kind="result" if retention_ms else "task", any_order=any_order)
     return _Request(survivor)
 
@@ -114,15 +118,17 @@ def _apply_reply(
     owned.superseded_ids += request.ids_to_record
     if owned.lease != survivor.lease:
         owned.lease = survivor.lease
-        prepare(table, owned)
+        prepare(table, owned)  # Decode the new head.
     handler = owned.handler
     if owned.state is not WAITING or handler is None:  # Preparing has finished the lease.
         return None
 
-    # Codecs and validators are project code, which may crash or hang.
+    # Codecs and validators are project code, which may crash or hang. Mark the lease as being
+    # prepared while they run, so that the supervisor knows which lease is affected.
     table.prepare(owned, handler.timeout_for(owned.source.queue), handler.label)
     count = _count_matching(owned, handler, reply.messages)
     table.mark_waiting(owned)
+    # "more" means that further candidates may follow. They only matter if all of these matched.
     has_more = reply.status == "more" and count == len(reply.messages)
     if count:
         matching = reply.messages[:count]
@@ -143,7 +149,7 @@ def _build_next_request(
     """Return a request that makes the last matching message the head, or None if that is unsafe."""
     head = owned.lease
     config = owned.source.queue
-    newest = head.of(matching[-1])
+    newest = head.of(matching[-1])  # The same lease, with that message as its head.
     if handler.once and config.outbox and _may_have_committed(config, handler.once, newest):
         return None
 
@@ -169,7 +175,8 @@ def _build_next_request(
     )
     if not should_record:
         return _Request(survivor)
-    return _Request(survivor, (head.id, *(message.id for message in matching[:-1])))
+    skipped_ids = [message.id for message in matching[:-1]]
+    return _Request(survivor, ids_to_record=(head.id, *skipped_ids))
 
 
 def _may_have_committed(config: conf.QueueConfig, using: str, lease: Lease) -> bool:

@@ -1,6 +1,10 @@
 """Turn claimed leases into handler calls, for both workers and `run_until_empty()`.
 
 The planner uses no threads and performs no I/O on Redis: its flows yield the script calls to make.
+
+To *prepare* a lease is to decode its messages and find their handler; see `execution.preparation`.
+The lease is then WAITING for a call. Any step may instead finish the lease, for example because of
+an invalid payload, or park its group. Later steps therefore skip the leases that aren't WAITING.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from groupqueue.worker.dispatch.cross_group_batching import CrossGroupBatcher, i
 from groupqueue.worker.dispatch.message_coalescing import coalesce
 from groupqueue.worker.execution.preparation import prepare
 from groupqueue.worker.lease_table import LeaseTable
-from groupqueue.worker.leases import FINISHED, WAITING, OwnedLease
+from groupqueue.worker.leases import FINISHED, SETTLED, WAITING, OwnedLease
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -79,7 +83,7 @@ class Planner:
             # Testing `deliveries` first only saves computing `crashes` for a first delivery.
             has_crashed = owned.lease.deliveries > 1 and owned.lease.crashes > 0
             if has_crashed or owned.was_interrupted or owned.source.is_isolated:
-                is_prepared = yield from self._guard(self.quarantine.review(owned), [owned])
+                is_prepared = yield from self._review(owned)
             else:
                 is_prepared = prepare(table, owned)
             if is_prepared:
@@ -91,7 +95,7 @@ class Planner:
         if combines_messages:
             has_returned = yield from self._combine_messages(extender, prepared, len(claimed))
         else:
-            extender.record_fetch(len(claimed), ())
+            extender.record_fetch(len(claimed), ())  # No lease belongs to a batch handler.
         self._build_calls(prepared)
         return has_returned
 
@@ -107,26 +111,42 @@ class Planner:
     def update(self, now: float) -> bool:
         """Divide the batches that have failed, and give back the leases that have waited too long.
 
-        Return whether leases were given back while other calls are still waiting. The caller must
-        then settle first, so that those leases aren't held while the next batch runs.
+        Return whether the caller must settle leases before it starts the next call.
         """
         table = self._table
         while table.splits:
-            failed = table.splits.popleft()
-            # Decode again, because the failed call may have modified or acknowledged deliveries.
-            prepared = [owned for owned in failed if prepare(table, owned)]
-            self.batcher.split(prepared)
+            self._split_batch(table.splits.popleft())
         if not self.batcher.waiting:
             return False
         overdue = self.batcher.take_overdue(now)
         if not overdue:
             return False
         table.give_back(overdue)
+        # Other workers can't claim these groups until the leases are settled. That must not be
+        # postponed while the next batch runs.
         return bool(self.batcher.waiting)
 
     def give_back(self, *, keep_splits: bool) -> None:
         """Give back the waiting leases, optionally except for the parts of a failed batch."""
         self._table.give_back(self.batcher.take_all(keep_splits=keep_splits))
+
+    def _review(self, owned: OwnedLease) -> Flow[bool]:
+        """Let the quarantine prepare a lease. Return whether the lease still needs a call."""
+        try:
+            return (yield from self.quarantine.review(owned))
+        except GroupQueueError as error:
+            self._release_after_error([owned], error)
+            return False
+
+    def _split_batch(self, failed: Sequence[OwnedLease]) -> None:
+        """Queue the leases of a failed cross-group batch again, as two smaller batches."""
+        prepared = []
+        for owned in failed:
+            # Decode again, because the failed call may have modified or acknowledged deliveries.
+            is_prepared = prepare(self._table, owned)
+            if is_prepared:
+                prepared.append(owned)
+        self.batcher.split(prepared)
 
     def _take_from_batcher(self, ready: list[HandlerCall], spare: int) -> list[HandlerCall]:
         """Take as many of the batcher's calls as the process has room for after `ready`."""
@@ -158,6 +178,7 @@ class Planner:
                 continue
             # While the batcher has calls, every lease goes there to keep the claim order.
             if batcher.waiting or (owned.batch_size > 1 and is_mixable(owned)):
+                # If the group has been claimed twice, only its newer lease is valid.
                 if replaced := batcher.take_replaced(owned):
                     self._table.give_back(replaced)
                 batcher.add(owned)
@@ -178,10 +199,14 @@ class Planner:
         return has_returned
 
     def _coalesce_or_park(self, prepared: Sequence[OwnedLease]) -> Flow[None]:
+        """Park the groups that must wait for a batching window, and coalesce the other groups."""
         leases = [owned for owned in prepared if _may_coalesce_or_park(owned)]
-        if self._use_windows:
-            yield from self._guard(open_windows(self._table, leases, self._watch_window), leases)
-        yield from self._guard(coalesce(self._table, leases), leases)
+        try:
+            if self._use_windows:
+                yield from open_windows(self._table, leases, self._watch_window)
+            yield from coalesce(self._table, leases)
+        except GroupQueueError as error:
+            self._release_after_error(leases, error)
 
     def _extend(self, extender: LeaseExtender, batches: list[OwnedLease]) -> Flow[None]:
         """Add more of their groups' messages to the leases of batch handlers."""
@@ -199,23 +224,20 @@ class Planner:
             separate = batches
         yield from extender.extend(separate, table.messages_left)
 
-    def _guard(self, flow: Flow[bool] | Flow[None], leases: Sequence[OwnedLease]) -> Flow[bool]:
-        """Return a flow's result. If a call to Redis fails, release the leases and return False."""
-        try:
-            result = yield from flow
-            return bool(result)
-        except GroupQueueError as error:
-            log.warning(
-                "Could not prepare messages for their handlers; releasing the groups: %s",
-                error,
-                extra={"action": "coalesce_failed", "queue": leases[0].source.queue.name},
-            )
+    def _release_after_error(self, leases: Sequence[OwnedLease], error: GroupQueueError) -> None:
+        """Log a failed script call, and release the leases that don't have an outcome yet."""
+        log.warning(
+            "Could not prepare messages for their handlers; releasing the groups: %s",
+            error,
+            extra={"action": "coalesce_failed", "queue": leases[0].source.queue.name},
+        )
         for owned in leases:
-            if owned.state < FINISHED:
-                # The failed call may have replaced the head. An empty id matches any head.
-                any_head = owned.lease._replace(id="")
-                self._table.resolve(owned, Settlement.release(any_head, ERROR_DELAY_SECONDS))
-        return False
+            if owned.state in (FINISHED, SETTLED):
+                continue
+            # Redis rejects a settlement that names the wrong head, and the failed call may have
+            # replaced the head. A release with an empty id matches any head.
+            any_head = owned.lease._replace(id="")
+            self._table.resolve(owned, Settlement.release(any_head, ERROR_DELAY_SECONDS))
 
 
 def _may_coalesce_or_park(owned: OwnedLease) -> bool:

@@ -111,6 +111,7 @@ class ShardClient:
         self._prefix = source.prefix
         self._visibility_ms = source.visibility_ms
         self._shares = shares
+        """Decides how many groups each fetch claims by priority, rather than by waiting time."""
         self._uncertain: set[OwnedLease] = set()
         """Leases whose settlement was sent, but whose reply was lost."""
         self._fetch_number = 0
@@ -159,6 +160,7 @@ class ShardClient:
             lease_size = 1  # A suspect runs alone.
         if max_messages is not None and groups:
             lease_size = min(lease_size, max_messages // groups)
+        # These leases stay in `source.finished` until the reply confirms their settlements.
         finished = source.finished[: calls.worker.MAX_LEASES_PER_CALL]
         requested_at = time.monotonic()
         if groups:
@@ -177,10 +179,11 @@ class ShardClient:
                 batch=lease_size,
                 number=self._fetch_number,
                 rates=self.config.rates,
-                decode_leases=False,
+                decode_leases=False,  # The table decodes them later, during the next fetch.
+                # Report the groups that have no further message, so that they aren't extended.
                 mark_last=self.extender.expects_batches and source.max_batch is None,
                 history=encode_history(self.config.history, finished, settlements),
-                with_places=True,
+                with_places=True,  # Needed to give a lease back without losing its place in line.
                 is_isolated=source.is_isolated,
             )
         )
@@ -248,7 +251,7 @@ class ShardClient:
     def _poll_delay_seconds(self, wait_ms: int) -> float:
         """Return how many seconds to wait before the next poll. `wait_ms` is the server's hint."""
         base_seconds = MAX_IDLE_SECONDS
-        if self.min_priority:
+        if self.min_priority:  # This worker doesn't listen for wake-up signals.
             base_seconds = POLL_SECONDS * max(1, len(self.assignment.watched) / MAX_POLLED_SHARDS)
         seconds = self.assignment.poll_seconds(self.shard, base_seconds)
         if wait_ms < 0:  # No group has a due time.
@@ -256,7 +259,9 @@ class ShardClient:
         return min(wait_ms / 1000, seconds)
 
     def _process_error(self, fetch: PendingFetch, error: GroupQueueError) -> None:
-        self.is_connected = self.has_backlog = False
+        """Back off after a failed fetch. If it got no reply, mark the shard as unavailable."""
+        self.is_connected = False
+        self.has_backlog = False
         if isinstance(error, ServerUnavailable):
             # The fetch may have run. Its claims are unknown, and resending its settlements won't
             # reveal whether the first attempt succeeded.
@@ -278,7 +283,8 @@ class ShardClient:
     def recover(self) -> None:
         """Release any leases that were claimed by a fetch whose reply never arrived.
 
-        If such a fetch is still in transit, it claims nothing when it reaches Redis.
+        Those are this worker's leases with a token above the last token that it has received. If
+        such a fetch is still in transit, it claims nothing when it reaches Redis.
         """
         released = self.transport.recover(
             self._worker_id,
@@ -346,6 +352,7 @@ def report_settlement(
         if settlement.outcome in ("dead", "dead_group", "halt"):
             _send_exhausted_signal(owned, settlement, exception)
         return
+    # Redis has rejected the settlement: the lease is "stale", or the group's head has "moved".
     fields = {"group": owned.lease.group, "message_id": owned.lease.id, "word": settled.word}
     if is_uncertain:
         log.info(

@@ -1,6 +1,10 @@
 """Choose the order in which to fetch from queues and their shards, so that none is starved.
 
 A fetch settles finished leases and claims new ones in a single call.
+
+A shard is *active* while the queue uses it, and *retired* once the number of shards has been
+reduced. In a large fleet, a worker only *watches* some of the active shards: it listens for their
+wake-up signals, and rarely polls the others. See `shard_assignment`.
 """
 
 from __future__ import annotations
@@ -132,6 +136,7 @@ class ShardRotation:
             self._affinity_until = now + SHARD_AFFINITY_SECONDS
             self._schedule_polls(now)
             should_switch = any(not client.source.finished for client in self._due_clients(now))
+        # In both loops, the shard that has waited longest for a claim comes first.
         for client in sorted(settling, key=_REQUESTED_AT):
             is_active = client.shard < len(self.active)
             yield client, is_active and not should_switch

@@ -78,6 +78,7 @@ class ConnectionLimit(threading.local):
                 self._disconnect(call_permits)
 
     def _patch_connections(self) -> None:
+        """Make this thread's connections go through `_connect` whenever they connect."""
         for alias, settings in connections.settings.items():
             with contextlib.suppress(Exception):  # An unused alias may lack its driver.
                 connection = connections[alias]

@@ -88,6 +88,7 @@ def watch_query(
     except Exception as error:
         failover.record_error(error)
         raise
+    # On PostgreSQL, `is_usable` is replaced by a check that needs no query soon after a success.
     health_check = context["connection"].is_usable
     if isinstance(health_check, FastHealthCheck):
         health_check.record_answer()
@@ -233,7 +234,7 @@ def _install_wrappers(
         if not connection.settings_dict["AUTOCOMMIT"]:
             install_execute_wrapper(connection, TransactionTracker(connection))
     is_identified = sessions.record(connection, is_new=is_new)
-    if not is_identified:
+    if not is_identified:  # If this process dies, its statements must be found by a comment.
         install_execute_wrapper(connection, sessions.add_comment, inside=watch_query)
 
 
@@ -252,6 +253,10 @@ def _is_left_open(connection: BaseDatabaseWrapper) -> bool:
 
 
 def _clean(connection: BaseDatabaseWrapper, *, should_reconnect: bool) -> None:
+    """End any transaction, and close the connection or have it checked before its next use.
+
+    `should_reconnect` means that a failover may have left the connection on a demoted primary.
+    """
     # Decide this first, because discarding the connection erases the evidence.
     is_left_open = _is_left_open(connection)
     tracker = _get_tracker(connection)
@@ -266,8 +271,8 @@ def _clean(connection: BaseDatabaseWrapper, *, should_reconnect: bool) -> None:
     if connection.connection is None:
         return
     if not connection.autocommit:
-        is_still_open = _end_read_transaction(connection)
-        if not is_still_open:
+        is_connected = _end_read_transaction(connection)
+        if not is_connected:
             return
     # A worker can be idle for hours, so check a persistent connection before its next use
     # regardless of CONN_HEALTH_CHECKS.

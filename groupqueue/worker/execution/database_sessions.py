@@ -99,7 +99,10 @@ class SessionRecorder:
         """For each address, whether the server sees the same identity as the driver."""
 
     def record(self, connection: Any, *, is_new: bool) -> bool:
-        """Record a connection's session. Return False if its statements need `add_comment`."""
+        """Record a connection's session. Return False if its statements need `add_comment`.
+
+        `is_new` says whether Django has connected just now, rather than during its setup.
+        """
         if connection.vendor not in _IDENTIFY:
             return True  # Sessions are only ended on PostgreSQL and MySQL.
         if os.getpid() != self._pid:  # A forked child must not overwrite its parent's records.

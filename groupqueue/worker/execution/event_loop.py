@@ -171,7 +171,7 @@ class EventLoop:
         timed = self._timed.get(call)
         if timed is None or asyncio.current_task(self._loop) is timed.task:
             return False
-        if timed.is_cancelled:
+        if timed.is_cancelled:  # The loop has run the cancellation, so the call had its chance.
             return False
         # The loop has yet to run a probe or the cancellation.
         return timed.is_lag_unknown or timed.is_cancel_requested
@@ -279,6 +279,7 @@ class _TimedCall:
     def __init__(self, call: HandlerCall) -> None:
         self.task = asyncio.current_task()
         self.work = ThreadWork()
+        """Tracks the functions that this task, and the tasks that it starts, pass to threads."""
         self._call = call
         self._is_in_handler = False
         self.is_cancel_requested = False
@@ -337,7 +338,7 @@ class _TimedCall:
         """Keep the handler's threads and tasks from overlapping with the group's next delivery."""
         # Functions that have already been submitted may still query, so that they can clean up.
         await self._wait_for_threads()
-        self._call.close_scope()
+        self._call.close_scope()  # From here on, the handler's threads and tasks can't query.
         while self.work.futures:  # The handler's tasks may have submitted more functions.
             await self._wait_for_threads()
 

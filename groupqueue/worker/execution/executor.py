@@ -111,8 +111,10 @@ def invoke(
     try:
         if middleware is not None and middleware.entry_error is not None:
             # The handler can't run, but it doesn't need to if an earlier delivery has committed.
-            if handler.once and _recover_commit(call):
-                return _send_signals(call, _succeed(call))
+            if handler.once:
+                has_committed = _recover_commit(call)
+                if has_committed:
+                    return _send_signals(call, _succeed(call))
             raise middleware.entry_error
         if signals.message_started.receivers:
             for delivery in call.deliveries:
@@ -154,8 +156,10 @@ async def ainvoke(
     try:
         if middleware is not None and middleware.entry_error is not None:
             # The handler can't run, but it doesn't need to if an earlier delivery has committed.
-            if handler.once and await sync_to_async(_recover_commit)(call):
-                return await _asend_signals(call, _succeed(call))
+            if handler.once:
+                has_committed = await sync_to_async(_recover_commit)(call)
+                if has_committed:
+                    return await _asend_signals(call, _succeed(call))
             raise middleware.entry_error
         if signals.message_started.receivers:
             for delivery in call.deliveries:
@@ -234,6 +238,7 @@ def _import_inbox() -> ModuleType:
 
 
 def _recover_commit(call: HandlerCall) -> bool:
+    """Mark a call as committed if the inbox has all of its messages, and return whether it is."""
     from groupqueue.worker.execution.inbox import recover_commit  # noqa: PLC0415 - optional app
 
     return recover_commit(call)
@@ -267,7 +272,7 @@ async def _await_in_scope(call: HandlerCall, function: Function, argument: Any) 
 
 def _release(call: HandlerCall) -> CallResult:
     """Return the result of a call whose lease ended while it was waiting for its thread."""
-    return CallResult((), 0.0, Settlement.release(call.leases[0].lease))
+    return CallResult(finished=(), seconds=0.0, settlement=Settlement.release(call.leases[0].lease))
 
 
 def _succeed(call: HandlerCall) -> CallResult:

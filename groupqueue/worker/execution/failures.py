@@ -5,6 +5,10 @@ message is retried, or is *exhausted*: it halts its group or becomes a dead lett
 message of a batch could be the cause, the batch is *split* and runs again in smaller calls.
 
 An *outage* is a transient error, such as a lost database connection, which uses up no attempts.
+A *tick* is a message that a periodic schedule has published.
+
+A `CallResult` starts with the messages to acknowledge. Its settlement applies to the next message,
+so a result without a settlement is a success.
 """
 
 from __future__ import annotations
@@ -62,12 +66,14 @@ def get_failure_result(
     """Return the result of a call that raised `error` after acknowledging `finished`."""
     failover.record_error(error)  # COMMIT and COPY bypass the execute wrapper that does this.
     seconds = time.monotonic() - call.started_at
-    if call.is_abandoned:  # The error may be due to the worker killing the handler's subprocesses.
+    if call.is_abandoned:
+        # The process is exiting, and may have caused the error by killing a handler's subprocess.
         return CallResult((), seconds, Settlement.release(call.leases[0].lease))
 
     is_task = call.handler.get_result is not None
     # After `once` has committed, it is too late to cancel.
     if is_task and isinstance(error, TaskCancelled) and not call.is_committed:
+        # With this note, Redis removes the task instead of delivering it again.
         cancel = Settlement.release(call.deliveries[0].lease)._replace(note="cancel")
         return CallResult((), seconds, cancel, error)
 
@@ -113,6 +119,7 @@ def exhausted_settlement(
     """Return the settlement for a message that has exhausted its attempts."""
     if policy.on_exhausted == "dead_letter":
         return Settlement.dead(lease, reason, error_text)
+    # "halt_named" only halts a group if the order of its messages can matter.
     if policy.on_exhausted == "halt_named" and _is_independent(lease, queue, label):
         return Settlement.dead(lease, reason, error_text)
     if policy.on_exhausted == "dead_letter_group":
@@ -184,7 +191,7 @@ def _log_dropped_tick(tick: Delivery) -> None:
 
 def _is_independent(lease: Lease, queue: str, label: str) -> bool:
     """Return whether no later message of the group can depend on this one."""
-    is_ungrouped = lease.group == lease.id
+    is_ungrouped = lease.group == lease.id  # Such a message gets a group that is named by its id.
     _topic, name = split_label(label)
     return is_ungrouped or is_generated(lease.group) or periodic.is_tick(queue, name, lease)
 
@@ -282,7 +289,7 @@ def _decide_retry(
     if isinstance(error, Reject):
         return _RetryDecision(exhausted_reason=str(error.reason))
 
-    # Count the failures of the same kind, including this failure.
+    # Count the failures of the same kind, including this failure. `lease.failures` has both kinds.
     if _counts_as_outage(error, is_outage=is_outage):
         failures = lease.outages + 1
     else:
@@ -290,6 +297,7 @@ def _decide_retry(
     if not is_outage and policy.is_exhausted(failures):
         return _RetryDecision(exhausted_reason="max_attempts")
 
+    # The policy limits how long a failing message may block its group. Outages have another limit.
     failing_seconds = _seconds_since(lease.failing_since_ms, lease, call_seconds)
     seconds_left = policy.block_left_seconds(failing_seconds)
     if seconds_left <= 0:

@@ -1,5 +1,8 @@
 """Connect the calls of `once` handlers to the inbox. Requires the outbox app.
 
+The *inbox* is a table of handled messages, which is written in the handler's own transaction.
+`handler.once` is the alias of its database.
+
 The inbox can safely be read at any time after the claim. If another worker commits after the read,
 recording the message fails and the call is rolled back.
 """
@@ -55,6 +58,7 @@ def read_inbox(
     If possible, the same query also reads and caches the state of prefetched messages.
     """
     for owned in call.leases:
+        # Coalescing has removed these messages. If a failover restores them, they must be skipped.
         if owned.superseded_ids:
             inbox_queries.record_superseded(using, owned.deliveries[0], owned.superseded_ids)
     is_batch = len(call.deliveries) > 1
@@ -99,6 +103,7 @@ def is_committed(using: str, delivery: Delivery) -> bool | None:
     with autocommit(using):
         if delivery.id in inbox_queries.read(using, [delivery]).handled_ids:
             return True
+        # A dead process's transaction may still be open. Its record is invisible, but not its lock.
         return inbox_queries.probe(using, delivery)
 
 

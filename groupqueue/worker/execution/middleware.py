@@ -56,6 +56,7 @@ class CallMiddleware(MiddlewareStack):
         self.has_required = False
         """Whether any middleware has `required = True`, so that its errors fail the call."""
         for instance in middleware:
+            # Only middleware with a `handling` method runs around handlers.
             if getattr(instance, "required", False) and getattr(instance, "handling", None):
                 self.has_required = True
                 call.awaits_commit = True  # The middleware may roll back the handler's writes.
@@ -92,13 +93,13 @@ class CallMiddleware(MiddlewareStack):
         view.reason = ""
         view.retry_seconds = None
         settlement = result.settlement
-        if settlement is None:
+        if settlement is None:  # All messages are finished.
             view.outcome = "handled"
             return
 
         # `Call.delivery` expects the finished messages first, also in a batch of several groups.
         view.deliveries = (*result.finished, *call.get_unfinished(result.finished))
-        if result.error is None:  # The lease was lost.
+        if result.error is None:  # Only a lost lease leaves messages unfinished without an error.
             view.outcome = None
         elif settlement.is_cancel:
             view.outcome = "cancelled"
@@ -117,7 +118,10 @@ class CallMiddleware(MiddlewareStack):
         return result
 
     def _exit_failed(self, error: BaseException) -> None:
-        """Fail all messages, since the middleware that raised may not have committed their work."""
+        """Fail all messages, since the middleware that raised may not have committed their work.
+
+        `MiddlewareStack` calls this when a required middleware raises an error on exit.
+        """
         if not self._view.done:
             log.error(
                 "A required middleware raised an error after the attempt had already failed",

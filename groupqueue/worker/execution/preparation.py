@@ -5,6 +5,9 @@ A message's *index* is its position in the lease, so the head has index 0.
 
 Only the head is settled as invalid or unhandled. A later message with such a problem just ends the
 batch. It is released with the lease, and reported once it has become the head.
+
+All tasks share one topic. Only that topic's handler has `resolve`, which imports a message's task
+and returns the task's own handler.
 """
 
 from __future__ import annotations
@@ -39,7 +42,9 @@ PAUSE_SECONDS = 600.0
 def prepare(table: LeaseTable, owned: OwnedLease) -> bool:
     """Prepare a lease for its first call. Return False if it was finished instead."""
     handler = decode(table, owned)
-    return handler is not None and load(table, owned, handler)
+    if handler is None:
+        return False
+    return load(table, owned, handler)
 
 
 def decode(table: LeaseTable, owned: OwnedLease) -> Handler[Any] | None:
@@ -49,7 +54,7 @@ def decode(table: LeaseTable, owned: OwnedLease) -> Handler[Any] | None:
     """
     lease = owned.lease
     config = owned.source.queue
-    table.prepare(owned, config.handler_timeout)
+    table.prepare(owned, config.handler_timeout)  # Tell the supervisor, in case the codec hangs.
     owned.deliveries = []
     try:
         content = config.codec.decode(lease.payload)
@@ -128,16 +133,18 @@ def finish_call(
         table.finish(call, result)
         return None
 
-    table.advance(call, result)
+    # The ended call keeps its share of --concurrency until the next call replaces it.
+    table.record_success(call, result)
     prepared = None
     try:
         prepared = _prepare_following(call, owned)
-    finally:  # Even after an error: without a next call, `proceed` finishes the lease.
-        following = table.proceed(call, prepared)
+    finally:  # Even after an error: without a next call, this finishes the lease.
+        following = table.replace_call(call, prepared)
     if following is None:
         return None
-    # Only tasks have `get_result`. A task's status must not wait for the lease's settlement.
-    if call.handler.get_result or following.handler.get_result:
+    involves_task = call.handler.get_result is not None or following.handler.get_result is not None
+    if involves_task:
+        # A task's status must not wait for the lease's settlement, so store it in the background.
         task_progress.unsettled.add(owned)
     return following
 
@@ -207,9 +214,10 @@ def _prepare_following(call: HandlerCall, owned: OwnedLease) -> HandlerCall | No
         or (handler.window_ms and is_within_window(handler, delivery.lease))
     ):
         return None
-    is_invalid = handler.read_payload and validate_payload(handler, delivery)
-    if is_invalid:
-        return None
+    if handler.read_payload:
+        error_text = validate_payload(handler, delivery)
+        if error_text:
+            return None
     if handler.resolve:
         handler = handler.resolve(delivery)
     if handler.coalesce:
@@ -233,9 +241,10 @@ def _decode_batch(
             break
         if partition and partition_key(middleware, delivery.headers) != partition:
             break
-        is_invalid = handler.read_payload and validate_payload(handler, delivery)
-        if is_invalid:
-            break
+        if handler.read_payload:
+            error_text = validate_payload(handler, delivery)
+            if error_text:
+                break
         batch.append(delivery)
     return batch
 

@@ -176,6 +176,7 @@ class SyncThreads:
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
+        """Keeps a `CallExecutor` from submitting to its thread while it is being released."""
         self.idle: list[SyncThread] = []
         self.background = ThreadPoolExecutor(1, "groupqueue-background")
         """The executor for asyncio tasks that outlive their handler.

@@ -50,7 +50,10 @@ def _record(owned: OwnedLease) -> None:
             results.append(TaskSuccess(running.lease, _STILL_RUNNING, retention_ms))
 
     now = time.monotonic()
-    if results and _store(owned, results):
+    if not results:
+        return
+    is_stored = _store(owned, results)
+    if is_stored:  # Otherwise the next flush tries again.
         for delivery in finished:
             delivery.result_stored_at = now
         if started is not None:
