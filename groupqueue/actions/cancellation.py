@@ -108,28 +108,38 @@ def cancel_message(
     elif unsent:
         request = _build_envelope_request(queue.name, unsent, source="caller")
     else:
-        request = _build_stored_request(queue, message_id, group, is_task=is_task)
-    if not request.group:
+        request = _build_stored_request(queue, message_id, group, assume_task=is_task)
+    if not request.group:  # The script can only search one group.
         return CancelStatus.GONE
 
-    found_task = request.retention_ms is not None  # Only tasks have results to retain.
-    if is_task:
-        if not found_task or _has_committed(queue.name, message_id):
-            return CancelStatus.GONE
-        request = request._replace(keeps_merged=True)  # Reply MERGED instead of cancelling.
-    if unsent:  # No worker has seen the call, so it can't have superseded others.
-        request = request._replace(may_be_merged=False)
+    if is_task and not _may_project_cancel(queue.name, request):
+        return CancelStatus.GONE
+    request = request._replace(
+        # With this flag, the script replies MERGED instead of cancelling a merged task.
+        keeps_merged=is_task,
+        # No worker has seen an unsent call, so it can't have superseded others.
+        may_be_merged=request.may_be_merged and not unsent,
+    )
 
     flow = partial(cancellation.cancel, request=request)
     reply, _cursor = queue.run(queue.shards.run_for_group(request.group, flow))
     status = CancelStatus(reply)
-    if status is CancelStatus.LEASED and found_task:
+    if status is CancelStatus.LEASED and _targets_task(request):
         return CancelStatus.ASKED
     if status.is_cancelled:
         transactions.discard_unsent(queue.name, message_id)
         if row:
             _delete_row(row, is_uncommitted=unsent is not None)
     return status
+
+
+def _targets_task(request: Cancellation) -> bool:
+    return request.retention_ms is not None  # Only tasks have results to retain.
+
+
+def _may_project_cancel(queue: str, request: Cancellation) -> bool:
+    """Return whether the message is a task that hasn't taken effect. Others need an operator."""
+    return _targets_task(request) and not _has_committed(queue, request.id)
 
 
 def _find_group(queue: Queue, message_id: str) -> str:
@@ -182,7 +192,11 @@ def _build_row_request(queue: str, row: _Row) -> Cancellation:
 def _build_envelope_request(
     queue: str, envelope: Envelope, *, source: str, database: str = ""
 ) -> Cancellation:
-    """Build the request for a message that may not have reached Redis yet."""
+    """Build the request for a message that may not have reached Redis yet.
+
+    `source` says who has the message: "outbox" or "durable" for a row in `database`, depending on
+    the kind of queue, or "caller" if the message has no row.
+    """
     return Cancellation(
         envelope.group,
         envelope.id,
@@ -196,7 +210,7 @@ def _build_envelope_request(
 
 
 def _build_stored_request(
-    queue: Queue, message_id: str, group: str, *, is_task: bool
+    queue: Queue, message_id: str, group: str, *, assume_task: bool
 ) -> Cancellation:
     """Build the request for a message that can only be in Redis."""
     read = partial(calls.tasks.result, message_id=message_id)
@@ -205,7 +219,7 @@ def _build_stored_request(
     if record:
         group = record.group
         retention_ms = _get_retention_ms(queue.name, message_id, record.body)
-    elif is_task:  # A task that stores no result has no record.
+    elif assume_task:  # A task that stores no result has no record.
         retention_ms = 0
     coalesces = record is not None and _coalesces(queue.name, message_id, record.body)
     return Cancellation(group, message_id, retention_ms, may_stop=True, may_be_merged=coalesces)

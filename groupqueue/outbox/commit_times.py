@@ -197,34 +197,17 @@ def due_ms(row: Row) -> int | None:
 def sort_by_enqueue_time(backlog: Sequence[Row]) -> list[Row]:
     """Sort rows by the time at which they would have been enqueued without an outage.
 
-    The rows must be passed in insertion order. The result only determines which rows go in which
-    call. Within each call, they are sorted by `order_rows` in lua/publish/_outbox.lua.
-
     For example, a row that was committed at 12:00 with a delay of five minutes belongs behind an
     undelayed row from 12:03, and ahead of an undelayed row from 12:07.
+
+    The rows must be passed in insertion order. The result only determines which rows go in which
+    call. Within a call, `order_rows` in lua/publish/_outbox.lua sorts them, so a change to
+    `_get_earliest_times` or `_get_rank` must be made there too.
     """
-    ranks: dict[int, _Rank] = {}
-    earliest_ranks: dict[int, _Rank] = {}  # The rank of each row if it weren't scheduled.
-    # Publishers' clocks can differ, so a later row may have an earlier commit time. Even so, it
-    # must not overtake a row of its group that is unscheduled, or that has the same delay.
-    last_unscheduled_ms: dict[str, int] = {}
-    last_due_ms: dict[tuple[str, str], int] = {}
-    for row in backlog:
-        group = row.envelope.group
-        options = row.envelope.options
-        earliest_ms = max(last_unscheduled_ms.get(group, 0), row.committed_ms)
-        earliest_ranks[row.key] = _Rank(joins_ms=earliest_ms, due_ms=earliest_ms)
-        due = due_ms(row)
-        if options and due:
-            group_and_delay = (group, options.due)
-            due = max(due, last_due_ms.get(group_and_delay, 0))
-            last_due_ms[group_and_delay] = due
-            # The extra millisecond puts the row behind the group's last unscheduled row.
-            ranks[row.key] = _Rank(joins_ms=max(due, earliest_ms + 1), due_ms=due)
-        else:
-            last_unscheduled_ms[group] = earliest_ms
-            ranks[row.key] = earliest_ranks[row.key]
-    _rank_originals_first(backlog, ranks, earliest_ranks)
+    due_times = _get_due_times(backlog)
+    earliest_times = _get_earliest_times(backlog, scheduled_keys=due_times.keys())
+    ranks = {row.key: _get_rank(earliest_times[row.key], due_times.get(row.key)) for row in backlog}
+    ranks = _rank_originals_first(backlog, ranks, earliest_times)
     return sorted(backlog, key=lambda row: ranks[row.key])
 
 
@@ -237,16 +220,61 @@ class _Rank(NamedTuple):
     """Orders the scheduled messages that would have joined at the same time."""
 
 
-def _rank_originals_first(
-    backlog: Sequence[Row], ranks: dict[int, _Rank], earliest_ranks: dict[int, _Rank]
-) -> None:
-    """Lower `ranks` so that the first row with a dedup key is sent before its duplicates.
+def _get_due_times(backlog: Sequence[Row]) -> dict[int, int]:
+    """Return the due times of the scheduled rows, by key.
 
-    If a delayed row were sent after an undelayed duplicate, Redis would drop the wrong message. No
-    row moves ahead of its rank in `earliest_ranks`, which it would have if it weren't scheduled.
+    Publishers' clocks can differ, so a later row may have an earlier commit time. Even so, it must
+    not become due before an earlier row of its group that has the same delay.
     """
+    due_times = {}
+    last_due_ms: dict[tuple[str, str], int] = {}
+    for row in backlog:
+        options = row.envelope.options
+        due = due_ms(row)
+        if options and due:
+            group_and_delay = (row.envelope.group, options.due)
+            due = max(due, last_due_ms.get(group_and_delay, 0))
+            last_due_ms[group_and_delay] = due
+            due_times[row.key] = due
+    return due_times
+
+
+def _get_earliest_times(backlog: Sequence[Row], scheduled_keys: Collection[int]) -> dict[int, int]:
+    """Return when each row would have joined its group if it weren't scheduled, by key.
+
+    This is the row's commit time, unless a publisher's slow clock would then let the row overtake
+    an unscheduled row of its group.
+    """
+    earliest_times = {}
+    last_unscheduled_ms: dict[str, int] = {}
+    for row in backlog:
+        group = row.envelope.group
+        earliest_ms = max(row.committed_ms, last_unscheduled_ms.get(group, 0))
+        earliest_times[row.key] = earliest_ms
+        if row.key not in scheduled_keys:
+            last_unscheduled_ms[group] = earliest_ms
+    return earliest_times
+
+
+def _get_rank(earliest_ms: int, due: int | None) -> _Rank:
+    """Return the rank of a row that can't join its group before `earliest_ms`."""
+    if due is None:  # The row isn't scheduled.
+        return _Rank(joins_ms=earliest_ms, due_ms=earliest_ms)
+    # The group's previous unscheduled row may join at `earliest_ms`. Without the extra millisecond,
+    # the two rows could tie, and an earlier due time would then put this row first.
+    return _Rank(joins_ms=max(due, earliest_ms + 1), due_ms=due)
+
+
+def _rank_originals_first(
+    backlog: Sequence[Row], ranks: dict[int, _Rank], earliest_times: dict[int, int]
+) -> dict[int, _Rank]:
+    """Return a copy of `ranks` in which the first row with a dedup key precedes its duplicates.
+
+    If a delayed row were sent after an undelayed duplicate, Redis would drop the wrong message.
+    """
+    ranks = ranks.copy()
     next_row_by_dedup_key: dict[str, Row] = {}
-    for row in reversed(backlog):
+    for row in reversed(backlog):  # Backwards, so that the next row's rank is already final.
         options = row.envelope.options
         if not options or not options.dedup_key:
             continue
@@ -254,9 +282,12 @@ def _rank_originals_first(
         window_end_ms = row.committed_ms + (options.dedup_ms or 0)
         if next_row and next_row.committed_ms < window_end_ms:  # `next_row` is a duplicate.
             # An equal rank is enough, because ties stay in insertion order.
-            rank = min(ranks[row.key], ranks[next_row.key])
-            ranks[row.key] = max(earliest_ranks[row.key], rank)
+            wanted_rank = min(ranks[row.key], ranks[next_row.key])
+            # The group's order matters more, so move no further than an unscheduled row would be.
+            unscheduled_rank = _get_rank(earliest_times[row.key], due=None)
+            ranks[row.key] = max(wanted_rank, unscheduled_rank)
         next_row_by_dedup_key[options.dedup_key] = row
+    return ranks
 
 
 def _get_or_add_commit(connection: BaseDatabaseWrapper, waits: SharedWaits) -> Commit:
@@ -287,5 +318,6 @@ def _wait_for_publishers(using: str, provisional_times: dict[int, int]) -> dict[
         times |= stored
         # A row that is missing from `stored` is no longer pending, so stop waiting for it too.
         unchanged = [key for key in unchanged if stored.get(key) == provisional_times[key]]
+    # These rows' publishers are presumed dead. Update the rows, so that no other sender waits too.
     queries.keep_publish_time(using, unchanged)
     return times

@@ -2,7 +2,8 @@
 
 A row is *pending* unless the queue has rejected its message; the `refused` column then has the
 reason. The `envelope` column holds a *header*, which is one line of JSON, followed by the message's
-body. For the meaning of `published_ms`, see commit_times.py.
+body. In a transaction, `published_ms` starts as the publish time, which is also part of the message
+id, and may later be replaced with the commit time; see commit_times.py.
 """
 
 # ruff: noqa: S608 - only internal names, integers and placeholders are interpolated
@@ -95,7 +96,8 @@ def retry_write(using: str, queue: str, envelopes: Sequence[Envelope], error: Er
             f"{error}\nDatabase {using!r} has no outbox yet. Run `manage.py migrate`. If a"
             f" migration publishes or enqueues, add {LAST_MIGRATION} to its dependencies.",
         )
-    if not discard_if_broken(using, error):
+    was_closed = discard_if_broken(using, error)
+    if not was_closed:
         raise error
     # The first attempt may have been committed. That is harmless, because Redis stores a message
     # only once, even if it has two rows.

@@ -16,6 +16,7 @@ _Step = ScriptCall[Any] | float
 class SlicedFlow:
     """Runs the flows that `start` returns, one after another.
 
+    A flow is a generator that yields script calls and delays, and is sent each call's reply.
     A delay that a flow yields isn't waited for. It only marks a point at which to suspend the flow.
     """
 

@@ -1,5 +1,8 @@
 """Insert an ungrouped message's row so that its publisher needn't list the group.
 
+A *listing* has a group's pending rows, its last kept row (the *tail*), the database's name, and the
+*origin*, which says which database and Redis the rows belong to; see pending_rows.py.
+
 Nothing precedes the message in its generated group, so the INSERT can return all that a listing
 would. This is only valid outside a transaction, where its reply proves that the row is committed.
 See docs/internals/durability.md.

@@ -74,8 +74,8 @@ def _find_missing(queue: str, using: str, ids: Collection[str], unavailable: set
             if missing and prefix not in unavailable:
                 try:
                     check = calls.durable.check_kept(prefix, database, missing)
-                    reply = transport.perform(check)
-                    missing = reply or set()
+                    missing_here_too = transport.perform(check)
+                    missing = missing_here_too or set()
                 except GroupQueueError:
                     unavailable.add(prefix)
     return missing

@@ -36,6 +36,7 @@ def _needs_own_connections(queue: str, call: ScriptCall[T]) -> bool:
     # The action must be committed, but committing the caller's transaction is up to the caller.
     if any(_has_manual_commits(using) for using in databases):
         return True
+    # An immediate action is recorded without waiting for the caller's transaction, if possible.
     is_immediate = call.action is not None and call.action.is_immediate
     return is_immediate and _can_bypass_transactions(databases)
 

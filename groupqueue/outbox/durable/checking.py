@@ -9,6 +9,9 @@ Asking about every row on every poll would be too slow, so each row is only chec
   PostgreSQL, where that update is expensive, the checkpoint can instead *cover* all new rows up to
   a primary key.
 - If a shard lacks its token, the number is incremented, which makes all rows unchecked again.
+
+The database's *origin* says which database and Redis its rows belong to. Rows that came with a copy
+of another environment's database are *inherited*, and aren't restored; see origins.py.
 """
 
 from __future__ import annotations
@@ -89,7 +92,7 @@ class Checker:
         checkpoint = checkpoints.read(rows)
         stored = state.read(rows.using, rows.config.name, [state.ORIGIN, state.RELAYED_AT])
         origin = stored.get(state.ORIGIN)
-        if self._watch.is_loading(origin):
+        if self._watch.is_loading(origin):  # The origin has vanished, as while a dump is loaded.
             self._warn_of_dump()
             return
         self._has_warned_of_dump = False
@@ -156,12 +159,15 @@ class Checker:
                 if is_intact:
                     continue
                 yield from self._detect_conflict(shard)
-                token = new_id()
-                yield from self._call_check_kept(shard, new_token=token)
-                new_tokens[shard] = token
+                new_tokens[shard] = yield from self._store_new_token(shard)
         if new_tokens:
             next_check = self._checkpoint._replace(number=self._checkpoint.number + 1)
             self._save(next_check, new_tokens)
+
+    def _store_new_token(self, shard: int) -> Flow[str]:
+        token = new_id()
+        yield from self._call_check_kept(shard, new_token=token)
+        return token
 
     def _has_token(self, shard: int, token: str | None) -> Flow[bool]:
         if not token:
@@ -211,6 +217,7 @@ class Checker:
             return
         if not rows.list_unchecked(self._checkpoint.number, self._checkpoint.cursor, 1):
             return
+        # The key up to which no more rows can be committed, or 0 if the database can't tell.
         final_key = checkpoints.get_final_key(rows.using)
         if final_key:
             yield from self._check_rows_up_to(final_key, can_cover=True)
@@ -305,7 +312,8 @@ class Checker:
 
     def _mark(self, message_ids: Sequence[str]) -> None:
         """Mark rows as checked. A row that can't be written is checked again in a later pass."""
-        for attempt in self._failures.isolate(message_ids, set()):
+        # Try all rows at once, and after an error smaller parts, to leave out only those that fail.
+        for attempt in self._failures.isolate(message_ids, skipped=set()):
             with attempt.catch(), attempt.limit():
                 self._rows.mark_checked(self._checkpoint.number, attempt.keys)
 
@@ -314,7 +322,10 @@ class Checker:
     def _call_check_kept(
         self, shard: int, ids: Collection[str] = (), *, required: str = "", new_token: str = ""
     ) -> Flow[set[str] | None]:
-        """Return the ids that a shard lacks, or None if it lacks the `required` token."""
+        """Return the ids that a shard lacks, or None if it lacks the `required` token.
+
+        Unless the result is None, the shard also stores `new_token`, if one is given.
+        """
         database = self._rows.database
 
         def build_call(prefix: str) -> ScriptCall[set[str] | None]:

@@ -1,6 +1,9 @@
 """Store how far a durable queue's rows have been checked, and the checkpoint tokens.
 
-`checking.py` explains checks, tokens and covered rows.
+A *check* looks for each kept row on its shard. It stores a random *token* there, whose absence
+later reveals a loss. A row that was found either gets the check's number in its `checked` column,
+or is *covered*: the checkpoint names a primary key up to which all new rows count as checked. See
+checking.py.
 """
 
 # ruff: noqa: S608 - only internal names and placeholders are interpolated

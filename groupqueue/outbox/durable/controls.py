@@ -10,6 +10,9 @@ stores a new *mirror token* on the shard whenever it updates the mirror, and sav
 A group's control has the same name in the mirror and in scripts, such as "P<group>" for a pause.
 Every shard has its own copy of a queue-wide control, so the mirror's name includes the shard: the
 stop is "S" in scripts, but "S3" in the mirror of shard 3.
+
+A `Marker` numbers a sequence of calls, so that the shard notices if it has lost an earlier one.
+`Marker.verify()` then raises ServerUnavailable.
 """
 
 from __future__ import annotations
@@ -108,6 +111,8 @@ class Mirror:
         token_names = [_get_token_name(shard) for shard in range(shard_count + 1)]
         stored = state.read(self._rows.using, self._queue, [state.ORIGIN, *token_names])
         origin = stored.get(state.ORIGIN)
+        # The origin says which environment the database belongs to. It vanishes while a dump is
+        # being loaded, and the mirror may then be that of any environment.
         if self._watch.is_loading(origin):
             return
         inherited = yield from origins.establish(self._rows, origin)
@@ -155,7 +160,8 @@ class Mirror:
     ) -> Flow[None]:
         """Scan a shard's controls under the marker, give the shard a new token, and save both.
 
-        If the scan can't be trusted, the mirror is left as it is until the next pass.
+        `preview` is the page that the caller has read without the marker. If the scan can't be
+        trusted, the mirror is left as it is until the next pass.
         """
         shard = self._shards.number(prefix)
         saved = _get_saved(stored, shard)
@@ -231,7 +237,8 @@ class Mirror:
         using = self._rows.using
         changes = self._compare_with_mirror(shard, controls)
         with query_timeout(connections[using]), transaction.atomic(using=using):
-            if state.replace(using, self._queue, _get_token_name(shard), old, list(new)):
+            is_replaced = state.replace(using, self._queue, _get_token_name(shard), old, list(new))
+            if is_replaced:
                 state.write(using, self._queue, changes)
 
     def _compare_with_mirror(

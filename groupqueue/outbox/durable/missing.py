@@ -1,4 +1,9 @@
-"""Find kept messages that Redis has lost, without restoring them."""
+"""Find kept messages that Redis has lost, without restoring them.
+
+The relay looks for every kept row in Redis, and starts a new *check* of all rows after a loss. The
+*checkpoint* records its progress, and a random *token* that it has stored on each shard. A shard
+that still has its token has lost nothing since. See checking.py.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,10 @@ _UNKNOWN = Missing(0, is_restored=False)
 def find_missing(
     queue: str, using: str, lost_at: datetime.datetime | None, skipped: SkippedShards
 ) -> Flow[Missing]:
-    """Compare the kept rows with Redis, with at most two calls per shard."""
+    """Compare the kept rows with Redis, with at most two calls per shard.
+
+    `lost_at` is the time of a known loss, if any. `skipped` collects the shards that can't be read.
+    """
     was_open = connections[using].connection is not None
     try:
         return (yield from _compare(KeptRows(queue, using), lost_at, skipped))
@@ -90,6 +98,7 @@ def _find_lost(
     missing_ids: set[str] = set()
     for ids in replies.values():
         missing_ids.update(ids or ())
+    # A missing message may just have finished. It was only lost if its row still exists.
     return set(rows.confirm_lost(missing_ids))
 
 

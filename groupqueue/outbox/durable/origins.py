@@ -7,6 +7,9 @@ So the database stores an *origin*, which says which database and which configur
 belong to. If both have changed, and Redis has no token from the checkpoint, the database is a copy.
 The rows that exist at that moment are *inherited*. They are neither sent nor deleted until an
 operator adopts or discards them.
+
+The checkpoint's *tokens* are random values that the relay stores both in the database and on the
+shards (see checking.py), so a Redis that has one has been used with this data.
 """
 
 from __future__ import annotations
@@ -99,7 +102,8 @@ def establish(
             if not is_copy:
                 return get_inherited(stored)
             origin = _build_origin_of_copy(rows, own_ids)
-        if state.replace(rows.using, rows.config.name, state.ORIGIN, stored, origin):
+        is_replaced = state.replace(rows.using, rows.config.name, state.ORIGIN, stored, origin)
+        if is_replaced:
             break
         stored = read(rows)  # Another process has written an origin first.
     inherited = get_inherited(origin)
@@ -210,7 +214,7 @@ def discard(rows: KeptRows, inherited: Inherited) -> int:
         count += len(ids)
         after = page[-1].cursor
     state.clear(using, queue, keep=[state.ORIGIN])
-    adopt(rows)
+    adopt(rows)  # The remaining rows were published in this environment.
     return count
 
 
@@ -244,7 +248,7 @@ def _has_checkpoint_token(rows: KeptRows) -> Flow[bool]:
             continue
         check = partial(calls.durable.check_kept, database=rows.database, rows=(), required=token)
         reply = yield from shards.at(shard, check)
-        if reply is not None:
+        if reply is not None:  # None means that the shard lacks the required token.
             return True
     return False
 

@@ -108,7 +108,9 @@ class _Action:
         for _ in range(MAX_TRIES):
             # The marker only has to span from the check that finds nothing lost.
             self._marker = Marker()
-            if all(self._check_or_restore(rows) for rows in self._tables):
+            # This stops at the first database that needs a restore. The next try checks all again.
+            is_ready = all(self._check_or_restore(rows) for rows in self._tables)
+            if is_ready:
                 return
         raise ServerUnavailable("the group's lost messages could not be restored; try again")
 
@@ -121,7 +123,7 @@ class _Action:
             try:
                 skipped = Restorer(rows).restore_now(groups, self._perform)
             except ServerOutOfMemory as error:
-                self._handle_full_redis(rows, groups, error)
+                self._handle_full_redis(rows, groups, error)  # Raises unless the script can run.
                 return True
             # The rows of a copied database are never restored, so another try wouldn't help.
             if skipped and origins.get_inherited(origins.read(rows)):
@@ -135,6 +137,7 @@ class _Action:
             return set()
         check = calls.durable.check_kept(self._prefix, rows.database, tails)
         missing_ids = self._perform_marked(check)
+        # A missing message may just have finished. It was only lost if its row still exists.
         return set(rows.confirm_lost(missing_ids).values())
 
     # Recording ------------------------------------------------------------------------------
@@ -302,7 +305,7 @@ class _Cancellation(_MessageAction):
         lookup = calls.durable.scan_kept(self._prefix, self._marker, rows.database, ids=ids)
         found = self._perform_routed(lookup)
         Marker.verify(found.status)
-        if found.messages:
+        if found.messages:  # The shard has the message.
             return set()
         return set(rows.confirm_lost(ids).values())
 
@@ -358,6 +361,7 @@ class _Purge(_Action):
             is_complete = perform_flow(sweep, self._perform_routed)
             if is_complete:
                 return
+        # A sweep is incomplete if a redrive has moved messages while it was looking for them.
         raise ServerUnavailable("dead letters are being redriven")
 
 
@@ -380,9 +384,11 @@ class _FullPurge(_Purge):
         self, rows: KeptRows, lost_groups: Collection[str], error: ServerOutOfMemory
     ) -> None:
         """Delete the rows of the lost messages, since there is no room to restore them first."""
+        # Without a database, this script only returns the time.
         server_time_ms = self._perform(calls.publish.relay(self._prefix)).now_ms
         for group in lost_groups:
             for ids in rows.iterate_queued_ids(group, server_time_ms):
+                # This returns the ids that the shard lacks, and keeps them from being restored.
                 forget = calls.durable.forget_lost(self._prefix, rows.database, ids)
                 lost_ids = self._perform_routed(forget)
                 rows.delete(lost_ids)

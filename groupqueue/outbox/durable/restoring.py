@@ -2,7 +2,11 @@
 
 A group is always sent from its first row, and the script skips the messages that the shard has.
 Small groups share a call. A large group takes several pages, under a `Marker`, so that a second
-loss can't leave a gap between them. Rows that are *inherited* (see origins.py) are never sent.
+loss can't leave a gap between them. *Inherited* rows, which came with a copy of another
+environment's database (see origins.py), are never sent. A group's *tail* is its last kept row.
+
+A `Marker` numbers a sequence of calls, so that the shard notices if it has lost an earlier one.
+`Marker.verify()` then raises ServerUnavailable.
 """
 
 from __future__ import annotations
@@ -128,6 +132,7 @@ class Restorer:
         if self._last_inherited:
             skipped.update(self._find_inherited_groups(groups))
             groups = [group for group in groups if group not in skipped]
+        # Start the marker before reading any rows, so that it limits their age; see `_send`.
         marker = Marker()
         status = yield calls.durable.mark(prefix, marker)
         Marker.verify(status)

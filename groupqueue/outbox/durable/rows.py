@@ -3,6 +3,10 @@
 A row is *pending* while it is in the outbox table. Once a shard has stored its message, it moves to
 the `KeptMessage` table, whose model describes the columns. Names such as "gq_kept_joins" are the
 indexes that the statements must use; see outbox/sql.py.
+
+A group's rows are restored in the order of `joins`, normally the time in microseconds at which the
+message joins its group. `place` is the *position* that the shard gave the message. `checked` is the
+number of the relay's last *check* that found the message in Redis; see checking.py.
 """
 
 # ruff: noqa: S608 - only internal names, integers and placeholders are interpolated
@@ -249,7 +253,11 @@ class KeptRows:
     def read(
         self, listed: Sequence[Listed], failures: Mapping[str, GroupFailure]
     ) -> list[KeptEnvelope]:
-        """Return the messages of the rows that still exist, in the same order."""
+        """Return the messages of the rows that still exist, in the same order.
+
+        `failures` has the groups that were being dead-lettered. Their messages get the failed
+        head's id, so that the shard resumes dead-lettering them.
+        """
         keys = [row.key for row in listed]
         table, condition, values = sql.by_keys(self.using, KeptMessage, keys, "gq_kept_message")
         columns = ", ".join(_FullRow._fields)

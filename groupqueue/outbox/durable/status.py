@@ -54,6 +54,8 @@ def _has_inherited_rows(rows: KeptRows, origin: state.Origin | None) -> bool:
     """Return whether rows are marked as inherited, or will be as soon as a sender or relay runs."""
     if origins.get_inherited(origin):
         return True
+    # The origin names the Redis that the rows belong to. Only a database that is used with another
+    # Redis can count as a copy.
     if not origin or not origins.has_other_redis(rows, origin):
         return False
     try:

@@ -5,7 +5,11 @@ messages would stay forever, and be restored after a loss. A *sweep* lists the i
 accepted, and journals a message as finished if the shard no longer holds it.
 
 A shard counts its unjournalled removals, and asks for a sweep until as many have been reported as
-`swept`.
+`swept`. Its *version* changes when a redrive or resharding moves messages, which a sweep in
+progress could then mistake for removed.
+
+A `Marker` numbers a sequence of calls, so that the shard notices if it has lost an earlier one.
+`Marker.verify()` then raises ServerUnavailable.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Message ids are looked up in the inbox before the handler runs, and inserted as the last write of
 its transaction. No inbox row is locked in between, so a stuck worker does not block a redelivery.
 If two workers handle a message at the same time, the second to finish is rolled back.
+
+Besides a record per message, the inbox has a *fence* per group: a row with the fencing token of the
+lease under which the group's last transaction was committed. See queries.py.
 """
 
 from __future__ import annotations
@@ -176,7 +179,7 @@ def _attempt(  # noqa: PLR0917
             yield None
             return
 
-        once_database.set(using)
+        once_database.set(using)  # The handler's own messages are published through this database.
         # These show where an error came from: the handler, the inbox write, or anything later.
         has_handler_returned = False
         is_recorded = False
@@ -229,6 +232,7 @@ def _skip_handled(
     if not repeated_ids:
         return new
 
+    # Postpone the expiry of the records, because these messages may be delivered yet again.
     queue = deliveries[0].queue
     if connections[using].vendor == "sqlite":
         with handler_transaction(using, has_lease):  # This waits for SQLite's write lock.

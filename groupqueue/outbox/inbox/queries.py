@@ -159,7 +159,8 @@ def record(
         writes.append(_build_fence_write(lease_key, batch, fence))
         for delivery in batch:
             groups_by_id[delivery.id] = group
-        # If an older worker wrote the fence row, replacing it may erase the only trace of its ids.
+        # An older worker inserts no records, and updates `token` but not `recorded_token`. Record
+        # its ids now, because replacing the fence row may erase the only trace of them.
         if fence and fence.recorded_token != fence.token:
             for message_id in fence.message_ids.split():
                 handled_by_older_workers[message_id] = group
@@ -308,7 +309,8 @@ def _write_portable(
 ) -> bool:
     """Write fence rows and inbox records. Return False if a fence row changed after it was read."""
     for write in writes:
-        if not sql.insert(using, *_fence_statement(using, queue, write)):
+        written_rows = sql.insert(using, *_fence_statement(using, queue, write))
+        if not written_rows:
             return False
     queue_key = queries.get_queue_key(queue)
     seen_ms = now_ms()

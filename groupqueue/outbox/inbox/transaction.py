@@ -31,7 +31,7 @@ def autocommit(using: str) -> Iterator[None]:
     with query_timeout(connection):
         # Otherwise, set_autocommit() would run this check, whose query begins a transaction.
         connection.close_if_health_check_failed()
-        connection.commit()
+        connection.commit()  # Autocommit can't be turned on while a transaction is open.
         connection.set_autocommit(True)
     # A reconnect reads the setting again. Other threads share the original dictionary.
     settings = connection.settings_dict
@@ -40,6 +40,8 @@ def autocommit(using: str) -> Iterator[None]:
         yield
     finally:
         connection.settings_dict = settings
+        # A closed connection gets the original setting when it reconnects, and Django forbids the
+        # change inside an atomic block.
         if connection.connection is not None and not connection.in_atomic_block:
             with query_timeout(connection):
                 connection.set_autocommit(False)

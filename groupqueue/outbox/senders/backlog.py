@@ -3,6 +3,9 @@
 Rows are normally listed oldest first. If most of the oldest rows are in *blocked* groups, such as
 full ones, they would fill every listing and hide the newer rows. The sender then makes one pass
 over the groups in the order of their keys instead, and skips the blocked groups.
+
+The *worklist* holds the listed rows that have yet to be sent, and a *page* is as many of them as
+fit in one script call. base.py sends the pages.
 """
 
 from __future__ import annotations
@@ -69,6 +72,8 @@ class BacklogSender(Sender):
         deadline = time.monotonic() + seconds
         if not self._has_started:
             self._has_started = True
+            # Sent rows that the replicas haven't confirmed are skipped. Send one per shard again,
+            # to find out whether the replicas are back or the shard has lost those rows.
             self._progress.unconfirmed.release_probes(self._using, self._config.shards.layout)
         with shared_waits(self._waits):
             while self.has_more and time.monotonic() < deadline:

@@ -76,6 +76,8 @@ class KeepingDisposal(Disposal):
         An *inherited* row came with a copy of another database. Its group waits for an operator.
         """
         self._tails = listing.tails or {}
+        # This stores which environment the rows belong to, if that is new. For a copied database,
+        # its result has the last inherited primary key of the kept rows and of the pending rows.
         flow = origins.establish(self._rows, listing.origin, own_ids)
         inherited = perform_flow(flow, self._transport.perform)
         if not inherited:
@@ -105,6 +107,8 @@ class KeepingDisposal(Disposal):
         unneeded_ids = set()  # Messages such as duplicates, whose rows can be deleted.
         outdated_keys = set()  # Groups that must be listed and sent again.
         missing_tail_ids = set()  # The message ids of the tails that the shard doesn't have.
+        # In place of a position, the shard may reply NOT_STORED, BROKEN if it lacks the group's
+        # tail, or another negative number if the group's predecessors must be sent too.
         for (position, _due_ms), row in zip(reply.result.kept, reply.rows, strict=True):
             if position == NOT_STORED:
                 unneeded_ids.add(row.envelope.id)
