@@ -4,6 +4,11 @@
 -- so a record with an earlier token shows that a worker crashed. Any message of the batch may have been the cause.
 -- The messages are therefore isolated: they are leased one at a time, until all are acknowledged or one is
 -- dead-lettered. The record is then "-<number of messages that are still isolated>".
+--
+-- `row` is a lease's part of the reply, and ends with its elements (stored messages); see worker/_claim.lua.
+-- A `settlement` reports that the first `done` of its `batch_size` messages have succeeded. Both are strings, and an
+-- isolated message has the size ISOLATED_BATCH_SIZE ("-1"); see worker/_settle.lua.
+-- A holding message was published with `hold` and isn't due yet, so it blocks the rest of its group.
 
 --@define extend_batch
 -- Add the messages after the head to a new lease. Append their elements to `row`, and return their number.
@@ -16,9 +21,12 @@
 local function extend_batch(shard, request, row, limit)
   local group = row[LEASE_GROUP]
   local record = try_read("GET", shard.prefix .. ":batch:" .. group)
-  if record and isolate_batch(shard, group, record) then
-    row[LEASE_REST] = LEASE_MARK_ISOLATED
-    return 0
+  if record then -- The new lease has no record yet, so an earlier lease left this record.
+    local is_isolated = isolate_batch(shard, group, record)
+    if is_isolated then
+      row[LEASE_REST] = LEASE_MARK_ISOLATED
+      return 0
+    end
   end
   if row[LEASE_DELIVERIES] > 1 then return 0 end
   local added = append_batch(shard, row, group, row[LEASE_TOKEN], 1, limit, request.visibility_ms)
@@ -39,7 +47,7 @@ end
 
 --@define append_batch
 -- Grow a lease from `size` to at most `limit` messages. Append their elements to `row` and return their number.
--- Without a `token`, the messages are only read.
+-- Deduct their size from `shard.lease_budget_bytes`. Without a `token`, the messages are only read.
 --@include format_int
 --@include is_expired
 --@include is_holding
@@ -95,6 +103,7 @@ end
 --@lazy end_isolated_lease
 --@include clear_head_state
 local function ack_batch_prefix(shard, settlement)
+  -- For an isolated message, this may also replace `settlement.batch_size` with the size of its lease.
   if settlement.batch_size == ISOLATED_BATCH_SIZE then
     end_isolated_lease(shard, settlement)
   else

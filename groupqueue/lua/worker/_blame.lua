@@ -7,6 +7,9 @@
 --   ending         what it means if that lease is never settled: "unknown", "proven" (the message caused it), or
 --                  "stopping-<crashes so far>" (the worker had been asked to stop)
 --   interruptions  how many of the message's runs were ended by a shutdown or another call's timeout
+--
+-- Crashes have no counter: a crash is an earlier delivery that didn't end in a recorded failure. A message that is
+-- suspected of causing crashes is quarantined: it waits to run alone in a worker's isolation process.
 
 --@define read_blame
 -- Return a group's record, or nil. A corrupt id may contain spaces.
@@ -41,10 +44,10 @@ local function write_blame(shard, group, record)
   redis.call("SET", shard.prefix .. ":blame:" .. group, text, "PX", BLAME_TTL_MS)
 end
 
---@define excuse_lease
--- Store that a record's lease ended without proving anything. A message with a stage returns to quarantine.
+--@define save_as_unproven
+-- Update and store a record whose lease ended without proving anything. A message with a stage returns to quarantine.
 --@include write_blame
-local function excuse_lease(shard, group, record)
+local function save_as_unproven(shard, group, record)
   if record.stage ~= "" then record.stage = "quarantined" end
   record.ending = "unknown"
   write_blame(shard, group, record)
@@ -65,12 +68,12 @@ end
 -- Delete the record of an isolated message that is being settled. If its lease recorded a stage and is given back
 -- unstarted, keep the message quarantined instead.
 --@include read_blame
---@include excuse_lease
+--@include save_as_unproven
 local function end_blame(shard, settlement)
   local record = read_blame(shard, settlement.group)
   local is_unstarted = settlement.release_kind == "unclaim"
   if is_unstarted and record and record.token == settlement.token then
-    excuse_lease(shard, settlement.group, record)
+    save_as_unproven(shard, settlement.group, record)
   else
     redis.call("DEL", shard.prefix .. ":blame:" .. settlement.group)
   end
@@ -88,7 +91,7 @@ local function move_blame(shard, parent, group)
 end
 
 --@define review_leases
--- Apply the records of the groups that have just been claimed.
+-- Call review_lease for each newly claimed lease whose group has a record.
 --@lazy review_lease
 local function review_leases(shard, leases)
   local keys = {}
@@ -100,32 +103,50 @@ local function review_leases(shard, leases)
 end
 
 --@define review_lease
--- If a head has crashed since its last worker was asked to stop, count that as an interruption instead. No counter
--- shows an interruption, so the lease is marked, which makes the worker read the record.
+-- Apply a group's record to its new lease. `row` is the lease as the worker will receive it; see worker/_claim.lua.
+-- 1. If the previous worker died after it was asked to stop, the message isn't at fault. Count that delivery as an
+--    interruption instead of a crash.
+-- 2. The row's counters show neither interruptions nor a quarantine, so in both cases tell the worker to read the
+--    record.
 --@include read_blame
---@include excuse_lease
+--@include save_as_unproven
 --@include decrement_deliveries
-local function mark_interrupted(row)
-  -- The mark is the fifth number of LEASE_FAILURES, so restore the omitted zeros: "2 1700" becomes "2 1700 0 0 1".
+
+-- Return how often the head has crashed. For example, on its fourth delivery, after one failure, it has crashed twice.
+local function count_lease_crashes(row)
+  local earlier_deliveries = row[LEASE_DELIVERIES] - 1
+  local failures = tonumber(string.match(row[LEASE_FAILURES], "^%d+")) -- The field starts with their count.
+  return earlier_deliveries - failures
+end
+
+-- Set the flag that makes the worker read the record, which the worker calls `was_interrupted`. LEASE_FAILURES is
+-- "<failures> <time of the first> <outages> <time of the first> <flag>" without trailing zeros, so the zeros must be
+-- restored first: "2 1700" becomes "2 1700 0 0 1".
+local function flag_for_review(row)
   local first_four = string.match(row[LEASE_FAILURES] .. " 0 0 0", "^%d+ %d+ %d+ %d+")
   row[LEASE_FAILURES] = first_four .. " 1"
 end
 
 local function review_lease(shard, row)
   local group = row[LEASE_GROUP]
+  local head_id = string.sub(row[LEASE_ELEMENT], 1, ID_LENGTH)
   local record = read_blame(shard, group)
-  if not record or record.id ~= string.sub(row[LEASE_ELEMENT], 1, ID_LENGTH) then return end
+  if not record or record.id ~= head_id then return end
+
+  -- For example, "stopping-1" means that the head had crashed once when its worker was asked to stop.
   local crashes_before_stop = string.match(record.ending, "^stopping%-(%d+)$")
   if crashes_before_stop then
-    local earlier_deliveries = row[LEASE_DELIVERIES] - 1
-    local failures = tonumber(string.match(row[LEASE_FAILURES], "^%d+"))
-    local crashes = earlier_deliveries - failures
-    if crashes > tonumber(crashes_before_stop) then
+    local has_crashed_since = count_lease_crashes(row) > tonumber(crashes_before_stop)
+    if has_crashed_since then
+      -- Undoing the delivery, in Redis and in the row, removes the crash.
       decrement_deliveries(shard, group)
-      row[LEASE_DELIVERIES] = earlier_deliveries
+      row[LEASE_DELIVERIES] = row[LEASE_DELIVERIES] - 1
       record.interruptions = record.interruptions + 1
     end
-    excuse_lease(shard, group, record)
+    -- This resets `record.ending`, so that a stop excuses only one crash, and changes any stage to "quarantined".
+    save_as_unproven(shard, group, record)
   end
-  if record.interruptions > 0 or record.stage == "quarantined" then mark_interrupted(row) end
+
+  local is_quarantined = record.stage == "quarantined"
+  if record.interruptions > 0 or is_quarantined then flag_for_review(row) end
 end

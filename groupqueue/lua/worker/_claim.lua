@@ -1,4 +1,12 @@
 -- Select due groups and lease their messages to a worker.
+--
+-- Each tier (priority level) has a ready set, `ready:<tier>`, in which a group's score is the time when it is due. A
+-- lease is a `lock:<group>` that holds a fencing token. The group's score is then the lease's deadline, so the group is
+-- due again if its worker dies. An element is a stored message: a header with its id and times, and then its payload.
+--
+-- A subgroup holds one started message of a concurrent group, its parent. To run, it needs one of the parent's slots,
+-- whose number is the parent's width; see common/_concurrency.lua.
+-- `shard.flags` lists the uncommon features that the queue is using, such as "rates" or "stopped"; see set_flag.
 
 -- The fields of a lease's row, which core/calls/worker/lease_rows.py decodes.
 --@const LEASE_GROUP 1
@@ -92,7 +100,7 @@ local function count_deliveries(shard, rows)
 end
 
 -- Lock a group and return the row of its lease, as for a first delivery. Return nil if the group is damaged or its
--- head has expired.
+-- head has expired. The group has then been requeued or removed, and drop_expired has deleted the new lock.
 local function lock_head(shard, request, group, tier)
   local element = redis.pcall("LINDEX", shard.prefix .. ":q:" .. group, "0")
   local token = format_int(shard.token + 1)
@@ -121,12 +129,13 @@ local function lease_group(shard, request, group, tier)
   local limit = request.batch
   local rate, width
   if request.needs_checks then
+    -- If the limit is 0, this has also requeued the group. Only a concurrent group has a width.
     limit, rate, width = get_lease_limit(shard, request, group, tier)
     if limit == 0 then return nil end
   end
   local is_concurrent = width ~= nil
   if is_concurrent then
-    group = start_next(shard, group, tier, width)
+    group = start_next(shard, group, tier, width) -- Moves the head to a new subgroup, if a slot is free.
     if not group then return nil end
   end
   local row = lock_head(shard, request, group, tier)
@@ -136,7 +145,8 @@ local function lease_group(shard, request, group, tier)
   local count = 1
   local has_room = limit > 1 and shard.lease_budget > 1
   if has_room and not is_concurrent then -- A subgroup has only one message.
-    count = count + extend_batch(shard, request, row, math.min(limit, shard.lease_budget))
+    local appended = extend_batch(shard, request, row, math.min(limit, shard.lease_budget)) -- Appends to `row`.
+    count = count + appended
   end
   shard.lease_budget = shard.lease_budget - count
   shard.leased = shard.leased + count
@@ -183,7 +193,7 @@ local function claim_once(shard, request, leases, is_first_pass)
     if is_first_pass and is_prefetching then request.max_groups = get_fair_share(shard, request, count_due()) end
   end
   -- Counting deliveries in bulk takes two commands, so it only pays for three or more groups. It also happens after
-  -- the loop, which is too late for batches and concurrent groups.
+  -- the loop, which is too late for concurrent groups, and for batches, which only a first delivery may have.
   request.counts_in_bulk = request.max_groups > 2 and request.batch == 1 and not request.needs_checks
 
   local new_rows = {}
@@ -207,6 +217,7 @@ local function claim_once(shard, request, leases, is_first_pass)
 end
 
 -- Set `shard.token` so that the next token is the current time in µs, or the last token plus one if that is higher.
+-- If the last token, which `fence` stores, shows that the clock has jumped backwards, also reschedule the groups.
 local function load_token(shard, request)
   local MAX_TOKEN = 9000000000000000 -- The year 2255; still exact as a double.
   local last_token = tonumber(shard.size.fence or "0") or 0
@@ -255,7 +266,8 @@ local function claim(shard, request)
   if may_find_more then wait_ms = 0 end -- The next fetch continues at once.
 
   if #leases > 0 then
-    -- Only workers use crash evidence, and they always ask for places.
+    -- Correct the rows of interrupted and quarantined messages; see worker/_blame.lua. Only workers need this, and
+    -- they always ask for places.
     if request.places then review_leases(shard, leases) end
     redis.call("SET", shard.prefix .. ":fence", format_int(shard.token))
     increment_stat(shard, "delivered", shard.leased)
@@ -375,7 +387,7 @@ end
 
 --@define is_fetch_abandoned
 -- Return whether a fetch arrived after its worker timed out and recovered its leases. The worker would never
--- learn about new leases from such a fetch.
+-- learn about new leases from such a fetch. `recover` stores the last abandoned fetch's number in `turn:<worker>`.
 --@include read
 local function is_fetch_abandoned(shard, worker, number)
   if number == "0" then return false end -- The caller doesn't number its fetches.

@@ -14,7 +14,7 @@
 --@define correct_clock_jump
 -- Start or continue a correction. Call this while the last fencing token is more than one visibility timeout ahead of
 -- the clock.
--- Invariants: paused groups are unchanged, and a holding head keeps its due time.
+-- Invariants: paused groups are unchanged, and a head that was published with `hold` keeps its due time.
 --@include format_int
 --@include format_score
 --@include apply_hold
@@ -22,6 +22,7 @@
 local SHORT_BACKOFF_MS = 600000
 local MAX_CORRECTED = 1000
 
+-- Make a group due at `due_ms` or, if it is leased, take the jump off its lock's TTL, which the jump has lengthened.
 -- Return whether the group became due or its lease was shortened.
 local function correct_group(shard, ready, group, due_ms, jump_ms)
   local lock = shard.prefix .. ":lock:" .. group
@@ -48,7 +49,8 @@ local function correct_page(shard, ready, entries, jump_ms)
     -- The other groups become due just before now, 1 µs apart, which keeps their order.
     local lead_us = (#entries - index) / 2
     local due_ms = math.min(shifted_ms, shard.now - lead_us / 1000)
-    if correct_group(shard, ready, group, due_ms, jump_ms) then has_moved = true end
+    local is_corrected = correct_group(shard, ready, group, due_ms, jump_ms)
+    if is_corrected then has_moved = true end
   end
   return has_moved
 end
@@ -73,7 +75,7 @@ local function correct_ready_sets(shard, visibility_ms, scan)
     end
     scan.min_score = 0
   end
-  scan.max_score = 0
+  scan.max_score = 0 -- The scan is complete.
 end
 
 local function read_clock_scan(key, last_token)

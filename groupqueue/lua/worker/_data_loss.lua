@@ -7,7 +7,7 @@
 -- The evidence is a string of four numbers, which each heartbeat returns and the next heartbeat sends back:
 --   watermark      the worker's latest watermark
 --   loss_id        the id of the shard's last loss report, or 0
---   counter_total  see get_counter_total
+--   counter_total  the sum of the shard's counters, which shows whether the shard has changed
 --   required       the watermark that the shard must have. It is normally the previous watermark, because in a planned
 --                  failover the latest write may reach the old primary after the promotion
 
@@ -72,8 +72,10 @@ local function check_evidence(shard, worker, evidence_text)
   if is_already_reported then return detected_ms end
 
   local stored = read_watermark(shard, "checkpoint " .. worker)
-  local pruned = read_watermark(shard, "pruned") -- See prune_watermarks.
+  -- The worker's watermark may have been deleted on purpose, so the highest deleted watermark also counts.
+  local pruned = read_watermark(shard, "pruned")
   if math.max(stored, pruned) >= evidence.required then return 0 end
+  -- The id must exceed every id that the workers know, even if the last report was lost too.
   local new_id = math.max(shard.now_ms, loss_id + 1, evidence.loss_id + 1)
   redis.call("HSET", shard.prefix .. ":meta", "loss", format_int(new_id) .. " " .. format_int(shard.now_ms))
   return shard.now_ms
@@ -104,8 +106,9 @@ local function renew_evidence(shard, worker, evidence_text)
   if is_idle then return format_evidence(stored, loss_id, counter_total, stored) end
 
   local is_first = stored == 0
-  if is_first then prune_watermarks(shard) end
+  if is_first then prune_watermarks(shard) end -- Each worker that adds a field removes outdated fields.
   local pruned = read_watermark(shard, "pruned")
+  -- Exceed every earlier value, even after a clock jump, so that no older state of the shard passes the check.
   local watermark = math.max(shard.now_ms, stored + 1, previous.watermark + 1, pruned + 1)
   redis.call("HSET", shard.prefix .. ":meta", field, format_int(watermark))
 

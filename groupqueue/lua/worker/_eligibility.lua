@@ -1,9 +1,12 @@
 -- Decide whether a group can be leased, and handle expired messages and damaged groups.
+--
+-- A subgroup holds one started message of a concurrent group, its parent. To run, it needs one of the parent's slots,
+-- whose number is the parent's width; see common/_concurrency.lua.
 
 --@define get_lease_limit
 -- Return how many of a group's messages may be leased now, its rate limit if any, and its width if it is
--- concurrent. Only needed for queues with flags (see set_flag) or a group rate. An ineligible group is
--- deferred, and pending dead-lettering of the group happens here.
+-- concurrent. Only needed for queues with flags (see set_flag) or a group rate. Return 0, and requeue the group, if
+-- it is migrating to another shard, is being dead-lettered, has used up its rate, or is a subgroup without a slot.
 --@include format_score
 --@include has_flag
 --@include get_rate
@@ -21,11 +24,15 @@ local function get_lease_limit(shard, request, group, tier)
     redis.call("ZADD", shard.prefix .. ":ready:" .. tier, "XX", format_score(shard.now + MOVING_PAUSE_MS), group)
     return 0
   end
-  if has_flag(shard, "doomed") and dead_letter_remaining(shard, group, tier) then return 0 end
+  if has_flag(shard, "doomed") then
+    -- A group is doomed if its messages must follow a failed head to the dead letters. Each claim moves some of them.
+    local was_doomed = dead_letter_remaining(shard, group, tier)
+    if was_doomed then return 0 end
+  end
   local rate = get_rate(shard, owner, request.group_rate)
   local limit = request.batch
   if rate then
-    local allowed = get_allowance(shard, rate)
+    local allowed = get_allowance(shard, rate) -- Also sets `rate.next_allowed_us`.
     if allowed == 0 then
       redis.call("ZADD", shard.prefix .. ":ready:" .. tier, "XX", format_score(rate.next_allowed_us / 1000), group)
       return 0
@@ -34,13 +41,14 @@ local function get_lease_limit(shard, request, group, tier)
   end
   -- A subgroup has no width of its own, but needs one of its parent's slots.
   if not parent then return limit, rate, get_width(shard, group) end
-  if not acquire_slot(shard, group, tier, parent) then return 0 end
+  local has_slot = acquire_slot(shard, group, tier, parent)
+  if not has_slot then return 0 end
   return limit, rate
 end
 
 --@define is_expired
--- Return whether a message has expired. Corrupt elements never expire, and holding messages do not expire before
--- they are due.
+-- Return whether a message has expired. Corrupt elements never expire, and a message that was published with
+-- `hold` doesn't expire before it is due.
 --@lazy is_holding
 local function is_expired(shard, element)
   local expires = string.sub(element, EXPIRES_START, HEADER_LENGTH)
@@ -80,11 +88,14 @@ local function drop_expired(shard, group, tier)
     dropped = dropped + 1
     elements[dropped] = element
   end
+  -- Add the messages to the history, and to a durable queue's journal so that they aren't restored.
   record_removed(shard, group, elements, "expired")
   record_changes(shard, CHANGE_FINISHED, elements)
   shard.drop_budget = shard.drop_budget - dropped
   clear_head_state(shard, { group })
-  end_leases(shard, { { group, tier, format_score(shard.now), redis.call("LLEN", list) } })
+  local due = format_score(shard.now)
+  local remaining = redis.call("LLEN", list)
+  end_leases(shard, { { group, tier, due, remaining } })
   increment(shard.prefix .. ":backlog", tier, format_int(-dropped))
   increment_stat(shard, "expired", dropped)
 end
@@ -104,10 +115,13 @@ local function handle_damaged_group(shard, group, tier, element)
   local prefix = shard.prefix
   if not element then
     redis.call("ZREM", prefix .. ":ready:" .. tier, group)
-    if not keep_width_if_active(shard, group) then redis.call("HDEL", prefix .. ":prio", group) end
+    -- A group keeps its width and priority while it has subgroups. Otherwise, this call deletes the width.
+    local has_subgroups = keep_width_if_active(shard, group)
+    if not has_subgroups then redis.call("HDEL", prefix .. ":prio", group) end
     redis.call("HDEL", prefix .. ":holders", group)
     clear_head_state(shard, { group })
-    release_slot(shard, group, 0)
+    local remaining = 0
+    release_slot(shard, group, remaining)
     return
   end
   if type(element) == "table" then

@@ -1,4 +1,11 @@
 -- Record the failures and errors of a group's head.
+--
+-- Each of these hashes is keyed by group, and clear_head_state deletes the entries when the head leaves:
+--   failures   "<count> <time of the first>"
+--   outages    the same, for the failures that were transient errors
+--   errors     the text of the last error
+--   details    "<time> <topic>\n<traceback>" of that error
+--   unhandled  "<time> <reason>" while the group waits for a handler or a paused topic
 
 --@define increment_failures
 -- Increment a group's "<count> <time of the first>" in a hash, and return that time. An entry that is older than
@@ -22,7 +29,8 @@ end
 --@include increment_failures
 local function record_failure(shard, group)
   shard.size.failures = math.max(shard.size.failures, 1) -- clear_head_state skips a hash whose size is 0.
-  return increment_failures(shard, shard.prefix .. ":failures", group, 0)
+  local min_since_ms = 0 -- The count never starts again.
+  return increment_failures(shard, shard.prefix .. ":failures", group, min_since_ms)
 end
 
 --@define record_outage
@@ -63,11 +71,11 @@ end
 
 local function record_error(shard, group, text, topic, details)
   if (details or "") ~= "" then record_details(shard, group, details) end
-  local is_first = redis.call("HSET", shard.prefix .. ":errors", group, text) == 1
+  local added = redis.call("HSET", shard.prefix .. ":errors", group, text)
   shard.size.errors = math.max(shard.size.errors, 1) -- clear_head_state skips a hash whose size is 0.
   if topic then
     record_unhandled(shard, group, topic)
-  elseif not is_first then -- The previous error may have been the lack of a handler.
+  elseif added == 0 then -- The error has replaced an earlier error, which may have been the lack of a handler.
     redis.pcall("HDEL", shard.prefix .. ":unhandled", group)
   end
 end

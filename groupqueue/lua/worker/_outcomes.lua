@@ -1,4 +1,10 @@
 -- Apply the outcomes other than ack. worker/_settle.lua describes the fields of a settlement.
+--
+-- In a batch, the `done` messages that succeeded are removed first, so an outcome applies to the current head of
+-- `settlement.list`. To park a group is to make it due later. A durable queue journals changes for its database, from
+-- which lost messages are restored; see durable/_kept.lua.
+-- A subgroup holds one started message of a concurrent group, its parent. To run, it needs one of the parent's slots,
+-- whose number is the parent's width; see common/_concurrency.lua.
 
 --@define parse_outcome
 -- Set a settlement's named fields from its `value`:
@@ -17,6 +23,8 @@
 --   cancel      "0 cancel"                remove a task that has stopped
 --   front       "front"                   make the group due since its head was published
 --   unclaim     "at <claimed_score>"      restore the score that the group had when it was claimed
+
+-- Return the `release_kind`, and set that kind's fields. `note` is the part of `value` after the delay.
 local function parse_release(settlement, note)
   if settlement.value == "front" then return "front" end
   if not settlement.delay_ms then
@@ -67,7 +75,7 @@ end
 --@lazy settle_cancelled
 --@lazy keep_task_record
 
--- One function for each outcome, with the same arguments and results as apply_failure_or_release.
+-- One function for each outcome. Each returns the number of messages that it removed, and the group's next due time.
 local outcomes = {}
 
 function outcomes.retry(shard, settlement)
@@ -82,11 +90,13 @@ function outcomes.crash(shard, settlement)
   record_error(shard, settlement.group, settlement.error, nil, settlement.details)
   if settlement.batch_size then
     local unfinished = tonumber(settlement.batch_size) - tonumber(settlement.done)
+    -- Any unfinished message may be the cause, so they are redelivered one at a time.
     if unfinished > 1 then isolate_unfinished(shard, settlement) end
   end
   return 0, settlement.now + settlement.delay_ms
 end
 
+-- Give a lease back without counting its delivery. The kinds of release are listed at the top of this file.
 function outcomes.release(shard, settlement)
   local kind = settlement.release_kind
   decrement_deliveries(shard, settlement.group)
@@ -129,6 +139,7 @@ local function halt_group(shard, settlement)
   shard.size.paused = 1 -- So that place_groups looks for the halt.
   record_error(shard, settlement.group, settlement.error, nil, settlement.details)
   local head = redis.call("LINDEX", settlement.list, "0")
+  -- If the head is a task, extend the TTL of its record, because the task may run again after the halt.
   keep_task_record(shard, string.sub(head, 1, ID_LENGTH))
   return 0, settlement.now
 end
@@ -168,6 +179,7 @@ function outcomes.dead_group(shard, settlement)
   if has_halted_instead then
     record_doom(shard, doomed_group, "") -- An empty id revokes the journal entry.
   else
+    -- Tell later claims how many messages to dead-letter, and which message caused it; see dead_letter_remaining.
     redis.call("HSET", shard.prefix .. ":doomed", doomed_group, format_int(remaining) .. " " .. id)
     set_flag(shard, "doomed", true)
   end
@@ -181,6 +193,7 @@ local function apply_failure_or_release(shard, settlement)
     local head = settlement.head
     local has_new_head = (settlement.done or "0") ~= "0" -- ack_batch_prefix has removed the `done` messages.
     if has_new_head then head = redis.call("LINDEX", settlement.list, "0") or "" end
+    -- Either the task has stopped on request, or a cancellation during the lease has marked the head's expiry field.
     local has_stopped = settlement.release_kind == "cancel"
     local is_cancelled = has_stopped or string.sub(head, EXPIRES_START, HEADER_LENGTH) == CANCELLED_EXPIRY
     if is_cancelled then return settle_cancelled(shard, settlement, head, has_stopped) end
@@ -196,9 +209,10 @@ end
 --@include mark_cancelled
 local function settle_cancelled(shard, settlement, head, has_stopped)
   settlement.outcome = "cancel"
-  settlement.is_recorded = not has_stopped
+  settlement.is_recorded = not has_stopped -- Prevents a second history entry.
   if not has_stopped then record_removed(shard, settlement.group, { head }, "cancelled") end
-  record_changes(shard, CHANGE_FINISHED, { head })
+  record_changes(shard, CHANGE_FINISHED, { head }) -- So that a durable queue doesn't restore the message.
+  -- In a task's status, "ended" means that it didn't stop on request, and so may have taken effect.
   mark_cancelled(shard, string.sub(head, 1, ID_LENGTH), has_stopped and "stopped" or "ended")
   redis.call("LPOP", settlement.list)
   return 1, settlement.now
@@ -215,9 +229,9 @@ local function park_for_pause(shard, settlement)
   local group = settlement.group
   local is_still_paused = find_topic_pause(shard, get_paused_topic(settlement.reason) or "")
   if not is_still_paused then return settlement.now end
-  reserve_slot(shard, group)
+  reserve_slot(shard, group) -- A subgroup keeps its slot, so that later messages can't take it.
   redis.call("HSETNX", shard.prefix .. ":errors", group, "")
-  shard.size.errors = math.max(shard.size.errors, 1)
+  shard.size.errors = math.max(shard.size.errors, 1) -- clear_head_state skips a hash whose size is 0.
   record_unhandled(shard, group, settlement.reason)
 
   -- The group is due no later than its head expires, so that a claim can drop the head.

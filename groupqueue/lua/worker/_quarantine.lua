@@ -3,7 +3,8 @@
 -- if its entry is lost, the worker that claims it next adds it again.
 
 --@define add_suspect
--- Add the head of a group that is being parked. A subgroup keeps its slot, or later messages would always take it.
+-- Add the head of a group that is being parked. In a concurrent group, the message keeps its slot (its share of the
+-- group's concurrency), or later messages would always take that slot.
 --@include reserve_slot
 local QUARANTINE_TTL_MS = "3600000"
 
@@ -19,8 +20,11 @@ local function add_suspect(shard, settlement)
 end
 
 --@define make_suspect_picker
--- Like make_picker, but pick the oldest quarantined messages, although their groups are parked. Entries are removed
--- when they are picked or found to be outdated.
+-- Return two functions with which a claim picks quarantined messages, although their groups are parked. They replace
+-- those of make_picker in worker/_claim.lua:
+--   pick         returns the group, tier and ready score of the oldest message, or nil. It removes that entry, and any
+--                entries before it that are outdated or whose group is paused or halted
+--   get_wait_ms  returns 0 if another call may find more, otherwise WAIT_INDEFINITELY
 --@include try_read
 --@include get_tier
 --@include format_int
@@ -56,8 +60,8 @@ local function make_suspect_picker(shard, request)
         redis.call("ZREM", key, member)
         has_removed = true
         local score = group and redis.call("ZSCORE", shard.prefix .. ":ready:" .. tier, group)
-        local is_held = score == "inf"
-        if score and not is_held then return group, tier, score end
+        local is_paused_or_halted = score == "inf"
+        if score and not is_paused_or_halted then return group, tier, score end
       end
       -- One page per call is enough, unless nothing was removed: the next call would then read the same page.
       if #unchecked == 0 and not has_removed then read_page() end

@@ -1,4 +1,7 @@
 -- Look up live workers and the bulk jobs they are running, and keep a record of lost workers.
+--
+-- `workers` maps each worker to the time of its last heartbeat, and the hash `worker:<worker>` is its status. A lost
+-- worker has stopped sending heartbeats without unregistering.
 
 --@define record_lost_workers
 -- Add workers to `workers:lost` and keep their status until an hour after their last heartbeat. `entries` is
@@ -11,7 +14,7 @@ local function record_lost_workers(shard, entries)
   local RETENTION_MS = 3600000
   local MAX_RECORDED = 100
   local key = shard.prefix .. ":workers:lost"
-  local is_shard_zero = string.sub(shard.prefix, -3) == ":0}"
+  local is_shard_zero = string.sub(shard.prefix, -3) == ":0}" -- A prefix ends with "{<queue>:<shard>}".
   if #entries == 0 or not is_shard_zero or not try_read("ZCARD", key) then return end
 
   local members = {} -- {heartbeat time, worker, …} for ZADD.
@@ -25,12 +28,13 @@ local function record_lost_workers(shard, entries)
   end
   if #members == 0 then return end
   local changed = redis.call("ZADD", key, "CH", unpack(members))
-  if changed == 0 then return end
+  if changed == 0 then return end -- An earlier call has recorded them all.
 
   for index = 1, #members, 2 do
     local seen_ms = tonumber(members[index])
     local worker = members[index + 1]
     local status_key = shard.prefix .. ":worker:" .. worker
+    -- If the status has already expired, store a minimal status, or the entry would be ignored.
     if try_read("HLEN", status_key) == 0 then redis.call("HSET", status_key, "state", "lost") end
     redis.call("PEXPIRE", status_key, format_int(seen_ms + RETENTION_MS - shard.now_ms))
   end
@@ -76,6 +80,7 @@ end
 --@define sample_peers
 -- Return what a worker needs to choose its shards: the estimated number of live workers with the same `peer`
 -- field (including itself), and the shards that other workers report in `behind`.
+-- Peers divide a queue's shards between them. `behind` names a shard with a backlog, which other workers should poll.
 -- Cost: samples at most the 64 latest heartbeats, regardless of the number of workers.
 --@include format_int
 --@include try_read

@@ -1,4 +1,7 @@
 -- Validate settlements, acknowledge messages and end leases.
+--
+-- A settlement is a worker's report of how a lease has ended. A placement says where the group then belongs in the
+-- ready sets: {group, tier, due time, remaining messages}; see place_groups in common/_groups.lua.
 
 -- The `batch_size` of a settlement whose message was leased alone after a crash; see worker/_batches.lua.
 --@const ISOLATED_BATCH_SIZE "-1"
@@ -27,7 +30,7 @@
 --   is_recorded whether settle_cancelled has added the head to the history
 -- With `is_strict`, a group key of the wrong type raises an error. Otherwise only that settlement is
 -- rejected.
--- Return {status, remaining messages, …}, where status is "ok", "stale" or "moved".
+-- Return {status, remaining messages, …}, where status is "ok", "stale" (wrong token) or "moved" (wrong head id).
 -- If `shard.removed` is a table, store in it how many messages each settlement removed.
 -- Invariants: all checks precede the first write. A group is settled at most once per call.
 --@include format_int
@@ -47,6 +50,8 @@
 --@lazy record_task_results
 
 -- Return the token of each settlement's group (false if it isn't leased), and whether receipts may exist.
+-- A receipt records the outcome of a message that an operator is following; see history/_receipts.lua.
+-- Also cache the shard's durability state in `shard.durable_text`, which is "" unless the queue is durable.
 local function read_lease_tokens(shard, settlements, is_strict)
   local locks = {}
   local lock_prefix = shard.prefix .. ":lock:"
@@ -65,6 +70,7 @@ end
 
 -- Return {status, 0, …}, with one pair per settlement, and the list of settlements whose token and head id match.
 -- `settle` replaces the 0 of each accepted settlement with the number of remaining messages.
+-- Also set the `list` and `head` fields, and decode each accepted `value` into named fields.
 local function validate_settlements(shard, settlements, tokens, is_strict)
   local read_key = is_strict and read or try_read
   local list_prefix = shard.prefix .. ":q:"
@@ -81,7 +87,10 @@ local function validate_settlements(shard, settlements, tokens, is_strict)
     if outcome == "dead" or outcome == "dead_group" then read("XLEN", shard.prefix .. ":dead") end
     if outcome == "dead_group" then read("HLEN", shard.prefix .. ":doomed") end
 
-    local is_head = head and (string.sub(head, 1, ID_LENGTH) == settlement.id or match_any_head(shard, settlement))
+    local is_head = head and string.sub(head, 1, ID_LENGTH) == settlement.id
+    if not is_head and head then
+      is_head = match_any_head(shard, settlement) -- On a match, this also corrects the settlement's size.
+    end
     local status
     if not has_lease then
       status = "stale"
@@ -121,7 +130,8 @@ end
 local function apply_settlement(shard, settlement, counts)
   local acked_before = 0
   if settlement.batch_size then -- Only a batch or an isolated message has a size.
-    -- For an ack this returns 0: its messages are popped and counted at the end of this function.
+    -- This updates `batch:<group>` and pops the messages that succeeded before a failure or release. For an ack it
+    -- returns 0: those messages are popped and counted at the end of this function.
     acked_before = ack_batch_prefix(shard, settlement)
     local attempted = tonumber(settlement.done)
     if settlement.outcome ~= "ack" then attempted = attempted + 1 end
@@ -155,7 +165,8 @@ local function settle(shard, settlements, is_strict)
   local tokens, is_watched = read_lease_tokens(shard, settlements, is_strict)
   local results, accepted = validate_settlements(shard, settlements, tokens, is_strict)
   if #accepted > 0 then load_tiers(shard, accepted) end
-  -- These two steps read the messages, so they precede the removals.
+  -- Record the successes in task results, receipts and a durable queue's journal. These two steps read the messages,
+  -- so they precede the removals.
   if shard.has_task_results then record_task_results(shard, settlements) end
   if is_watched or shard.durable_text ~= "" then record_acks(shard, accepted, is_watched) end
 
@@ -214,7 +225,7 @@ local function match_any_head(shard, settlement)
 end
 
 --@define refund_unused
--- Refund the `unused` messages of the settlements that `settle` accepted.
+-- Give the rate limits back the units of the `unused` messages, for the settlements that `settle` accepted.
 --@include refund_rates
 local function refund_unused(shard, settlements, results, queue_rate, group_rate)
   local refunds = {}
@@ -245,7 +256,8 @@ local function end_leases(shard, placements)
 end
 
 --@define release_leases
--- Like end_leases, but don't count the deliveries.
+-- Like end_leases, but for leases that never started: undo their deliveries, and delete their batch records and crash
+-- evidence, so that the next claim doesn't see a crash.
 --@include increment_stat
 --@include decrement_deliveries
 --@include get_batch_size

@@ -46,7 +46,7 @@ end
 
 --@define shorten_for_expiry
 -- Shorten a window so that no message spends more than half of its lifetime in it. Messages beyond the read
--- budgets are left for the next sweep.
+-- budgets are left for the next sweep. Update `window.due_ms` and `window.checked`; the caller must save them.
 --@include format_int
 --@include parse_timestamps
 local function shorten_for_expiry(shard, group, window, depth)
@@ -65,6 +65,7 @@ end
 
 --@define end_windows
 -- Make the groups that are still in their windows due, and remove all of `groups` from the index `key`.
+-- A head that was published with `hold` still waits until it is due; see apply_hold.
 --@include format_score
 --@include get_gathering
 --@include apply_hold

@@ -25,7 +25,7 @@ for number = 1, count do has_handler[ARGV[number + 2]] = true end
 
 -- Resume a group if its wait is over, and return whether it became due. `entry` is its value in `unhandled`.
 local function adopt_group(group, entry)
-  -- The reason is the topic that lacks a handler, or names a paused topic.
+  -- The entry is "<time of parking> <reason>". The reason is the topic that lacks a handler, or names a paused topic.
   local since_ms, reason = string.match(entry, "^(%d+) (.*)$")
   if not reason then return false end
   local paused_topic = get_paused_topic(reason)
@@ -40,9 +40,11 @@ local function adopt_group(group, entry)
 
   local parent = get_parent_group(group)
   if parent and paused_topic then
-    -- The subgroup kept its slot during the pause. The width may have shrunk, so it must acquire a slot again.
+    -- This is a subgroup: one message of a concurrent group, which kept its slot in `places:<parent>` during the
+    -- pause. The parent may have fewer slots by now, so the subgroup must acquire a slot again.
     redis.pcall("ZADD", prefix .. ":places:" .. parent, "XX", SLOT_NONE, group)
-    -- Retries of any topic may have waited for the slot, so treat this like the end of the parent's pause.
+    -- Retries of any topic may have waited for the slot, so restart their time limits, as at the end of a pause of
+    -- the parent. "P<group>" names such a pause; see operations/_retry_clocks.lua.
     record_resume(shard, "P" .. parent)
   end
   local due_ms = math.min(tonumber(since_ms), shard.now_ms) -- since_ms is ahead after a clock jump.
@@ -53,7 +55,8 @@ end
 local next_cursor, entries = unpack(redis.call("HSCAN", prefix .. ":unhandled", cursor, "COUNT", "400"))
 local adopted = 0
 for index = 1, #entries, 2 do
-  if adopt_group(entries[index], entries[index + 1]) then adopted = adopted + 1 end
+  local is_resumed = adopt_group(entries[index], entries[index + 1])
+  if is_resumed then adopted = adopted + 1 end
 end
 if adopted > 0 then wake_worker(shard) end
 return { next_cursor, adopted }

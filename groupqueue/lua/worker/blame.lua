@@ -1,4 +1,7 @@
 -- blame: read and record evidence that a group's head caused a crash.
+-- The evidence is a record that outlives the lease; see worker/_blame.lua. Its `stage` says how far the message got,
+-- such as "decode" or "timeout". Its `ending` says what it means if the lease is never settled: nothing ("unknown"),
+-- that the message is the cause ("proven"), or that the worker was shutting down ("stopping").
 -- FLAGS allow-oom
 -- KEYS[1] prefix   routing key of the shard
 -- ARGV[1] group    string
@@ -51,6 +54,8 @@ local function count_crashes()
   return math.max(0, earlier_deliveries - read_count(prefix .. ":failures"))
 end
 
+-- Return the ending to store. "stopping" includes the crashes so far, so that the next claim can recognize a crash
+-- during the shutdown. For the rest of the lease, only a timeout changes it to another kind of ending.
 local function choose_ending(stored, new_stage)
   if new_stage == "timeout" then return "proven" end
   if ending == "stopping" then return "stopping-" .. format_int(count_crashes()) end

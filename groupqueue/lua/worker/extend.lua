@@ -10,7 +10,8 @@
 -- ARGV[6] count          integer  number of leases, 1..400
 -- then per lease: group, token, size, max_size
 -- Reply {{number, element, …}, …} for the leases that changed, numbered from 1. A single "" in place of the
--- elements marks an isolated head; see extend_batch.
+-- elements marks an isolated head, which must run alone because its batch crashed or was split.
+-- `size` is the number of messages that a lease has, and `max_size` the number that it may grow to.
 -- Invariants: extending requires the token and the lease's current size. Deadlines are unchanged. Nothing is
 -- added that a claim could not lease now.
 --@include open_shard
@@ -34,7 +35,7 @@ local default_group_rate = ARGV[5]
 local count = tonumber(ARGV[6])
 local shard = open_shard(KEYS[1], { "attempts", "paused", "scheduled" })
 local prefix = shard.prefix
-shard.lease_budget_bytes = max_bytes
+shard.lease_budget_bytes = max_bytes -- append_batch deducts from this.
 local rows = {}
 local total_added = 0
 
@@ -50,12 +51,13 @@ local function is_extendable(group)
   -- A redelivered head is never batched.
   if redis.call("HGET", prefix .. ":attempts", group) ~= "1" then return false end
   if shard.size.paused == 0 then return true end -- There are no pauses and no flags.
-  if has_flag(shard, "moving") and redis.call("HEXISTS", prefix .. ":moving", group) == 1 then return false end
+  local is_migrating = has_flag(shard, "moving") and redis.call("HEXISTS", prefix .. ":moving", group) == 1
+  if is_migrating then return false end
   if redis.call("HEXISTS", prefix .. ":paused", group) == 1 then return false end
   return not get_width(shard, group) -- A concurrent group has no batches.
 end
 
--- Add as many messages to a lease as the limits allow, and append its row to the reply.
+-- Add as many messages to a lease as the limits allow, count them in `total_added`, and append its row to `rows`.
 local function extend(number, group, token, size, max_size)
   local limit = math.min(max_size, size + max_messages - total_added)
   local rate = find_rate(group, default_group_rate)
@@ -69,6 +71,7 @@ local function extend(number, group, token, size, max_size)
 end
 
 -- Extend a lease, or report that its head is isolated. `record` is the value of `batch:<group>`, or false.
+-- It is "<size> <token>" for a leased batch, and "-<count>" while that many messages are isolated.
 local function extend_or_isolate(number, group, token, size, max_size, record)
   local recorded_size = record and string.match(record, "^(%d+) " .. token .. "$")
   local current_size = recorded_size or "1" -- A lease of one message has no record.
@@ -76,7 +79,9 @@ local function extend_or_isolate(number, group, token, size, max_size, record)
 
   -- A record without this lease's token was left by a crash or a split; see worker/_batches.lua.
   local is_left_over = record and not recorded_size
-  if is_left_over and isolate_batch(shard, group, record) then
+  local is_isolated = false
+  if is_left_over then is_isolated = isolate_batch(shard, group, record) end -- False if the record is corrupt.
+  if is_isolated then
     rows[#rows + 1] = { number, LEASE_MARK_ISOLATED }
   elseif total_added < max_messages and is_extendable(group) then
     extend(number, group, token, tonumber(size), tonumber(max_size))
@@ -99,6 +104,7 @@ if queue_rate then
   local allowed = get_allowance(shard, queue_rate)
   max_messages = math.min(max_messages, allowed)
 end
+-- A stopped queue adds no messages, but still reports isolated heads.
 if has_flag(shard, "stopped") then max_messages = 0 end
 
 local stored = read_leases()

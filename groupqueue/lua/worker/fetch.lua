@@ -1,4 +1,6 @@
 -- fetch: settle a worker's finished messages and claim new ones in a single call.
+-- A settlement reports how a lease has ended, such as "ack" or "retry". A tier is a priority level. Quarantined
+-- messages are suspected of causing crashes, and run alone in a worker's isolation process.
 -- FLAGS allow-oom
 -- KEYS[1] prefix         routing key of the shard
 -- ARGV[1] worker         string   id of the claiming worker
@@ -6,10 +8,11 @@
 -- ARGV[3] visibility_ms  integer  lease duration
 -- ARGV[4] max_groups     integer  groups to claim, 0..400
 -- ARGV[5] free_threads   integer  groups the worker can start immediately; see worker/_claim.lua
--- ARGV[6] batch          integer  maximum messages per lease, 1..1000; 0 means 1 with `mark_last`
+-- ARGV[6] batch          integer  maximum messages per lease, 1..1000; 0 means 1, and marks each lease whose
+--                                 group has no other messages
 -- ARGV[7] min_tier       0..4     lowest tier to claim from
 -- ARGV[8] preferred      integer  how many of the claims go to urgent groups
--- ARGV[9] threshold      -1..4    which tiers count as urgent; see worker/_claim.lua
+-- ARGV[9] threshold      -1..4    the lowest urgent tier, or -1 for the highest tier that has a due group
 -- ARGV[10] queue_rate    string   "<interval in µs> <burst>", or "" for no limit
 -- ARGV[11] group_rate    string   same format as queue_rate
 -- ARGV[12] settlements   integer  0..400
@@ -18,10 +21,11 @@
 -- worker/_settle.lua. An ack omits value, error and details. The last two are only sent with task results.
 -- The outcome is "<outcome> <done> <batch size> <unused> <result TTL in ms> <the task's index in the lease>",
 -- where fields that don't apply are empty or, at the end, omitted. `unused` messages are refunded to the rates.
--- With HISTORY, one more argument follows; see record_settled in history/_history.lua.
+-- With HISTORY, one more argument follows, with the entries to record; see record_settled in history/_history.lua.
 -- Reply {{status, remaining, …}, {lease, …}, wait_ms, expired, dead_lettered, places, paused_topics}
 --   lease          {group, token, deliveries, failures, tier, element, …}
---   wait_ms        -2 if nothing was claimed because due scheduled messages are still being promoted
+--   wait_ms        the time until more work is due, or WAIT_INDEFINITELY. It is STILL_PROMOTING if nothing was claimed
+--                  because due scheduled messages are still being promoted, that is, moved to their groups
 --   expired        optional {group, id, …} of dropped messages
 --   dead_lettered  optional {group, id, …} of messages dead-lettered along with their group
 --   places         optional; the score that each lease's group had when it was claimed, separated by spaces
@@ -95,6 +99,8 @@ local function parse_settlements(shard, offset, count)
         offset = offset + 3
       end
       if ttl_ms ~= "" then
+        -- `packed` is the task_id argument: the id, followed by the results of any further tasks of the lease.
+        -- `settle` fills in `head`; see record_task_results in tasks/_results.lua.
         settlement.task = { packed = ARGV[offset], detail = ARGV[offset + 1], ttl_ms = ttl_ms, index = index,
           head = false }
         shard.has_task_results = true
@@ -107,7 +113,7 @@ local function parse_settlements(shard, offset, count)
 end
 
 -- Build the reply, omitting the empty fields at its end. A reply ends at its first nil, so an empty field needs a
--- placeholder if another field follows it.
+-- placeholder if another field follows it. `claim` sets `shard.expired` and `shard.dead_lettered` when needed.
 local function build_reply(shard, results, leases, wait_ms, places)
   local has_places = places and #places > 0
   local has_paused_topics = #leases > 0 and shard.flags ~= "" and read_topic_pauses(shard) ~= ""
@@ -118,7 +124,8 @@ local function build_reply(shard, results, leases, wait_ms, places)
   local scores = table.concat(places or {}, " ")
   local reply = { results, leases, wait_ms, shard.expired or {}, shard.dead_lettered or {}, scores }
   if has_paused_topics then
-    local topics = string.gsub(read_topic_pauses(shard), "\t[^\n]*", "") -- Keep the first field of each line.
+    -- Each pause is "\n<topic>\t<ms>\t<user>\t<reason>". Keep only "\n<topic>".
+    local topics = string.gsub(read_topic_pauses(shard), "\t[^\n]*", "")
     reply[#reply + 1] = topics
   end
   return reply
@@ -128,6 +135,7 @@ local shard = open_shard(KEYS[1], { "attempts", "failures", "errors", "holders",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local settlements, history_offset = parse_settlements(shard, FIRST_SETTLEMENT_OFFSET, settlement_count)
 local history = ARGV[history_offset]
+-- If the worker has stopped waiting for this reply, it would never learn about new leases.
 if max_groups > 0 and is_fetch_abandoned(shard, worker, fetch_number) then max_groups = 0 end
 
 -- Settle before any other write, because `settle` raises an error if `dead` has the wrong type.
@@ -139,12 +147,13 @@ if shard.has_unused and may_have_rates then refund_unused(shard, settlements, re
 -- `settle` only checks the type of `prio` if it accepts a settlement.
 if max_groups > 0 and not shard.tiers_checked then read("HLEN", KEYS[1] .. ":prio") end
 
+-- `promote` returns the time until the next scheduled message is due, which is 0 if it had to leave due messages.
 local scheduled_ms = WAIT_INDEFINITELY
 if shard.size.scheduled > 0 and not is_isolated then scheduled_ms = promote(shard) end
 local is_promoting = max_groups > 0 and scheduled_ms == 0
 if is_promoting then max_groups = 0 end -- Priorities are only known once all due messages are promoted.
 
-local places = wants_places and {}
+local places = wants_places and {} -- `claim` fills this in.
 local leases, wait_ms = claim(shard, {
   worker = worker,
   visibility_ms = visibility_ms,

@@ -1,22 +1,33 @@
 -- heartbeat: register a worker or refresh its registration.
+-- Because every worker calls it periodically, it also does the shard's housekeeping and reports the shard's status.
 -- FLAGS allow-oom
 -- KEYS[1] prefix    routing key of the shard
 -- ARGV[1] worker    string
 -- ARGV[2] ttl_ms    integer  how long the registration lasts without another heartbeat
 -- ARGV[3] schema    integer  the schema version that the worker supports
--- ARGV[4] evidence  string   from the last reply, "0" at first, or "" to skip the check for lost data
+-- ARGV[4] evidence  string   what the shard had stored at the last heartbeat, which reveals lost writes. It is the last
+--                            reply's `next_evidence`, "0" if there is none yet, or "" to skip the check
 -- ARGV[5] calls     integer  the number of running calls
 -- ARGV[6] report    string   the list of those calls, or "" to leave it unchanged
 -- ARGV[7] tasks     string   the worker's tasks, or ""; see share_tasks in worker/_registry.lua
 -- ARGV[8] fields    integer  number of pairs
 -- then per field: name, value
--- With EVICT_RESULTS, the word "memory" follows.
--- Reply {"ok", stored schema version, live workers, groups without a handler, clock jump, {unclaimed job, …},
---   next evidence, time of a newly detected loss or 0, memory, other workers' tasks}; see worker/_data_loss.lua,
---   read_memory and share_tasks.
---   The clock jump is in ms, or 0; see correct_clock_jump in worker/_clock_jumps.lua.
---   With a `peer` field, two more values follow: peers, {shard, …}; see sample_peers in worker/_registry.lua.
---   After those comes a summary of snoozing groups if it is time to log one; see review_snoozes.
+-- The fields are the worker's status, which is stored in `worker:<worker>`. Workers that divide a queue's shards
+-- between them send the same value in the field `peer`.
+-- With EVICT_RESULTS, the word "memory" follows, which requests the server's memory use.
+-- Reply {"ok", and then these values in order}
+--   stored_schema   the shard's schema version
+--   live_workers    the number of registered workers
+--   unhandled       the number of groups that wait for a handler or a paused topic; see count_unhandled
+--   jump_ms         how far the server's clock has jumped backwards, or 0; see worker/_clock_jumps.lua
+--   unclaimed_jobs  {id, …} of the unfinished bulk jobs that no live worker is running
+--   next_evidence   the `evidence` for the next heartbeat; see worker/_data_loss.lua
+--   lost_ms         when a loss of writes was detected, or 0 if there was none since `evidence`
+--   memory          {used bytes, maxmemory}, or {} if it wasn't requested or is unknown
+--   other_tasks     the other workers' lists of tasks that differ from `tasks`, or 0 if they can't be read
+--   peers           optional; the approximate number of live workers with the same `peer`, including this worker
+--   behind          optional; {shard number, …} of the shards on which other workers report a backlog
+--   snoozes         optional; a summary of the snoozing groups, if it is time to log one; see review_snoozes
 -- Invariants: expired registrations are removed, as are those from before a backward clock jump. The first
 -- worker sets the schema version. Fencing tokens only increase. A delayed heartbeat does not re-register a
 -- dead worker.
@@ -71,7 +82,8 @@ end
 local function remove_future_heartbeats()
   local latest_score = redis.call("ZRANGE", registry, 0, 0, "REV", "WITHSCORES")[2]
   if not latest_score or tonumber(latest_score) <= shard.now_ms then return end
-  -- Claims detect a jump from the last token. In an idle queue that token may be too old, so advance it.
+  -- Claims detect a jump by comparing the clock with `fence`, the last fencing token, which is a time in µs. In an
+  -- idle queue that token may be too old to show the jump, so advance it to the latest heartbeat.
   local last_token = tonumber(shard.size.fence or "0") or 0
   local latest_us = tonumber(latest_score) * 1000
   if is_timestamp(latest_score, shard.now_ms + MAX_CLOCK_JUMP_MS) and latest_us > last_token then
@@ -80,6 +92,8 @@ local function remove_future_heartbeats()
   redis.call("ZREMRANGEBYSCORE", registry, "(" .. format_int(shard.now_ms), "+inf")
 end
 
+-- Store the worker's heartbeat and status, unless the call was delayed until after the worker's exit. `turn:<worker>`
+-- is the number of the worker's last abandoned fetch, and an exit abandons them all.
 local function register_worker()
   local has_exited = try_read("GET", prefix .. ":turn:" .. worker) == ALL_FETCHES
   if has_exited then return end
@@ -98,15 +112,50 @@ end
 
 -- Return the size of the clock jump that correct_clock_jump has recorded, or 0.
 local function read_jump_ms()
+  -- `clock` starts with "<time of the last correction> <jump_ms> ".
   local jump_ms = string.match(try_read("GET", prefix .. ":clock") or "", "^%d+ (%d+) ")
   return tonumber(jump_ms or "0")
 end
 
--- Return the number of groups in `unhandled`, or 0 if it isn't worth calling `adopt`.
+-- Return the number of groups in `unhandled`, which prompts the worker to resume them with `adopt`. Return 0 if they
+-- all appear to wait for topics that are still paused.
 local function count_unhandled()
   local count = try_read("HLEN", prefix .. ":unhandled") or 0
   if count > 0 and may_adopt(shard) then return count end
   return 0
+end
+
+-- A link points from a duplicate or superseded task to the task that runs in its place; see tasks/_links.lua. Check
+-- some links, and set the final TTL of each link whose target has finished.
+local function expire_task_links()
+  if redis.call("EXISTS", prefix .. ":links") == 0 then return end
+  -- Finding a task in a concurrent group needs the queue's flags, which are in the empty field of `paused`. Unlike
+  -- open_shard, try_read tolerates a damaged `paused` key, which must not stop heartbeats.
+  shard.flags = try_read("HGET", prefix .. ":paused", "") or ""
+  expire_links(shard, LINKS_PER_HEARTBEAT)
+end
+
+-- Record a loss if the shard contradicts `evidence`, and then issue new evidence. Return `lost_ms` and `next_evidence`.
+local function detect_data_loss()
+  if evidence == "" then return 0, "" end
+  local lost_ms = check_evidence(shard, worker, evidence)
+  local next_evidence = renew_evidence(shard, worker, evidence)
+  return lost_ms, next_evidence
+end
+
+-- Return the reply's `peers`, `behind` and `snoozes`. Values that are nil are omitted from the reply.
+local function collect_optional_values()
+  local peers, behind, snoozes
+  if has_field("peer") then peers, behind = sample_peers(shard, worker) end
+  local has_snoozes = (try_read("ZCARD", prefix .. ":snoozed") or 0) > 0
+  -- This also prunes `snoozed`. At most one worker per hour receives a summary.
+  if has_snoozes then snoozes = review_snoozes(shard) end
+  if snoozes and not peers then
+    -- A reply ends at its first nil, so fill the gap with the values for a worker that is alone.
+    peers = 1
+    behind = {}
+  end
+  return peers, behind, snoozes
 end
 
 read("HLEN", worker_key) -- Type check before the first write.
@@ -114,30 +163,14 @@ redis.call("HSETNX", prefix .. ":meta", "schema", schema)
 expire_workers()
 remove_future_heartbeats()
 register_worker()
-if redis.call("EXISTS", prefix .. ":links") == 1 then
-  -- Finding a task in a concurrent group needs the flags. Unlike open_shard, try_read tolerates a damaged `paused`
-  -- key, which must not stop heartbeats.
-  shard.flags = try_read("HGET", prefix .. ":paused", "") or ""
-  expire_links(shard, LINKS_PER_HEARTBEAT)
-end
+expire_task_links()
 
-local lost_ms = check_evidence(shard, worker, evidence)
-local next_evidence = ""
-if evidence ~= "" then next_evidence = renew_evidence(shard, worker, evidence) end
+local lost_ms, next_evidence = detect_data_loss()
 local jump_ms = read_jump_ms()
-
-local peers, behind, snoozes
-if has_field("peer") then peers, behind = sample_peers(shard, worker) end
-if (try_read("ZCARD", prefix .. ":snoozed") or 0) > 0 then snoozes = review_snoozes(shard) end
-if snoozes and not peers then
-  -- A reply ends at its first nil, so the values before the snoozes need placeholders.
-  peers = 1
-  behind = {}
-end
-
+local peers, behind, snoozes = collect_optional_values()
 local unhandled = count_unhandled()
 local memory = wants_memory and read_memory() or {}
-local other_tasks = share_tasks(shard, tasks)
+local other_tasks = share_tasks(shard, tasks) -- Also stores `tasks` for the other workers.
 local stored_schema = redis.call("HGET", prefix .. ":meta", "schema")
 local live_workers = redis.call("ZCARD", registry)
 local unclaimed_jobs = get_unclaimed_jobs(shard)

@@ -24,7 +24,7 @@
 --@include wake_worker
 --@include try_read
 local ABANDONED_FETCH_TTL_MS = "600000" -- Much longer than a command can be in transit.
-local LOWEST_SCORE_US = -999 -- The same as in retry_head.
+local LOWEST_SCORE_US = -999 -- The integrity check rejects lower scores; see is_valid_due_time.
 
 local worker = ARGV[1]
 local after_token = tonumber(ARGV[2])
@@ -63,10 +63,11 @@ local function read_front_us(tier)
 end
 
 -- Return placements that make each group due just before both its claim and the first group of its tier. The groups
--- keep the order of `leases`.
+-- keep the order of `leases`. A placement is {group, tier, due time, remaining messages}.
 local function place_at_front(leases)
   local placements = {}
   local front_us_by_tier = {}
+  -- Go backwards, because each group is placed 1 µs before the previous front of its tier.
   for index = #leases, 1, -1 do
     local lease = leases[index]
     local front_us = front_us_by_tier[lease.tier] or read_front_us(lease.tier)
@@ -78,9 +79,11 @@ local function place_at_front(leases)
   return placements
 end
 
+-- Undo the claims of leases that no handler has seen, and requeue their groups in the order of those claims.
 local function release_unstarted(leases)
   table.sort(leases, function(first, second) return first.claimed_us < second.claimed_us end)
   local placements = place_at_front(leases)
+  -- A rate is either a default or an override, which sets one of the queue's flags.
   local may_have_rates = shard.flags ~= "" or queue_rate ~= "" or group_rate ~= ""
   if may_have_rates then
     local refunds = {}
@@ -92,8 +95,10 @@ local function release_unstarted(leases)
   release_leases(shard, placements)
 end
 
+-- Make the groups due at once. Their deliveries stay counted, which is how the next claim recognizes a crash.
 local function end_crashed(leases)
-  local due = format_score(shard.now - ONE_MICROSECOND) -- A subgroup must precede its parent; see offer_slot.
+  -- In a concurrent group, the crashed message must precede the waiting messages, which offer_slot makes due now.
+  local due = format_score(shard.now - ONE_MICROSECOND)
   local placements = {}
   for index, lease in ipairs(leases) do placements[index] = { lease.group, lease.tier, due, lease.depth } end
   end_leases(shard, placements)
@@ -113,6 +118,7 @@ for index = 1, #entries, 2 do
   end
 end
 if last_fetch ~= "0" then
+  -- A fetch that is still in transit will find this number and claim nothing; see is_fetch_abandoned.
   redis.call("SET", prefix .. ":turn:" .. worker, last_fetch, "PX", ABANDONED_FETCH_TTL_MS)
 end
 release_unstarted(unstarted)

@@ -34,7 +34,9 @@ end
 local batch_ttl_ms = get_batch_ttl_ms(tonumber(visibility_ms))
 for _, group in ipairs(leased_groups) do
   redis.call("PEXPIRE", prefix .. ":lock:" .. group, visibility_ms)
+  -- A batch's record must outlive its lease, because it tells the next claim that the batch crashed.
   redis.call("PEXPIRE", prefix .. ":batch:" .. group, batch_ttl_ms, "GT")
+  -- A leased group's score is its deadline, at which another worker may claim it.
   local is_paused = shard.size.paused > 0 and redis.call("HEXISTS", prefix .. ":paused", group) == 1
   if not is_paused then redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, group), deadline, group) end
 end

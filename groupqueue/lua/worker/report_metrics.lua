@@ -1,4 +1,5 @@
 -- report_metrics: add a worker's handler metrics to the current minute's bucket, which is kept for 48 hours.
+-- Metrics are reported by label: a topic, or "<topic>\31<name>" for one of the tasks that share a topic.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] count   integer  number of topics, 1..100
@@ -16,6 +17,7 @@ local OTHER_TOPICS = ""
 
 local count = tonumber(ARGV[1])
 
+-- Sum two strings of metrics by name. For example, "a=1 b=2" and "a=3" give "a=4 b=2", in any order.
 local function merge_metrics(stored, reported)
   local totals = {}
   local metrics = {}
@@ -31,7 +33,7 @@ local is_known = {}
 local counts = { names = 0, topics = 0 }
 
 -- Give a label its own field if the bucket has room. Return whether the label has a field.
-local function admit(label)
+local function reserve_field(label)
   if is_known[label] then return true end
   local kind = string.find(label, "\31", 1, true) and "names" or "topics"
   if counts[kind] >= MAX_TOPICS then return false end
@@ -40,10 +42,11 @@ local function admit(label)
   return true
 end
 
+-- Reserve and return the most specific field that the bucket has room for: the label, its topic, or OTHER_TOPICS.
 local function choose_field(label)
-  if admit(label) then return label end
+  if reserve_field(label) then return label end
   local topic = string.match(label, "^[^\31]*")
-  if admit(topic) then return topic end
+  if reserve_field(topic) then return topic end
   return OTHER_TOPICS
 end
 
@@ -52,9 +55,10 @@ local minute_key = shard.prefix .. ":work:" .. format_int(math.floor(shard.now_m
 local bucket = try_read("HGETALL", minute_key)
 -- Ignore a key of the wrong type: metrics must not interrupt the worker.
 if not bucket then return { "ok" } end
+-- The existing fields count towards the limits.
 for index = 1, #bucket, 2 do
   local label = bucket[index]
-  if label ~= OTHER_TOPICS then admit(label) end
+  if label ~= OTHER_TOPICS then reserve_field(label) end
 end
 for number = 1, count do
   local label = ARGV[number * 2]

@@ -1,6 +1,8 @@
 -- supersede: remove the superseded messages of leased groups, and read the next candidates.
 -- Scripts cannot read topics. A worker therefore reads the candidates first, and names the survivor in its next call.
 -- The candidates are the messages after the head that could replace it. The survivor is the candidate that does.
+-- For example, with messages A, B and C, the first call has position 0 and returns B and C. The second call names C
+-- at position 2, which removes A and B. A redriven message is a dead letter that was returned to its group.
 -- FLAGS allow-oom
 -- KEYS[1] prefix      routing key of the shard
 -- ARGV[1] queue_rate  string   "<interval in µs> <burst>", or "" for no limit
@@ -14,7 +16,7 @@
 --   limit       0..1000, how many candidates to read after the survivor
 --   window_ms   the handler's window, which the survivor must not restart, or 0
 --   deliveries  1 or more, the survivor's delivery count if it replaces the head; includes inherited crashes
---   kind        "message", "task", or "result" for a task that keeps results, whose removed calls become links
+--   kind        "message", "task", or "result" for a task whose removed calls must report the survivor's result
 --   any_order   1 if the group's messages are interchangeable, so that an older one may replace a newer one, or 0
 -- Reply {{status, element, …}, …}, one per lease. The status is one of:
 --   "ok"     the survivor is the head, and no candidates follow the returned ones
@@ -56,6 +58,7 @@ local prefix = shard.prefix
 local rows = {}
 local superseded = 0
 local released = 0
+-- How many more candidates, and bytes of candidates, this call may read.
 shard.lease_budget = 10000
 shard.lease_budget_bytes = 4194304
 
@@ -74,6 +77,7 @@ local function is_older(id, published_ms, previous_id, previous_published_ms)
   return id < previous_id and is_uuid7(id) and is_uuid7(previous_id)
 end
 
+-- Return whether a stored message may replace `previous`, the message before it in its group.
 local function can_supersede(element, previous, any_order)
   local id = string.sub(element, 1, ID_LENGTH)
   local previous_id = string.sub(previous, 1, ID_LENGTH)
@@ -81,7 +85,8 @@ local function can_supersede(element, previous, any_order)
   local previous_published_ms, previous_expires_ms = parse_timestamps(previous)
   -- The survivor must last as long as the message that it replaces.
   if expires_ms < previous_expires_ms then return false end
-  -- If the database would restore that message after a loss, it must restore the survivor too. It keeps no ticks.
+  -- A durable queue keeps copies of messages in a database, but not of those that periodic schedules publish. If the
+  -- database would restore the replaced message after a loss, it must restore the survivor too.
   if not is_kept(shard, id) and is_kept(shard, previous_id) then return false end
   -- A delayed or redriven message can be behind a newer one, which it must not replace.
   if not any_order and is_older(id, published_ms, previous_id, previous_published_ms) then return false end
@@ -99,6 +104,7 @@ local function read_candidates(request, head)
   local limit = math.min(request.limit, math.floor(shard.lease_budget / cost))
   local elements = { head }
   local token = nil -- Only read the messages, without adding them to the lease.
+  -- Append up to `limit` messages after the head to `elements`, and deduct their size from the byte budget.
   local added = append_batch(shard, elements, request.group, token, #elements, #elements + limit)
   shard.lease_budget = shard.lease_budget - added * cost
   local first_candidate = elements[2]
@@ -115,7 +121,7 @@ local function read_candidates(request, head)
   return row
 end
 
--- Release all the messages of a batch except its head.
+-- Release all the messages of a batch except its head, and count them in `released`.
 local function shrink_lease(group)
   local extra = get_batch_size(shard, group) - 1
   if extra == 0 then return end
@@ -124,7 +130,7 @@ local function shrink_lease(group)
   released = released + extra
 end
 
--- Remove the messages before the survivor, and return their elements.
+-- Remove the messages before the survivor, count them in `superseded`, and return their elements.
 local function remove_superseded(request)
   local group = request.group
   local position = request.position
@@ -133,6 +139,7 @@ local function remove_superseded(request)
   -- The survivor inherits the time at which the old head was first snoozed.
   local snoozed_ms = take_snooze(shard, group, removed[1])
   if snoozed_ms then redis.call("ZADD", prefix .. ":snoozed", snoozed_ms, survivor_id .. group) end
+  -- Add the messages to the history and to a durable queue's journal, in which a task's entry names its survivor.
   record_removed(shard, group, removed, "superseded")
   local is_task = request.kind ~= "message"
   record_changes(shard, CHANGE_FINISHED, removed, is_task and survivor_id or "")
@@ -143,6 +150,7 @@ local function remove_superseded(request)
   return removed
 end
 
+-- Replace the records of removed tasks with links, so that they report the survivor's result; see tasks/_links.lua.
 local function link_to_survivor(group, removed, survivor_id)
   local links = {}
   for index, element in ipairs(removed) do
@@ -168,13 +176,14 @@ local function supersede(request)
   local id = request.id
   if try_read("GET", prefix .. ":lock:" .. group) ~= request.token then return { "stale" } end
   shrink_lease(group)
-  -- A redrive to the front inserts messages after the leased head.
+  -- The survivor may have moved, because a redrive to the front inserts messages after the leased head.
   local survivor = try_read("LINDEX", prefix .. ":q:" .. group, format_int(request.position))
   if not survivor or string.sub(survivor, 1, ID_LENGTH) ~= id then return { "moved" } end
   if request.position > 0 then
     if not can_replace_head(request, survivor) then return { "moved" } end
     local removed = remove_superseded(request)
     if request.kind == "result" then link_to_survivor(group, removed, id) end
+    -- Record that the task stands for other calls, so that cancelling it doesn't discard their work.
     if request.kind ~= "message" then mark_merged(shard, group, id) end
     if request.window_ms > 0 then
       local ended_window = { id = id, due_ms = 0, checked = 0 } -- Keeps the survivor from waiting again.
@@ -193,6 +202,7 @@ for number = 1, count do
     any_order = any_order == "1" })
 end
 increment_stat(shard, "superseded", superseded)
+-- A superseded message also counts as delivered and acknowledged, like any other message that has been handled.
 increment_stat(shard, "delivered", superseded)
 increment_stat(shard, "acked", superseded)
 increment_stat(shard, "released", released)
