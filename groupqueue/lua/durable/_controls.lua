@@ -1,5 +1,6 @@
 -- Restore the stops, pauses and rate limits that a durable queue mirrors in its database.
--- outbox/durable/controls.py explains the protocol.
+-- Whenever the relay copies these "controls", it stores a new mirror token both on the shard and in the database. A
+-- shard that lacks the database's token has lost data. outbox/durable/controls.py has the details.
 --
 -- A control's name is "S" (the stop), "N" (all paused topics), "P<group>" (a pause) or "R<group>" (a rate limit,
 -- which is the queue's if the group is empty).
@@ -61,8 +62,9 @@ local function delete_pause(shard, group)
   -- The record has a line for the halt and a line for the pause. Only the pause is a control.
   local has_pause = string.find("\n" .. record, "\npaused")
   if has_pause then
-    record_control(shard, "P" .. group, true)
-    record_resume(shard, "P" .. group)
+    local is_removed = true
+    record_control(shard, CONTROL_PAUSE .. group, is_removed)
+    record_resume(shard, CONTROL_PAUSE .. group)
   end
   return record
 end
@@ -93,10 +95,12 @@ local function restore_pause(shard, group, pause)
     record = current .. "\n" .. pause
   end
   redis.call("HSET", paused, group, record)
+  -- A paused group is never due. XX keeps an empty group out of the ready set.
   redis.call("ZADD", shard.prefix .. ":ready:" .. get_tier(shard, group), "XX", "+inf", group)
   shard.size.paused = 1 -- The rest of the script would skip the hash if it seemed empty.
 end
 
+-- Set one control. An existing rate limit is replaced unless `keeps_current_rates` is true.
 local function restore_control(shard, control, keeps_current_rates)
   if control.kind == CONTROL_PAUSE then
     restore_pause(shard, control.group, control.value)
@@ -114,6 +118,7 @@ local function restore_control(shard, control, keeps_current_rates)
 end
 
 -- Return the controls that start at `offset`, as {{name, kind, group, value}, …}.
+-- For example, "6 Palice12 paused 1 why" has the name "Palice" and the value "paused 1 why".
 local function parse_controls(text, offset)
   local function next_string()
     local length, start = string.match(text, "^(%d+) ()", offset)
@@ -155,7 +160,7 @@ end
 
 local function apply_controls(shard, text)
   local database, mirror_token, mirrored_ms, offset = string.match(text, "^(%S+) (%S*) (%d+) ()")
-  if not database then return end
+  if not database then return end -- The caller has sent no controls.
   local has_mirror_token = has_controls(shard, database, mirror_token)
   local token_suffix = string.match(mirror_token, "%-.*")
   local is_token_of_this_layout = token_suffix == get_mirror_token_suffix(shard)

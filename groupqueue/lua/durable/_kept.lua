@@ -21,6 +21,7 @@
 local function read_durable(shard)
   if shard.durable ~= nil then return shard.durable end
   local text = shard.durable_text or try_read("GET", shard.prefix .. ":durable")
+  -- For example, "42 default billing".
   local removals, names = string.match(text or "", "^(%d+) (.+)$")
   if not names then
     shard.durable = false
@@ -55,6 +56,7 @@ end
 
 --@define count_unrecorded
 -- Return the number of removed messages that record_changes hasn't seen.
+-- `stats` counts every removal, so this is the difference between its counters and the recorded removals.
 --@include read_durable
 --@include try_read
 local function count_unrecorded(shard)
@@ -144,7 +146,8 @@ end
 --@include write_durable
 --@include append_changes
 local function record_changes(shard, kind, elements, detail)
-  if not (elements[1] and read_durable(shard)) then return end
+  if not elements[1] then return end
+  if not read_durable(shard) then return end -- Also sets `shard.durable`.
   local ids = {}
   for index, element in ipairs(elements) do ids[index] = string.sub(element, 1, ID_LENGTH) end
   for _, database in ipairs(shard.durable.databases) do append_changes(shard, database, kind, ids, detail) end
@@ -232,6 +235,7 @@ local function forget_kept(shard, database, ids)
   local kept = shard.prefix .. ":kept:" .. database
   local members = {} -- The arguments of ZADD: {score, id, …}.
   local expires_ms = format_int(shard.now_ms + FORGOTTEN_TTL_MS)
+  -- Sets `shard.move` during resharding, when the records written below must move with their groups.
   load_move(shard, read("GET", shard.prefix .. ":layout"))
   for index, value in ipairs(redis.call("HMGET", kept, unpack(ids))) do
     if value then
@@ -280,6 +284,7 @@ end
 local function count_replayed(shard)
   local RETENTION_MS = 86400000
   local record = try_read("HMGET", shard.prefix .. ":meta", "replayed") or {}
+  -- The field is "<count> <time of the last restore in ms>".
   local count, last_ms = string.match(record[1] or "", "^(%d+) (%d+)$")
   if not count then return 0 end
   local age_ms = math.abs(shard.now_ms - tonumber(last_ms)) -- The clock may have gone back.

@@ -1,4 +1,8 @@
 -- Move the ids of kept messages between shards, in the same batch as their messages.
+--
+-- A message is "kept" if a database has a row from which it can be restored. `kept:<database>` maps its id to its
+-- position and group, and `relayed:<database>` keeps senders from storing it twice; see _kept.lua.
+-- `batch.add(kind, …)` adds a record for the target shard, which passes the values of a "kept" record to unpack_kept.
 
 --@define is_kept
 -- Return whether any database keeps a message.

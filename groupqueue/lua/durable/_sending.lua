@@ -26,7 +26,7 @@ local MAX_IDS_WITHOUT_RELAY = 1000
 
 -- Return whether the sender may leave its rows pending, because they are likely to be deleted soon.
 local function may_leave_rows(shard, database, messages)
-  -- Messages that can't run would accumulate as pending rows.
+  -- Messages that can't run would accumulate as pending rows. The flag "topics" means that a topic is paused.
   if has_flag(shard, "stopped") or has_flag(shard, "topics") then return false end
   if shard.size.paused > 0 then
     for _, message in ipairs(messages) do
@@ -55,7 +55,7 @@ end
 local function verify_predecessor(shard, database, send, message, id)
   local group = message.group
   local value = redis.call("HGET", shard.prefix .. ":kept:" .. database, id)
-  local position = UNKNOWN_POSITION
+  local position = UNKNOWN_POSITION -- This is 0, so a missing predecessor is never in order.
   if value then position = parse_kept(id, value) end
   local is_stored_in_order = position > (send.last[group] or 0)
   -- A message must not stay pending behind a scheduled predecessor. After a loss, the predecessor could be due, and
@@ -75,7 +75,7 @@ end
 local function verify_tails(shard, database, messages, tails)
   local send = { broken = {}, outdated = {}, last = {}, positions = {}, known = {}, may_leave = false }
   read("HLEN", shard.prefix .. ":meta") -- Check the key's type.
-  -- The tails.
+  -- A group is broken unless the shard has its tail at the same position, and isn't still restoring the group.
   for number, id, position in string.gmatch(tails, "(%d+):(%x+):(%d+)") do
     local group = messages[tonumber(number) + 1].group
     send.last[group] = tonumber(position)
@@ -84,7 +84,7 @@ local function verify_tails(shard, database, messages, tails)
   read_positions(shard, database, send, messages)
   local asks_to_leave = string.sub(tails, 1, 1) == "?"
   if asks_to_leave then send.may_leave = may_leave_rows(shard, database, messages) end
-  -- The predecessors.
+  -- The predecessors come last, because verify_predecessor needs `last`, `positions` and `may_leave`.
   for number, id in string.gmatch(tails, "(%d+)%+(%x+)") do
     local message = messages[tonumber(number) + 1]
     if not send.broken[message.group] then verify_predecessor(shard, database, send, message, id) end
@@ -133,6 +133,7 @@ local function assign_positions(shard, database, send, messages, new_messages)
     send.positions[message.id] = position
     fields[#fields + 1] = message.id
     fields[#fields + 1] = format_kept(message.id, position, group)
+    -- During resharding, the id must move with its group. "+inf" moves it after the group's messages.
     if shard.move then mark_for_migration(shard, group, "kept " .. message.id, "+inf") end
   end
   add_database(shard, database)

@@ -11,6 +11,8 @@
 --   See append_changes in durable/_kept.lua for the entries. A page has at most 500 entries or about 4 MB.
 -- Invariants: nothing is removed if another client has removed the page first. An id is only forgotten here after
 -- its row has been deleted.
+-- The journal tells the relay which rows to delete or update. An entry is "<kind><time in µs><id><detail>". Some
+-- removals, such as a purge, aren't journalled, and the relay finds those by scanning the shard, which is a "sweep".
 --@include open_shard
 --@include read
 --@include format_int

@@ -8,6 +8,8 @@
 -- Reply {"ok", {missing id, …}} | {"lost"}
 -- Invariants: a change of the shard layout invalidates all tokens. Recent tokens stay valid, because the caller may
 -- fail to save the new one.
+-- A kept row is the database's copy of an unfinished message. `kept:<database>` has the ids that the shard accepted.
+-- A loss returns a shard to an earlier state, so a shard that still has a token has the rows that were found with it.
 --@include open_shard
 --@include read
 --@include is_intact
@@ -25,10 +27,12 @@ local field = "tokens " .. database
 local layout = read("GET", shard.prefix .. ":layout") or ""
 local tokens, stored_layout = string.match(redis.call("HGET", meta, field) or "", "^(%x*) (.*)$")
 if stored_layout ~= layout then tokens = "" end
-if not string.find(tokens, required, 1, true) then return { "lost" } end
+local has_required = string.find(tokens, required, 1, true) -- "" always matches.
+if not has_required then return { "lost" } end
 
 local missing = {}
 for id, position in string.gmatch(rows, "(%x+):?(%d*)") do
+  -- A row also counts as missing if its stored position differs, or if its group is only partly restored.
   if not is_intact(shard, database, id, tonumber(position)) then missing[#missing + 1] = id end
 end
 if new_token ~= "" then

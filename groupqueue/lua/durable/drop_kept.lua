@@ -5,6 +5,7 @@
 -- ARGV[2] ids       string  up to 1,000 space-separated ids
 -- Reply {number of ids left}
 -- Invariants: messages aren't affected.
+-- A kept row is the database's copy of an unfinished message. `kept:<database>` has the ids that the shard accepted.
 --@include open_shard
 --@include read
 --@include forget_kept
@@ -23,6 +24,7 @@ forget_kept(shard, database, ids)
 local left = redis.call("HLEN", prefix .. ":kept:" .. database)
 local database_index = has_database(shard, database)
 if left == 0 and database_index then
+  -- has_database has loaded `shard.durable`, which lists the databases for which changes are journalled.
   table.remove(shard.durable.databases, database_index)
   write_durable(shard)
   redis.call("UNLINK", prefix .. ":changes:" .. database, prefix .. ":restoring:" .. database)

@@ -29,6 +29,7 @@ local shard = open_shard(KEYS[1], { "meta" })
 local is_repeated = read("GET", shard.prefix .. ":marker:" .. marker) == format_int(step)
 -- A redrive or resharding changes the version, because it can move a message past the scan.
 local is_current = get_scan_version(shard) == version
+-- Record this step. If the previous step is missing, the shard has lost writes during the sequence of calls.
 if not advance_marker(shard, marker, step) then return { "lost" } end
 if not is_current then return { "changed" } end
 if is_repeated then return { "ok" } end

@@ -6,9 +6,16 @@
 -- ARGV[3] arrival    ignored
 -- ARGV[4] max_depth  ignored
 -- ARGV[5] count      integer  number of messages, 1..500
--- The messages and tails follow, as for a durable send; see publish/publish_with.lua.
--- Reply the same as for a durable send. The messages that the shard lacks are listed in `full`.
+-- The messages follow, and then `tails`, which names each group's last kept row; see publish/publish_with.lua.
+-- Reply {"ok", 0, {}, now_ms, unsent, {}, kept, known, 0}
+--   unsent  {index, …} of the messages that the shard lacks; indexes start at 0
+--   kept    {position, due time in ms or 0, …} for each message. The position is 0 if the shard lacks the message,
+--           and negative if it lacks earlier messages of the group; see keep_messages in durable/_sending.lua
+--   known   {index, …} of the messages that the shard has
 -- Invariants: only positions are written.
+-- A sender may leave a sent row in the outbox. Moving it to the "kept" rows, from which lost messages are restored,
+-- requires its position, a number that orders its group. The code that sends rows does that too, so the arguments
+-- and reply are laid out as in `publish_with`. `unsent` takes the place of `full`, whose rows stay in the outbox.
 --@include open_shard
 --@include read
 --@include parse_messages
@@ -25,11 +32,13 @@ local messages, tails = parse_messages(shard, count, layout)
 local is_durable = true
 if shard.move then check_message_routes(shard, messages, database, is_durable) end
 
+-- Read the stored positions, by id, and find the groups that lack earlier messages.
 local send = verify_tails(shard, database, messages, tails)
 local unsent = {}
 for _, message in ipairs(messages) do
   if not send.positions[message.id] then unsent[#unsent + 1] = message.number end
 end
+-- Without new messages, keep_messages only replaces unusable positions, such as those that resharding has reset.
 local new_messages = {}
 local kept = keep_messages(shard, database, send, messages, new_messages)
 
@@ -37,5 +46,5 @@ local kept = keep_messages(shard, database, send, messages, new_messages)
 local claimable = 0
 local duplicates = {}
 local conflicts = {}
-local may_leave = 0
+local may_leave = 0 -- The caller must not leave the sent rows in the outbox.
 return { "ok", claimable, duplicates, shard.now_ms, unsent, conflicts, kept, send.known, may_leave }

@@ -11,6 +11,8 @@
 --   The names are "S" (stop), "N" (all paused topics), "P<group>" (pause) and "R<group>" (rate limit; the queue's
 --   has no group).
 -- Invariants: only the marker is written. Halts are left out.
+-- The relay mirrors these controls in the database, and stores a mirror token in both places. A shard that lacks the
+-- token has lost data, so its controls must not replace the mirror; see durable/_controls.lua.
 --@include open_shard
 --@include has_flag
 --@include has_controls
@@ -22,7 +24,10 @@ local database = ARGV[3]
 local mirror_token = ARGV[4]
 local cursor = ARGV[5]
 local shard = open_shard(KEYS[1], { "paused", "rates", "meta" })
-if marker ~= "" and not advance_marker(shard, marker, step) then return { "lost" } end
+if marker ~= "" then
+  -- Record this step. If the previous step is missing, the shard has lost writes during the sequence of calls.
+  if not advance_marker(shard, marker, step) then return { "lost" } end
+end
 if not has_controls(shard, database, mirror_token) then return { "missing" } end
 
 local items = {}
@@ -53,7 +58,7 @@ local function add_rate_limits(position)
   return next_position
 end
 
-local suffix = get_mirror_token_suffix(shard)
+local suffix = get_mirror_token_suffix(shard) -- Ties a token to the current shard layout.
 if cursor == "" then
   if has_flag(shard, "stopped") then add(CONTROL_STOP, redis.call("HGET", shard.prefix .. ":meta", "stopped")) end
   if has_flag(shard, "topics") then add(CONTROL_TOPIC_PAUSE, redis.call("HGET", shard.prefix .. ":meta", "topics")) end

@@ -18,6 +18,9 @@
 -- Reply {"ok", messages stored} | {"lost"} | {"later"} if due scheduled messages must be promoted first
 -- Invariants: a message whose id the shard has isn't stored again. Until its last rows arrive, a group is listed in
 -- `restoring`. Controls are restored before messages. A message with a failed head's id is marked for dead-lettering.
+-- A kept row is the database's copy of an unfinished message. `kept:<database>` has the ids that the shard accepted.
+-- A position is a number that orders a group's rows, and a width is a group's concurrency limit. Controls are the
+-- queue's stop, pauses and rate limits.
 --@include open_shard
 --@include read
 --@include format_int
@@ -149,7 +152,7 @@ local function restore_schedule(row)
   redis.call("ZADD", prefix .. ":scheduled", row.due, row.id)
   if row.hold then
     redis.call("HSET", prefix .. ":scheduled:held", row.id, row.group)
-    shard.size.holding = shard.size.holding + 1
+    shard.size.holding = shard.size.holding + 1 -- apply_hold ignores holds while this is 0.
   else
     redis.call("HSET", prefix .. ":scheduled:data", row.id,
       encode_scheduled(row.group, row.tier, row.width, row.element))
@@ -183,6 +186,7 @@ local function record_positions(rows)
   add_database(shard, database)
   for _, row in ipairs(rows) do
     redis.call("HSET", kept, row.id, format_kept(row.id, row.position, row.group))
+    -- During resharding, the id must move with its group. "+inf" moves it after the group's messages.
     if shard.move then mark_for_migration(shard, row.group, "kept " .. row.id, "+inf") end
   end
 end
@@ -211,6 +215,7 @@ end
 -- Remove a group from `restoring`, and make it due again if this script has postponed it.
 local function end_postponement(group)
   local ready, _, is_postponed = read_postponement(group)
+  -- If the group's first message holds it until later, apply_hold returns that time instead.
   if is_postponed then redis.call("ZADD", ready, apply_hold(shard, group, format_score(shard.now)), group) end
   redis.call("HDEL", restoring, group)
 end
@@ -247,17 +252,23 @@ for number = 1, count do
 end
 local lost, has_untracked_ids = find_lost_rows(rows)
 local has_lost_rows = #lost > 0
+-- Record this step. If the previous step is missing, the shard has lost writes during the sequence of calls.
 if not advance_marker(shard, marker, step) then return { "lost" } end
 if has_lost_rows then
+  -- Without its controls, a group that was paused could run as soon as its messages are back.
   apply_controls(shard, controls)
-  local has_due_backlog = is_scheduled_due(shard) and promote_before_publish(shard)
-  if has_due_backlog then return { "later" } end
+  -- Move the scheduled messages that are due to their groups first. If some remain, the caller sends the rows again.
+  if is_scheduled_due(shard) then
+    local has_due_backlog = promote_before_publish(shard)
+    if has_due_backlog then return { "later" } end
+  end
 end
 
 restore_messages(lost)
 record_positions(rows)
 for group in pairs(groups) do update_restoring(group, has_lost_rows) end
--- An untracked message may have finished already, and would then never be journalled. Ask for a sweep to find out.
+-- An untracked message may have finished already, and would then never be journalled. Deleting this field makes
+-- the relay "sweep": it scans the shard, and deletes the rows of the messages that are gone.
 if has_untracked_ids then redis.call("HDEL", prefix .. ":meta", "swept " .. database) end
 if has_lost_rows then
   local recent_count = count_replayed(shard) + #lost

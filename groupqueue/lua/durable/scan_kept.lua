@@ -7,7 +7,8 @@
 -- ARGV[4] cursor    string   "0" at first, or "" to look up `ids` instead
 -- ARGV[5] ids       string   up to 500 space-separated ids
 -- Reply {"ok", next cursor or "0" at the end, {group, id, …}, scan version, unrecorded removals} | {"lost"}
---   See get_scan_version and count_unrecorded in durable/_kept.lua.
+--   scan version         changes with a redrive or resharding, either of which can move a message past a scan
+--   unrecorded removals  how many messages were removed without a journal entry, as by a purge; see durable/_kept.lua
 -- Invariants: only the marker is written.
 --@include init_shard
 --@include read
@@ -39,5 +40,6 @@ if cursor ~= "" then
 end
 for id in string.gmatch(ids, "%S+") do add(id, read("HMGET", kept, id)[1]) end
 local version = get_scan_version(shard)
+-- Record this step. If the previous step is missing, the shard has lost writes during the sequence of calls.
 if not advance_marker(shard, marker, step) then return { "lost" } end
 return { "ok", next_cursor, messages, version, count_unrecorded(shard) }

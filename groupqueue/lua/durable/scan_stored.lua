@@ -6,8 +6,10 @@
 -- ARGV[3] source  messages | groups | dead
 -- ARGV[4] count   integer  number of items, 1..500
 -- then per item: group, cursor
--- Reply the reply of `scan_ids` | {"lost"}
+-- Reply {version, {id, …}, items finished, cursor of the next item or ""} | {"lost"}
+--   `scan_ids` describes the version and each source's cursor.
 -- Invariants: only the marker is written.
+-- A sweep lists the messages that a shard still stores, so that the rows of all other messages can be deleted.
 --@include open_shard
 --@include advance_marker
 --@include read_id_page
@@ -18,5 +20,6 @@ local step = tonumber(ARGV[2])
 local source = ARGV[3]
 local count = tonumber(ARGV[4])
 local shard = open_shard(KEYS[1], { "paused", "dead", "scheduled:data" })
+-- Record this step. If the previous step is missing, the shard has lost writes during the sequence of calls.
 if not advance_marker(shard, marker, step) then return { "lost" } end
 return read_id_page(shard, source, count, FIRST_ITEM_ARGUMENT)

@@ -9,6 +9,8 @@
 -- ARGV[6] new_token string   the mirror token to store, or ""
 -- Reply {"ok"} | {"lost"}
 -- Invariants: recent tokens stay valid, because the caller may fail to save the new one.
+-- Controls are the stop, pauses and rate limits, which the relay mirrors in the database. It stores each token here
+-- and then saves it in the database, so a shard that lacks the saved token has lost data.
 --@include open_shard
 --@include advance_marker
 --@include apply_controls
@@ -22,6 +24,7 @@ local saved = ARGV[5]
 local new_token = ARGV[6]
 local shard = open_shard(KEYS[1], { "prio", "paused", "rates", "meta", "ready:0", "ready:1", "ready:2", "ready:3",
   "ready:4" })
+-- Record this step. If the previous step is missing, the shard has lost writes during the sequence of calls.
 if not advance_marker(shard, marker, step) then return { "lost" } end
 apply_controls(shard, controls)
 if new_token == "" then return { "ok" } end
@@ -37,6 +40,7 @@ end
 -- If the list is full, drop the oldest token after the saved one.
 if #tokens >= MAX_MIRROR_TOKENS then table.remove(tokens, 2) end
 if new_token ~= saved then tokens[#tokens + 1] = new_token end
+-- `mirrored` makes record_control remember which controls an operator removes.
 redis.call("HSET", meta, field, table.concat(tokens, " "), "mirrored", "1")
 -- The shard has all controls, so it no longer needs the list of those that have been restored.
 redis.call("UNLINK", shard.prefix .. ":restored:" .. database)

@@ -1,6 +1,8 @@
 -- Validate published messages, and append them to their groups.
 -- An *element* is a message as it is stored in its group's list; see common/_constants.lua. A script first *stages*
 -- its elements by group, so that `append` needs only one push per group. A group's `number` is its index there.
+-- A *tier* is a priority from 0 to 4, which `prio` stores by group. Each tier has a *ready set*, in which a group's
+-- score is the time at which it can be claimed.
 
 --@define validate_publish
 -- Validate an external client's arguments to `publish`. Return an error message, or nil if they are valid.
@@ -141,7 +143,7 @@ local function push_messages(shard, staged, arrival, progress)
   local stored_tiers = read("HMGET", shard.prefix .. ":prio", unpack(groups))
   local new_groups = {}
   local added_by_tier = {}
-  local depths = {}
+  local depths = {} -- {group, depth, …} of large groups, which are recorded for operators.
   for number, group in ipairs(groups) do
     local items = elements[number]
     local count = 1
@@ -187,6 +189,7 @@ local function append(shard, staged, arrival)
   local groups = staged.groups
   if #groups == 0 then return 0 end
   local progress = { groups = 0 }
+  -- Redis doesn't undo the writes of a script that fails, so catch the error and remove the pushed messages.
   local ok, claimable_or_error, added_by_tier = pcall(push_messages, shard, staged, arrival, progress)
   if not ok then
     local list_prefix = shard.prefix .. ":q:"
@@ -234,7 +237,7 @@ local function get_initial_score(shard, staged, arrival, entry)
     local holds_until_ms = staged.holds[entry.number]
     if holds_until_ms then return format_int(holds_until_ms) end
   end
-  if arrival == "front" then return "0" end
+  if arrival == "front" then return "0" end -- Ahead of every group that has a real due time.
   -- New groups become due in the given order, 1 µs apart, ending at the current time.
   local offset_us = #staged.groups - entry.number + (staged.later_count or 0)
   return format_score(shard.now - offset_us / 1000)
@@ -254,7 +257,8 @@ local function place_new_groups(shard, staged, arrival, new_groups, added_by_tie
       if entry.was_empty then
         tier = string.sub(staged.tiers, entry.number, entry.number)
       else
-        -- A group can only have messages but no tier after a manual edit.
+        -- A group can only have messages but no tier after a manual edit. `false` says that `prio` has no
+        -- usable value, so get_tier searches the ready sets.
         tier = get_tier(shard, entry.group, false)
       end
       tier_fields[#tier_fields + 1] = entry.group
@@ -266,7 +270,7 @@ local function place_new_groups(shard, staged, arrival, new_groups, added_by_tie
       read("ZCARD", shard.prefix .. ":ready:" .. tier)
       members_by_tier[tier] = {}
     end
-    local score = "+inf"
+    local score = "+inf" -- A paused group is never due.
     if not paused[index] then score = get_initial_score(shard, staged, arrival, entry) end
     table.insert(members_by_tier[tier], score)
     table.insert(members_by_tier[tier], entry.group)

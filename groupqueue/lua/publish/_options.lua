@@ -1,4 +1,8 @@
 -- Parse, deduplicate and store the messages of publish_with.
+--
+-- The first message with a dedup key is the *original*. A *digest* is a hash of a message's content, and a *width* is
+-- a group's concurrency limit. To *stage* messages is to collect them by group for `append`. To *promote* a scheduled
+-- message is to append it to its group once it is due.
 
 --@define parse_messages
 -- Return the messages of a call, and the argument that follows them, if any. Some values are packed, because hosted
@@ -85,7 +89,8 @@ end
 
 --@define find_original
 -- Return the id of the original message with the same dedup key, and whether they conflict. They conflict if their
--- content differs, unless the message is deduplicated by key only. `seen` has this call's originals, by key.
+-- content differs, unless the message is deduplicated by key only. Return nil if the message is itself an original.
+-- `seen` has this call's originals by key, and is updated here.
 --@include read
 
 -- Return the id and digest of the original that an earlier call has stored, if any. The key holds "<id><digest>".
@@ -171,6 +176,7 @@ end
 --@include try_read
 --@lazy find_kept_group
 --@lazy link_tasks
+-- Return the group in which the original of the duplicate `message` was published.
 local function find_original_group(shard, message, original_id)
   -- The digest covers the group. If it wasn't compared, the original may be in another group.
   if not message.compares_digest then
@@ -222,6 +228,7 @@ end
 --@define stage_messages
 -- Stage the messages that join their groups now; see append. The result also has `first_numbers`, the `number` of
 -- each staged group's first message.
+-- If `has_due_backlog` is true, this also sets `wait_until_ms` on ordinary messages, so store_messages schedules them.
 --@include stage_message
 local function stage_messages(shard, new_messages, has_due_backlog)
   local staged = { numbers = {}, groups = {}, tiers = "", elements = {}, holds = {}, widths = {}, first_numbers = {} }
@@ -282,18 +289,20 @@ local function schedule_message(shard, message)
   else
     redis.call("HSET", shard.prefix .. ":scheduled:data", message.id,
       encode_scheduled(message.group, message.tier, message.width, message.element))
+    -- During resharding, the scheduled message must move with its group.
     if shard.move then
       mark_for_migration(shard, message.group, "scheduled " .. message.id, format_score(due_ms))
     end
   end
   if message.dedup_key ~= "" then
+    -- `cancel` needs this to free the dedup key.
     redis.call("HSET", shard.prefix .. ":scheduled:dedup", message.id, message.dedup_key)
   end
 end
 
 local function store_messages(shard, new_messages, staged, arrival)
   local claimable = append(shard, staged, arrival)
-  -- `has_free_slot` is set if a concurrent group can start another message; see offer_slot.
+  -- `append` sets `has_free_slot` if a width lets a concurrent group start another message; see offer_slot.
   local should_wake = claimable > 0 or shard.has_free_slot
   local earliest_due
   if shard.size.scheduled > 0 then

@@ -4,7 +4,12 @@
 --   negative  the row may still exist, so the record must stay. The score is the negated storage time in ms
 --   positive  the row has been deleted and can't be read again. The score is the time at which the record expires
 -- The set also has two other kinds of member that expire: call ids (see record_relayed) and commit times (see
--- keep_delay_order). `sender` is built by publish_from_outbox, and the messages by parse_messages.
+-- keep_delay_order). The messages come from parse_messages. `sender` comes from publish_from_outbox, and has:
+--   database          the name of the outbox's database
+--   read_ms           the server time before the rows were read
+--   deleted_ids       the space-separated ids of messages whose rows have been deleted
+--   call_id           an id to record as proof that the shard has this call's messages, or ""
+--   required_call_id  the id of an earlier call that the shard must still have, or ""
 
 --@define find_relayed
 -- Return the outbox messages in this call that were already stored, as {[id] = true}. Return nil if the rows
@@ -17,6 +22,7 @@ local function find_relayed(shard, sender, messages, is_durable)
   if sender.read_ms < shard.now_ms - MAX_READ_AGE_MS then return nil end
   local relayed = shard.prefix .. ":relayed:" .. sender.database
   if sender.required_call_id ~= "" and not read("ZSCORE", relayed, sender.required_call_id) then return nil end
+  -- A durable queue moves each sent row from the outbox to its "kept" rows, whose ids are in `kept:<database>`.
   -- A crash of the database can return a kept row to the outbox after its record has expired, so look among the
   -- ids of kept rows too. A durable send does that in verify_tails instead.
   local kept = shard.prefix .. ":kept:" .. sender.database
@@ -68,6 +74,8 @@ end
 -- caller must add to `relayed`.
 -- Invariants: within a group, a message never overtakes an earlier one that is unscheduled or has the same
 -- delay, even if the publishers' clocks disagree.
+-- For example, A is committed at 0 s with a delay of 5 s, B at 2 s and C at 8 s. If all are sent at 10 s, the order
+-- is B, A, C. The list is sorted in place, and the times of its scheduled messages are updated.
 
 -- How long `relayed` remembers when a delay started. Resharding replaces each score with a whole number that says
 -- nothing about the start, so the half millisecond marks the scores that are still valid.
@@ -109,7 +117,7 @@ local function set_scheduled_times(shard, relayed, new_scores, message)
     if message.due_ms > shard.now_ms then message.wait_until_ms = message.due_ms end
   end
   -- Replace the element's publish time, which is the current time. The message can join its group behind newer
-  -- messages, and `supersede` must see that it is older.
+  -- messages, and a coalescing handler must not take it for the newest; see worker/supersede.lua.
   local expiry_and_body = string.sub(message.element, EXPIRES_START)
   message.element = message.id .. string.format(TIMESTAMP_FORMAT, start_ms) .. expiry_and_body
 end
@@ -140,6 +148,7 @@ local function order_rows(shard, database, new_messages)
       last_unscheduled_ms[message.group] = earliest_ms
     end
   end
+  -- Only an overdue message can be out of order within its group.
   if has_overdue then
     table.sort(new_messages, function(a, b)
       if a.joins_ms ~= b.joins_ms then return a.joins_ms < b.joins_ms end

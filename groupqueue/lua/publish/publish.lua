@@ -44,6 +44,7 @@ local is_sharded = layout or #KEYS > 1
 if is_sharded and message_count > 0 then check_publish_route(shard, layout) end
 
 -- Collect each group's elements in the form that `append` takes.
+-- An element is "<id><publish time><expiry time><body>".
 local timestamps = format_int(shard.now_ms) .. NO_EXPIRY
 local groups = {}
 local elements = {}

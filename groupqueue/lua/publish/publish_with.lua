@@ -17,14 +17,18 @@
 --   dedup_ms   length of the deduplication window, or ""
 --   digest     content hash or ""; with a leading * it is stored but not compared
 --   width      the group's concurrency limit, 1..1000, or ""
--- For a durable queue, one more argument follows; see verify_tails in durable/_sending.lua.
+-- For a durable queue, one more argument follows: `tails` names the earlier messages that each group must have,
+-- so that a new message can't overtake lost messages; see verify_tails in durable/_sending.lua.
 -- Reply {"ok", groups made claimable, duplicates} | {"repeated", 0, duplicates}
 --   | {"conflict", index, original id} | {"full", index, depth}
 --   For the outbox: {"ok", groups made claimable, duplicates, now_ms, full, conflicts, kept, known, may_leave}
 --   | {"late", 0, {}}
 --   duplicates, conflicts  {index, original id, …}; message indexes start at 0
 --   full                   {index, …} of messages whose groups are full
---   kept, known, may_leave only for a durable queue; see durable/_sending.lua
+--   "late" means that the sender must read its rows again. Only a durable queue gets the last three values:
+--   kept                   {position in its group, due time, …} for each message; see durable/_sending.lua
+--   known                  {index, …} of messages that an earlier call has stored
+--   may_leave              1 if the sender may leave the sent rows in the outbox for the relay, otherwise 0
 -- Invariants: same as `publish`. A call stores all of its messages or none, and duplicates at most get a link.
 -- Only a holding message can overtake due scheduled messages that are still awaiting promotion. An outbox
 -- message is stored once, however often its row is read (see find_relayed), and a rejected one does not fail
@@ -60,6 +64,7 @@ local count = tonumber(ARGV[5])
 local shard = open_shard(KEYS[1], { "paused", "scheduled", "scheduled:data", "scheduled:held",
   "scheduled:dedup" })
 -- A caller that considers the queue sharded passes its shard count in another key; see check_layout.
+-- check_layout and, during resharding (`shard.move`), check_message_routes raise an error for a misrouted call.
 local has_route = #KEYS > 1
 
 -- Store the messages of a publisher that doesn't use the outbox. A conflict or a full group rejects all of them.
@@ -69,7 +74,9 @@ local function publish_directly()
   if (layout or has_route) and not is_retry then check_layout(shard, layout) end
   local messages = parse_messages(shard, count, layout)
   if shard.move then check_message_routes(shard, messages) end
-  local new_messages, duplicates, conflicts = deduplicate(shard, messages, {}, {})
+  local stored_ids = {} -- Only the outbox has messages or groups to skip.
+  local blocked_groups = {}
+  local new_messages, duplicates, conflicts = deduplicate(shard, messages, stored_ids, blocked_groups)
   -- In a retry, a conflict means that the message was stored and its key has since been reused.
   if is_retry then return { "repeated", 0, duplicates } end
   if #conflicts > 0 then
@@ -77,6 +84,7 @@ local function publish_directly()
     return { "conflict", number, original_id }
   end
 
+  -- This moves due scheduled messages to their groups. If some remain, new messages are scheduled behind them.
   local has_due_backlog = prepare_shard(shard, new_messages)
   local staged = stage_messages(shard, new_messages, has_due_backlog)
   if max_depth > 0 then
@@ -98,11 +106,12 @@ local function store_rows(sender, messages, stored_ids, blocked_groups)
   local commit_scores = {}
   for _, message in ipairs(new_messages) do
     if message.due_ms then
-      commit_scores = order_rows(shard, sender.database, new_messages)
+      commit_scores = order_rows(shard, sender.database, new_messages) -- Sorts `new_messages` in place.
       break
     end
   end
 
+  -- This moves due scheduled messages to their groups. If some remain, new messages are scheduled behind them.
   local has_due_backlog = prepare_shard(shard, new_messages)
   local full = {}
   if max_depth > 0 then new_messages, full = split_by_capacity(shard, new_messages, max_depth) end
@@ -138,8 +147,11 @@ local function store_durable_rows(sender, messages, stored_ids, tails)
     -- runs, it can be looked up through its row. A task that can expire needs a record, which outlives the row.
     if #message.body > MAX_COPIED_BYTES and not message.can_expire then message.result_ms = nil end
   end
-  local reply, new_messages = store_rows(sender, messages, stored_ids, send.broken)
-  reply[#reply + 1] = keep_messages(shard, sender.database, send, messages, new_messages)
+  local blocked_groups = send.broken -- These lack earlier messages, which must be stored first.
+  local reply, new_messages = store_rows(sender, messages, stored_ids, blocked_groups)
+  -- Store each new message's id and position in `kept:<database>`.
+  local kept = keep_messages(shard, sender.database, send, messages, new_messages)
+  reply[#reply + 1] = kept
   reply[#reply + 1] = send.known
   reply[#reply + 1] = send.may_leave and 1 or 0
   return reply
@@ -164,7 +176,8 @@ local function publish_from_outbox(database)
   local stored_ids = find_relayed(shard, sender, messages, is_durable)
   if not stored_ids then return { "late", 0, {} } end
   if is_durable then return store_durable_rows(sender, messages, stored_ids, tails) end
-  local reply = store_rows(sender, messages, stored_ids, {})
+  local blocked_groups = {}
+  local reply = store_rows(sender, messages, stored_ids, blocked_groups)
   return reply
 end
 

@@ -31,7 +31,12 @@ local deleted = ARGV[3]
 local should_resign = ARGV[4] == "1"
 local shard = init_shard(KEYS[1])
 
-local function not_leader_reply(role_ms) return { shard.now_ms, 0, {}, 0, role_ms, NO_FINGERPRINT } end
+local function not_leader_reply(role_ms)
+  local is_leader = 0
+  local stale_ids = {}
+  local is_durable = 0
+  return { shard.now_ms, is_leader, stale_ids, is_durable, role_ms, NO_FINGERPRINT }
+end
 
 -- Return a hash's fields and values as one text, or nil if it is damaged or too large to read at once.
 local function read_small_hash(key)
@@ -45,6 +50,8 @@ end
 -- Return a digest of everything that a full poll would learn from the scripts `changes`, `check_kept` and
 -- `read_controls`. The relay skips its polls while the digest stays the same; see outbox/durable/idleness.py.
 -- There is no fingerprint if the relay has work, or if a key is damaged, which those scripts then report.
+-- The digest covers the controls (the stop, pauses and rate limits) and the tokens that the relay stores on the shard
+-- to detect a loss: checkpoint tokens for messages, and mirror tokens for controls.
 local function get_fingerprint(is_durable)
   local meta = try_read("HMGET", shard.prefix .. ":meta", "swept " .. database, "tokens " .. database,
     "controls " .. database, "stopped", "topics")
@@ -52,6 +59,7 @@ local function get_fingerprint(is_durable)
   local swept, checkpoint_tokens, mirror_tokens, stopped, paused_topics = unpack(meta)
   -- The relay has yet to check its kept rows against this shard, or the shard has lost its data.
   if not checkpoint_tokens then return NO_FINGERPRINT end
+  -- The journal lists the changes that the relay has yet to apply to the database.
   local journal_length = try_read("LLEN", shard.prefix .. ":changes:" .. database)
   if journal_length ~= 0 then return NO_FINGERPRINT end
   -- Since the last sweep, messages have been removed without a journal entry, for example by a purge.
@@ -73,6 +81,7 @@ end
 
 if database == "" then return not_leader_reply(0) end
 local leader_key = shard.prefix .. ":relay:" .. database
+-- The ids of the outbox messages that have been stored, which keep a row from being stored twice; see _outbox.lua.
 local relayed = shard.prefix .. ":relayed:" .. database
 local relayed_count = read("ZCARD", relayed)
 local leader = read("GET", leader_key)
@@ -96,4 +105,6 @@ if relayed_count > 0 then
     "LIMIT", "0", MAX_STALE_IDS)
 end
 local is_durable = has_database(shard, database)
-return { shard.now_ms, 1, stale_ids, is_durable and 1 or 0, 0, get_fingerprint(is_durable) }
+local is_leader = 1
+local role_ms = 0
+return { shard.now_ms, is_leader, stale_ids, is_durable and 1 or 0, role_ms, get_fingerprint(is_durable) }

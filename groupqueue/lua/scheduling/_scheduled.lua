@@ -1,6 +1,13 @@
 -- Store scheduled messages and move them to their groups when they are due.
 --
+-- `scheduled` has each message's id, scored by its due time. A message waits in one of two places:
+--   - in `scheduled:data`, until it is "promoted", which appends it to its group
+--   - if it was published with `hold`, inside its group, where it blocks the messages behind it. `scheduled:held`
+--     maps the id of such a "holding" message to its group
+--
 -- A value of `scheduled:data` is "M<tier><width: 4 digits, or zeros><length of the group: 4 digits><group><element>".
+-- For example, "M200000005alice<element>" is for the group "alice" in tier 2. The width is the group's concurrency
+-- limit, and the element is the message as it is stored in a group, starting with its id.
 
 --@define encode_scheduled
 -- Encode a message for `scheduled:data`. `width` may be nil.
@@ -74,7 +81,7 @@ end
 
 -- Promote ids[start] to ids[stop] and return their size in bytes.
 local function promote_chunk(shard, ids, start, stop)
-  -- `append` describes these fields.
+  -- Collect the messages by group; see `append`. `later_count` keeps new groups ahead of those of later chunks.
   local staged = { numbers = {}, groups = {}, tiers = "", elements = {}, widths = {}, later_count = #ids - stop }
   local done = {}
   local bytes = 0
@@ -82,12 +89,15 @@ local function promote_chunk(shard, ids, start, stop)
     local id = ids[start + index - 1]
     if not data then -- The message is gone, or is a holding message and therefore already in its group.
       done[#done + 1] = id
-    elseif stage_scheduled(shard, staged, id, data) then
-      done[#done + 1] = id
-      bytes = bytes + #data
     else
-      -- Try again later, in case an operator has repaired the damage.
-      redis.call("ZADD", shard.prefix .. ":scheduled", format_int(shard.now_ms + PROMOTE_RETRY_MS), id)
+      local is_staged = stage_scheduled(shard, staged, id, data)
+      if is_staged then
+        done[#done + 1] = id
+        bytes = bytes + #data
+      else
+        -- Try again later, in case an operator has repaired the damage.
+        redis.call("ZADD", shard.prefix .. ":scheduled", format_int(shard.now_ms + PROMOTE_RETRY_MS), id)
+      end
     end
   end
   append(shard, staged, "fair")
@@ -126,13 +136,15 @@ end
 --@include promote
 --@include wake_worker
 local function promote_before_publish(shard)
+  -- The caller may not have type-checked the keys that `promote` needs, so open the shard again with those keys.
   local ok, opened = pcall(open_shard, shard.prefix, { "prio", "paused", "scheduled", "scheduled:data",
     "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
   if not ok then return false end
   local next_ms = promote(opened)
   shard.flags = opened.flags -- Promoting a message with a width sets a flag.
   wake_worker(shard)
-  return next_ms == 0
+  local has_due_backlog = next_ms == 0
+  return has_due_backlog
 end
 
 --@define defer_messages
@@ -154,6 +166,7 @@ local function defer_messages(shard, staged)
       local due = format_score(shard.now + count / 1000)
       redis.call("ZADD", shard.prefix .. ":scheduled", due, id)
       redis.call("HSET", shard.prefix .. ":scheduled:data", id, encode_scheduled(group, tier, width, element))
+      -- During resharding, the scheduled message must move with its group.
       if shard.move then mark_for_migration(shard, group, "scheduled " .. id, due) end
       count = count + 1
     end

@@ -6,6 +6,7 @@
 -- Reply {"ok", group} | {"not scheduled"} | {"too deep", group} | {"repeated"}
 -- Invariants: the dedup key is freed. A leased head is never removed. A holding message is only found among the
 -- first 1,000 messages of its group.
+-- A holding message (published with `hold`) waits inside its group, and blocks the messages behind it until it is due.
 --@include open_shard
 --@lazy check_id_route
 --@include increment
@@ -24,6 +25,7 @@
 --@include record_changes
 local MAX_SEARCHED = 1000
 local SEARCH_CHUNK_SIZE = 50 -- Small, because messages can be large.
+local SEQUENCE = "1" -- Each operation has its own id and makes only one call.
 
 local id = ARGV[1]
 local operation = ARGV[2]
@@ -31,7 +33,8 @@ local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "p
   "scheduled", "scheduled:data", "scheduled:held", "scheduled:dedup", "ready:0", "ready:1",
   "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
-if is_repeated(shard, operation, "1") then return { "repeated" } end
+if is_repeated(shard, operation, SEQUENCE) then return { "repeated" } end
+-- During resharding, this raises an error if the message is between two shards.
 if shard.move then check_id_route(shard, id) end
 local data = redis.call("HGET", prefix .. ":scheduled:data", id)
 local holding_group = redis.call("HGET", prefix .. ":scheduled:held", id)
@@ -43,13 +46,13 @@ local dedup_record = dedup_key and read("GET", prefix .. ":dedup:" .. dedup_key)
 
 local function finish_cancellation()
   delete_scheduled(shard, { id })
-  -- Free the dedup key unless another message has reused it.
+  -- Free the dedup key unless another message has reused it. The record is "<id><digest>".
   if dedup_record and string.sub(dedup_record, 1, ID_LENGTH) == id then
     redis.call("DEL", prefix .. ":dedup:" .. dedup_key)
   end
   increment_stat(shard, "cancelled", 1)
-  record_changes(shard, CHANGE_FINISHED, { id })
-  record_call(shard, operation, "1")
+  record_changes(shard, CHANGE_FINISHED, { id }) -- Makes a durable queue delete the message's row.
+  record_call(shard, operation, SEQUENCE)
 end
 
 -- Return the message's position (1 for the head) and its element, or nil.
@@ -80,11 +83,15 @@ local function cancel_holding(group)
   local tier = get_tier(shard, group)
   redis.call("LREM", list, 1, element)
   increment(prefix .. ":backlog", tier, "-1")
+  -- If the message was waiting to be dead-lettered with its group, one fewer is waiting.
   reduce_or_clear_doom(shard, group, 1, position)
   finish_cancellation()
   if is_head then
     clear_head_state(shard, { group })
-    place_groups(shard, { { group, tier, format_score(shard.now), depth - 1 } })
+    -- The message no longer blocks its group, so make the group due, or remove it if it is empty.
+    local group_due = format_score(shard.now)
+    local remaining = depth - 1
+    place_groups(shard, { { group, tier, group_due, remaining } })
     wake_worker(shard)
   end
   return { "ok", group }

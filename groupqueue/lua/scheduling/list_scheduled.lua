@@ -5,7 +5,7 @@
 -- ARGV[2] limit   integer  1..500
 -- Reply {total scheduled, {{id, due time in ms, data}, …}}
 --   data  "M", tier, width (4 digits), group name length (4 digits), group and element; or "H" and the group
---         for a holding message
+--         for a holding message, which waits inside its group
 -- Invariants: read-only.
 --@include open_shard
 --@include format_int

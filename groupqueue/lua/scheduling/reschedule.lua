@@ -5,6 +5,7 @@
 -- ARGV[2] due     +delay_ms | epoch_ms
 -- Reply {"ok"} | {"not scheduled"}
 -- Invariants: a holding message keeps its position. Leased and paused groups keep their scores.
+-- A holding message (published with `hold`) waits inside its group, and blocks the messages behind it until it is due.
 --@include open_shard
 --@lazy check_id_route
 --@lazy mark_for_migration
@@ -27,7 +28,7 @@ local due = format_int(due_ms)
 
 local function store_due_time()
   redis.call("ZADD", prefix .. ":scheduled", due, id)
-  record_changes(shard, CHANGE_RESCHEDULED, { id }, due)
+  record_changes(shard, CHANGE_RESCHEDULED, { id }, due) -- Makes a durable queue update the message's row.
 end
 
 -- Return whether the message is blocking its group, whose score is then the message's due time.
@@ -37,6 +38,7 @@ local function is_unleased_head(group)
   return string.sub(head, 1, ID_LENGTH) == id
 end
 
+-- During resharding, this raises an error if the message is between two shards.
 if shard.move then check_id_route(shard, id) end
 local holding_group = redis.call("HGET", prefix .. ":scheduled:held", id)
 local previous_due = redis.call("ZSCORE", prefix .. ":scheduled", id)
@@ -49,12 +51,14 @@ if holding_group then
   if depth == 0 or tonumber(previous_due) <= shard.now_ms then return { "not scheduled" } end
   store_due_time()
   if is_unleased_head(holding_group) then
-    -- place_groups postpones the group until its head's new due time.
-    place_groups(shard, { { holding_group, get_tier(shard, holding_group), format_score(shard.now), depth } })
+    local tier = get_tier(shard, holding_group)
+    local earliest_due = format_score(shard.now) -- place_groups postpones this to the head's new due time.
+    place_groups(shard, { { holding_group, tier, earliest_due, depth } })
   end
 else
   store_due_time()
   if shard.move then
+    -- Resharding moves a group's scheduled messages in order of their due times, so it needs the new time too.
     local group = parse_scheduled_group(redis.call("HGET", prefix .. ":scheduled:data", id))
     mark_for_migration(shard, group, "scheduled " .. id, due)
   end

@@ -62,6 +62,10 @@ local width = ARGV[17]
 local shard = open_shard(KEYS[1], { "paused" })
 local prefix = shard.prefix
 local now_ms = shard.now_ms
+-- The schedule's state is a hash with these fields:
+--   times                 the schedule expression
+--   tick, became          the time and status of the last tick that was processed
+--   id, group, operation  the last message that was published, and the call that published it
 local key = shard.prefix .. ":schedule:" .. topic
 local last_expression, last_ms, last_id, last_group, last_operation =
   unpack(read("HMGET", key, "times", "tick", "id", "group", "operation"))
@@ -71,18 +75,20 @@ if last_operation == operation then return { "published", now_ms } end -- A retr
 -- Return whether the schedule's previous message is still in a subgroup, among the scheduled messages or in its group.
 local function is_unfinished()
   if not last_id or not last_group then return false end
+  -- A concurrent ("wide") group moves each message that it starts to a subgroup of its own.
   if has_flag(shard, "wide") then
     local subgroup = get_subgroup_name(last_group, last_id)
     if redis.call("EXISTS", prefix .. ":q:" .. subgroup) == 1 then return true end
   end
   if redis.call("HEXISTS", prefix .. ":scheduled:data", last_id) == 1 then return true end
   if redis.call("EXISTS", prefix .. ":q:" .. last_group) == 0 then return false end
-  reset_read_budget(shard)
+  reset_read_budget(shard) -- Limits how much of the group find_position reads.
   return find_position(shard, last_group, last_id) ~= nil
 end
 
-local function get_tick_status()
-  if not tick_ms then return "published" end
+-- Return the status of a tick that must not be published, or nil to publish it.
+local function find_skip_reason()
+  if not tick_ms then return nil end
   if tick_ms > now_ms then return "early" end
   if tick_ms <= last_ms and last_ms <= now_ms + MAX_SKEW_MS then return "known" end
   -- A last tick far in the future means that the clock moved backwards. Restart the schedule from now.
@@ -94,7 +100,7 @@ local function get_tick_status()
   end
   if late_ms ~= "" and tick_ms < now_ms - tonumber(late_ms) then return "late" end
   if overlap == "skip" and is_unfinished() then return "running" end
-  return "published"
+  return nil
 end
 
 -- Return the message in the form that `append` takes, and check the types of the keys that it needs.
@@ -112,14 +118,19 @@ local function stage_tick()
   return staged
 end
 
--- Return "published" or "full".
+-- Store the message and record it as the schedule's last. Return "published", or "full" if its group has no room.
 local function publish()
   local staged = stage_tick()
   local claimable = 0
-  local must_follow_scheduled = is_scheduled_due(shard) and promote_before_publish(shard)
-  if must_follow_scheduled then
+  -- Move the scheduled messages that are due to their groups first. A backlog remains if one call can't move them all.
+  local has_due_backlog = false
+  if is_scheduled_due(shard) then has_due_backlog = promote_before_publish(shard) end
+  if has_due_backlog then
+    -- Schedule the message behind the backlog, which it must not overtake. As with a direct call of `publish_with`,
+    -- `max_depth` isn't checked for a deferred message, so the group can exceed the limit.
     defer_messages(shard, staged)
   else
+    -- The depth includes the messages that have just been promoted.
     if max_depth > 0 and redis.call("LLEN", prefix .. ":q:" .. group) >= max_depth then return "full" end
     claimable = append(shard, staged, arrival)
   end
@@ -130,9 +141,10 @@ local function publish()
   return "published"
 end
 
+-- During resharding, the schedule's state must move with its group.
 if shard.move then mark_for_migration(shard, group, "key schedule:" .. topic) end
-local status = get_tick_status()
-if status == "published" then status = publish() end
+local status = find_skip_reason()
+if not status then status = publish() end
 -- Record the tick as processed, unless it must be sent again later or the call had no tick.
 if tick_ms and status ~= "early" then
   redis.call("HSET", key, "times", expression)

@@ -14,8 +14,8 @@ local reply = { shard.now_ms }
 for offset = 2, #ARGV do
   local topic = ARGV[offset]
   local key = shard.prefix .. ":schedule:" .. topic
-  local times, tick_ms, status, id = unpack(read("HMGET", key, "times", "tick", "became", "id"))
+  local expression, tick_ms, status, id = unpack(read("HMGET", key, "times", "tick", "became", "id"))
   local is_paused = find_topic_pause(shard, topic) and 1 or 0
-  reply[#reply + 1] = { times or "", tick_ms or "", status or "", is_paused, id or "" }
+  reply[#reply + 1] = { expression or "", tick_ms or "", status or "", is_paused, id or "" }
 end
 return reply
