@@ -390,7 +390,10 @@ class LeaseTable:
                 self._finish(owned, Settlement.ack(owned.lease, owned.done))
                 return None
             owned.move(RUNNING)
+            # The board shows what a crash would interrupt. The preparation has ended, and the next
+            # call only counts as running once `begin()` has recorded it.
             self.board.write_activity(owned.offset, _BOARD_RAN)
+            # The limit on how long a lease keeps its thread applies to all of its calls together.
             following.admitted_at = call.admitted_at
             owned.handler = following.handler
             owned.deliveries += following.deliveries

@@ -33,6 +33,10 @@
 -- Only a holding message can overtake due scheduled messages that are still awaiting promotion. An outbox
 -- message is stored once, however often its row is read (see find_relayed), and a rejected one does not fail
 -- the call.
+-- The script has three kinds of caller, each with its own function below:
+--   publish_directly    a publisher without the outbox
+--   store_rows          the outbox, whose ARGV[1] starts with "@"; publish_from_outbox decodes its arguments
+--   store_durable_rows  the outbox of a durable queue, which also passes `tails`
 --@include open_shard
 --@include read
 --@include parse_messages
@@ -103,10 +107,10 @@ end
 local function store_rows(sender, messages, stored_ids, blocked_groups)
   local new_messages, duplicates, conflicts = deduplicate(shard, messages, stored_ids, blocked_groups)
   -- The rows are in insertion order, which only needs correcting if any of them has a due time.
-  local commit_scores = {}
+  local delay_scores = {}
   for _, message in ipairs(new_messages) do
     if message.due_ms then
-      commit_scores = order_rows(shard, sender.database, new_messages) -- Sorts `new_messages` in place.
+      delay_scores = order_rows(shard, sender.database, new_messages) -- Sorts `new_messages` in place.
       break
     end
   end
@@ -119,14 +123,17 @@ local function store_rows(sender, messages, stored_ids, blocked_groups)
   local claimable = store_messages(shard, new_messages, staged, arrival)
   if #duplicates > 0 then link_duplicates(shard, messages, duplicates) end
 
-  -- Record what later calls must know: the commit times for order_rows, and the ids not to store again.
-  for member, expires_ms in pairs(commit_scores) do
-    redis.call("ZADD", shard.prefix .. ":relayed:" .. sender.database, format_score(expires_ms), member)
+  -- Record when each group's delays started, so that order_rows can keep their order in later calls. A score is that
+  -- start plus a fixed retention.
+  for member, score in pairs(delay_scores) do
+    redis.call("ZADD", shard.prefix .. ":relayed:" .. sender.database, format_score(score), member)
   end
+  -- Record the ids that later calls must not store again.
   for _, message in ipairs(new_messages) do stored_ids[message.id] = true end
   -- Duplicates are recorded too, because a dedup key may expire before the row is deleted.
   for offset = 1, #duplicates, 2 do
-    local duplicate = messages[duplicates[offset] + 1]
+    local number = duplicates[offset] -- The first value of each pair is a message's index, from 0.
+    local duplicate = messages[number + 1]
     stored_ids[duplicate.id] = true
   end
   record_relayed(shard, sender, stored_ids)

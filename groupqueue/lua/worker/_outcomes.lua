@@ -219,8 +219,7 @@ local function settle_cancelled(shard, settlement, head, has_stopped)
 end
 
 --@define park_for_pause
--- Record in `unhandled` that a group is waiting for a paused topic, and return its next due time. The head keeps its
--- last error. If it has none, it gets an empty one, so that clear_head_state deletes the record.
+-- Record in `unhandled` that a group is waiting for a paused topic, and return its next due time.
 --@include get_paused_topic
 --@include find_topic_pause
 --@include reserve_slot
@@ -230,8 +229,10 @@ local function park_for_pause(shard, settlement)
   local is_still_paused = find_topic_pause(shard, get_paused_topic(settlement.reason) or "")
   if not is_still_paused then return settlement.now end
   reserve_slot(shard, group) -- A subgroup keeps its slot, so that later messages can't take it.
+  -- When the head leaves its group, clear_head_state only cleans `unhandled` if the head has an entry in `errors`. A
+  -- head without an error therefore gets an empty entry. That function skips `errors` if its cached size is 0.
   redis.call("HSETNX", shard.prefix .. ":errors", group, "")
-  shard.size.errors = math.max(shard.size.errors, 1) -- clear_head_state skips a hash whose size is 0.
+  shard.size.errors = math.max(shard.size.errors, 1)
   record_unhandled(shard, group, settlement.reason)
 
   -- The group is due no later than its head expires, so that a claim can drop the head.

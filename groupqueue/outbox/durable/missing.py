@@ -116,12 +116,17 @@ def _has_unchecked_rows(
     lost_at: datetime.datetime,
     newest: dict[str, str],
 ) -> bool:
-    """Return whether the relay has yet to check rows from before the loss."""
+    """Return whether the relay has yet to check rows from before the loss.
+
+    `list_unchecked` returns the rows that were never checked, oldest first, followed by the rows
+    that only an earlier check has found. `newest` is the sample of the newest rows, by message id.
+    """
     # A row that only an earlier check has found is older than the loss that began this check.
-    after_new_rows = CheckCursor(NEVER_CHECKED, MAX_KEY)
-    checked_earlier = rows.list_unchecked(checkpoint.number, after_new_rows, limit=1)
+    after_never_checked = CheckCursor(NEVER_CHECKED, MAX_KEY)
+    checked_earlier = rows.list_unchecked(checkpoint.number, after_never_checked, limit=1)
     if checked_earlier:
         return True
+    # Any remaining row was never checked. If the oldest of them is recent, so are the others.
     never_checked = rows.list_unchecked(checkpoint.number, checkpoint.cursor, limit=1)
     if not never_checked:
         return False
