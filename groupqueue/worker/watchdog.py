@@ -174,8 +174,13 @@ class Watchdog(PeriodicThread):
 
     def _are_all_leases_stuck(self, overdue: list[HandlerCall]) -> bool:
         """Return whether the process has leases, and all belong to overdue, running calls."""
-        stuck_leases = sum(len(call.leases) for call in overdue if call in self._table.running)
+        stuck_leases = sum(len(call.leases) for call in overdue if not self._has_ended(call))
         return stuck_leases > 0 and stuck_leases == len(self._table)
+
+    def _has_ended(self, call: HandlerCall) -> bool:
+        """Return whether a call has ended since it was found to be overdue."""
+        # With --batch, an ended call stays in `running`, without a deadline, until the next starts.
+        return call not in self._table.running or call.deadline == math.inf
 
     def _remove_timeouts(self) -> None:
         """Remove the timeouts of all current calls, because a debugger is active.
@@ -253,9 +258,7 @@ class Watchdog(PeriodicThread):
         entries = [self._table.board.read(owned.offset) for owned in call.leases]
         # The board names a lease's first message, but with --batch a later one may be running.
         entries[0] = entries[0]._replace(message_id=call.deliveries[0].id)
-        # With --batch, an ended call stays in `running`, without a deadline, until the next starts.
-        has_ended = call not in self._table.running or call.deadline == math.inf
-        if has_ended:
+        if self._has_ended(call):
             return False  # The entries may already describe other messages.
         error = timeouts.describe(entries, frames)
         call.timeout = error

@@ -91,18 +91,27 @@ def test_process_that_stays_unresponsive_after_a_suspension_is_killed(process: P
     assert process.popen.kill.called
 
 
+@pytest.mark.parametrize("is_restarting", [False, True])
 @pytest.mark.parametrize("end", [LeaseTable.finish, LeaseTable.record_success])
 def test_call_that_ends_while_its_stack_is_read_has_not_timed_out(
-    process: Process, monkeypatch: pytest.MonkeyPatch, end: Callable[..., None]
+    process: Process,
+    monkeypatch: pytest.MonkeyPatch,
+    end: Callable[..., None],
+    *,
+    is_restarting: bool,
 ) -> None:
     def end_call(_thread: int) -> list[FrameSummary]:
         end(process.table, process.call, CallResult(finished=process.call.deliveries, seconds=5))
         return []
 
     monkeypatch.setattr(timeouts, "get_thread_stack", end_call)
+    exit_now = mock.Mock()
+    monkeypatch.setattr(process._watchdog, "_exit_now", exit_now)
+    monkeypatch.setattr(process._watchdog, "_is_restarting", is_restarting)
 
     process.run(6)
 
     assert process.call.leases[0].done == 1
+    assert not exit_now.called
     assert not process.restart.called
     assert process.call.timeout is None
