@@ -157,7 +157,8 @@ def _build_next_request(
     # reason. It stays below the limit, so that it always gets one delivery.
     max_crashes = handler.policy_for(config.policy).max_crashes
     crashes = max(0, min(head.crashes, max_crashes - 1))
-    next_read_size = min(previous.read_limit * READ_GROWTH, calls.worker.MAX_BATCH)
+    # Grow from what the script returned, because it offers redriven messages one at a time.
+    next_read_size = min(len(matching) * READ_GROWTH, calls.worker.MAX_BATCH)
     survivor = previous._replace(
         lease=newest._replace(deliveries=1 + crashes, is_alone=head.is_alone),
         position=len(matching),

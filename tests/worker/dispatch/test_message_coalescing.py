@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import time
 from typing import Any, TypedDict
+from unittest import mock
 
 import pytest
 
@@ -228,7 +229,12 @@ def test_several_redriven_messages_are_coalesced(harness):
         queue.skip("g", harness.group("g").head_id)
     queue.redrive()
 
-    assert heads(fetch(make_client(harness))) == [3]
+    with mock.patch.object(calls.worker, "supersede", wraps=calls.worker.supersede) as supersede:
+        assert heads(fetch(make_client(harness))) == [3]
+
+    # They are offered one at a time, so larger reads would be wasted.
+    limits = [item.read_limit for call in supersede.call_args_list for item in call.args[1]]
+    assert max(limits) == limits[0]
 
 
 def test_delayed_message_does_not_supersede_a_message_published_after_it(harness, handled):
