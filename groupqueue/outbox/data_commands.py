@@ -27,7 +27,7 @@ def replace_row(sender: Any, instance: Any, using: str, *, raw: bool, **_: objec
 def name_flushed_database(using: str, plan: object = None, **_: object) -> None:
     """Give the database a name again as soon as `flush` has deleted its `DatabaseName` row.
 
-    Otherwise, running processes would go on using the old name, while new ones created another.
+    Otherwise, running processes would keep using the old name, while new ones created another.
     """
     table = models.DatabaseName._meta.db_table
     # Both `flush` and `migrate` send post_migrate, but only `migrate` passes a plan. It must leave

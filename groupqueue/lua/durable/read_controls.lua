@@ -64,7 +64,7 @@ if cursor == "" then
   if has_flag(shard, "topics") then add(CONTROL_TOPIC_PAUSE, redis.call("HGET", shard.prefix .. ":meta", "topics")) end
   cursor = "P0"
 end
--- A scan starts and ends at "0". The call that reads the last pauses goes on to the first rate limits.
+-- A scan starts and ends at "0". The call that reads the last pauses also reads the first rate limits.
 local kind, position = string.match(cursor, "^(%a)(%d+)$")
 if kind == "P" then
   position = add_pauses(position)

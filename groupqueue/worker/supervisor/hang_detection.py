@@ -60,7 +60,7 @@ def kill_if_hung(child: ChildProcess) -> None:
 
 
 def _record_check(child: ChildProcess, now: float) -> None:
-    """Record the time of this check. If the check is late, start watching the process anew."""
+    """Record the time of this check. If the check is late, start watching the process again."""
     # If the supervisor was suspended, so probably was the process, which needs time to catch up.
     tolerance_seconds = watchdog.UNRESPONSIVE_SECONDS / 4
     if now - child.checked_at > CHECK_SECONDS + tolerance_seconds:
