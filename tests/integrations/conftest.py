@@ -12,7 +12,11 @@ import sentry_sdk
 from sentry_sdk.envelope import Envelope
 from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
+from sentry_sdk.scope import global_event_processors
 from sentry_sdk.transport import Transport
+
+from groupqueue import integrations
+from groupqueue.integrations.sentry import _drop_duplicate_log_events
 
 # The options for each way in which the installed version can send spans.
 TRACING_MODES: dict[str, dict[str, Any]] = {"tracing": {"traces_sample_rate": 1.0}}
@@ -44,6 +48,13 @@ class MemoryTransport(Transport):
             self.events.append(event)
 
 
+def unload_integration() -> None:
+    """Return to the state of a new process, which loads the integration on first use."""
+    integrations._load_sentry_middleware.cache_clear()
+    if _drop_duplicate_log_events in global_event_processors:
+        global_event_processors.remove(_drop_duplicate_log_events)
+
+
 @pytest.fixture
 def sentry_options() -> dict[str, Any]:
     return {}
@@ -55,6 +66,7 @@ def sentry(sentry_options: dict[str, Any]) -> Iterator[MemoryTransport]:
 
     The others would patch the test process for good. Tests of real workers enable all of them.
     """
+    unload_integration()
     transport = MemoryTransport()
     sentry_sdk.init(
         dsn="",

@@ -79,6 +79,7 @@ def test_event_is_not_a_duplicate_of_its_log_record(sentry: MemoryTransport) -> 
 def test_stack_is_sent_if_django_logs_the_failed_task_first(
     sentry: MemoryTransport, logger: str
 ) -> None:
+    integrations.get_automatic_middleware()  # A worker loads it before it calls the task.
     error = HandlerTimeout()
 
     logging.getLogger(logger).error("Task failed", exc_info=error)

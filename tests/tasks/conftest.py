@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 import pytest
 from django.db import connection
 
+from groupqueue.worker import known_tasks
 from groupqueue.worker.dispatch import batching_windows
 from tests import settings
 
@@ -56,6 +57,7 @@ def define(monkeypatch: pytest.MonkeyPatch) -> Define:
     monkeypatch.setattr(options, "_time_limited_tasks", {})
     monkeypatch.setattr(schedules, "_declared", {})
     monkeypatch.setattr(batching_windows, "_task_windows", {})
+    monkeypatch.setattr(known_tasks, "_own", {})
 
     def define(source: str, name: str = "tests.jobs", **names: object) -> ModuleType:
         module = ModuleType(name)
