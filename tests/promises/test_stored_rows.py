@@ -471,6 +471,29 @@ def ids(file: Path) -> dict[str, str]:
     return dict(json.loads(file.read_text())["tasks"])
 
 
+@from_f01d80dd
+@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.usefixtures("migrated")
+def test_pending_row_of_a_sent_task_runs_once_and_is_deleted(
+    ids: dict[str, str], default_client: redis.Redis, *, is_flushed: bool
+) -> None:
+    if is_flushed:
+        default_client.flushdb()
+    # The data has no checkpoint token, so the test's new database looks like a copy.
+    call_command("group_queues", "kept-rows", "adopt", "--yes", stdout=io.StringIO())
+    relay = TableRelay("default", "default", "relay", get_transport())
+    relay.poll(leader_only=False)
+
+    run_until_empty(raise_errors=False)
+    relay.poll(leader_only=False)
+
+    assert shop.calls.count((2, 100)) == 1
+    assert shop.charge.get_result(ids["waiting"]).return_value == {"charged": 100}
+    assert not OutgoingMessage.objects.exists()
+    assert KeptMessage.objects.get().message_id == ids["halted"]
+    assert get_queue().check_integrity().faults == ()
+
+
 @from_f5100a06
 @pytest.mark.usefixtures("migrated")
 def test_links_share_the_result_and_expiry_of_their_targets(
