@@ -178,7 +178,8 @@ def test_retrying_an_import_does_not_interrupt_calls(scenario: Scenario) -> None
     tasks.write_text("from groupqueue import handler\nimport missing_module\n")
     worker = scenario.start_worker("--shutdown-timeout", 0.01, "--concurrency", 2)
     scenario.wait_for_hang("first")
-    worker.wait_for_logged("replacing it")
+    # The supervisor announces the replacement earlier, while the old process can still claim.
+    worker.wait_for_logged("is stopping: it is being replaced")
     scenario.publish("steps", "second", "hang")
     second = scenario.wait_for_hang("second")
 
