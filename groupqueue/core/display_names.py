@@ -11,6 +11,7 @@ import re
 from functools import partial
 from typing import Any
 
+from groupqueue.core.generated_groups import COALESCE_PREFIX, CONCURRENCY_PREFIX
 from groupqueue.core.messages import MAX_TOPIC_LENGTH
 
 LABEL_SEPARATOR = "\x1f"
@@ -44,6 +45,26 @@ def abbreviate_ungrouped(group: str, message_id: str = "") -> str:
     """
     is_ungrouped = group == message_id if message_id else _GENERATED_ID.fullmatch(group)
     return f"…{group[-8:]}" if is_ungrouped else ""
+
+
+def abbreviate_group(group: str, name: str = "") -> str:
+    """Return a short label for a generated group, or the name of any other group.
+
+    The label is the `concurrency_key`, such as "imports:acme", or names the task, as in
+    "send_email (limited)" and "reindex (coalesced)". Commands need the full name.
+
+    Args:
+        group: Name of the group.
+        name: Path of the group's task, if known. Without it, a path can't be told from a key such
+            as "api.example.com", so it is shown in full.
+    """
+    if group.startswith(CONCURRENCY_PREFIX):
+        key = group.removeprefix(CONCURRENCY_PREFIX)
+        return f"{key.rpartition('.')[2]} (limited)" if key == name else key
+    if group.startswith(COALESCE_PREFIX):
+        path, _colon, _digest = group.removeprefix(COALESCE_PREFIX).partition(":")
+        return f"{path.rpartition('.')[2]} (coalesced)"
+    return group
 
 
 def format_payload(topic: str, payload: Any) -> str:
