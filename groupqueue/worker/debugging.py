@@ -44,6 +44,8 @@ def install(terminal: str) -> None:
     if terminal:
         _wrap_pdb(terminal)
         _wrap_end_of_input()
+        if sys.version_info >= (3, 14):
+            _replace_set_trace()
     elif not has_custom_hook and not os.environ.get("PYTHONBREAKPOINT"):
         sys.breakpointhook = lambda *_, **__: _log_skipped(sys._getframe(1))
 
@@ -113,6 +115,30 @@ def _wrap_end_of_input() -> None:
         return True
 
     pdb.Pdb.do_EOF = handle_end_of_input  # type: ignore[assignment, method-assign, unused-ignore]
+
+
+def _replace_set_trace() -> None:
+    """Give each thread its own debugger. Python 3.14 shares one, with the latest thread's frame."""
+    import pdb  # noqa: PLC0415 - slow to import, and not needed without a terminal
+
+    local = threading.local()
+    # Only one debugger at a time can use the default backend, `sys.monitoring`.
+    options: dict[str, Any] = {"mode": "inline", "backend": "settrace", "colorize": True}
+
+    def get_debugger(header: str | None) -> Any:
+        if not hasattr(local, "debugger"):
+            local.debugger = pdb.Pdb(**options)
+        if header is not None:
+            local.debugger.message(header)
+        return local.debugger
+
+    def set_trace(*, header: str | None = None, **keywords: Any) -> None:
+        get_debugger(header).set_trace(sys._getframe(1), **keywords)
+
+    async def set_trace_async(*, header: str | None = None, **keywords: Any) -> None:
+        await get_debugger(header).set_trace_async(sys._getframe(1), **keywords)
+
+    vars(pdb).update(set_trace=set_trace, set_trace_async=set_trace_async)
 
 
 def _is_in_foreground() -> bool:

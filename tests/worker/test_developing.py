@@ -137,6 +137,29 @@ def test_prompts_take_turns(harness, terminal, option):
         harness.wait_for_ended(count)
 
 
+@pytest.mark.usefixtures("app")
+def test_each_prompt_shows_its_own_variables(harness, terminal):
+    harness.publish("sync", "first")
+    harness.start_worker("--concurrency", 2, launcher=terminal.get_launcher())
+    terminal.wait_for("(Pdb)")
+    harness.publish("sync", "second")
+    # From Python 3.13, a waiting thread prints nothing, so ask the prompt to wait for it.
+    terminal.type("from groupqueue.worker.debugging import _prompting_threads as threads\n")
+    terminal.wait_for("(Pdb)", times=2)
+    terminal.type("exec('while len(threads) < 2: pass')\n")
+    terminal.wait_for("(Pdb)", times=3)
+
+    terminal.type("p delivery.group.upper()\n")
+    terminal.wait_for("FIRST")
+    terminal.type("continue\n")
+    terminal.wait_for("(Pdb)", times=5)
+    terminal.type("p delivery.group.upper()\n")
+    terminal.wait_for("SECOND")
+    terminal.type("continue\n")
+
+    assert [ended.deliveries for ended in harness.wait_for_ended(2)] == [1, 1]
+
+
 @pytest.mark.long
 @pytest.mark.extended
 @pytest.mark.usefixtures("app")
