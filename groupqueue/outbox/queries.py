@@ -32,6 +32,9 @@ from groupqueue.outbox.models import DatabaseName, OutgoingMessage
 
 MAX_BATCH_ROWS = 500
 MAX_BATCH_BYTES = 4 * 1024 * 1024
+# Escaping can double a value's size. With the other columns, a statement then still fits in a
+# `max_allowed_packet` of 1 MiB.
+MAX_MYSQL_INSERT_BYTES = 200 * 1024
 TYPICAL_HEADER_BYTES = 512
 MAX_HEADER_BYTES = 16_384
 LAST_MIGRATION = ("groupqueue_outbox", "0006_listing_function")
@@ -129,12 +132,17 @@ def insert(using: str, rows: Sequence[NewRow]) -> None:
         sql.insert(using, INSERT_ROW, list(rows[0]))
         return
     connection = connections[using]
-    # Databases limit the size of a statement, for example to 16 MiB on MariaDB.
-    rows_that_fit = MAX_BATCH_BYTES // max(row.size for row in rows)
-    chunk_size = max(1, min(rows_that_fit, MAX_BATCH_ROWS))
     with query_timeout(connection), transaction.atomic(using=using, savepoint=False):
-        for chunk in chunked(rows, chunk_size):
+        for chunk in chunked(rows, get_insert_size(using, rows)):
             _insert_chunk(using, chunk)
+
+
+def get_insert_size(using: str, rows: Sequence[_Sized]) -> int:
+    """Return how many of these rows one INSERT may contain. The result is at least 1."""
+    is_mysql = connections[using].vendor == "mysql"
+    max_bytes = MAX_MYSQL_INSERT_BYTES if is_mysql else MAX_BATCH_BYTES
+    largest_size = max((row.size for row in rows), default=1)
+    return max(1, min(max_bytes // largest_size, MAX_BATCH_ROWS))
 
 
 class RowInfo(NamedTuple):

@@ -199,7 +199,9 @@ class KeptRows:
             locked = queries.lock_available(using, [item.row.key for item in accepted])
             skipped = {item.group_name for item in accepted if item.row.key not in locked}
             moved = [item for item in accepted if item.group_name not in skipped]
-            KeptMessage.objects.using(using).bulk_create([self._build(item) for item in moved])
+            kept = [self._build(item) for item in moved]
+            batch_size = queries.get_insert_size(using, kept)
+            KeptMessage.objects.using(using).bulk_create(kept, batch_size=batch_size)
             queries.delete(using, [item.row for item in moved])
         return {item.row.envelope.id for item in moved}
 

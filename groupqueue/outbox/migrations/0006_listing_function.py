@@ -37,11 +37,19 @@ BEGIN
     );
 END $$
 """
+FIND_LANGUAGE = (
+    "SELECT 1 FROM pg_language WHERE lanname = 'plpgsql' AND has_language_privilege(oid, 'USAGE')"
+)
 
 
 def create(_apps: Any, editor: Any) -> None:
-    """Create the function."""
-    if editor.connection.vendor == "postgresql":
+    """Create the function if the role may use PL/pgSQL. Without it, publishers use plain SQL."""
+    if editor.connection.vendor != "postgresql":
+        return
+    with editor.connection.cursor() as cursor:
+        cursor.execute(FIND_LANGUAGE)
+        has_language = cursor.fetchone() is not None
+    if has_language:
         editor.execute(CREATE, None)
 
 
