@@ -472,6 +472,47 @@ def test_superseded_message_does_not_take_effect_after_its_survivor(snapshots) -
     assert (handled, payloads()) == ([1], [])
 
 
+@pytest.mark.parametrize("later_count", [0, 1, 40])
+def test_superseded_message_is_recorded_by_a_later_delivery(snapshots, later_count) -> None:
+    handled = record(once=True, coalesce=True)
+    publish("t", "stale", group="group")
+    saved = snapshots.save()
+    publish("t", -1, group="group")
+    with mock.patch("groupqueue.worker.execution.inbox.read_inbox", side_effect=ValueError):
+        run_until_empty(raise_errors=False)
+    assert (payloads(), InboxRecord.objects.count()) == ([-1], 0)
+    publish_range(later_count)
+    run_until_empty(advance_parked=True)
+    relay()
+
+    snapshots.restore(saved)
+    run_until_empty()
+
+    assert (handled, payloads()) == ([later_count - 1], [])
+
+
+def test_survivor_is_not_replaced_until_its_superseded_ids_are_recorded() -> None:
+    record(once=True, coalesce=True)
+    publish_range(2)
+    with mock.patch("groupqueue.outbox.inbox.queries.record_superseded", side_effect=ValueError):
+        run_until_empty(raise_errors=False)
+        publish("t", 2, group="group")
+        get_queue().retry("group")
+        run_until_empty(raise_errors=False)
+
+    assert payloads() == [1, 2]
+
+
+def test_superseded_ids_of_finished_messages_leave_redis(default_client) -> None:
+    record(once=True, coalesce=True)
+    for _ in range(5):
+        publish_range(2)
+        run_until_empty()
+        relay()
+
+    assert len(default_client.keys("*:task:*")) == 1
+
+
 @pytest.mark.usefixtures("no_cleanup")
 def test_every_kind_of_removal_is_journalled(configure, default_client) -> None:
     configure(ON_EXHAUSTED="dead_letter")

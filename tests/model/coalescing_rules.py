@@ -40,8 +40,8 @@ class CoalescingRules(WorkerRules):
             survivor = lease.of(reply.messages[-1])._replace(
                 is_alone=lease.is_alone, deliveries=1 + target_index % 2
             )
-            assert self._supersede(calls.worker.Survivor(survivor, count, 0)) == ("ok", [])
-            assert self._supersede(calls.worker.Survivor(survivor, count, 0)) == ("moved", [])
+            assert self._supersede(calls.worker.Survivor(survivor, count, 0)) == ("ok", [], ())
+            assert self._supersede(calls.worker.Survivor(survivor, count, 0)) == ("moved", [], ())
             model._remove_messages(group, count)
             model.counts.update(superseded=count, delivered=count, acked=count)
             group.deliveries = survivor.deliveries

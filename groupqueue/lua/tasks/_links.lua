@@ -75,8 +75,10 @@ end
 -- Set a link's final TTL if its target has finished. Return whether the link must be checked again later.
 local function expire_link_if_finished(shard, id)
   local key = shard.prefix .. ":task:" .. id
-  local target_id, is_merged, group = unpack(try_read("HMGET", key, "link", "merged", "group") or {})
-  if is_merged then
+  local target_id, merged, group, cancel_state =
+    unpack(try_read("HMGET", key, "link", "merged", "group", "cancel") or {})
+  if cancel_state then return false end -- mark_cancelled has set the TTL.
+  if merged then
     -- This task has superseded others (see mark_merged). Its key expires like a link to the task itself.
     target_id = id
     -- read_link_target can't find the group of a task that has no record, so look there first.
@@ -89,6 +91,10 @@ local function expire_link_if_finished(shard, id)
     if target.is_superseded then redis.call("HSET", key, "kind", "superseded") end
   end
   if target.is_waiting then return true end
+  if merged == "message" then -- It has no result to link to.
+    redis.call("DEL", key)
+    return false
+  end
   -- A target without a record may still be in the outbox, so keep its link for MIN_TASK_TTL_MS.
   redis.call("PEXPIRE", key, format_int(target.ttl_ms or MIN_TASK_TTL_MS))
   return false

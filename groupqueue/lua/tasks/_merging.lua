@@ -3,16 +3,17 @@
 --@define mark_merged
 -- Set the `merged` field in `task:<id>` for a task that has superseded others. The key must last until the task has
 -- finished, so add the id to the list `links`, from which expire_links then sets its final TTL; see _links.lua.
+-- The value is "1" for a task, and "message" for a plain message, whose key is deleted once it has finished.
 -- Invariants: a key of the wrong type raises no error, because the caller has already written.
 --@include format_int
 --@include try_read
 --@include load_move
 --@include expire_links
 --@lazy mark_for_migration
-local function mark_merged(shard, group, id)
+local function mark_merged(shard, group, id, is_task)
   local prefix = shard.prefix
   expire_links(shard, 2) -- Check more ids than this call adds, so that `links` shrinks.
-  redis.pcall("HSET", prefix .. ":task:" .. id, "group", group, "merged", "1")
+  redis.pcall("HSET", prefix .. ":task:" .. id, "group", group, "merged", is_task and "1" or "message")
   redis.call("PEXPIRE", prefix .. ":task:" .. id, format_int(PENDING_TASK_TTL_MS))
   redis.pcall("RPUSH", prefix .. ":links", id)
   redis.call("PEXPIRE", prefix .. ":links", format_int(PENDING_TASK_TTL_MS))

@@ -18,7 +18,9 @@
 --   deliveries  1 or more, the survivor's delivery count if it replaces the head; includes inherited crashes
 --   kind        "message", "task", or "result" for a task whose removed calls must report the survivor's result
 --   any_order   1 if the group's messages are interchangeable, so that an older one may replace a newer one, or 0
--- Reply {{status, element, …}, …}, one per lease. The status is one of:
+--   tracks_ids  1 to store the ids of the removed messages with the survivor, for `once` to record, or 0
+-- Reply {{status, ids, element, …}, …}, one per lease. With `tracks_ids`, `ids` names the messages that the head has
+-- replaced under any lease, separated by spaces. Otherwise it is "". The status is one of:
 --   "ok"     the survivor is the head, and no candidates follow the returned ones
 --   "more"   the survivor is the head, and more candidates may follow
 --   "moved"  the survivor has moved or expired, so nothing was removed
@@ -46,7 +48,7 @@
 --@lazy mark_merged
 --@include is_kept
 local FIRST_LEASE_OFFSET = 4
-local ARGUMENTS_PER_LEASE = 9
+local ARGUMENTS_PER_LEASE = 10
 local LINK_COST = 10 -- Linking a task takes this many times the work of removing a message.
 
 local queue_rate = ARGV[1]
@@ -95,9 +97,29 @@ local function can_supersede(element, previous, any_order)
   return not was_redriven(element)
 end
 
--- Return a lease's row of the reply: its status, and the messages that can each supersede the message before.
+-- Return the ids that save_superseded_ids has stored for a message, or nil.
+local function read_superseded_ids(id)
+  return try_read("HGET", prefix .. ":task:" .. id, "superseded") or nil
+end
+
+-- Store the ids of removed messages with their survivor, where each of its deliveries finds them. The ids that the old
+-- head had replaced aren't passed on, because the worker has recorded them before this call. That bounds the field.
+local function save_superseded_ids(survivor_id, removed)
+  -- After a redrive, an earlier survivor can be behind the head, with ids that no worker has recorded.
+  local ids = { read_superseded_ids(survivor_id) }
+  for index, element in ipairs(removed) do
+    local id = string.sub(element, 1, ID_LENGTH)
+    table.insert(ids, id)
+    local inherited_ids = index > 1 and read_superseded_ids(id)
+    if inherited_ids then table.insert(ids, inherited_ids) end
+  end
+  redis.pcall("HSET", prefix .. ":task:" .. survivor_id, "superseded", table.concat(ids, " "))
+end
+
+-- Return a lease's row of the reply. Its elements are the messages that can each supersede the message before.
 local function read_candidates(request, head)
-  local row = { "ok" }
+  local superseded_ids = request.tracks_ids and read_superseded_ids(request.id) or ""
+  local row = { "ok", superseded_ids }
   if request.limit == 0 then return row end
   if get_width(shard, request.group) then return row end -- A concurrent group doesn't coalesce.
   local cost = request.kind == "result" and LINK_COST or 1
@@ -113,8 +135,8 @@ local function read_candidates(request, head)
     -- can_replace_head never removes a redriven message that follows the head. Offer that message alone, so that it
     -- becomes the head first. Otherwise, the worker would choose a later survivor and be rejected every time.
     local is_second_candidate = index == 3
-    if is_second_candidate and was_redriven(first_candidate) then return { "more", first_candidate } end
-    row[index] = elements[index]
+    if is_second_candidate and was_redriven(first_candidate) then return { "more", superseded_ids, first_candidate } end
+    table.insert(row, elements[index])
   end
   local has_reached_limit = added == limit or shard.lease_budget_bytes <= 0
   if has_reached_limit then row[1] = "more" end
@@ -174,17 +196,20 @@ end
 local function supersede(request)
   local group = request.group
   local id = request.id
-  if try_read("GET", prefix .. ":lock:" .. group) ~= request.token then return { "stale" } end
+  if try_read("GET", prefix .. ":lock:" .. group) ~= request.token then return { "stale", "" } end
   shrink_lease(group)
   -- The survivor may have moved, because a redrive to the front inserts messages after the leased head.
   local survivor = try_read("LINDEX", prefix .. ":q:" .. group, format_int(request.position))
-  if not survivor or string.sub(survivor, 1, ID_LENGTH) ~= id then return { "moved" } end
+  if not survivor or string.sub(survivor, 1, ID_LENGTH) ~= id then return { "moved", "" } end
   if request.position > 0 then
-    if not can_replace_head(request, survivor) then return { "moved" } end
+    if not can_replace_head(request, survivor) then return { "moved", "" } end
     local removed = remove_superseded(request)
+    if request.tracks_ids then save_superseded_ids(id, removed) end
     if request.kind == "result" then link_to_survivor(group, removed, id) end
-    -- Record that the task stands for other calls, so that cancelling it doesn't discard their work.
-    if request.kind ~= "message" then mark_merged(shard, group, id) end
+    -- Record that a task stands for other calls, so that cancelling it doesn't discard their work. The mark also makes
+    -- the key with the superseded ids migrate and expire.
+    local is_task = request.kind ~= "message"
+    if is_task or request.tracks_ids then mark_merged(shard, group, id, is_task) end
     if request.window_ms > 0 then
       local ended_window = { id = id, due_ms = 0, checked = 0 } -- Keeps the survivor from waiting again.
       save_gathering(shard, group, ended_window, request.window_ms)
@@ -195,11 +220,11 @@ end
 
 for number = 1, count do
   local first = FIRST_LEASE_OFFSET + (number - 1) * ARGUMENTS_PER_LEASE
-  local group, token, position, id, limit, window_ms, deliveries, kind, any_order =
+  local group, token, position, id, limit, window_ms, deliveries, kind, any_order, tracks_ids =
     unpack(ARGV, first, first + ARGUMENTS_PER_LEASE - 1)
   rows[number] = supersede({ group = group, token = token, position = tonumber(position), id = id,
     limit = tonumber(limit), window_ms = tonumber(window_ms), deliveries = deliveries, kind = kind,
-    any_order = any_order == "1" })
+    any_order = any_order == "1", tracks_ids = tracks_ids == "1" })
 end
 increment_stat(shard, "superseded", superseded)
 -- A superseded message also counts as delivered and acknowledged, like any other message that has been handled.

@@ -8,12 +8,16 @@ returns the *candidates* that follow it. For a group with the matching messages 
 2. The survivor is C, at position 2. A and B are removed, and the handler is called with C.
 
 The older messages are removed before the handler is called, so a crash cannot bring them back.
+
+A failover can bring them back, so `once` records their ids in the inbox, and skips them. The script
+stores the ids with the survivor. They are recorded before the survivor runs or is replaced in turn,
+in whichever of its deliveries gets that far.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from groupqueue import conf
 from groupqueue.core import calls
@@ -36,14 +40,6 @@ READ_GROWTH = 8
 MAX_ROUNDS = 100
 
 
-class _Request(NamedTuple):
-    """One lease's part of a round."""
-
-    survivor: Survivor
-    ids_to_record: tuple[str, ...] = ()
-    """The ids of the messages that the request removes, if `once` has to record them."""
-
-
 def coalesce(table: LeaseTable, leases: Sequence[OwnedLease]) -> Flow[None]:
     """Coalesce the messages of prepared leases from one shard.
 
@@ -53,7 +49,7 @@ def coalesce(table: LeaseTable, leases: Sequence[OwnedLease]) -> Flow[None]:
     The leases are updated in place. A lease that can't continue, for example because it has ended
     in Redis, is finished, so the caller must check which leases are still WAITING.
     """
-    pending: dict[OwnedLease, _Request] = {}
+    pending: dict[OwnedLease, Survivor] = {}
     for owned in leases:
         if owned.state is not WAITING or owned.lease.lane:
             continue
@@ -68,10 +64,10 @@ def coalesce(table: LeaseTable, leases: Sequence[OwnedLease]) -> Flow[None]:
 
 
 def _run_round(
-    table: LeaseTable, source: Source, requests: dict[OwnedLease, _Request]
-) -> Flow[dict[OwnedLease, _Request]]:
+    table: LeaseTable, source: Source, requests: dict[OwnedLease, Survivor]
+) -> Flow[dict[OwnedLease, Survivor]]:
     """Send the requests in one script call, and return the requests for the next round."""
-    survivors = [request.survivor for request in requests.values()]
+    survivors = list(requests.values())
     replies = yield calls.worker.supersede(source.prefix, survivors, rates=source.queue.rates)
     next_requests = {}
     for (owned, request), reply in zip(requests.items(), replies, strict=True):
@@ -81,41 +77,46 @@ def _run_round(
     return next_requests
 
 
-def _build_first_request(owned: OwnedLease, handler: Handler[Any]) -> _Request:
+def _build_first_request(owned: OwnedLease, handler: Handler[Any]) -> Survivor:
     """Return a request that keeps the head and reads the first candidates."""
+    head = owned.deliveries[0]
+    tracks_ids = (
+        bool(handler.once)
+        # Otherwise a failover could lose the survivor for good, and the older messages must run.
+        and owned.source.queue.durable
+        # The tasks in a generated group are equal, so their order doesn't matter.
+        and not is_generated(head.group)
+    )
     survivor = Survivor(
         owned.lease._replace(rest=()),
         position=0,
         read_limit=FIRST_READ_SIZE,
         window_ms=handler.window_ms,
+        tracks_ids=tracks_ids,
     )
-    head = owned.deliveries[0]
     retention_ms = conf.get_result_ms(head.topic, head.payload)
     if retention_ms is None:  # Not a task.
-        return _Request(survivor)
+        return survivor
     # The tasks in a generated group are equal, so an older task may replace a newer task. Not so
     # with `once`: the older task may have been restored after it ran, and would then be skipped.
     any_order = is_generated(head.group) and not handler.once
     # "result" is for a task that keeps results: the removed tasks then report the survivor's.
-    survivor = survivor._replace(kind="result" if retention_ms else "task", any_order=any_order)
-    return _Request(survivor)
+    return survivor._replace(kind="result" if retention_ms else "task", any_order=any_order)
 
 
 def _apply_reply(
-    table: LeaseTable, owned: OwnedLease, request: _Request, reply: Candidates
-) -> _Request | None:
+    table: LeaseTable, owned: OwnedLease, survivor: Survivor, reply: Candidates
+) -> Survivor | None:
     """Update a lease from a script's reply, and return the next request to send, if any."""
-    survivor = request.survivor
     if reply.status == "moved" and survivor.position > 0:
         # The survivor has moved or expired, so nothing was removed. Start again from the head.
-        head = survivor._replace(lease=owned.lease, position=0, read_limit=FIRST_READ_SIZE)
-        return _Request(head)
+        return survivor._replace(lease=owned.lease, position=0, read_limit=FIRST_READ_SIZE)
     if reply.status in ("moved", "stale"):  # The head itself has moved, or the lease has ended.
         table.resolve(owned, Settlement.release(owned.lease._replace(rest=())))
         return None
 
     # The survivor is now the head, and the lease covers no other message.
-    owned.superseded_ids += request.ids_to_record
+    owned.superseded_ids += reply.superseded_ids
     if owned.lease != survivor.lease:
         owned.lease = survivor.lease
         prepare(table, owned)  # Decode the new head.
@@ -131,10 +132,12 @@ def _apply_reply(
     # "more" means that further candidates may follow. They only matter if all of these matched.
     has_more = reply.status == "more" and count == len(reply.messages)
     if count:
+        if reply.superseded_ids and not _record_superseded(owned, handler, reply.superseded_ids):
+            return None
         matching = reply.messages[:count]
         return _build_next_request(owned, handler, survivor, matching, has_more=has_more)
     if has_more:  # The script reached its limit before reading any of this group's candidates.
-        return _Request(survivor._replace(position=0))
+        return survivor._replace(position=0)
     return None
 
 
@@ -145,7 +148,7 @@ def _build_next_request(
     matching: Sequence[Leased],
     *,
     has_more: bool,
-) -> _Request | None:
+) -> Survivor | None:
     """Return a request that makes the last matching message the head, or None if that is unsafe."""
     head = owned.lease
     config = owned.source.queue
@@ -159,25 +162,26 @@ def _build_next_request(
     crashes = max(0, min(head.crashes, max_crashes - 1))
     # Grow from what the script returned, because it offers redriven messages one at a time.
     next_read_size = min(len(matching) * READ_GROWTH, calls.worker.MAX_BATCH)
-    survivor = previous._replace(
+    return previous._replace(
         lease=newest._replace(deliveries=1 + crashes, is_alone=head.is_alone),
         position=len(matching),
         read_limit=next_read_size if has_more else 0,
     )
 
-    # A failover could bring the removed messages back after the survivor has run. If `once` has
-    # recorded their ids, it skips them.
-    should_record = (
-        handler.once
-        # Otherwise the failover could lose the survivor for good, and the older messages must run.
-        and config.durable
-        # The tasks in a generated group are equal, so their order doesn't matter.
-        and not is_generated(head.group)
-    )
-    if not should_record:
-        return _Request(survivor)
-    skipped_ids = [message.id for message in matching[:-1]]
-    return _Request(survivor, ids_to_record=(head.id, *skipped_ids))
+
+def _record_superseded(owned: OwnedLease, handler: Handler[Any], ids: Sequence[str]) -> bool:
+    """Record the messages that the head has replaced, and return whether that succeeded.
+
+    Redis forgets their ids when the head is replaced. The call records them again, because its
+    middleware may select another database.
+    """
+    from groupqueue.worker.execution import inbox  # noqa: PLC0415 - needs the outbox app
+
+    try:
+        inbox.record_superseded(handler.once, owned.deliveries[0], ids)
+    except Exception:  # The head's own call reports that the database is unavailable.
+        return False
+    return True
 
 
 def _may_have_committed(config: conf.QueueConfig, using: str, lease: Lease) -> bool:

@@ -77,6 +77,12 @@ def read_inbox(
     return state.of(deliveries[0])
 
 
+def record_superseded(using: str, delivery: Delivery, message_ids: Sequence[str]) -> None:
+    """Record the messages that a delivery has replaced, outside a call."""
+    with autocommit(using):
+        inbox_queries.record_superseded(using, delivery, message_ids)
+
+
 def recover_commit(call: HandlerCall) -> bool:
     """Mark a call as committed if the inbox has all of its messages, and return whether it is.
 

@@ -32,6 +32,8 @@ class Survivor(NamedTuple):
     """For a task, "result" if the removed calls must report the survivor's result."""
     any_order: bool = False
     """Whether the messages are interchangeable, so that an older one may replace a newer one."""
+    tracks_ids: bool = False
+    """Whether Redis remembers the ids of the removed messages, for `once` to record."""
 
 
 class Candidates(NamedTuple):
@@ -39,6 +41,8 @@ class Candidates(NamedTuple):
 
     status: Literal["ok", "more", "moved", "stale"]
     messages: Sequence[Leased]
+    superseded_ids: tuple[str, ...] = ()
+    """With `tracks_ids`, the messages that the head has replaced, possibly under another lease."""
 
 
 class Window(NamedTuple):
@@ -64,13 +68,14 @@ def supersede(
 
     def decode(reply: Reply) -> list[Candidates]:
         return [
-            Candidates(status.decode(), list(map(Leased, elements))) for status, *elements in reply
+            Candidates(status.decode(), list(map(Leased, elements)), tuple(ids.decode().split()))
+            for status, ids, *elements in reply
         ]
 
     arguments = [*encode_rates(rates), len(survivors)]
-    for lease, position, limit, window_ms, kind, any_order in survivors:
+    for lease, position, limit, window_ms, kind, any_order, tracks_ids in survivors:
         arguments += (lease.key, lease.token, position, encode_name(lease.id), limit, window_ms)
-        arguments += (max(1, lease.deliveries), kind, int(any_order))
+        arguments += (max(1, lease.deliveries), kind, int(any_order), int(tracks_ids))
     return ScriptCall("supersede", prefix, arguments, decode, repeatable=False)
 
 
