@@ -197,6 +197,7 @@ def _build_envelope_request(
     `source` says who has the message: "outbox" or "durable" for a row in `database`, depending on
     the kind of queue, or "caller" if the message has no row.
     """
+    dedup_ms = envelope.options.dedup_ms if envelope.options else None
     return Cancellation(
         envelope.group,
         envelope.id,
@@ -206,6 +207,7 @@ def _build_envelope_request(
         database=database,
         body=envelope.body,
         may_be_merged=_coalesces(queue, envelope.id, envelope.body),
+        dedup_ms=dedup_ms or 0,
     )
 
 
@@ -222,7 +224,10 @@ def _build_stored_request(
     elif assume_task:  # A task that stores no result has no record.
         retention_ms = 0
     coalesces = record is not None and _coalesces(queue.name, message_id, record.body)
-    return Cancellation(group, message_id, retention_ms, may_stop=True, may_be_merged=coalesces)
+    dedup_ms = round(conf.get_config(queue.name).dedup_window * 1000)
+    return Cancellation(
+        group, message_id, retention_ms, may_stop=True, may_be_merged=coalesces, dedup_ms=dedup_ms
+    )
 
 
 def _coalesces(queue: str, message_id: str, body: bytes) -> bool:

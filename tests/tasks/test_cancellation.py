@@ -429,3 +429,31 @@ def test_checks_are_throttled_and_survive_an_outage(
 
     assert run_until_empty().processed == 1
     assert len(attempts) == 1
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("is_durable", [False, True])
+@pytest.mark.parametrize("state", ["waiting", "running", "merged"])
+def test_cancellation_outlasts_a_long_dedup_window(
+    define: Define, settings: Any, default_client: redis.Redis, state: str, *, is_durable: bool
+) -> None:
+    def work() -> None:
+        assert run_cli("cancel", result.id, "--yes").code == 0
+        progress.report_progress(1)
+        raise TaskCancelled
+
+    set_options(settings, DEDUP_WINDOW="7d", OUTBOX=is_durable, DURABLE=is_durable)
+    job = define_job(define, work, f"coalesce={state == 'merged'}")
+    if state == "merged":
+        job.enqueue()
+    result = job.using(dedup_key="key").enqueue()
+    if state == "waiting":
+        cancel(result)
+    run_until_empty()
+    for _ in range(2):  # Linking a duplicate sets the final TTL of earlier merged tasks.
+        with transaction.atomic():
+            job.using(dedup_key="other").enqueue()
+
+    prefix = get_queue().prefix
+    dedup_end = default_client.pexpiretime(f"{prefix}:dedup:key")
+    assert default_client.pexpiretime(f"{prefix}:task:{result.id}") >= dedup_end > 0

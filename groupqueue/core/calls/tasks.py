@@ -44,6 +44,7 @@ class Cancellation(NamedTuple):
     body: bytes = b""
     keeps_merged: bool = False
     may_be_merged: bool = False
+    dedup_ms: int = 0
 
 
 def record_task(
@@ -116,6 +117,7 @@ def cancel_message(
         operation or new_id(),
         int(request.keeps_merged),
         int(request.may_be_merged),
+        request.dedup_ms,
     )
     return ScriptCall(
         "cancel_message",

@@ -67,6 +67,7 @@ def run_job(
     should_hand_over: Callable[[], bool] = lambda: False,
     now: datetime.datetime | None = None,
     get_result_ms: GetResultMs = lambda _topic, _payload: None,
+    dedup_ms: int = 0,
 ) -> Flow[None]:
     """Run a job unless another live worker has claimed it.
 
@@ -82,9 +83,16 @@ def run_job(
         now: The current time. Used to estimate how long other workers have already tracked the
             job's messages.
         get_result_ms: Tells a job that cancels tasks how long to keep their results.
+        dedup_ms: The queue's DEDUP_WINDOW, which the cancellation of a task must outlast.
     """
     runner = _JobRunner(
-        shards, codec, job_id, worker_id, should_hand_over, get_result_ms=get_result_ms
+        shards,
+        codec,
+        job_id,
+        worker_id,
+        should_hand_over,
+        get_result_ms=get_result_ms,
+        dedup_ms=dedup_ms,
     )
     with contextlib.suppress(_JobLost):
         try:
@@ -110,6 +118,7 @@ class _JobRunner:
         should_hand_over: Callable[[], bool],
         *,
         get_result_ms: GetResultMs,
+        dedup_ms: int,
     ) -> None:
         self.error = ""
         self._shards = shards
@@ -118,6 +127,7 @@ class _JobRunner:
         self._worker_id = worker_id
         self._should_hand_over = should_hand_over
         self._get_result_ms = get_result_ms
+        self._dedup_ms = dedup_ms
         self._progress = Progress()
         self._tracked: dict[str, str] = {}
         """Maps the id of each message whose outcome is still unknown to the message's group."""
@@ -273,7 +283,14 @@ class _JobRunner:
                 steps = yield from plan_retries(prefix, topic, since_ms)
             elif definition.kind == "cancel":
                 self._shards.check_not_resharding("a job")  # The scan would miss moving groups.
-                found = find_messages(prefix, self._codec, topic, since_ms, self._get_result_ms)
+                found = find_messages(
+                    prefix,
+                    self._codec,
+                    topic,
+                    since_ms,
+                    self._get_result_ms,
+                    dedup_ms=self._dedup_ms,
+                )
                 steps = plan_cancellations((yield from found))
             else:
                 halted = yield from find_halted(prefix, self._codec, definition.filter)

@@ -30,7 +30,13 @@ def cancel(prefix: str, request: Cancellation, cursor: str = "") -> Flow[tuple[s
 
 
 def find_messages(
-    prefix: str, codec: Codec, topic: str, until_ms: int, get_result_ms: GetResultMs
+    prefix: str,
+    codec: Codec,
+    topic: str,
+    until_ms: int,
+    get_result_ms: GetResultMs,
+    *,
+    dedup_ms: int,
 ) -> Flow[list[tuple[Cancellation, bytes]]]:
     """List a shard's messages of a topic or task that were published until the given time.
 
@@ -46,6 +52,8 @@ def find_messages(
                 message = decode_message(element, codec)
                 if topic in (message.topic, message.name) and split_element(element)[1] <= until_ms:
                     retention_ms = get_result_ms(message.topic, message.payload)
-                    request = Cancellation(get_group_name(name), message.id, retention_ms)
+                    request = Cancellation(
+                        get_group_name(name), message.id, retention_ms, dedup_ms=dedup_ms
+                    )
                     found.setdefault(message.id, (request, name if source == "queued" else b""))
     return list(found.values())

@@ -79,7 +79,9 @@ local function mark_cancelled(shard, id, state)
   local retention_ms = tonumber(redis.pcall("HGET", key, "retention"))
   if not retention_ms then return end -- `cancel_message` sets this field first, if the message is a task.
   redis.call("HSET", key, "cancel", state, "cancelled", format_int(shard.now_ms))
-  redis.call("PEXPIRE", key, format_int(math.max(retention_ms, MIN_TASK_TTL_MS)))
+  -- The mark is what frees the task's dedup key, so it must outlast that key. Nothing else may shorten its TTL.
+  local dedup_ms = tonumber(redis.call("HGET", key, "dedup")) or 0
+  redis.call("PEXPIRE", key, format_int(math.max(retention_ms, dedup_ms, MIN_TASK_TTL_MS)))
   -- The retention of the result starts when the task ends.
   local has_ended = state ~= "asked"
   local are_results_stored = retention_ms > 0

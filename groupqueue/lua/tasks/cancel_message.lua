@@ -13,6 +13,7 @@
 -- ARGV[9] operation     string   unique id, used to detect retries
 -- ARGV[10] keeps_merged 0 | 1    1 to leave a task that has superseded other calls
 -- ARGV[11] may_be_merged 0 | 1   1 for a task that coalesces, which is then also left if the shard can't tell
+-- ARGV[12] dedup_ms     integer  the longest that a task's dedup key can last
 -- Reply {"ok" | "removed" (a task, by an earlier call) | "leased" | "merged" | "gone" | "more", cursor}
 --   cursor  "<number of leading messages left to search> <version>"; the search restarts if the version has changed
 -- Invariants: see "Cancellation" in README.md. Retries are idempotent. The group is searched backwards, about 2,000
@@ -57,6 +58,7 @@ local cursor = ARGV[8]
 local operation = ARGV[9]
 local keeps_merged = ARGV[10] == "1"
 local may_be_merged = ARGV[11] == "1"
+local dedup_ms = ARGV[12]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "meta",
   "scheduled", "scheduled:data", "scheduled:dedup", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
@@ -123,7 +125,7 @@ end
 local function mark_task(state, task_body)
   if tonumber(retention_ms) > 0 then create_task_record(shard, id, group, task_body, retention_ms) end
   if shard.move then mark_for_migration(shard, group, "key task:" .. id) end
-  redis.call("HSET", task_key, "group", group, "retention", retention_ms)
+  redis.call("HSET", task_key, "group", group, "retention", retention_ms, "dedup", dedup_ms)
   mark_cancelled(shard, id, state)
 end
 

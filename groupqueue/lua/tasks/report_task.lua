@@ -21,8 +21,8 @@ local number = ARGV[5]
 local progress = ARGV[6]
 local shard = init_shard(KEYS[1])
 local key = shard.prefix .. ":task:" .. id
-local stored_token, stored_number, cancel_state, is_merged =
-  unpack(read("HMGET", key, "token", "number", "cancel", "merged"))
+local stored_token, stored_number, cancel_state, is_merged, dedup_ms =
+  unpack(read("HMGET", key, "token", "number", "cancel", "merged", "dedup"))
 
 local function is_latest_report()
   local latest_token = tonumber(stored_token) or 0
@@ -34,6 +34,9 @@ if number ~= "0" and is_latest_report() then
   if shard.move then mark_for_migration(shard, group, "key task:" .. id) end
   redis.call("HSET", key, "group", group, "token", token, "number", number, "progress", progress)
   -- If the task has superseded others, its key must last until it finishes. expire_links then sets the expiry.
-  if not is_merged then redis.call("PEXPIRE", key, format_int(math.max(tonumber(ttl_ms), MIN_TASK_TTL_MS))) end
+  -- A cancelled task's key must also outlast its dedup key; see mark_cancelled.
+  if not is_merged then
+    redis.call("PEXPIRE", key, format_int(math.max(tonumber(ttl_ms), tonumber(dedup_ms) or 0, MIN_TASK_TTL_MS)))
+  end
 end
 return { cancel_state and 1 or 0 }

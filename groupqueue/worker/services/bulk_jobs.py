@@ -92,6 +92,7 @@ class BulkJobService:
                     should_hand_over=self._new_handover_check(),
                     now=datetime.datetime.now(datetime.UTC),
                     get_result_ms=conf.get_result_ms,
+                    dedup_ms=round(config.dedup_window * 1000),
                 )
                 try:
                     calls.run_flow(flow, perform, wait)
