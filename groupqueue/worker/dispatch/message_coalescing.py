@@ -104,7 +104,7 @@ def _build_first_request(owned: OwnedLease, handler: Handler[Any]) -> Survivor:
     return survivor._replace(kind="result" if retention_ms else "task", any_order=any_order)
 
 
-def _apply_reply(
+def _apply_reply(  # noqa: PLR0911 - each return is one outcome of the round
     table: LeaseTable, owned: OwnedLease, survivor: Survivor, reply: Candidates
 ) -> Survivor | None:
     """Update a lease from a script's reply, and return the next request to send, if any."""
@@ -131,9 +131,11 @@ def _apply_reply(
     table.mark_waiting(owned)
     # "more" means that further candidates may follow. They only matter if all of these matched.
     has_more = reply.status == "more" and count == len(reply.messages)
-    if count:
-        if reply.superseded_ids and not _record_superseded(owned, handler, reply.superseded_ids):
+    if count and reply.superseded_ids:
+        is_recorded = _record_superseded(owned, handler, reply.superseded_ids)
+        if not is_recorded:
             return None
+    if count:
         matching = reply.messages[:count]
         return _build_next_request(owned, handler, survivor, matching, has_more=has_more)
     if has_more:  # The script reached its limit before reading any of this group's candidates.
