@@ -768,6 +768,15 @@ def unsent_outbox_row(site: Site) -> Steps:
     run_advice("outbox-waits")
 
 
+@state("memory", "^90% of maxmemory")
+def nearly_full_server(site: Site) -> Steps:
+    read_info = preflight.read_info
+    fields = {"used_memory": 1480, "mem_not_counted_for_evict": 580, "maxmemory": 1000}
+    site.patch.setattr(preflight, "read_info", lambda *args: (read_info(*args)[0] | fields, ""))
+    yield
+    fields["mem_not_counted_for_evict"] = 1380  # The buffers of a slow replica.
+
+
 @state("unavailable")
 def redis_is_down(site: Site) -> Steps:
     url = site.settings.GROUPQUEUE["default"]["CONNECTION"]

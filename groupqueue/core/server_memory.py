@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
-# Below the 80% at which `doctor` warns, so that a server whose eviction keeps up passes that check.
+WARNING_RATIO = 0.8
+# Below WARNING_RATIO, so that a server whose eviction keeps up causes no warning.
 NEARLY_FULL_RATIO = 0.75
 TARGET_RATIO = 0.65
 CRITICAL_RATIO = 0.9
@@ -17,6 +18,7 @@ class Memory(NamedTuple):
     """How much memory a server uses."""
 
     used_bytes: int
+    """What counts towards the limit, which excludes the buffers for replicas and the AOF."""
     limit_bytes: int
     """The server's maxmemory, or 0 for no limit."""
 
@@ -29,6 +31,11 @@ class Memory(NamedTuple):
     def is_nearly_full(self) -> bool:
         """Whether results should be evicted."""
         return self.ratio > NEARLY_FULL_RATIO
+
+    @property
+    def needs_warning(self) -> bool:
+        """Whether a person should make room."""
+        return self.ratio > WARNING_RATIO
 
     @property
     def is_critical(self) -> bool:
@@ -45,3 +52,11 @@ class Memory(NamedTuple):
 def decode_memory(reply: Sequence[int]) -> Memory | None:
     """Decode the value of `read_memory`. Return None if the server doesn't report its memory."""
     return Memory(*reply) if reply else None
+
+
+def parse_memory(info: Mapping[str, Any]) -> Memory | None:
+    """Like `decode_memory`, for the fields of INFO."""
+    if "used_memory" not in info or "maxmemory" not in info:
+        return None
+    exempt_bytes = int(info.get("mem_not_counted_for_evict", 0))
+    return Memory(int(info["used_memory"]) - exempt_bytes, int(info["maxmemory"]))

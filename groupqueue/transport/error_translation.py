@@ -83,6 +83,8 @@ def translate_error(error: Exception) -> GroupQueueError:
         return wrong_type
     if isinstance(error, driver.OutOfMemoryError) or "OOM " in text or " OOM" in text:
         return ServerOutOfMemory(f"Redis has reached maxmemory: {detail}")
+    if "capacity quota exceeded" in text:  # Upstash's limit on the size of a database.
+        return ServerOutOfMemory(f"Redis has reached its provider's size limit: {detail}")
     if "unexpected symbol near '#'" in text:
         return ServerUnsupported(
             "the server does not support script flags: groupqueue needs Redis 7.0 or"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import hashlib
 import io
 import json
 import threading
@@ -30,6 +31,8 @@ from groupqueue.testing import run_until_empty
 from groupqueue.transport.base import raw_envelope
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.diagnostics import result_sizes
+from groupqueue.transport.redis import RedisTransport
+from groupqueue.transport.scripts import Script
 from groupqueue.worker.services import eviction
 from groupqueue.worker.services.eviction import EvictionInterrupted, ServerEviction, Shard
 from groupqueue.worker.services.evictor import Evictor
@@ -333,6 +336,73 @@ def test_full_server_loses_its_oldest_results(client: Any, denied: list[str]) ->
     assert problem.level == "notice"
     assert "about 1 h" in problem.text
     assert not queue.check_integrity().faults
+
+
+def edit_scripts(monkeypatch: pytest.MonkeyPatch, old: str, new: str) -> None:
+    """Simulate a provider on which a part of the scripts behaves differently."""
+    load = RedisTransport._script
+
+    def load_edited(*args: Any) -> Script:
+        script = load(*args)
+        source = script.source.replace(old, new)
+        sha = hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()
+        return Script(script.name, source, sha)
+
+    monkeypatch.setattr(RedisTransport, "_script", load_edited)
+
+
+def evict_until(client: Any, memory: Memory | None, *, max_keys: int) -> None:
+    evictor = Evictor("worker", {"default": get_transport()})
+    evictor.check("default", get_queue().prefix, memory)
+    try:
+        wait_until(lambda: client.dbsize() <= max_keys, "the eviction")
+    finally:
+        evictor.stop()
+
+
+@pytest.mark.parametrize(
+    ("error", "limit_bytes"),
+    [
+        ("OOM command not allowed under OOM prevention.", 100 * MB),
+        ("ERR DB capacity quota exceeded", 0),
+    ],
+)
+def test_rejection_causes_eviction_although_info_shows_room(
+    client: Any, monkeypatch: pytest.MonkeyPatch, error: str, limit_bytes: int
+) -> None:
+    keys = store_results(client, 50)
+    client.config_set("maxmemory", limit_bytes)
+    quota = f'if redis.call("DBSIZE") > 40 then return redis.error_reply("{error}") end '
+    edit_scripts(monkeypatch, "#!lua\n", f"#!lua\n{quota}")
+    with pytest.raises(ServerOutOfMemory):
+        get_transport().publish("group", b"")
+
+    evict_until(client, Memory(MB, limit_bytes), max_keys=40)
+
+    get_transport().publish("group", b"")
+    assert client.exists(*keys[-30:]) == 30
+
+
+def test_earlier_rejection_is_ignored_once_info_shows_room(client: Any) -> None:
+    keys = store_results(client, 50)
+    fill_to(client, 2)
+    with pytest.raises(ServerOutOfMemory):
+        get_transport().publish("group", b"")
+    fill_to(client, 0.1)
+
+    assert new_eviction().make_room()
+    assert client.exists(*keys) == 50
+
+
+def test_eviction_starts_in_time_without_info_in_scripts(
+    client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store_results(client, 1000)
+    fill_to(client, 0.8)
+    edit_scripts(monkeypatch, '"INFO"', '"FORBIDDEN"')
+    assert new_eviction().hold_role().memory is None
+
+    evict_until(client, None, max_keys=950)
 
 
 def test_recent_results_are_evicted_only_if_memory_is_critical(client: Any) -> None:

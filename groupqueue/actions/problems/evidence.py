@@ -14,6 +14,7 @@ from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.core.inspection.trends import Minute, TopicSummary
 from groupqueue.core.inspection.worker_status import is_unresponsive
 from groupqueue.core.periodic_schedules import Schedule, ScheduleStatus
+from groupqueue.core.server_memory import Memory
 from groupqueue.handlers.base import Handler
 
 
@@ -32,6 +33,8 @@ class Evidence:
 
     config: QueueConfig
     snapshot: Snapshot
+    memory: Memory | None
+    """The memory use of the fullest server, if known."""
     handlers: Mapping[str, Handler[Any]]
     """The handlers of `groups` and `failing` that this process knows, by topic or task."""
     schedules: Mapping[str, Schedule]

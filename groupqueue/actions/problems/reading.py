@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from groupqueue.actions.memory import read_memory
 from groupqueue.actions.problems.base import MAX_LISTED
 from groupqueue.actions.problems.evidence import Evidence, Wait
 from groupqueue.conf import get_config
@@ -75,6 +76,7 @@ def read_evidence(queue: PartialQueue, snapshot: Snapshot) -> Evidence:
     return Evidence(
         config=config,
         snapshot=snapshot,
+        memory=read_memory(queue),
         handlers=_find_handlers(names),
         schedules=get_schedules(queue.name),
         schedule_statuses=statuses,

@@ -94,6 +94,8 @@ def check(queue: Queue) -> Report:
         failure = describe_skipped(view.skipped) if view.skipped else ""
     except GroupQueueError as error:
         problems, failure = find_problems(view, None, outbox, error=str(error)), str(error)
+    if any(finding.id == "memory" for finding in findings):  # These also measure the results.
+        problems = [problem for problem in problems if problem.id != "memory"]
     silenced = conf.get_config(queue.name).silenced_problems
     return Report(
         queue=queue.name,

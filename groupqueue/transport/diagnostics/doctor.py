@@ -11,6 +11,7 @@ import redis
 
 from groupqueue.core.calls.worker import SCHEMA_VERSION
 from groupqueue.core.keys import get_queue_name
+from groupqueue.core.server_memory import parse_memory
 from groupqueue.transport.diagnostics import preflight
 from groupqueue.transport.diagnostics.preflight import Finding
 from groupqueue.transport.diagnostics.result_sizes import estimate_results
@@ -20,7 +21,6 @@ from groupqueue.transport.redis import RedisTransport
 Clock = Callable[[], float]
 
 MAX_CLOCK_SKEW_SECONDS = 5.0
-MAX_MEMORY_RATIO = 0.8
 MIN_RESULTS_RATIO = 0.1
 
 
@@ -88,17 +88,18 @@ def _check_clock_skew(client: redis.Redis, clock: Clock) -> Finding | None:
 
 
 def _check_memory(transport: RedisTransport, prefixes: Sequence[str]) -> Finding | None:
-    info: Any = preflight.read_info(transport.client_of(prefixes[0]), "memory")[0]
-    used, limit = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
-    if not limit or used <= limit * MAX_MEMORY_RATIO:
+    info, _error = preflight.read_info(transport.client_of(prefixes[0]), "memory")
+    memory = parse_memory(info)
+    if memory is None or not memory.needs_warning:
         return None
-    text = f"{used / limit:.0%} of maxmemory is used; publishing will fail at 100%"
+    text = f"{memory.ratio:.0%} of maxmemory is used; publishing will fail at 100%"
     hint = (
         "Increase maxmemory, or check which groups, dead letters or other keys are using the"
         " memory."
     )
     sizes = estimate_results(transport, prefixes)
-    if sizes.results and (sizes.size_bytes >= used * MIN_RESULTS_RATIO or sizes.is_lower_bound):
+    is_significant = sizes.size_bytes >= memory.used_bytes * MIN_RESULTS_RATIO
+    if sizes.results and (is_significant or sizes.is_lower_bound):
         bound = "at least " if sizes.is_lower_bound else ""
         text += (
             f"; {bound}{sizes.results:,} task results use about {sizes.size_bytes / 1e6:,.1f} MB"

@@ -9,7 +9,6 @@ unless the worker renews it.
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import math
 import threading
@@ -24,6 +23,7 @@ from groupqueue.core.calls import ScriptCall, eviction
 from groupqueue.core.server_memory import TARGET_RATIO, Memory
 from groupqueue.exceptions import ServerOutOfMemory
 from groupqueue.queues.finished_results import FinishedResults
+from groupqueue.transport.diagnostics.memory import read_server_memory
 from groupqueue.transport.redis import RedisTransport
 
 T = TypeVar("T")
@@ -40,7 +40,7 @@ HISTORY_RATIO = 0.2
 MIN_HISTORY_RATIO = 0.02
 # A brief burst shouldn't cost the history: its results can be evicted once their rows are deleted.
 LAST_RESORT_SECONDS = 3.0
-# The share of results and history to delete from a full server that doesn't report its memory.
+# The share of results and history to delete if only its rejections show that a server is full.
 UNMEASURED_SHARE = 1 - TARGET_RATIO
 MIN_UNMEASURED_HISTORY_BYTES = 1_000_000
 
@@ -89,9 +89,11 @@ class ServerEviction:
 
     def make_room(self) -> bool:
         """Evict if the server is nearly full, and return whether it has room now."""
-        election = self.hold_role()
+        election = self._measure()
         if election.memory is None:
-            return self._make_room_unmeasured(election.now_ms)
+            if has_rejected_calls(self._first):
+                return self._make_room_unmeasured(election.now_ms)
+            return True
         memory = election.memory
         if memory.is_nearly_full:
             self._limit_history(memory.limit_bytes * HISTORY_RATIO)
@@ -99,6 +101,8 @@ class ServerEviction:
             memory = self._read_memory()
         if not memory.is_critical:
             self._critical_since = math.inf
+            if is_rejecting_writes(self._first):  # The provider has a limit that INFO doesn't show.
+                return self._make_room_unmeasured(election.now_ms)
             return not memory.is_nearly_full
         # Deleting results wasn't enough. If that lasts, delete metrics and more of the history.
         self._critical_since = min(self._critical_since, time.monotonic())
@@ -120,8 +124,6 @@ class ServerEviction:
     def _make_room_unmeasured(self, now_ms: int) -> bool:
         """Like `make_room`, for a server that only shows that it is full by rejecting calls."""
         first = self._first
-        if not has_rejected_calls(first):
-            return True
         had_results = self._drop_oldest(UNMEASURED_SHARE, now_ms, min_age_ms=0)
         if not had_results:
             self._drop_metrics()
@@ -136,7 +138,7 @@ class ServerEviction:
         min_age_ms = 0 if is_critical else MIN_RESULT_AGE_MS
         # The first round assumes that results use all of the memory, the second half, and so on.
         for round_number in itertools.count():
-            election = self.hold_role()
+            election = self._measure()
             if election.memory is None or election.memory.ratio <= TARGET_RATIO + TOLERANCE:
                 return
             excess_share = 1 - TARGET_RATIO / election.memory.ratio
@@ -206,8 +208,14 @@ class ServerEviction:
             if minutes:
                 self.deleted[shard.queue].metric_minutes += minutes
 
+    def _measure(self) -> eviction.Election:
+        """Renew the role and read the memory use, from the client if the script can't."""
+        election = self.hold_role()
+        memory = election.memory or read_server_memory(self._first.transport, self._first.prefix)
+        return election._replace(memory=memory)
+
     def _read_memory(self) -> Memory:
-        return self.hold_role().memory or Memory(used_bytes=0, limit_bytes=0)
+        return self._measure().memory or Memory(used_bytes=0, limit_bytes=0)
 
     def _perform(self, transport: RedisTransport, call: ScriptCall[T]) -> T:
         """Perform a call, first renewing the role if that is due."""
@@ -218,11 +226,29 @@ class ServerEviction:
         return transport.perform(call)
 
 
+def needs_room(shard: Shard, memory: Memory | None) -> bool:
+    """Return whether to start evicting, given the memory use that a script has read, if any."""
+    memory = memory or read_server_memory(shard.transport, shard.prefix)
+    if memory is None:
+        return has_rejected_calls(shard)
+    # Earlier rejections don't count here, because another worker may have made room since.
+    return memory.is_nearly_full or is_rejecting_writes(shard)
+
+
+def is_rejecting_writes(shard: Shard) -> bool:
+    """Return whether a server has no room for even the smallest write."""
+    try:
+        shard.transport.perform(eviction.probe_memory(shard.prefix))
+    except ServerOutOfMemory:
+        return True
+    return False
+
+
 def has_rejected_calls(shard: Shard) -> bool:
     """Return whether a server is full, or had no room for a call since the last eviction.
 
     A probe alone isn't enough: a server may have room for it, but not for the relay's batch.
     """
-    with contextlib.suppress(ServerOutOfMemory):  # The transport records the error.
-        shard.transport.perform(eviction.probe_memory(shard.prefix))
+    if is_rejecting_writes(shard):
+        return True
     return shard.transport.node_of(shard.prefix) in shard.transport.full_nodes

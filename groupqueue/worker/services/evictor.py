@@ -24,7 +24,7 @@ from groupqueue.worker.services.eviction import (
     EvictionInterrupted,
     ServerEviction,
     Shard,
-    has_rejected_calls,
+    needs_room,
 )
 
 log = logging.getLogger("groupqueue.worker")
@@ -54,11 +54,10 @@ class Evictor:
         """For each server that was nearly full, an event that is set after the first eviction."""
 
     def check(self, queue: str, prefix: str, memory: Memory | None) -> None:
-        """Start evicting if necessary. `memory` is None if the server doesn't report it."""
+        """Start evicting if necessary. `memory` is None if the heartbeat couldn't read it."""
         shard = Shard(queue, prefix, self._transports[queue])
         try:
-            needs_room = memory.is_nearly_full if memory else has_rejected_calls(shard)
-            if not needs_room or self._stopped.is_set():
+            if self._stopped.is_set() or not needs_room(shard, memory):
                 return
             server = _identify_server(shard)
         except GroupQueueError as error:

@@ -30,10 +30,17 @@ def check_resharding(shards: Shards) -> Iterator[Problem]:
 
 
 def check_server(evidence: Evidence, *, is_restored: bool) -> Iterator[Problem]:
-    """Report lost data, and a clock that has moved backwards."""
+    """Report lost data, a lack of memory, and a clock that has moved backwards."""
     snapshot = evidence.snapshot
     if snapshot.data_lost_at:
         yield _report_data_loss(evidence, is_restored=is_restored)
+    if evidence.memory and evidence.memory.needs_warning:
+        text = _("%s of maxmemory is used; publishing will fail at 100%%")
+        hint = _(
+            "Increase maxmemory, or run `group_queues doctor` to see whether task results are using"
+            " the memory."
+        )
+        yield Problem("memory", "warning", text % f"{evidence.memory.ratio:.0%}", hint)
     if snapshot.clock_back_seconds:
         hint = _(
             "Messages that were already due will still be delivered. Scheduled messages will become"
