@@ -54,6 +54,9 @@ _WRONG_NODE_IN_SCRIPT = (
     "keys that do not hash to the same slot",
 )
 
+# Parts of the errors of a full server. The last is for Upstash's limit on a database's size.
+_FULL = ("OOM ", " OOM", "capacity quota exceeded")
+
 # Errors raised before a script has written anything.
 SERVER_REJECTIONS = (ServerOutOfMemory, ServerRefused, ServerUnsupported, WrongKeyType)
 
@@ -81,10 +84,8 @@ def translate_error(error: Exception) -> GroupQueueError:
         )
         wrong_type.key = text.partition("WRONGKEY ")[2].rpartition(" is a ")[0]
         return wrong_type
-    if isinstance(error, driver.OutOfMemoryError) or "OOM " in text or " OOM" in text:
+    if isinstance(error, driver.OutOfMemoryError) or any(mark in text for mark in _FULL):
         return ServerOutOfMemory(f"Redis has reached maxmemory: {detail}")
-    if "capacity quota exceeded" in text:  # Upstash's limit on the size of a database.
-        return ServerOutOfMemory(f"Redis has reached its provider's size limit: {detail}")
     if "unexpected symbol near '#'" in text:
         return ServerUnsupported(
             "the server does not support script flags: groupqueue needs Redis 7.0 or"
