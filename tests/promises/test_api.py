@@ -12,7 +12,17 @@ from tests.promises.api import describe, find_breaks, select_documented
 
 @pytest.mark.parametrize(
     "release",
-    ["acc2091", "ce9bbe3", "b23485e", "1a460bf0", "10a58a04", "6ef0ffe8", "f01d80dd", "f5100a06"],
+    [
+        "acc2091",
+        "ce9bbe3",
+        "b23485e",
+        "1a460bf0",
+        "10a58a04",
+        "6ef0ffe8",
+        "f01d80dd",
+        "f5100a06",
+        "24ed4299",
+    ],
 )
 def test_api_is_backwards_compatible(release: str) -> None:
     released = json.loads(Path(__file__).with_name(f"api-{release}.json").read_text())
