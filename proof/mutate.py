@@ -21,6 +21,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from importlib.util import cache_from_source
 from itertools import chain, islice, zip_longest
 from pathlib import Path
 from typing import NamedTuple
@@ -28,6 +29,7 @@ from typing import NamedTuple
 from lupa.lua51 import LuaError, LuaRuntime
 
 PYTEST = "-m pytest -x -q --no-header -p no:randomly -p no:cacheprovider"
+NO_TESTS_SELECTED = 5  # An exit code of pytest. A package may have tests in only one tier.
 NOT_COPIED = shutil.ignore_patterns(".*", "__pycache__", "build", "dist", "*.sqlite3")
 # The timeout for a mutant is a multiple of the baseline duration plus a margin.
 TIMEOUT_FACTOR, TIMEOUT_MARGIN_SECONDS = 5, 60
@@ -186,13 +188,23 @@ def _filter_compiling(mutants: Sequence[Mutant], sources: dict[str, bytes]) -> I
 # Running the tests ---------------------------------------------------------------------------
 
 
-def run_tests(copy: Path, command: Sequence[str], seconds: float | None = None) -> str:
+def run_tests(
+    copy: Path,
+    command: Sequence[str],
+    seconds: float | None = None,
+    *,
+    writes_bytecode: bool = False,
+) -> str:
     """Run the tests in a copy of the checkout. Return the first failure, or an empty string."""
     process = subprocess.Popen(
         [sys.executable, *command],
         cwd=copy,
         # The copy must take precedence over the installed package.
-        env={**os.environ, "PYTHONDONTWRITEBYTECODE": "1", "PYTHONPATH": str(copy)},
+        env={
+            **os.environ,
+            "PYTHONDONTWRITEBYTECODE": "" if writes_bytecode else "1",
+            "PYTHONPATH": str(copy),
+        },
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -209,9 +221,23 @@ def run_tests(copy: Path, command: Sequence[str], seconds: float | None = None) 
             os.killpg(process.pid, signal.SIGKILL)
             process.communicate()
     failed = re.search(r"^(?:FAILED|ERROR) (.+?)(?: - .*)?$", output, re.MULTILINE)
-    if process.returncode == 0:
+    if process.returncode in (0, NO_TESTS_SELECTED):
         return ""
     return failed[1] if failed else output.strip().rpartition("\n")[2] or "no output"
+
+
+def survives(mutant: Mutant, copy: Path, command: Sequence[str], seconds: float) -> bool:
+    """Run the tests with a mutant, print the result, and return whether they passed."""
+    path = copy / mutant.path
+    source = path.read_bytes()
+    # Python would use the cached code if the size and the second of the change were the same.
+    Path(cache_from_source(str(path))).unlink(missing_ok=True)
+    path.write_bytes(mutant.apply(source))
+    failure = run_tests(copy, command, seconds)
+    path.write_bytes(source)
+    result = f"killed    {mutant.describe(source)}  ({failure})"
+    print(result if failure else f"SURVIVED  {mutant.describe(source)}", flush=True)
+    return not failure
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -220,27 +246,29 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--count", type=int, default=20, help="number of mutants (default: 20)")
     parser.add_argument("--seed", type=int, default=1, help="random seed (default: 1)")
     parser.add_argument("--within", nargs="+", default=["groupqueue"], help="paths to mutate")
-    parser.add_argument("--tests", default="", help="arguments to pass to pytest")
+    parser.add_argument(
+        "--tests",
+        action="append",
+        help="arguments to pass to pytest; if repeated, the next tests only get the survivors",
+    )
     options = parser.parse_args(arguments)
-    root, command, killed = Path.cwd(), shlex.split(f"{PYTEST} {options.tests}"), 0
-    mutants = sample(root, options.seed, options.count, options.within)
+    root = Path.cwd()
+    mutants = survivors = sample(root, options.seed, options.count, options.within)
     with tempfile.TemporaryDirectory() as folder:
         copy = shutil.copytree(root, Path(folder) / "copy", ignore=NOT_COPIED)
-        started = time.monotonic()
-        if failure := run_tests(copy, command):
-            print(f"The tests fail without any mutant: {failure}")
-            return 1
-        seconds = TIMEOUT_MARGIN_SECONDS + TIMEOUT_FACTOR * (time.monotonic() - started)
-        for mutant in mutants:
-            path = copy / mutant.path
-            source = path.read_bytes()
-            path.write_bytes(mutant.apply(source))
-            failure = run_tests(copy, command, seconds)
-            path.write_bytes(source)
-            killed += bool(failure)
-            result = f"killed    {mutant.describe(source)}  ({failure})"
-            print(result if failure else f"SURVIVED  {mutant.describe(source)}", flush=True)
-    print(f"{killed} of {len(mutants)} mutants were killed")
+        for selection in options.tests or [""]:
+            if not survivors:
+                break
+            if selection:
+                print(f"Testing {len(survivors)} mutants with: {selection}", flush=True)
+            command = shlex.split(f"{PYTEST} {selection}")
+            started = time.monotonic()
+            if failure := run_tests(copy, command, writes_bytecode=True):
+                print(f"The tests fail without any mutant: {failure}")
+                return 1
+            seconds = TIMEOUT_MARGIN_SECONDS + TIMEOUT_FACTOR * (time.monotonic() - started)
+            survivors = [mutant for mutant in survivors if survives(mutant, copy, command, seconds)]
+            print(f"{len(mutants) - len(survivors)} of {len(mutants)} mutants were killed")
     return 0
 
 

@@ -83,6 +83,22 @@ def test_killed_and_surviving_mutants_are_reported(
     assert (tmp_path / "tiny.py").read_text() == "TESTED = 1\nUNTESTED = 1\n"
 
 
+def test_later_tests_only_get_the_survivors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    (tmp_path / "tiny.py").write_text("A = 1\nB = 1\n")
+    (tmp_path / "check.py").write_text("import sys, tiny\nassert getattr(tiny, sys.argv[1]) == 1\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(mutate, "PYTEST", "check.py")
+    assert mutate.main(["--within", "tiny.py", "--tests", "A", "--tests", "B"]) == 0
+    assert [line for line in capsys.readouterr().out.splitlines() if "mutants" in line] == [
+        "Testing 2 mutants with: A",
+        "1 of 2 mutants were killed",
+        "Testing 1 mutants with: B",
+        "2 of 2 mutants were killed",
+    ]
+
+
 def test_timeout_counts_as_failure(tmp_path: Path):
     assert (
         mutate.run_tests(tmp_path, ["-c", "import signal; signal.pause()"], 0.1)
