@@ -13,8 +13,9 @@ EXAMPLES ?= 1000
 TIMES ?= 20
 ROUNDS ?= 3
 SESSIONS ?= suite servers drivers
-# Two processes per core, because tests spend about half their time waiting.
-AT_ONCE ?= $(shell $(PYTHON) -c 'import os; print(2 * os.cpu_count())')
+# Two processes per core for the slow tier, whose tests spend about half their time waiting.
+PER_CORE := 2
+AT_ONCE ?= $(shell $(PYTHON) -c 'import os; print($(PER_CORE) * os.cpu_count())')
 VENV := .venv
 RUN := $(VENV)/bin/python
 PIP_INSTALL := $(RUN) -m pip install --quiet --disable-pip-version-check
@@ -32,7 +33,7 @@ TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-admin test test-all test-long test-browser model mutants fuzz soak commits deploys full-redis cluster matrix matrix-corners prereleases lint format constraints reference docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
+.PHONY: help install demo demo-admin test test-both test-all test-long test-browser model mutants fuzz soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases lint format constraints reference docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
 .NOTPARALLEL:
 
 help: ## List the available targets
@@ -47,28 +48,33 @@ demo: $(SMALL) ## Process a month of real flights and verify the result
 demo-admin: $(SMALL) ## Serve a demo site to explore the admin
 	@$(RUN) manage.py demo_admin
 
-PYTEST := $(RUN) -m pytest --numprocesses=$(AT_ONCE) --dist=loadfile --no-loadscope-reorder $(ORDER)
+PYTEST = $(RUN) -m pytest --numprocesses=$(AT_ONCE) --dist=loadfile --no-loadscope-reorder $(ORDER)
 
-test: $(TEST) ## Run the main test suite (SEED=7 MARKS=long DELAYED=1 SHUFFLED=1)
+test: PER_CORE := $(if $(MARKS),2,1)
+test: $(TEST) ## Run the quick tests (SEED=7 MARKS=slow DELAYED=1 SHUFFLED=1)
 	$(if $(MARKS),sh scripts/promtool $(VENV)/bin)
 	$(if $(MARKS),sh scripts/pgbouncer $(VENV))
 	$(if $(MARKS),sh scripts/mysql $(VENV).mysql)
 	$(if $(DELAYED),GROUPQUEUE_TEST_DELAYED=1) $(if $(SHUFFLED),GROUPQUEUE_TEST_SHUFFLED=1) \
-		$(PYTEST) $(if $(SHUFFLED),--dist=load) $(if $(MARKS),-m '$(MARKS)')
+		$(PYTEST) $(if $(SHUFFLED),--dist=load) -m '$(or $(MARKS),not slow)'
+	$(if $(MARKS),,@echo "These were the quick tests. To run the slow tests too: make test-both")
+
+test-both: ## Run the quick and the slow tests, as CI does
+	@$(MAKE) --no-print-directory test MARKS='not extended'
 
 # Coverage runs separately because it makes process startup several times slower.
 test-all: $(DEV) ## Run all tests on every server and transport
 	sh scripts/promtool $(VENV)/bin
 	sh scripts/pgbouncer $(VENV)
 	sh scripts/mysql $(VENV).mysql
-	$(PYTEST) --cov --cov-report=term
+	$(PYTEST) -m 'not long' --cov --cov-report=term
 	GROUPQUEUE_TEST_ALL=1 $(PYTEST) --ignore=tests/model --ignore=tests/fuzz
 	GROUPQUEUE_TEST_ALL=1 FUZZ_TIMES=$(TIMES) MODEL_EXAMPLES=$(EXAMPLES) \
 		$(PYTEST) --dist=worksteal tests/model tests/fuzz
 	GROUPQUEUE_TEST_ALL=1 $(MAKE) test-browser
 	$(MAKE) matrix-corners soak
 
-test-long: ## Run the slow tests: soak, crashes, benchmarks and the tutorial
+test-long: ## Run the longest tests, including the extended ones that CI leaves out
 	@$(MAKE) --no-print-directory test MARKS=long
 
 test-browser: $(BROWSER) ## Test the admin in Chromium (GROUPQUEUE_TEST_ALL=1 for a large site)
@@ -77,11 +83,11 @@ test-browser: $(BROWSER) ## Test the admin in Chromium (GROUPQUEUE_TEST_ALL=1 fo
 
 model: $(TEST) ## Run the model-based tests (EXAMPLES=5000)
 	MODEL_EXAMPLES=$(EXAMPLES) $(RUN) -m pytest tests/model tests/worker/test_lease_table.py \
-		-p no:randomly --no-header -q
+		-m 'not long' -p no:randomly --no-header -q
 
 mutants: $(TEST) ## Run mutation tests and list the surviving mutants (COUNT=100 WITHIN=groupqueue/tasks TESTS=tests/tasks)
-	@$(RUN) -m proof.mutate --count $(COUNT) --seed $(SEED) --tests='$(TESTS)' \
-		$(if $(WITHIN),--within $(WITHIN))
+	@$(RUN) -m proof.mutate --count $(COUNT) --seed $(SEED) $(if $(WITHIN),--within $(WITHIN)) \
+		--tests='-m "not slow" $(TESTS)' --tests='-m "slow and not long" $(TESTS)'
 
 soak: $(TEST) ## Run the fault-injection soak test (SECONDS=3600 SEED=7 SERVER=redis KEEP=1)
 	@$(RUN) -m proof.soak --seconds $(SECONDS) --seed $(SEED) --server $(SERVER) $(if $(KEEP),--keep)
@@ -95,6 +101,11 @@ deploys: $(TEST) ## Run a site through deploys, pauses and kills (SEED=7 DEPLOYS
 
 full-redis: $(TEST) ## Run ten times the tasks that fill a 25 MB server, and a bad release
 	GROUPQUEUE_TEST_SERVERS=$(SERVER) $(RUN) -m pytest -m long tests/worker/test_full_redis.py
+
+web-servers: $(TEST) ## Test BACKGROUND_SEND under gunicorn, uWSGI and uvicorn
+	sh scripts/pgbouncer $(VENV)
+	sh scripts/mysql $(VENV).mysql
+	$(RUN) -m pytest tests/web_servers
 
 cluster: $(TEST) ## Test slot migration and failover (requires redis-server)
 	@$(RUN) -m proof.cluster --seed $(SEED) $(if $(KEEP),--keep)

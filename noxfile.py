@@ -42,18 +42,35 @@ XDIST_OPTIONS = (
     "--no-loadscope-reorder",
 )
 
-# A fast selection that covers every module that uses the driver, the server, Django or an extra,
-# plus an end-to-end worker run.
+# The tests whose results can depend on the version of Python, Django, the driver, the server or an
+# extra, plus an end-to-end worker run. Tests of the package's own logic don't belong here.
 SMOKE = (
     "tests/admin/test_actions.py",
     "tests/admin/test_dashboard.py",
-    "tests/core",
+    "tests/core/test_codec.py",
+    "tests/core/test_codec_types.py",
+    "tests/core/test_identifiers_and_keys.py",
+    "tests/core/test_payload_types.py",
+    "tests/core/test_periodic_schedules.py",
+    "tests/core/test_text_formatting.py",
+    "tests/core/test_transient_errors.py",
     "tests/integrations",
-    "tests/management/test_operator_actions.py",
     "tests/management/test_inspection.py",
     "tests/security/test_tls.py",
     "tests/shards/test_resharding.py",
-    "tests/tasks",
+    "tests/tasks/test_deploys.py",
+    "tests/tasks/test_enqueue_many.py",
+    "tests/tasks/test_errors.py",
+    "tests/tasks/test_options.py",
+    "tests/tasks/test_ported_tests.py",
+    "tests/tasks/test_schedules.py",
+    "tests/tasks/test_settings_block.py",
+    "tests/tasks/test_stored_errors.py",
+    "tests/tasks/test_tasks.py",
+    "tests/tasks/test_test_helpers.py",
+    "tests/tasks/test_unusual_exceptions.py",
+    # Servers differ in how they count memory.
+    "tests/tasks/test_eviction.py",
     "tests/test_checks.py",
     "tests/conf/test_settings.py",
     "tests/test_handlers.py",
@@ -63,7 +80,6 @@ SMOKE = (
     "tests/test_on_commit.py",
     "tests/test_private_apis.py",
     "tests/test_publishing.py",
-    "tests/test_publishing_options.py",
     "tests/testing/test_helpers.py",
     "tests/transport/scripts/test_claim.py",
     "tests/transport/test_connections.py",
@@ -74,6 +90,7 @@ SMOKE = (
     "tests/worker/execution/test_context_variables.py::test_messages_in_one_lease_have_separate_contexts",
     "tests/worker/execution/test_database_connections.py::test_dead_connection_is_replaced",
     "tests/worker/execution/test_database_connections.py::test_conn_max_age_is_respected",
+    "tests/worker/test_developing.py::test_each_prompt_shows_its_own_variables",
     "tests/worker/test_ordering.py",
 )
 
@@ -222,7 +239,8 @@ def run(
         session.skip(environment)
     session.log(environment)
     session.env["GROUPQUEUE_TEST_SERVERS"] = server
-    session.run("python", "-m", "pytest", *XDIST_OPTIONS, *selection)
+    # A later `-m` in the selection replaces this one.
+    session.run("python", "-m", "pytest", *XDIST_OPTIONS, "-m", "not long", *selection)
 
 
 def get_test_requirements(excluded: set[str]) -> list[str]:

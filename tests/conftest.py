@@ -34,7 +34,7 @@ from support.servers import (
     guardian,
     start_server,
 )
-from tests import delays, network_guard, speedups
+from tests import delays, network_guard, speedups, tiers
 from tests.log_capture import LogCapture
 
 if not hasattr(pytest_django, "Settings"):  # The oldest supported version has another name for it.
@@ -75,7 +75,14 @@ class Servers:
 
 _servers = pytest.StashKey[Servers]()
 # Run these slow suites first, so that the xdist workers finish at about the same time.
-SLOW = ("tests/proof/", "tests/worker/", "tests/demo/", "tests/benchmarks/", "tests/model/")
+RUN_FIRST = (
+    "tests/proof/",
+    "tests/worker/",
+    "tests/demo/",
+    "tests/benchmarks/",
+    "tests/model/",
+    "tests/docs/",
+)
 MAX_CONSECUTIVE_TESTS = 8
 
 
@@ -83,6 +90,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """Start the server that is configured in the test settings."""
     from tests import settings
 
+    config.pluginmanager.register(tiers)
     # Background jobs ignore SIGINT, and nohup ignores SIGHUP. Subprocesses would inherit that.
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         signal.signal(signal.SIGHUP, lambda *_: None)
@@ -103,20 +111,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect long and browser tests unless requested, and order the others."""
-    mark_expression = config.option.markexpr
-    excluded_marks = [name for name in ("long", "browser") if name not in mark_expression]
-    if ALL and "long" in excluded_marks:
-        excluded_marks.remove("long")
-    deselected = {item for item in items if any(map(item.get_closest_marker, excluded_marks))}
-    config.hook.pytest_deselected(items=list(deselected))
-    items[:] = [item for item in items if item not in deselected]
+    """Order the selected tests."""
     if os.environ.get("GROUPQUEUE_TEST_SHUFFLED"):
         items[:] = shuffle(items, config.getoption("randomly_seed"))
         return
     with_long_tests = {item.path for item in items if item.get_closest_marker("long")}
     items.sort(
-        key=lambda item: (item.path not in with_long_tests, not item.nodeid.startswith(SLOW))
+        key=lambda item: (item.path not in with_long_tests, not item.nodeid.startswith(RUN_FIRST))
     )
 
 

@@ -14,6 +14,11 @@ concurrency:
 
 jobs:
   checks:
+    name: ${{ matrix.step }}
+    strategy:
+      fail-fast: false
+      matrix:
+        step: [lint, docs, corners, browser, quick, slow]
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
@@ -27,17 +32,5 @@ jobs:
           # The compatibility tests run earlier releases from the history.
           fetch-depth: 0
           persist-credentials: false
-      - name: Let Git read the checkout, which belongs to another user
-        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Install the servers and programs that the tests run
-        env:
-          DEBIAN_FRONTEND: noninteractive
-        run: |
-          apt-get update
-          apt-get install --yes --no-install-recommends \
-            mariadb-server postgresql procps redis-server systemd
-      - name: Install micromamba, which provides MySQL and the newest Python and Redis
-        uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-      - run: .ci/run
+      - uses: ./.github/actions/setup
+      - run: .ci/run ${{ matrix.step }}

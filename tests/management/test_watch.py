@@ -15,6 +15,8 @@ from groupqueue.management.commands import group_queues
 from support.servers import Server, free_port, guardian, start_server
 from tests.management.conftest import QueueHelper, run_cli
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 

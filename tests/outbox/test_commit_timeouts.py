@@ -26,7 +26,7 @@ from tests.outbox.test_sender import payloads, relay
 from tests.transport.driver.test_node_health import count_waits, frozen
 from tests.transport.shards import ONE_HOUR
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 GROUPS = "abcdefgh"
 

@@ -25,6 +25,8 @@ from tests.outbox.test_inbox import database  # noqa: F401 - a fixture
 from tests.outbox.test_query_deadlines import SERVERS
 from tests.worker.databases import SQLite, as_default
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 20
 HOLD_SNAPSHOT = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 'secret'"
 

@@ -45,7 +45,7 @@ requires_pgbouncer = pytest.mark.skipif(not find_program("pgbouncer"), reason="N
 PGBOUNCER = pytest.param(
     PgBouncer, marks=[requires_postgresql, requires_pgbouncer, pytest.mark.long]
 )
-pytestmark = pytest.mark.usefixtures("database", "django_db_setup")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "django_db_setup")]
 on_servers = pytest.mark.parametrize("database", SERVERS, indirect=True)
 on_postgresql = pytest.mark.parametrize("database", SERVERS[:1], indirect=True)
 on_sqlite = pytest.mark.parametrize("database", [SQLite], indirect=True)

@@ -25,7 +25,7 @@ from tests.outbox.conftest import Configure
 from tests.outbox.test_sender import payloads
 from tests.transport.driver.test_node_health import rejecting_writes
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture(autouse=True)

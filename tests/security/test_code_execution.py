@@ -22,6 +22,8 @@ from tests.table_rows import row
 from tests.transport import lua_files
 from tests.worker.harness import WorkerHarness
 
+pytestmark = pytest.mark.slow
+
 Nodes = list[ast.AST]
 
 PACKAGE = Path(groupqueue.__file__).parent

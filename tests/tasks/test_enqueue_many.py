@@ -24,7 +24,7 @@ from groupqueue.transport.deadlines import current_deadline
 from groupqueue.transport.redis import RedisTransport
 from tests.tasks.test_settings_block import _block, configure  # noqa: F401 - a fixture
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 SOURCE = """
 @task(**options)

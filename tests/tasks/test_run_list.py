@@ -28,7 +28,11 @@ from tests.management.conftest import run_cli
 from tests.tasks.conftest import Define
 from tests.tasks.test_finding_runs import column, configure
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("default_client")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.usefixtures("default_client"),
+]
 
 SEND = "tests.jobs.send"
 

@@ -8,6 +8,8 @@ import pytest
 
 from tests.markdown import ROOT
 
+pytestmark = pytest.mark.slow
+
 CONFIG = """
 [mypy]
 warn_unused_ignores = true

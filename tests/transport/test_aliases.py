@@ -15,6 +15,8 @@ from groupqueue.core.messages import Lease
 from groupqueue.exceptions import InvalidArgument
 from tests.transport.shards import Shard
 
+pytestmark = pytest.mark.slow
+
 
 async def test_free_threads_argument_accepts_its_old_name(proxied_shard: Shard):
     shard = proxied_shard

@@ -24,6 +24,8 @@ from groupqueue.transport.embedded import daemon
 from support.servers import available_kinds, server_program, wait_until
 from tests.table_rows import row
 
+pytestmark = pytest.mark.slow
+
 USER = """
 import sys
 from pathlib import Path

@@ -16,6 +16,8 @@ from support.proxy import Proxy
 from tests.transport.envelopes import scheduled, send, stat
 from tests.transport.shards import ONE_HOUR, Shard
 
+pytestmark = pytest.mark.slow
+
 TRIES = len(RETRY_DELAYS_SECONDS) + 1
 
 

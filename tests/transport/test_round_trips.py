@@ -10,6 +10,8 @@ from tests.transport.operations import OPERATIONS
 from tests.transport.shards import ONE_HOUR, Shard
 from tests.transport.table_cases import collect_failures
 
+pytestmark = pytest.mark.slow
+
 
 async def test_every_operation_sends_exactly_one_command(proxied_shard: Shard, proxy: Proxy):
     with collect_failures() as row:

@@ -15,7 +15,7 @@ from groupqueue.transport.redis import RedisTransport
 from support.servers import Server, wait_until
 from tests.transport.shards import ONE_HOUR
 
-pytestmark = pytest.mark.usefixtures("long_waits")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("long_waits")]
 
 
 @pytest.fixture

@@ -202,6 +202,7 @@ def test_async_timeout_does_not_cancel_middleware(shared: Scenario, group: str) 
 
 
 @KINDS
+@pytest.mark.quick
 def test_once_call_is_not_repeated_if_a_commit_hook_fails(
     shared: Scenario, group: str, suffix: str
 ) -> None:

@@ -19,6 +19,7 @@ def live_harness(shared_harness: WorkerHarness) -> WorkerHarness:
 
 
 @pytest.mark.failure_mode(row=12)
+@pytest.mark.quick
 def test_messages_of_a_group_are_handled_one_at_a_time_across_workers(
     harness: WorkerHarness,
 ) -> None:

@@ -679,6 +679,7 @@ def test_on_error_can_limit_the_number_of_timeouts(
 
 @requires_tasks
 @KINDS
+@pytest.mark.quick
 def test_task_is_retried_after_a_timeout(
     shared: Scenario, group: str, suffix: str, step: str
 ) -> None:

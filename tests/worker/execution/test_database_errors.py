@@ -26,7 +26,10 @@ from tests.outbox.test_inbox import SERVERS, database  # noqa: F401 - a fixture
 from tests.table_rows import row
 from tests.worker.databases import Database, SQLite
 
-pytestmark = pytest.mark.usefixtures("default_client", "database", "django_db_setup")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("default_client", "database", "django_db_setup"),
+]
 
 INVALID = [
     *(f"SELECT n, notes.{column} FROM notes" for column in ("title", "rank", "count")),

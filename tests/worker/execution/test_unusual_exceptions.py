@@ -21,6 +21,8 @@ from groupqueue.worker import log_escaping
 from tests.integrations.conftest import MemoryTransport, sentry, sentry_options  # noqa: F401
 from tests.worker.execution.test_transient_errors import configure
 
+pytestmark = pytest.mark.slow
+
 
 def fail(*_: object) -> NoReturn:
     raise RuntimeError("a broken exception class")

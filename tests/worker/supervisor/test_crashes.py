@@ -85,6 +85,7 @@ def test_supervisor_releases_leases_of_crashed_process_immediately(
 
 @pytest.mark.parametrize("kills", [2, pytest.param(8, marks=pytest.mark.long)])
 @pytest.mark.failure_mode(row=1)
+@pytest.mark.quick
 def test_crashes_do_not_lose_or_reorder_messages(harness: WorkerHarness, kills: int) -> None:
     harness.configure(VISIBILITY_TIMEOUT=60, MAX_CRASHES=1000)
     groups, count = ("g1", "g2", "g3", "g4", "g5"), 20 * kills

@@ -1,0 +1,60 @@
+"""Tests for the division of the suite into tiers, and for the CI jobs that run them."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.markdown import ROOT
+from tests.worker.fork_server import run_python
+
+EXAMPLES = """
+import pytest
+from tests.worker.databases import requires_postgresql
+
+@pytest.fixture
+def harness(): pass
+@pytest.fixture
+def worker(harness): pass
+
+def test_plain(): pass
+@pytest.mark.quick
+def test_exempt(worker): pass
+def test_fixture(worker): pass
+@pytest.mark.long
+def test_long(): pass
+@pytest.mark.quick
+@requires_postgresql
+def test_server(): pass
+"""
+QUICK = ["plain", "exempt"]
+SLOW = ["fixture", "long", "server"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [([], QUICK), (["-m", "slow"], SLOW), (["test_examples.py"], QUICK + SLOW)],
+    ids=["default", "marker", "path"],
+)
+def test_selection(tmp_path: Path, arguments: list[str], expected: list[str]) -> None:
+    (tmp_path / "test_examples.py").write_text(EXAMPLES)
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    environment.pop("GROUPQUEUE_TEST_ALL", None)
+    command = ["-m", "pytest", "-p", "tests.tiers", "--collect-only", "-q", *arguments]
+
+    result = run_python(*command, cwd=tmp_path, env=environment)
+
+    assert re.findall(r"::test_(\w+)", result.stdout) == expected, result.stdout + result.stderr
+
+
+@pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="this isn't a complete checkout")
+def test_workflow_has_a_job_for_each_step() -> None:
+    workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
+    steps = re.findall(r"(?m)^step_(\w+)\(\)", (ROOT / ".ci/run").read_text())
+
+    assert workflow["jobs"]["checks"]["strategy"]["matrix"]["step"] == steps
