@@ -95,6 +95,8 @@ class Handler(TopicPublisher, Generic[R_co]):
         """Returns the variant that handles a message. See `set_resolver`."""
         self.check_arguments: Callable[[Any], str] | None = None
         """For tasks, validates the arguments and returns an error message or an empty string."""
+        self.has_equal_arguments: Callable[[Any, Any], bool] | None = None
+        """For a task that coalesces, compares the arguments in two payloads."""
         self.enqueue_again: Callable[[str, StoredMessage, str, str], str] | None = None
         """For tasks, enqueues a new call, given a queue, an earlier message and a dedup key."""
         self.get_result: Callable[[Delivery], TaskSuccess | None] | None = None

@@ -38,6 +38,20 @@ def get_coalescing_group(
     return generate_group(COALESCE_PREFIX, f"{task.module_path}:{digest}")
 
 
+def has_equal_arguments(task: Task[..., Any], first: Any, second: Any) -> bool:
+    """Return whether two payloads would call this process's version of a task with equal arguments.
+
+    Sharing a generated group doesn't prove that. Its name leaves out the arguments that had their
+    default values when the call was enqueued, and an operator may have edited the call since.
+    """
+    if repr(first) == repr(second):  # The common case. Not ==, for which True equals 1.
+        return True
+    try:
+        return _describe_call(task, first) == _describe_call(task, second)
+    except Exception:  # A malformed call reports its error when it runs.
+        return False
+
+
 def get_window_ms(options: Mapping[str, Any]) -> int:
     """Return the length of a task's window, or 0."""
     return round(float(to_seconds(options.get("window", 0))) * 1000)
@@ -118,6 +132,10 @@ def _sign(path: str, text: str) -> str:
     except ImproperlyConfigured:  # A project without SECRET_KEY has no admin either.
         signature = sign(secret="")
     return signature.hexdigest()[:32]
+
+
+def _describe_call(task: Task[..., Any], payload: Any) -> object:
+    return _to_canonical_json(_name_arguments(task, payload["args"], payload["kwargs"]))
 
 
 def _name_arguments(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> object:

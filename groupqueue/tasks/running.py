@@ -37,7 +37,7 @@ from groupqueue.tasks import checks, options  # noqa: F401 - registers a system 
 from groupqueue.tasks.attempt_status import Attempt, recover_result, store_result
 from groupqueue.tasks.backport_interop import has_custom_receivers
 from groupqueue.tasks.call_errors import check_has_run, check_stored_arguments, translate_error
-from groupqueue.tasks.coalescing import get_window_ms
+from groupqueue.tasks.coalescing import get_window_ms, has_equal_arguments
 from groupqueue.tasks.compat import (
     Task,
     task_backends,
@@ -113,6 +113,7 @@ def _build_variant(base: Handler[Any], task: Task[..., Any], payload: Any) -> Ha
     # Coalescing discards calls, so both the enqueuing code and this worker's code must ask for it.
     if "coalesce" in payload and task_options.get("coalesce"):
         variant.coalesce = True
+        variant.has_equal_arguments = partial(has_equal_arguments, task)
         variant.window_ms = get_window_ms(task_options)
     return variant
 

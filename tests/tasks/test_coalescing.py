@@ -129,6 +129,40 @@ def test_spelling_of_the_arguments_does_not_matter(define: Define) -> None:
     assert len(set().union(*groups)) == len(groups)
 
 
+@pytest.mark.parametrize(
+    ("old_args", "new_args", "expected"),
+    [
+        (["csv"], ["xlsx"], ["csv", "xlsx"]),
+        (["csv"], [], ["csv", "xlsx"]),
+        ([], ["xlsx"], ["xlsx"]),
+    ],
+)
+def test_changed_default_merges_only_calls_that_run_with_equal_arguments(
+    define: Define, old_args: list[str], new_args: list[str], expected: list[str]
+) -> None:
+    source = "@task(coalesce=True)\ndef export(report, kind=DEFAULT): calls.append(kind)"
+    old = define(source, DEFAULT="csv").export.enqueue(7, *old_args)
+    jobs = define(source, DEFAULT="xlsx")
+    new = jobs.export.enqueue(7, *new_args)
+
+    run_until_empty()
+
+    assert get_message_group(old.task) == get_message_group(new.task)
+    assert jobs.calls == expected
+
+
+def test_edited_call_is_not_replaced_by_one_with_its_old_arguments(define: Define) -> None:
+    jobs = define_jobs(define, max_attempts=1, on_exhausted="halt")
+    group = get_message_group(jobs.job.enqueue(0).task)
+    assert run_failures() == ["halt"]
+    jobs.job.enqueue(0)
+
+    assert run_cli("edit", group, "--set", "args.0=2", "--yes").code == 0
+    run_until_empty(raise_errors=False)
+
+    assert jobs.calls == [0, 2, 0]
+
+
 def test_group_name_is_stable_and_derived_again(define: Define) -> None:
     job = define_jobs(define).job
     result = job.enqueue(1)

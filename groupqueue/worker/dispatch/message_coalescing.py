@@ -97,7 +97,7 @@ def _build_first_request(owned: OwnedLease, handler: Handler[Any]) -> Survivor:
     retention_ms = conf.get_result_ms(head.topic, head.payload)
     if retention_ms is None:  # Not a task.
         return survivor
-    # The tasks in a generated group are equal, so an older task may replace a newer task. Not so
+    # A generated group only merges equal tasks, so an older task may replace a newer task. Not so
     # with `once`: the older task may have been restored after it ran, and would then be skipped.
     any_order = is_generated(head.group) and not handler.once
     # "result" is for a task that keeps results: the removed tasks then report the survivor's.
@@ -206,12 +206,14 @@ def _count_matching(owned: OwnedLease, handler: Handler[Any], messages: Sequence
     """Count how many messages at the start of `messages` can be coalesced with the head.
 
     Each must be valid, and have the same topic, task and `partition_headers` values as the head.
+    In a generated group, it must also have equal arguments.
     """
     config = owned.source.queue
     head = owned.deliveries[0]
     partition = partition_key(config.middleware, head.headers)
     # For tasks, `signal_sender` is the topic's handler, which finds each task's own handler.
     resolve = handler.signal_sender.resolve
+    has_equal_arguments = handler.has_equal_arguments if is_generated(head.group) else None
     for count, message in enumerate(messages):
         try:
             content = config.codec.decode(message.payload)
@@ -224,6 +226,8 @@ def _count_matching(owned: OwnedLease, handler: Handler[Any], messages: Sequence
         delivery = Delivery(owned.lease, content, config.name)
         # Compare the names first, because resolving another task would import it.
         if resolve and (delivery.name != head.name or resolve(delivery) is not handler):
+            return count
+        if has_equal_arguments and not has_equal_arguments(head.payload, content.payload):
             return count
         validation_error = validate_payload(handler, delivery)
         if validation_error:
