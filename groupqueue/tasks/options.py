@@ -72,6 +72,12 @@ def get_own_options(task: Task[..., Any]) -> dict[str, Any]:
     return options
 
 
+def get_declared_options(task: Task[..., Any]) -> Mapping[str, Any]:
+    """Return the options that were passed to a task's decorator."""
+    # While a task is being declared, its function has no stored options yet.
+    return getattr(task.func, _DECLARED, {}).get(task.module_path) or get_own_options(task)
+
+
 def record_declaration(task: Task[..., Any]) -> None:
     """Store a task's options on its function when the task is first declared.
 
@@ -97,8 +103,7 @@ def get_options(task: Task[..., Any], alias: str) -> dict[str, Any]:
     """Return the options that apply to a task on a backend."""
     path = task.module_path
     own = get_own_options(task)
-    # While a task is being declared, its function has no stored options yet.
-    declared = getattr(task.func, _DECLARED, {}).get(path, own)
+    declared = get_declared_options(task)
     derived = _get_derived_group(task)
     if derived is None:
         changes = _find_changes(task, own, declared)

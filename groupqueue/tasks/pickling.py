@@ -1,0 +1,55 @@
+"""Let a task, and so its results, be pickled even if its options contain lambdas."""
+
+from __future__ import annotations
+
+import pkgutil
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+from groupqueue.tasks.compat import InvalidTask, Task
+from groupqueue.tasks.copying import copy_task
+from groupqueue.tasks.name_rules import RULE_OPTIONS, DerivedGroup
+from groupqueue.tasks.options import apply_settings, get_declared_options, get_own_options
+
+
+@dataclass(frozen=True, slots=True)
+class _DeclaredOption:
+    """Unpickles as the value that an option has in the task's decorator."""
+
+    task: Task[..., Any]
+    name: str
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        function = self.task.func
+        return pkgutil.resolve_name, (f"{function.__module__}:{function.__qualname__}.{self.name}",)
+
+
+def replace_functions(task: Task[..., Any]) -> Task[..., Any]:
+    """Return a copy of a task to pickle in its place."""
+    declared = get_declared_options(task)
+    configured = apply_settings(task.module_path, task.backend, declared)
+    changes: dict[str, Any] = {}
+    for name, value in get_own_options(task).items():
+        may_contain_lambda = callable(value) or isinstance(value, Mapping)  # As in `on_error`.
+        is_unchanged = value is declared.get(name) or value is configured.get(name)
+        if may_contain_lambda and is_unchanged:
+            changes[name] = _DeclaredOption(task, name)
+        elif name in RULE_OPTIONS and _is_anonymous(value):
+            changes[name] = missing_rule
+    derived = getattr(task, "_derived_group", None)
+    if derived and derived.rule is configured.get("group"):
+        changes["_derived_group"] = DerivedGroup(derived.name)  # This selects the current rule.
+    return copy_task(task, **changes)
+
+
+def missing_rule(*_args: Any, **_kwargs: Any) -> NoReturn:
+    """Stand in for a lambda that was passed to `using()`. Pickles refer to this by its path."""
+    raise InvalidTask(
+        "this task was pickled without the lambda or local function that was passed to using():"
+        " pass it again, or use a module-level function"
+    )
+
+
+def _is_anonymous(value: object) -> bool:
+    return "<" in getattr(value, "__qualname__", "")  # "<lambda>" or "view.<locals>.get_key"
