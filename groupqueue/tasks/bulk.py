@@ -10,12 +10,15 @@ from groupqueue import conf
 from groupqueue.common.sync_calls import call_sync
 from groupqueue.tasks import production_values
 from groupqueue.tasks.backends import DummyBackend, GroupQueueBackend, ImmediateBackend
-from groupqueue.tasks.compat import Task, TaskResult
+from groupqueue.tasks.compat import BaseTaskBackend, Task, TaskResult
 from groupqueue.tasks.serialization import normalize_arguments
 
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
+
+# Read on import, because a test may replace these methods on their classes.
+_BACKEND_METHODS = (GroupQueueBackend.enqueue, GroupQueueBackend.aenqueue, BaseTaskBackend.aenqueue)
 
 
 def enqueue_many(
@@ -43,10 +46,8 @@ def enqueue_many(
         PartlyPublished: Without the outbox, if sending fails after some tasks were stored.
         GroupQueueError: Any other error that `enqueue()` raises.
     """
-    if not hasattr(task, "get_backend"):  # Django and the backport have different Task classes.
-        raise TypeError(f"task must be a function decorated with @task, got {type(task).__name__}")
-    backend = task.get_backend()
-    if isinstance(backend, GroupQueueBackend) and not _has_custom_enqueue(task, backend):
+    backend = _get_backend(task)
+    if isinstance(backend, GroupQueueBackend) and not _is_replaced("enqueue", task, backend):
         calls = _prepare_each(arguments, backend._get_preparer(task))
         if calls:
             backend._publish(calls)
@@ -60,14 +61,28 @@ async def aenqueue_many(
     task: Task[P, R], arguments: Iterable[tuple[Any, ...] | Mapping[str, Any]]
 ) -> list[TaskResult[P, R]]:
     """Async version of `enqueue_many`. It iterates in a thread, so a queryset is allowed."""
-    return await call_sync(lambda: enqueue_many(task, arguments))
+    if not _is_replaced("aenqueue", task, _get_backend(task)):
+        return await call_sync(lambda: enqueue_many(task, arguments))
+    validated = await call_sync(lambda: _prepare_each(arguments, partial(_validate, task)))
+    return [await task.aenqueue(*args, **kwargs) for args, kwargs in validated]
 
 
-def _has_custom_enqueue(task: Task[..., Any], backend: GroupQueueBackend) -> bool:
-    """Return whether a subclass or a mock expects to see each call."""
-    task_enqueue = getattr(task.enqueue, "__func__", None)  # A mock isn't a bound method.
-    backend_enqueue = type(backend).enqueue
-    return task_enqueue is not Task.enqueue or backend_enqueue is not GroupQueueBackend.enqueue
+def _get_backend(task: Task[..., Any]) -> BaseTaskBackend:
+    if not hasattr(task, "get_backend"):  # Django and the backport have different Task classes.
+        raise TypeError(f"task must be a function decorated with @task, got {type(task).__name__}")
+    return task.get_backend()
+
+
+def _is_replaced(method: str, task: Task[..., Any], backend: BaseTaskBackend) -> bool:
+    """Return whether a subclass or a mock expects to see each call of a method."""
+    # A mock is only a bound method if it was set on a class, with `autospec`.
+    task_function = getattr(getattr(task, method), "__func__", None)
+    backend_function = getattr(getattr(backend, method), "__func__", None)
+    return (
+        task_function is not getattr(Task, method)
+        or hasattr(task_function, "mock")
+        or backend_function not in _BACKEND_METHODS
+    )
 
 
 def _validate(

@@ -11,7 +11,7 @@ from django.db import transaction
 from django.utils import timezone
 
 from groupqueue.exceptions import InvalidMessage
-from groupqueue.tasks import GroupTask, compat, enqueue_many
+from groupqueue.tasks import GroupTask, aenqueue_many, compat, enqueue_many
 from groupqueue.testing import capture_published
 from tests.tasks.test_test_helpers import use_immediate
 
@@ -67,6 +67,31 @@ def test_aenqueue_can_be_patched(jobs):
         async_to_sync(jobs.charge.aenqueue)(1)
 
     aenqueue.assert_awaited_once_with(1)
+
+
+@pytest.mark.parametrize("autospec", [None, True])
+@pytest.mark.parametrize("target", ["task", "task class", "backend", "backend class"])
+@pytest.mark.parametrize(
+    ("method", "is_async"), [("enqueue", False), ("enqueue", True), ("aenqueue", True)]
+)
+def test_enqueue_many_calls_a_mock_instead_of_enqueuing(
+    jobs, published_messages, *, method, is_async, target, autospec
+):
+    backend = jobs.charge.get_backend()
+    targets = {
+        "task": jobs.charge,
+        "task class": compat.Task,
+        "backend": backend,
+        "backend class": type(backend),
+    }
+    enqueue = async_to_sync(aenqueue_many) if is_async else enqueue_many
+
+    with mock.patch.object(targets[target], method, autospec=autospec) as patched:
+        results = enqueue(jobs.charge, [(1,), (2,)])
+
+    assert patched.call_count == 2
+    assert results == [patched.return_value] * 2
+    published_messages.assert_nothing_published()
 
 
 def test_monkeypatch_leaves_nothing_behind(jobs):
