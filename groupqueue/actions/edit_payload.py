@@ -46,14 +46,22 @@ class EditableMessage:
 
     @property
     def is_task(self) -> bool:
-        """Whether the message is a task, in which case only `args` and `kwargs` are editable."""
+        """Whether the message is a task, in which case only its arguments are editable."""
         return self.handler.check_arguments is not None
 
     @property
     def value(self) -> Any:
         """The editable part of the payload."""
         payload = self.content.payload
-        return {name: payload.get(name) for name in TASK_FIELDS} if self.is_task else payload
+        if not self.is_task:
+            return payload
+        return {name: payload.get(name) for name in TASK_FIELDS} | self.types_field
+
+    @property
+    def types_field(self) -> dict[str, Any]:
+        """The editable `types` field, if the message is a task with arguments such as UUIDs."""
+        payload = self.content.payload
+        return {"types": payload["types"]} if self.is_task and "types" in payload else {}
 
     @property
     def text(self) -> str:
@@ -132,6 +140,8 @@ def revise(queue: Queue, message: EditableMessage, change: str | Sequence[str]) 
             value = changes.parse_json(change)
         except ValueError as error:
             raise InvalidArgument(_("The payload is not valid JSON: %s") % error) from None
+        if isinstance(value, dict):  # Omitting the types must not turn arguments into strings.
+            value = message.types_field | value
     body = _encode(message, value, config)
     _validate_for_handler(message, body, config)
     return Revision(body, list(changes.compare(message.value, value)))
@@ -228,7 +238,7 @@ def _encode(message: EditableMessage, value: Any, config: conf.QueueConfig) -> b
     """Return the message's body with `value` in place of the editable part of its payload."""
     payload = value
     if message.is_task:
-        if not _has_only_task_fields(value):
+        if not _has_only_task_fields(message, value):
             raise InvalidArgument(
                 _(
                     'Only the arguments of a task can be edited. Use the format {"args": […],'
@@ -245,11 +255,11 @@ def _encode(message: EditableMessage, value: Any, config: conf.QueueConfig) -> b
     return body
 
 
-def _has_only_task_fields(value: object) -> bool:
+def _has_only_task_fields(message: EditableMessage, value: object) -> bool:
     if not isinstance(value, dict):
         return False
     types = {name: type(item) for name, item in value.items()}
-    return types == TASK_FIELDS
+    return types == TASK_FIELDS | dict.fromkeys(message.types_field, dict)
 
 
 def _validate_for_handler(message: EditableMessage, body: bytes, config: conf.QueueConfig) -> None:

@@ -1,1 +1,1 @@
-"""Redact, search, export and compare payloads, for the admin and the `group_queues` command."""
+"""Redact, search, export and compare payloads, and read the typed arguments of tasks."""

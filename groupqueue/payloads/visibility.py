@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Protocol
 
 from groupqueue import conf
+from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.json_output import json_or_repr
 
 log = logging.getLogger("groupqueue")
@@ -42,7 +43,11 @@ def get_visible_data(
         }
     try:
         # The function may modify its argument.
-        return {"payload": json_or_repr(show(message.topic, copy.deepcopy(message.payload)))}
+        payload = show(message.topic, copy.deepcopy(message.payload))
+        is_task = message.topic in TASK_TOPICS and isinstance(payload, dict)
+        if is_task and payload != message.payload:
+            payload.pop("types", None)  # It repeats the keys of dicts that may have been redacted.
+        return {"payload": json_or_repr(payload)}
     except Exception:
         if message.topic not in (failed_topics or ()):
             log.exception("SHOW_PAYLOADS raised an exception; hiding the payload")

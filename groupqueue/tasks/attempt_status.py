@@ -28,6 +28,7 @@ from groupqueue.core.task_results import MAX_ENTRIES, TaskEvent, TaskRecord, Tas
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable, StaleLease
 from groupqueue.queues import get_queue
 from groupqueue.tasks.backport_interop import has_custom_receivers, is_logged
+from groupqueue.payloads.argument_types import Arguments
 from groupqueue.tasks.compat import (
     Task,
     TaskContext,
@@ -105,11 +106,19 @@ class Attempt:
 
     def get_arguments(self) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and keyword arguments for the task function."""
+        payload = self._delivery.payload
         result = self._result
         if result is None:  # `start` always builds it for a task that takes a context.
-            return self._delivery.payload["args"], self._delivery.payload["kwargs"]
-        context = [TaskContext(task_result=result)] if result.task.takes_context else []
-        return [*context, *result.args], result.kwargs
+            args = payload["args"]
+            kwargs = payload["kwargs"]
+        else:  # A receiver of `task_started` may have changed these.
+            args = result.args
+            kwargs = result.kwargs
+        if "types" in payload:
+            args, kwargs = Arguments(args, kwargs, payload["types"]).restore()
+        if result is not None and result.task.takes_context:
+            args = [TaskContext(task_result=result), *args]
+        return args, kwargs
 
     def keep(self, return_value: Any) -> None:
         """Give the return value to the worker, which stores it with the message's settlement."""

@@ -11,7 +11,7 @@ from groupqueue.common.sync_calls import call_sync
 from groupqueue.tasks import production_values
 from groupqueue.tasks.backends import DummyBackend, GroupQueueBackend, ImmediateBackend
 from groupqueue.tasks.compat import BaseTaskBackend, Task, TaskResult
-from groupqueue.tasks.serialization import normalize_arguments
+from groupqueue.tasks.arguments import encode_arguments
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -42,7 +42,7 @@ def enqueue_many(
         The results, in the same order as `arguments`.
 
     Raises:
-        TypeError: If an item is neither a tuple nor a dict, or an argument is not JSON.
+        TypeError: If an item is neither a tuple nor a dict, or an argument cannot be stored.
         PartlyPublished: Without the outbox, if sending fails after some tasks were stored.
         GroupQueueError: Any other error that `enqueue()` raises.
     """
@@ -90,11 +90,12 @@ def _validate(
 ) -> tuple[list[Any], dict[str, Any]]:
     """Check a call as far as its backend allows, and return a copy of its arguments."""
     backend = task.get_backend()
-    if isinstance(backend, GroupQueueBackend | ImmediateBackend | DummyBackend):
-        resolved = backend._resolve(task, args, kwargs)
-        if isinstance(backend, ImmediateBackend) and conf.task_options(task.backend).strict:
-            production_values.check_arguments(resolved, args, kwargs)
-    return normalize_arguments(task, args, kwargs)
+    if not isinstance(backend, GroupQueueBackend | ImmediateBackend | DummyBackend):
+        return encode_arguments(task, args, kwargs).restore()
+    resolved, arguments = backend._resolve(task, args, kwargs)
+    if isinstance(backend, ImmediateBackend) and conf.task_options(task.backend).strict:
+        production_values.check_arguments(resolved, arguments)
+    return arguments.restore()
 
 
 def _prepare_each(

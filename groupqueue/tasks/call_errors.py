@@ -17,6 +17,7 @@ from groupqueue.exceptions import (
     TaskCancelled,
     UnknownTask,
 )
+from groupqueue.payloads.argument_types import Arguments
 from groupqueue.tasks.compat import Task
 from groupqueue.tasks.loading import load_task
 from groupqueue.tasks.progress import current_delivery
@@ -55,7 +56,8 @@ def check_stored_arguments(payload: Any) -> str:
     try:
         task = load_task(payload["task"])
         context = [None] if task.takes_context else []
-        _check_signature(task, [*context, *payload["args"]], payload["kwargs"])
+        args, kwargs = Arguments.from_payload(payload).restore()
+        _check_signature(task, [*context, *args], kwargs)
     except Exception as error:  # Importing the task can raise anything.
         return f"{type(error).__name__}: {get_message(error)}"
     return ""

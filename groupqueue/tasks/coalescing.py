@@ -17,6 +17,7 @@ from groupqueue.core import validators
 from groupqueue.core.display_names import TASK_TOPICS, get_name, to_label
 from groupqueue.core.generated_groups import COALESCE_PREFIX, generate_group
 from groupqueue.exceptions import ConfigurationError
+from groupqueue.payloads.argument_types import Arguments, find_types, to_strings
 from groupqueue.tasks.compat import InvalidTask, Task, normalize_json
 from groupqueue.tasks.concurrency import CONCURRENCY_OPTIONS
 from groupqueue.worker.dispatch.batching_windows import declare_task_window
@@ -135,7 +136,9 @@ def _sign(path: str, text: str) -> str:
 
 
 def _describe_call(task: Task[..., Any], payload: Any) -> object:
-    return _to_canonical_json(_name_arguments(task, payload["args"], payload["kwargs"]))
+    args, kwargs = Arguments.from_payload(payload).restore()
+    arguments = _name_arguments(task, args, kwargs)
+    return _to_canonical_json(arguments), find_types(arguments)
 
 
 def _name_arguments(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> object:
@@ -157,13 +160,19 @@ def _is_default(value: Any, parameter: Parameter) -> bool:
     if parameter.default is Parameter.empty:
         return False
     try:
-        return _to_canonical_json(value) == _to_canonical_json(parameter.default)
-    except (TypeError, ValueError):  # The default isn't JSON, so no argument equals it.
+        has_equal_json = _to_canonical_json(value) == _to_canonical_json(parameter.default)
+    except (TypeError, ValueError):  # The default can't be stored, so no argument equals it.
         return False
+    return has_equal_json and find_types(value) == find_types(parameter.default)
 
 
 def _to_canonical_json(value: Any) -> str:
-    return json.dumps(_canonicalize(normalize_json(value)), sort_keys=True)
+    """Return a value's JSON without its types, so a UUID and its string have the same group."""
+    try:
+        value = normalize_json(value)
+    except TypeError:
+        value = normalize_json(to_strings(value))
+    return json.dumps(_canonicalize(value), sort_keys=True)
 
 
 def _canonicalize(value: Any) -> Any:

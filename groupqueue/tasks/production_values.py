@@ -14,13 +14,9 @@ from typing import Any
 from groupqueue import conf
 from groupqueue.core.message_validation import validate_group
 from groupqueue.tasks.compat import Task, normalize_json
-from groupqueue.tasks.serialization import (
-    TOPIC,
-    add_task_name,
-    describe_argument,
-    normalize_arguments,
-    serialize_task,
-)
+from groupqueue.payloads.argument_types import Arguments
+from groupqueue.tasks.arguments import describe_argument
+from groupqueue.tasks.serialization import TOPIC, add_task_name, serialize_task
 from groupqueue.tasks.stored_results import encode_value
 
 log = logging.getLogger("groupqueue")
@@ -28,32 +24,29 @@ log = logging.getLogger("groupqueue")
 _CONVERTED = "is converted: dict keys become strings, and other values become plain JSON types"
 
 
-def check_arguments(
-    task: Task[..., Any], args: Sequence[Any], kwargs: dict[str, Any]
-) -> tuple[list[Any], dict[str, Any]]:
+def check_arguments(task: Task[..., Any], arguments: Arguments) -> Arguments:
     """Return the arguments to call a task with. With STRICT, they are those that a worker gets."""
     is_strict = conf.task_options(task.backend).strict
-    args, kwargs = normalize_arguments(task, args, kwargs)
     try:
         group = getattr(task, "group", None)
         if isinstance(group, str):
             validate_group(str(group))
-        stored = _round_trip(task, serialize_task(task, args, kwargs))
+        stored = _round_trip(task, serialize_task(task, arguments))
     except Exception as error:  # A custom codec can raise anything.
         if is_strict:
             add_task_name(error, task)
             raise
         _warn(task, f"enqueuing {task.module_path} raises {type(error).__name__}: {error}")
-        return args, kwargs
+        return arguments
     if is_strict:
-        return stored["args"], stored["kwargs"]
-    for index, value in enumerate(args):
+        return Arguments.from_payload(stored)
+    for index, value in enumerate(arguments.args):
         if not _is_same(value, stored["args"][index]):
             _warn(task, f"{describe_argument(task, index)} {_CONVERTED}")
-    for name, value in kwargs.items():
+    for name, value in arguments.kwargs.items():
         if not _is_same(value, stored["kwargs"][name]):
             _warn(task, f"{describe_argument(task, name)} {_CONVERTED}")
-    return args, kwargs
+    return arguments
 
 
 def check_return_value(task: Task[..., Any], value: Any) -> Any:

@@ -12,6 +12,7 @@ from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.messages import Envelope, Outgoing
 from groupqueue.publishing.encoding import prepare
 from groupqueue.publishing.transactions import dispatch_with_callback
+from groupqueue.payloads.argument_types import Arguments
 from groupqueue.tasks.compat import Task, task_enqueued
 from groupqueue.tasks.copying import copy_task
 from groupqueue.tasks.loading import load_task
@@ -59,8 +60,7 @@ def _build_message(
     task: Task[..., Any], original: StoredMessage, group: str, dedup_key: str
 ) -> Outgoing:
     """Build the new call's message with the task's current options. `group` is the original's."""
-    args = original.payload["args"]
-    kwargs = original.payload["kwargs"]
+    arguments = Arguments.from_payload(original.payload)
     options = get_options(task, task.backend) | {"dedup_key": FixedName(dedup_key)}
 
     # The original group can't always be derived again: it may have come from using(), or have
@@ -70,13 +70,14 @@ def _build_message(
     keeps_limited_group = group.startswith(CONCURRENCY_PREFIX) and "group" not in options
     new_group: str | None = group
     if not (keeps_named_group or keeps_limited_group):
+        args, kwargs = arguments.restore()
         task, new_group = resolve_group(task, args, kwargs, options)
 
     # Only in a generated coalescing group do all calls have equal arguments. In any other group,
     # these old arguments must not supersede a waiting call that has newer ones.
     if new_group and not new_group.startswith(COALESCE_PREFIX):
         options.pop("coalesce", None)
-    message = build_message(task, args, kwargs, new_group, options)
+    message = build_message(task, arguments, new_group, options)
     return replace(message, headers=original.headers)
 
 

@@ -38,6 +38,7 @@ from groupqueue.tasks.attempt_status import Attempt, recover_result, store_resul
 from groupqueue.tasks.backport_interop import has_custom_receivers
 from groupqueue.tasks.call_errors import check_has_run, check_stored_arguments, translate_error
 from groupqueue.tasks.coalescing import get_window_ms, has_equal_arguments
+from groupqueue.conf import get_backend_alias
 from groupqueue.tasks.compat import (
     Task,
     task_backends,
@@ -90,7 +91,7 @@ def _resolve(base: Handler[Any], delivery: Delivery) -> Handler[Any]:
     payload = delivery.payload
     try:
         path = payload["task"]
-        alias = payload["using"]["backend"]
+        alias = get_backend_alias(payload)
         task = load_task(path)
         may_coalesce = "coalesce" in payload
         key = (base.topic, path, alias, may_coalesce)
@@ -104,7 +105,7 @@ def _resolve(base: Handler[Any], delivery: Delivery) -> Handler[Any]:
 
 
 def _build_variant(base: Handler[Any], task: Task[..., Any], payload: Any) -> Handler[Any]:
-    alias = payload["using"]["backend"]
+    alias = get_backend_alias(payload)
     run_task = _arun if base.is_async else _run
     function = partial(run_task, task, _get_backend_class(alias))
     name = get_name(base.topic, payload)
@@ -144,7 +145,7 @@ def _build_failing_variant(base: Handler[Any], payload: Any, error: Exception) -
 
     name = get_name(base.topic, payload)
     try:
-        alias = payload["using"]["backend"]
+        alias = get_backend_alias(payload)
         task_options = options.apply_settings(name, alias, declared={})
         return options.build_variant(base, name, fail, alias, task_options)
     except Exception:  # The payload or the settings are invalid.
@@ -283,7 +284,7 @@ def _record_failure(
     if module not in sys.modules:
         return  # Importing the task has failed, or is what crashed the earlier workers.
     with contextlib.suppress(UnknownTask):
-        sender = _get_backend_class(delivery.payload["using"]["backend"])
+        sender = _get_backend_class(get_backend_alias(delivery.payload))
         attempt.send_failed(load_task(path), sender, error)
 
 

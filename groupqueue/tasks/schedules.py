@@ -17,6 +17,7 @@ from groupqueue.exceptions import ConfigurationError
 from groupqueue.handlers.discovery import is_startup_import
 from groupqueue.periodic import task_tick_published
 from groupqueue.tasks.coalescing import get_coalescing_group
+from groupqueue.payloads.argument_types import Arguments
 from groupqueue.tasks.compat import InvalidTask, Task, task_backends, task_enqueued
 from groupqueue.tasks.concurrency import get_limited_group
 from groupqueue.tasks.copying import copy_task
@@ -96,7 +97,7 @@ def _build_task_schedule(
         task = copy_task(task, group=to_plain_string(schedule.group))
     # Ticks don't use the dedup key, so don't apply its rule, which may need arguments.
     options = options | {"dedup_key": None}
-    message = build_message(task, args=[], kwargs={}, group=schedule.group, options=options)
+    message = build_message(task, Arguments([], {}), schedule.group, options)
     result_ms = get_record_ms(message)
     return replace(schedule, priority=message.priority, message=message, result_ms=result_ms)
 

@@ -24,6 +24,7 @@ from groupqueue.exceptions import (
     Reject,
     TaskCancelled,
 )
+from groupqueue.payloads.argument_types import Arguments
 from groupqueue.tasks.compat import Task, TaskError, TaskResult, TaskResultStatus, normalize_json
 
 log = logging.getLogger("groupqueue.worker")
@@ -35,6 +36,26 @@ MAX_TRACEBACK_LENGTH = 10_000
 _MESSAGE_REMOVED = (
     "the task's message expired, was dead-lettered or was deleted before the task finished"
 )
+
+
+def new_result(
+    task: Task[..., Any], arguments: Arguments, result_id: str, alias: str
+) -> TaskResult[..., Any]:
+    """Return the result of a call that has yet to be sent."""
+    return TaskResult(
+        task=task,
+        id=result_id,
+        status=TaskResultStatus.READY,
+        enqueued_at=None,
+        started_at=None,
+        finished_at=None,
+        last_attempted_at=None,
+        args=arguments.args,
+        kwargs=arguments.kwargs,
+        backend=alias,
+        errors=[],
+        worker_ids=[],
+    )
 
 
 def build_result(

@@ -16,6 +16,7 @@ from groupqueue.conf import get_config
 from groupqueue.core.display_names import TASK_TOPICS, get_name
 from groupqueue.core.message_options import encode_due_time
 from groupqueue.core.messages import DedupBy, Envelope, Outgoing, from_epoch_ms
+from groupqueue.payloads.argument_types import Arguments, find_types, to_strings
 from groupqueue.publishing.sending import captures
 from groupqueue.testing import simulated_commits
 
@@ -336,11 +337,23 @@ def _field_matches(message: PublishedMessage, name: str, value: Any) -> bool:
 def _arguments_match(
     message: PublishedMessage, task: Task[..., Any], expected: dict[str, Any]
 ) -> bool:
-    actual = _bind(task, message.payload["args"], message.payload["kwargs"])
+    actual = _bind(task, *Arguments.from_payload(message.payload).restore())
     return actual.keys() == expected.keys() and all(
-        value == actual[name] or _matches_encoded(message, actual[name], value)
-        for name, value in expected.items()
+        _argument_matches(message, actual[name], value) for name, value in expected.items()
     )
+
+
+def _argument_matches(message: PublishedMessage, actual: Any, value: Any) -> bool:
+    if value == actual:
+        return True
+    if "types" not in message.payload:
+        return _matches_encoded(message, actual, value)
+    # Compare the stored forms, in which a tuple equals a list, but a UUID differs from its string.
+    try:
+        stored = _round_trip(message, [to_strings(actual), find_types(actual)])
+        return _matches_encoded(message, stored, [to_strings(value), find_types(value)])
+    except Exception:  # A default value may be impossible to encode.
+        return False
 
 
 def _bind(
@@ -361,11 +374,15 @@ def _bind(
 
 
 def _matches_encoded(message: PublishedMessage, actual: Any, value: Any) -> bool:
-    codec = get_config(message.queue).codec
     try:
-        return bool(actual == codec.decode(codec.encode(message.topic, value, None)).payload)
+        return bool(actual == _round_trip(message, value))
     except Exception:  # The value cannot be encoded, e.g. mock.ANY.
         return False
+
+
+def _round_trip(message: PublishedMessage, value: Any) -> Any:
+    codec = get_config(message.queue).codec
+    return codec.decode(codec.encode(message.topic, value, None)).payload
 
 
 def _normalize_option(name: str, value: Any) -> Any:

@@ -23,6 +23,9 @@ OBSERVATION_SECONDS = 20.0
 """How long the other workers have to report a task before it counts as deleted."""
 _INCOMPLETE = "*"
 """Reported by a worker that may have more tasks in a module that it couldn't import."""
+_TYPES_SUFFIX = "t"
+"""Follows each reported digest. To a release that can't run calls with typed arguments, the task
+then seems to have other parameters here, so that release leaves such calls to this worker."""
 
 
 class _OwnTask(NamedTuple):
@@ -71,7 +74,7 @@ def count() -> int:
 
 def encode_own() -> str:
     """Return this process's list of tasks, for a heartbeat."""
-    digests = _get_own_digests()
+    digests = {digest + _TYPES_SUFFIX for digest in _get_own_digests()}
     if get_unimported_modules():
         digests.add(_INCOMPLETE)
     return " ".join(sorted(digests))
@@ -79,7 +82,7 @@ def encode_own() -> str:
 
 def record_others(queue: str, lists: Sequence[str]) -> None:
     """Record the lists of the queue's other workers, from the reply to a heartbeat."""
-    reported = frozenset(" ".join(lists).split())
+    reported = frozenset(digest.removesuffix(_TYPES_SUFFIX) for digest in " ".join(lists).split())
     digests = reported - _get_own_digests()
     if get_unimported_modules():
         # The reply leaves out the lists that equal this process's, which are incomplete too.

@@ -239,3 +239,12 @@ def test_moving_a_schedule_as_documented_runs_it_once(
 
     assert (old.calls, new.calls) == ([], [1])
     assert not default_client.keys(f"{queue.prefix}:q:*")
+
+
+def test_same_task_in_a_release_without_typed_arguments_is_not_waited_for(define: Define) -> None:
+    result = define("@task\ndef job(): ...").job.enqueue(wrong=1)
+    known_tasks.record_others("default", [known_tasks.encode_own().removesuffix("t")])
+
+    run_until_empty(raise_errors=False, advance_parked=False)
+
+    assert get_queue().explain(result.id).group.failures == 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from typing import Any
 
 import pytest
 
@@ -31,3 +32,13 @@ def test_examples_run(define: Define) -> None:
 
     assert run_until_empty().processed == 2
     assert shop.ship.get_result(result.id).status == "SUCCESSFUL"
+
+
+@pytest.mark.usefixtures("default_client")
+def test_example_of_argument_types_runs(define: Define, finished: list[Any]) -> None:
+    [example] = [block for block in blocks(PAGE.read_text(), "python") if "Decimal" in block.text]
+    define(example.text)
+
+    run_until_empty()
+
+    assert finished[0].return_value == "14.90 is due on 01 May"

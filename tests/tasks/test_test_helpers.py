@@ -53,6 +53,8 @@ VALUES = {
     "set": {1},
 }
 JOBS = """
+from django.tasks import task
+
 @task
 def receive(value): calls.append(value)
 

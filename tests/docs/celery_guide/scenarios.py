@@ -69,9 +69,8 @@ def test_task_runs_on_its_queue():
     assert (result.status, result.task.queue_name) == ("SUCCESSFUL", "mail")
 
 
-def test_datetime_argument_is_rejected():
-    with pytest.raises(TypeError):
-        tasks.send_receipt.enqueue(datetime.now(UTC))
+def test_datetime_argument_is_accepted():
+    assert finish(tasks.send_receipt.enqueue(datetime.now(UTC))).status == "SUCCESSFUL"
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,82 @@
+"""Validate the arguments of a task's call, and convert them to their stored form."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from groupqueue.common.signatures import get_cached_signature
+from groupqueue.payloads.argument_types import Arguments, find_call_types, to_strings
+from groupqueue.tasks.compat import Task, normalize_json
+
+_JSON_SCALARS = {str, int, float, bool, type(None)}
+_TYPED_PATH = "_groupqueue_typed_path"
+"""The attribute of a task's function that `allow_types` sets. It holds the task's path, because
+`functools.wraps` copies it to other functions."""
+
+_HINT = (
+    "pass the primary key of a model instance, a list instead of a set or queryset, str() of a lazy"
+    " string or of a dict's key, or bytes as base64"
+)
+_DECORATOR_HINT = (
+    "To pass a UUID, Decimal, datetime, date, time or timedelta, declare the task with"
+    " groupqueue.tasks.task and one of groupqueue's backends"
+)
+
+
+def allow_types(task: Task[..., Any]) -> None:
+    """Let a task take UUIDs, dates and so on, even if another package rebuilds the task object."""
+    setattr(task.func, _TYPED_PATH, task.module_path)
+
+
+def encode_arguments(
+    task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Arguments:
+    """Convert the arguments to JSON types. An error names the argument that can't be converted."""
+    argument_types = map(type, (*args, *kwargs.values()))
+    if _JSON_SCALARS.issuperset(argument_types):  # The common case needs no conversion.
+        return Arguments(list(args), dict(kwargs))
+    try:
+        return Arguments(
+            [normalize_json(value) for value in args],
+            {name: normalize_json(value) for name, value in kwargs.items()},
+        )
+    except (TypeError, ValueError):
+        pass  # Only calls that Django rejects are searched for other types.
+    return Arguments(
+        [_encode(task, index, value) for index, value in enumerate(args)],
+        {name: _encode(task, name, value) for name, value in kwargs.items()},
+        find_call_types(args, kwargs),
+    )
+
+
+def describe_argument(task: Task[..., Any], key: int | str) -> str:
+    """Name an argument in an error message, given its index or keyword."""
+    label = key
+    if isinstance(key, int):
+        names = _get_positional_names(task)
+        # A value for `*args` has no name, so give its position, counting from 1.
+        label = names[key] if key < len(names) else key + 1
+    return f"argument {label!r} of the task {task.module_path}"
+
+
+def _encode(task: Task[..., Any], key: int | str, value: Any) -> Any:
+    allows_types = getattr(task.func, _TYPED_PATH, None) == task.module_path
+    try:
+        return normalize_json(to_strings(value) if allows_types else value)
+    except (TypeError, ValueError) as error:
+        # Not type(error), since a subclass such as UnicodeDecodeError takes other arguments.
+        error_class = TypeError if isinstance(error, TypeError) else ValueError
+        hint = _HINT if allows_types else f"{_HINT}. {_DECORATOR_HINT}"
+        text = f"{describe_argument(task, key)} is not JSON ({error}): {hint}"
+        raise error_class(text) from error
+
+
+def _get_positional_names(task: Task[..., Any]) -> list[str]:
+    """Return the names of the parameters that `enqueue()` can fill by position."""
+    names = [
+        parameter.name
+        for parameter in get_cached_signature(task.func).parameters.values()
+        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
+    ]
+    return names[1:] if task.takes_context else names

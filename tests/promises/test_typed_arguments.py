@@ -1,0 +1,72 @@
+"""Test a call with typed arguments against a worker of the last release that lacks them."""
+
+import contextlib
+import subprocess
+import sys
+
+import pytest
+
+from groupqueue import get_queue
+from support.servers import guardian, wait_until
+from tests.docs.project import Project
+from tests.markdown import ROOT, Block
+from tests.promises.test_mixed_releases import WORKER, old_code  # noqa: F401
+
+TASKS = """# shop/tasks.py
+from groupqueue.tasks import task
+
+@task(group="g", max_attempts=1)
+def record(*args, **kwargs):
+    with open("calls", "a") as file:
+        print(*map(repr, args), file=file)
+"""
+ENQUEUE = """
+from decimal import Decimal
+from shop.tasks import record
+
+for value in ("first", Decimal("9.90"), "last"):
+    record.enqueue(value)
+"""
+
+
+@contextlib.contextmanager
+def run_worker(project, code, *options):
+    environment = project.environment | {"PYTHONPATH": str(code)}
+    command = [sys.executable, "-m", *WORKER, *options]
+    with subprocess.Popen(command, cwd=project.directory, env=environment) as process:
+        guardian.watch(process.pid)
+        try:
+            yield
+        finally:
+            process.terminate()
+    guardian.unwatch(process.pid)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("default_client")
+@pytest.mark.parametrize("old_commit", ["24ed4299"])
+def test_old_worker_leaves_a_typed_call_to_a_new_one(old_code, tmp_path, default_server):  # noqa: F811
+    project = Project(tmp_path)
+    project.create_from_manual()
+    project.environment["REDIS_URL"] = default_server.url
+    project.write(Block("python", TASKS))
+    project.run("django-admin migrate")
+    queue = get_queue()
+    calls = tmp_path / "calls"
+
+    # This new worker reports its tasks, but can't claim these calls.
+    with run_worker(project, ROOT, "--min-priority=4"):
+        wait_until(lambda: queue.snapshot().workers, "the new worker")
+        with run_worker(project, old_code):
+            wait_until(lambda: len(queue.snapshot().workers) == 2, "the old worker")
+            project.shell(ENQUEUE)
+            wait_until(lambda: queue.explain("g").group.last_error, "the old worker's attempt")
+
+    group = queue.explain("g").group
+    assert "UnknownTask" in group.last_error
+    assert (group.depth, group.failures) == (2, 0)
+    assert calls.read_text().split() == ["'first'"]
+
+    with run_worker(project, ROOT):
+        wait_until(lambda: not queue.explain("g").group.depth, "the remaining calls")
+    assert calls.read_text().split() == ["'first'", "Decimal('9.90')", "'last'"]

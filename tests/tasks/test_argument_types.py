@@ -1,0 +1,252 @@
+"""Tests that UUIDs, decimals, dates and times reach a task with their types."""
+
+import json
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from unittest import mock
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pytest
+from django.contrib.auth.models import User
+
+from groupqueue import get_queue, publish
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
+from groupqueue.exceptions import UnknownTask
+from groupqueue.payloads.export import export_dead_letters
+from groupqueue.tasks import enqueue_many, redact_arguments
+from groupqueue.testing import capture_published, run_until_empty
+from tests.admin.conftest import admin_url
+from tests.durable.conftest import relay
+from tests.management.conftest import run_cli
+from tests.table_rows import row
+from tests.tasks.test_concurrency import configure_queue
+from tests.tasks.test_options import configure, run_failures
+from tests.tasks.test_test_helpers import use_immediate
+
+pytestmark = pytest.mark.usefixtures("default_client")
+
+ID = UUID("0b7e3f52-91c4-4d0a-8e65-3a1f27c9d4b8")
+DAY = date(2030, 5, 1)
+PRICE = Decimal("9.90")
+OFFSET = timezone(-timedelta(hours=3, minutes=30))
+VALUES = [
+    ID,
+    *map(Decimal, ["9.90", "-0", "1E+30", "0." + "123456789" * 9]),
+    datetime(2030, 5, 1, 2, 3, 4, 5, tzinfo=OFFSET),
+    datetime(2030, 5, 1, tzinfo=UTC),
+    datetime.fromisoformat("0001-01-01T00:00"),
+    DAY,
+    time(0),
+    time(1, 2, 3, 4, tzinfo=OFFSET),
+    *[timedelta(0), timedelta(microseconds=-1), timedelta.min, timedelta.max],
+    [ID, ID],
+    [ID, str(ID), None, DAY, [], {}],
+    [{"price": PRICE, "name": "9.90"}] * 2,
+    {"*": ID, "0": str(ID), "a.b": [[DAY]]},
+    {"types": {"args": {"0": "uuid"}}, "args": [str(ID)]},
+    str(ID),
+]
+
+
+def define_job(define, **options):
+    """Define `job`, which records its arguments, and fails while `failures` has items."""
+    source = """
+        @task(**options)
+        def job(key, due=None):
+            calls.append((key, due))
+            if failures:
+                raise failures.pop()
+        """
+    return define(source, options=options, failures=[])
+
+
+@pytest.mark.parametrize("immediate", [None, {}, {"STRICT": True}, {"EAGER": True}])
+@pytest.mark.parametrize(
+    "declaration", ["@task(group='g')\ndef job(", "@task(group='g', takes_context=True)\nasync def job(context, "]
+)
+def test_values_arrive_unchanged(define, settings, declaration, immediate):
+    if immediate is not None:
+        use_immediate(settings, **immediate)
+    jobs = define(f"{declaration}a: UUID, **rest): calls.extend([a, rest['b']])", UUID=UUID)
+
+    for value in VALUES:
+        jobs.job.enqueue(value, b=value)
+    enqueue_many(jobs.job, [{"a": value, "b": value} for value in VALUES])
+    run_until_empty()
+
+    assert list(map(repr, jobs.calls)) == [repr(value) for value in VALUES for _ in "ab"] * 2
+
+
+def test_containers_and_time_zones_are_converted(define):
+    jobs = define_job(define)
+    repeated_hour = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+
+    jobs.job.enqueue({7: (ID, b"text"), None: DAY, b"price": PRICE}, repeated_hour)
+    run_until_empty()
+
+    [(key, due)] = jobs.calls
+    assert key == {"7": [ID, "text"], "null": DAY, "price": PRICE}
+    assert due.isoformat() == "2030-10-27T02:30:00+01:00"
+
+
+def test_stored_form_is_stable(define, published_messages):
+    job = define_job(define).job
+    job.enqueue([str(ID)], due="2030-05-01")
+    job.enqueue([ID], due=DAY)
+
+    plain, typed = (message.payload for message in published_messages)
+    assert list(plain) == ["task", "args", "kwargs", "using"]
+    assert plain["using"]["backend"] == "default"
+    assert typed == plain | {
+        "using": plain["using"] | {"backend": "default:typed-arguments"},
+        "types": {"args": {"0": {"*": "uuid"}}, "kwargs": {"due": "date"}},
+        "result_retention": 86400,
+    }
+
+
+def test_results_stay_json(define, settings, finished):
+    job = define("@task\ndef job(key, due): return due").job
+    result = job.enqueue(ID, due=DAY)
+    run_until_empty()
+    stored = job.get_result(result.id)
+    stored.refresh()
+    settings.TASKS = {"default": {"BACKEND": "groupqueue.tasks.DummyBackend"}}
+
+    assert stored.return_value == "2030-05-01"
+    for seen in (result, stored, finished[0], job.enqueue(ID, due=DAY)):
+        assert (seen.args, seen.kwargs) == ([str(ID)], {"due": "2030-05-01"})
+        assert seen.backend == seen.task.backend == "default"
+
+
+def test_other_values_are_rejected_with_the_fix(define):
+    job = define_job(define).job
+    for value, error_class, text in [
+        (User(pk=1), TypeError, "primary key"),
+        ({ID: 1}, TypeError, "dict's key"),
+        ({ID}, TypeError, "list instead of a set"),
+        (Decimal("NaN"), ValueError, "NaN"),
+    ]:
+        with row(text), pytest.raises(error_class, match=f"argument 'due'.*{text}"):
+            job.enqueue(ID, [value])
+
+
+@pytest.mark.parametrize("backend", ["GroupQueueBackend", "ImmediateBackend", "DummyBackend"])
+def test_djangos_decorator_keeps_djangos_rule(define, settings, backend):
+    settings.TASKS = {"default": {"BACKEND": f"groupqueue.tasks.{backend}"}}
+    job = define("from django.tasks import task\n@task\ndef job(key): ...").job
+
+    with pytest.raises(TypeError, match=r"groupqueue\.tasks\.task"):
+        job.enqueue(ID)
+
+
+def test_rules_receive_the_types(define, published_messages):
+    define_job(define, group="{key}:{due:%Y}", dedup_key=lambda key, _: key.hex).job.enqueue(ID, DAY)
+    define_job(define, concurrency=2, concurrency_key="{key.hex}").job.enqueue(ID)
+
+    ordered, limited = published_messages
+    assert (ordered.group, ordered.dedup_key) == (f"{ID}:2030", ID.hex)
+    assert limited.group.endswith(ID.hex)
+
+
+def test_only_calls_with_equal_types_are_coalesced(define):
+    jobs = define("@task(coalesce=True)\ndef job(a, b=DAY): calls.append((a, b))", DAY=DAY)
+    enqueue_many(jobs.job, [(ID,), {"b": DAY, "a": ID}, (str(ID), DAY), (str(ID),), (ID, str(DAY))])
+
+    assert run_until_empty().processed == 3
+    assert set(jobs.calls) == {(ID, DAY), (str(ID), DAY), (ID, str(DAY))}
+
+
+@pytest.mark.django_db(transaction=True)
+def test_types_survive_a_restore_a_retry_a_redrive_and_running_again(
+    define, settings, default_client
+):
+    configure_queue(settings, OUTBOX=True, DURABLE=True)
+    configure(settings, TASK_OPTIONS={"*": {"max_attempts": 2, "on_exhausted": "dead_letter"}})
+    jobs = define_job(define, once=True, coalesce=True)
+    jobs.failures += [KeyError, KeyError]
+    user = User.objects.create()
+    [result] = enqueue_many(jobs.job, User.objects.values_list("pk", "date_joined"))
+    relay()
+    default_client.flushdb()
+    relay()
+
+    run_until_empty(raise_errors=False, advance_parked=True)
+    [line] = export_dead_letters(get_queue(), DeadLetterFilter(), with_payloads=True)
+    assert run_cli("redrive", "--all", "--yes").code == 0
+    run_until_empty()
+    assert run_cli("run-again", result.id, "--yes").code == 0
+    run_until_empty()
+    exported = json.loads(line)["message"]
+    publish(exported["topic"], exported["payload"], group=None)
+    run_until_empty()
+
+    assert jobs.calls == [(user.pk, user.date_joined)] * 5
+
+
+@pytest.mark.django_db(transaction=True)
+def test_edits_keep_the_types_and_are_validated(define):
+    jobs = define_job(define, group="g", max_attempts=1, on_exhausted="halt")
+    jobs.failures += [KeyError] * 10
+    jobs.job.enqueue([PRICE], due=DAY)
+    assert run_failures() == ["halt"]
+
+    for change in [
+        "--set=kwargs.due=soon",
+        "--set=args.0.0=NaN",
+        "--set=args.0.0:=9.9",
+        "--set=args.0:=1",
+        "--set=types.kwargs.due=datetime.date",
+        '{"args": [["1"], "2030-05-01"], "kwargs": {}}',
+    ]:
+        with row(change):
+            assert run_cli("edit", "g", change, "--yes").code == 2
+    for change, expected in [
+        ("--set=kwargs.due=2031-01-02", ([PRICE], date(2031, 1, 2))),
+        ('{"args": [["9.90", "9.90"]], "kwargs": {"due": null}}', ([PRICE, PRICE], None)),
+        ('{"args": ["9.90"], "kwargs": {}, "types": {}}', ("9.90", None)),
+    ]:
+        with row(change):
+            assert run_cli("edit", "g", change, "--yes").code == 0
+            assert run_failures() == ["halt"]
+            assert jobs.calls.pop() == expected
+
+
+def test_unknown_type_fails_like_an_unknown_task(define):
+    jobs = define_job(define)
+    with capture_published() as published:
+        jobs.job.enqueue(ID)
+    payload = published[0].payload | {"types": {"args": {"0": "pathlib.Path"}}}
+    publish(published[0].topic, payload, group=None)
+
+    with pytest.raises(UnknownTask, match=r"args\.0"):
+        run_until_empty()
+    assert jobs.calls == []
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("hidden", ["key", "due"])
+def test_uuid_is_found_unless_it_is_redacted(define, settings, admin_client, hidden):
+    def show(_topic, payload):
+        return redact_arguments(payload, "tests.jobs.job", hidden)
+
+    configure_queue(settings, SHOW_PAYLOADS=show)
+    result = define_job(define).job.enqueue({"ada@example.com": ID}, DAY)
+
+    search = admin_client.get(admin_url("payloads"), {"text": str(ID)}).content.decode()
+    page = admin_client.get(admin_url("message"), {"id": result.id}).content.decode()
+
+    is_visible = hidden != "key"
+    assert (result.id in search) == is_visible
+    assert (str(ID) in page) == is_visible
+    assert ("ada@example.com" in page) == is_visible
+
+
+def test_assert_enqueued_compares_the_types(define, published_messages):
+    job = define_job(define).job
+    job.enqueue({7: (ID,)}, due=DAY)
+
+    published_messages.assert_enqueued(job, {7: (ID,)}, DAY)
+    published_messages.assert_enqueued(job, {"7": [mock.ANY]}, due=DAY)
+    published_messages.assert_enqueued(job, {7: (str(ID),)}, DAY, count=0)
+    published_messages.assert_enqueued(job, mock.ANY, str(DAY), count=0)
