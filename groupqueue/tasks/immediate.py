@@ -1,20 +1,31 @@
-"""Run the calls of ImmediateBackend.
+"""Run the calls of ImmediateBackend and, with EAGER, keep their results.
 
 Django's backend has no hooks for a call's arguments, its return value or its exception.
 """
 
 from __future__ import annotations
 
+import copy
+import threading
 import traceback
 from dataclasses import dataclass
 from typing import Any
 
+from django.core.signals import setting_changed
+from django.db import connections
+from django.dispatch import receiver
 from django.utils import timezone
 
 from groupqueue import conf
 from groupqueue.payloads.argument_types import Arguments
 from groupqueue.tasks import compat, production_values
 from groupqueue.tasks.compat import TaskContext, TaskError, TaskResult, TaskResultStatus
+
+MAX_RESULTS = 1000
+
+_results: dict[str, TaskResult[..., Any]] = {}
+"""The latest results by id, oldest first. Not on the backend, since each thread has its own."""
+_results_lock = threading.Lock()
 
 
 @dataclass(frozen=True)
@@ -24,12 +35,15 @@ class ImmediateCall:
     backend: compat.ImmediateBackend
     result: TaskResult[..., Any]
     types: dict[str, Any] | None
+    keeps_result: bool
 
     def run(self) -> None:
         """Run the task, update its result and send Django's signals."""
         result = self.result
         sender = type(self.backend)
         self._update(enqueued_at=timezone.now())
+        if self.keeps_result:
+            _keep(result)
         compat.task_enqueued.send(sender, task_result=result)
 
         now = timezone.now()
@@ -64,3 +78,32 @@ class ImmediateCall:
     def _update(self, **fields: Any) -> None:
         for name, value in fields.items():
             object.__setattr__(self.result, name, value)  # The result is frozen.
+
+
+def find_result(result_id: str) -> TaskResult[..., Any] | None:
+    """Return a copy of a call's current result."""
+    return copy.deepcopy(_results.get(result_id) or _find_uncommitted(result_id))
+
+
+def _keep(result: TaskResult[..., Any]) -> None:
+    with _results_lock:
+        _results[result.id] = result
+        if len(_results) > MAX_RESULTS:
+            del _results[next(iter(_results))]
+
+
+def _find_uncommitted(result_id: str) -> TaskResult[..., Any] | None:
+    """Search this thread's commit hooks, which a rollback discards together with their results."""
+    for connection in connections.all(initialized_only=True):
+        for _savepoints, hook, _robust in connection.run_on_commit:
+            call = getattr(hook, "__self__", None)
+            if isinstance(call, ImmediateCall) and call.result.id == result_id:
+                return call.result if call.keeps_result else None
+    return None
+
+
+@receiver(setting_changed)
+def _clear_results(setting: str, **_: object) -> None:
+    if setting == "TASKS":
+        with _results_lock:
+            _results.clear()

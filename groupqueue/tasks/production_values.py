@@ -13,6 +13,7 @@ from typing import Any
 
 from groupqueue import conf
 from groupqueue.core.message_validation import validate_group
+from groupqueue.exceptions import ConfigurationError, UnknownQueue
 from groupqueue.tasks.compat import Task, normalize_json
 from groupqueue.payloads.argument_types import Arguments
 from groupqueue.tasks.arguments import describe_argument
@@ -28,6 +29,7 @@ def check_arguments(task: Task[..., Any], arguments: Arguments) -> Arguments:
     """Return the arguments to call a task with. With STRICT, they are those that a worker gets."""
     is_strict = conf.task_options(task.backend).strict
     try:
+        _validate_queue(task)
         group = getattr(task, "group", None)
         if isinstance(group, str):
             validate_group(str(group))
@@ -71,6 +73,15 @@ def check_return_value(task: Task[..., Any], value: Any) -> Any:
     if not is_same:
         _warn(task, f"the return value of {task.module_path} {warning}")
     return value
+
+
+def _validate_queue(task: Task[..., Any]) -> None:
+    try:
+        conf.get_config(task.queue_name)
+    except UnknownQueue:
+        raise
+    except ConfigurationError:
+        pass  # Test settings may omit GROUPQUEUE.
 
 
 def _round_trip(task: Task[..., Any], value: Any) -> Any:
