@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import ast
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from groupqueue import Retry
 from groupqueue.conf.schema import TASK_KEYS
 from groupqueue.testing import run_until_empty
 from tests.markdown import DOCS, blocks, coded, rows
@@ -42,3 +44,18 @@ def test_example_of_argument_types_runs(define: Define, finished: list[Any]) -> 
     run_until_empty()
 
     assert finished[0].return_value == "14.90 is due on 01 May"
+
+
+@pytest.mark.usefixtures("default_client")
+def test_celery_guide_finds_the_last_attempt_despite_snoozes(define: Define) -> None:
+    guide = (DOCS / "how-to/migrate-from-celery.md").read_text()
+    [example] = [block for block in blocks(guide, "python") if "await_payment" in block.text]
+    bank = mock.Mock()
+    bank.is_open.side_effect = [False, False, True] * 4
+    bank.is_paid.return_value = False
+    result = define(example.text, bank=bank, Retry=Retry).await_payment.enqueue(17)
+
+    run_until_empty(advance_parked=True)
+
+    result.refresh()
+    assert (result.return_value, bank.is_paid.call_count, result.attempts) == ("unpaid", 4, 12)
