@@ -26,9 +26,9 @@ from groupqueue.core.settlements import TaskSuccess
 from groupqueue.core.task_errors import shorten_errors
 from groupqueue.core.task_results import MAX_ENTRIES, TaskEvent, TaskRecord, TaskState, Unrecorded
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable, StaleLease
+from groupqueue.payloads.argument_types import Arguments
 from groupqueue.queues import get_queue
 from groupqueue.tasks.backport_interop import has_custom_receivers, is_logged
-from groupqueue.payloads.argument_types import Arguments
 from groupqueue.tasks.compat import (
     Task,
     TaskContext,

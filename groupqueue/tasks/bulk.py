@@ -9,9 +9,9 @@ from typing import Any, ParamSpec, TypeVar
 from groupqueue import conf
 from groupqueue.common.sync_calls import call_sync
 from groupqueue.tasks import production_values
+from groupqueue.tasks.arguments import encode_arguments
 from groupqueue.tasks.backends import DummyBackend, GroupQueueBackend, ImmediateBackend
 from groupqueue.tasks.compat import BaseTaskBackend, Task, TaskResult
-from groupqueue.tasks.arguments import encode_arguments
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import logging
 import warnings
-from collections.abc import Sequence
 from typing import Any
 
 from groupqueue import conf
 from groupqueue.core.message_validation import validate_group
 from groupqueue.exceptions import ConfigurationError, UnknownQueue
-from groupqueue.tasks.compat import Task, normalize_json
 from groupqueue.payloads.argument_types import Arguments
 from groupqueue.tasks.arguments import describe_argument
+from groupqueue.tasks.compat import Task, normalize_json
 from groupqueue.tasks.serialization import TOPIC, add_task_name, serialize_task
 from groupqueue.tasks.stored_results import encode_value
 

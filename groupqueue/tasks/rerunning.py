@@ -10,9 +10,9 @@ from groupqueue import conf, signals
 from groupqueue.core.generated_groups import COALESCE_PREFIX, CONCURRENCY_PREFIX
 from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.messages import Envelope, Outgoing
+from groupqueue.payloads.argument_types import Arguments
 from groupqueue.publishing.encoding import prepare
 from groupqueue.publishing.transactions import dispatch_with_callback
-from groupqueue.payloads.argument_types import Arguments
 from groupqueue.tasks.compat import Task, task_enqueued
 from groupqueue.tasks.copying import copy_task
 from groupqueue.tasks.loading import load_task

@@ -22,6 +22,7 @@ from django.core.signals import setting_changed
 from django.dispatch import receiver
 
 from groupqueue import signals
+from groupqueue.conf import get_backend_alias
 from groupqueue.conf.handler_options import HandlerOptions
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import get_name
@@ -38,7 +39,6 @@ from groupqueue.tasks.attempt_status import Attempt, recover_result, store_resul
 from groupqueue.tasks.backport_interop import has_custom_receivers
 from groupqueue.tasks.call_errors import check_has_run, check_stored_arguments, translate_error
 from groupqueue.tasks.coalescing import get_window_ms, has_equal_arguments
-from groupqueue.conf import get_backend_alias
 from groupqueue.tasks.compat import (
     Task,
     task_backends,

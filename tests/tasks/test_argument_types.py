@@ -63,7 +63,8 @@ def define_job(define, **options):
 
 @pytest.mark.parametrize("immediate", [None, {}, {"STRICT": True}, {"EAGER": True}])
 @pytest.mark.parametrize(
-    "declaration", ["@task(group='g')\ndef job(", "@task(group='g', takes_context=True)\nasync def job(context, "]
+    "declaration",
+    ["@task(group='g')\ndef job(", "@task(group='g', takes_context=True)\nasync def job(context, "],
 )
 def test_values_arrive_unchanged(define, settings, declaration, immediate):
     if immediate is not None:
@@ -141,7 +142,9 @@ def test_djangos_decorator_keeps_djangos_rule(define, settings, backend):
 
 
 def test_rules_receive_the_types(define, published_messages):
-    define_job(define, group="{key}:{due:%Y}", dedup_key=lambda key, _: key.hex).job.enqueue(ID, DAY)
+    define_job(define, group="{key}:{due:%Y}", dedup_key=lambda key, _: key.hex).job.enqueue(
+        ID, DAY
+    )
     define_job(define, concurrency=2, concurrency_key="{key.hex}").job.enqueue(ID)
 
     ordered, limited = published_messages
@@ -173,7 +176,7 @@ def test_types_survive_a_restore_a_retry_a_redrive_and_running_again(
 
     run_until_empty(raise_errors=False, advance_parked=True)
     [line] = export_dead_letters(get_queue(), DeadLetterFilter(), with_payloads=True)
-    assert run_cli("redrive", "--all", "--yes").code == 0
+    assert run_cli("redrive", "--all").code == 0
     run_until_empty()
     assert run_cli("run-again", result.id, "--yes").code == 0
     run_until_empty()

@@ -55,7 +55,8 @@ def test_celery_guide_finds_the_last_attempt_despite_snoozes(define: Define) -> 
     bank.is_paid.return_value = False
     result = define(example.text, bank=bank, Retry=Retry).await_payment.enqueue(17)
 
-    run_until_empty(advance_parked=True)
+    for _ in range(9):  # Each run stops at a snooze.
+        run_until_empty(advance_parked=True)
 
     result.refresh()
     assert (result.return_value, bank.is_paid.call_count, result.attempts) == ("unpaid", 4, 12)

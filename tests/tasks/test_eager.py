@@ -80,6 +80,7 @@ def receiving(signal, function):
 
 def raise_once(shop, error):
     shop.declare(mock.Mock(side_effect=[error, None])).enqueue(1)
+    shop.run()  # This stops at a snooze.
     return shop.run()
 
 
@@ -167,7 +168,9 @@ DIFFERENCES = {
     "`concurrency`": Difference(lambda shop: nest(shop, concurrency=1), [1, 2], [2, 1]),
     "`priority`": Difference(prioritize, [2, 1], [1, 2]),
     "`run_after`, `expires_in`": Difference(delay, [], [1]),
-    "`coalesce`, `window`": Difference(lambda shop: repeat(shop, coalesce=True, window=5), [1], [1, 1]),
+    "`coalesce`, `window`": Difference(
+        lambda shop: repeat(shop, coalesce=True, window=5), [1], [1, 1]
+    ),
     "`dedup_key`": Difference(lambda shop: repeat(shop, dedup_key="k"), [1], [1, 1]),
     "`once`": Difference(is_atomic, [True], [False]),
     "`cron`, `every`": Difference(count_schedules, 1, 0),

@@ -219,9 +219,10 @@ def _count_matching(owned: OwnedLease, handler: Handler[Any], messages: Sequence
             content = config.codec.decode(message.payload)
         except Exception:  # The error is reported when the message becomes the head.
             return count
-        if content.topic != head.topic:
-            return count
-        if partition and partition_key(config.middleware, content.headers) != partition:
+        is_other_partition = (
+            partition and partition_key(config.middleware, content.headers) != partition
+        )
+        if content.topic != head.topic or is_other_partition:
             return count
         delivery = Delivery(owned.lease, content, config.name)
         # Compare the names first, because resolving another task would import it.
