@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import pkgutil
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from groupqueue.tasks.compat import InvalidTask, Task
 from groupqueue.tasks.copying import copy_task
 from groupqueue.tasks.name_rules import RULE_OPTIONS, DerivedGroup
-from groupqueue.tasks.options import apply_settings, get_declared_options, get_own_options
+from groupqueue.tasks.options import apply_settings, get_declared_options
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,12 +29,13 @@ def replace_functions(task: Task[..., Any]) -> Task[..., Any]:
     declared = get_declared_options(task)
     configured = apply_settings(task.module_path, task.backend, declared)
     changes: dict[str, Any] = {}
-    for name, value in get_own_options(task).items():
-        may_contain_lambda = callable(value) or isinstance(value, Mapping)  # As in `on_error`.
-        is_unchanged = value is declared.get(name) or value is configured.get(name)
-        if may_contain_lambda and is_unchanged:
+    for name in RULE_OPTIONS:
+        rule = getattr(task, name)
+        if not callable(rule):
+            continue
+        if rule is declared.get(name) or rule is configured.get(name):
             changes[name] = _DeclaredOption(task, name)
-        elif name in RULE_OPTIONS and _is_anonymous(value):
+        elif _is_anonymous(rule):
             changes[name] = missing_rule
     derived = getattr(task, "_derived_group", None)
     if derived and derived.rule is configured.get("group"):

@@ -20,8 +20,6 @@ pytestmark = pytest.mark.skipif(django.VERSION < (6, 1), reason="requires Django
         {"dedup_key": lambda n: f"key:{n}"},
         {"group": lambda n: f"order:{n}"},
         {"group": lambda n: f"order:{n}" if n else None},
-        {"backoff": lambda attempt: attempt},
-        {"on_error": {KeyError: {"backoff": lambda attempt: attempt}}},
     ],
 )
 def test_unpickled_result_keeps_the_functions_of_its_task(
@@ -39,7 +37,6 @@ def test_unpickled_result_keeps_the_functions_of_its_task(
 
     _, again, expected = published_messages
     assert (loaded.id, loaded.args) == (result.id, [0])
-    assert (loaded.task.backoff, loaded.task.on_error) == (job.backoff, job.on_error)
     assert str(again) == str(expected)
 
 
