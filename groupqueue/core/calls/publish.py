@@ -23,8 +23,12 @@ MAX_MESSAGES_PER_CALL = 1000
 MAX_MESSAGES_WITH_OPTIONS_PER_CALL = 500
 TIER_DIGITS = "01234"
 _TIERS_ARGUMENT = 3  # The index of `tiers` in the arguments of the `publish` script.
+NOT_STORED = 0
+"""The position of a message that no durable send has stored, such as a duplicate."""
 BROKEN = -1
 """The position of a message whose group must be restored first. See `RelayResult.kept`."""
+OUTDATED = -2
+"""The position of a message whose group's predecessors must be sent too."""
 Duplicates = dict[int, str]
 """Maps the index of each duplicate in a call to the id of the original message."""
 
@@ -120,8 +124,7 @@ class RelayResult(NamedTuple):
     kept: Sequence[tuple[int, int]] = ()
     """For a durable queue, each message's position and due time.
 
-    The position is 0 if the row needn't be kept, BROKEN if its group must be restored first, and
-    another negative number if the group's predecessors must be sent too.
+    A row that can't be kept has NOT_STORED, BROKEN or OUTDATED in place of a position.
     """
     known: Collection[int] = ()
     """For a durable queue, the messages that the shard already had."""

@@ -11,6 +11,7 @@ fit in one script call. base.py sends the pages.
 from __future__ import annotations
 
 import time
+from typing import NamedTuple
 
 from groupqueue import conf
 from groupqueue.outbox import pending_rows, queries
@@ -18,7 +19,7 @@ from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.failures import Failures
 from groupqueue.outbox.pending_rows import Listing
 from groupqueue.outbox.queries import RowInfo
-from groupqueue.outbox.senders.base import Sender
+from groupqueue.outbox.senders.base import Sender, create_disposal
 from groupqueue.outbox.senders.unconfirmed_rows import UnconfirmedRows
 from groupqueue.transport.deadlines import SharedWaits, shared_waits
 from groupqueue.transport.redis import RedisTransport
@@ -45,6 +46,12 @@ class Progress:
         """During a pass over the groups, the last group key that was tried. Otherwise None."""
 
 
+class _Listed(NamedTuple):
+    rows: list[RowInfo]
+    is_complete: bool
+    """Whether the query stayed below its limit."""
+
+
 class BacklogSender(Sender):
     """Sends all of a queue's rows, oldest first. A group that fails only delays itself."""
 
@@ -52,7 +59,8 @@ class BacklogSender(Sender):
         self, queue: str, using: str, transport: RedisTransport, progress: Progress | None = None
     ) -> None:
         self._progress = progress or Progress(queue, using)
-        super().__init__(queue, using, transport, self._progress.unconfirmed)
+        disposal = create_disposal(queue, using, transport, self._progress.unconfirmed)
+        super().__init__(queue, using, transport, disposal)
         self._waits = SharedWaits()
         """Lets all calls of this sender wait for missing replicas only once."""
         self._has_started = False
@@ -91,7 +99,9 @@ class BacklogSender(Sender):
 
     def _send_page(self) -> None:
         if not self._worklist.rows:
-            self._worklist.rows = self._list()
+            listed = self._list()
+            has_more_groups = self._progress.cursor is not None
+            self._worklist.fill(listed.rows, is_last=listed.is_complete and not has_more_groups)
         page = self._worklist.take_page()
         first_ids: dict[str, str] = {}  # The id of each group's first message, by group key.
         for row in page:
@@ -113,49 +123,41 @@ class BacklogSender(Sender):
                 self._send(Listing(rows), listed_at=time.monotonic(), limit_sql=attempt.limit)
         self._end_page()
 
-    def _list(self) -> list[RowInfo]:
-        """Return the next rows in sending order, and note whether they are the last ones."""
+    def _list(self) -> _Listed:
+        """Return the next rows in sending order."""
         if self._progress.cursor is None:
             listed = self._query(group_keys=None, limit=MAX_LISTED_ROWS)
-            rows = self._omit_blocked(listed)
-            is_mostly_blocked = len(rows) < len(listed) / 2
-            if self._worklist.is_complete or not is_mostly_blocked:
-                return self._put_in_order(rows, group_keys=None)
+            rows = self._omit_blocked(listed.rows)
+            is_mostly_blocked = len(rows) < len(listed.rows) / 2
+            if listed.is_complete or not is_mostly_blocked:
+                return self._put_in_order(listed._replace(rows=rows), group_keys=None)
             self._progress.cursor = _BEFORE_FIRST_GROUP
         return self._list_groups_after(self._progress.cursor)
 
-    def _list_groups_after(self, cursor: str) -> list[RowInfo]:
+    def _list_groups_after(self, cursor: str) -> _Listed:
         """Return the next rows of the pass over the groups, and advance its cursor."""
         keys = pending_rows.list_group_keys(self._using, self._queue, cursor, MAX_GROUPS_PER_QUERY)
         group_keys = set(keys) - self._worklist.blocked_keys
-        rows = self._query(group_keys, MAX_LISTED_ROWS)
-        if self._worklist.is_complete:  # Otherwise, these groups must be listed again.
+        listed = self._query(group_keys, MAX_LISTED_ROWS)
+        if listed.is_complete:  # Otherwise, these groups must be listed again.
             has_more_groups = len(keys) == MAX_GROUPS_PER_QUERY
             self._progress.cursor = keys[-1] if has_more_groups else None
-        rows = self._put_in_order(rows, group_keys)
-        if self._progress.cursor is not None:  # The pass continues after these rows.
-            self._worklist.is_complete = False
-        return rows
+        return self._put_in_order(listed, group_keys)
 
-    def _put_in_order(self, rows: list[RowInfo], group_keys: set[str] | None) -> list[RowInfo]:
+    def _put_in_order(self, listed: _Listed, group_keys: set[str] | None) -> _Listed:
         """Sort the rows of a query for `group_keys`. Add further rows if they may come first."""
-        if len(rows) <= queries.get_page_size(rows):  # The script sorts the rows of a single call.
-            return rows
-        rows, overdue_groups = self._sort(rows)
-        if overdue_groups and not self._worklist.is_complete:
+        if len(listed.rows) <= queries.get_page_size(listed.rows):
+            return listed  # The script sorts the rows of a single call.
+        rows, overdue_groups = self._sort(listed.rows)
+        if overdue_groups and not listed.is_complete:
             # An overdue scheduled row belongs behind every row that was committed before its due
             # time. Such a row may lie beyond the listing's limit, so sort a much longer listing.
-            listed = self._query(group_keys, MAX_SORTED_ROWS)
-            rows, _ = self._sort(self._omit_blocked(listed))
-            # Even if that listing was complete, look for new rows once it has been sent.
-            self._worklist.is_complete = False
-        return rows
+            longer = self._query(group_keys, MAX_SORTED_ROWS)
+            rows, _ = self._sort(self._omit_blocked(longer.rows))
+        return listed._replace(rows=rows)
 
-    def _query(self, group_keys: set[str] | None, limit: int) -> list[RowInfo]:
-        """Return the oldest unsent rows of some groups or, given None, of the whole queue.
-
-        Set the worklist's `is_complete` to whether there are no further such rows.
-        """
+    def _query(self, group_keys: set[str] | None, limit: int) -> _Listed:
+        """Return the oldest unsent rows of some groups or, given None, of the whole queue."""
         # Rows that await confirmation are listed and then dropped. Starting after their last key
         # could miss a row, because a lower key can be committed later.
         skipped_ids = self._disposal.skipped_ids
@@ -164,8 +166,8 @@ class BacklogSender(Sender):
             listing = pending_rows.list_queue(self._using, self._queue, limit)
         else:
             listing = pending_rows.list_groups(self._using, self._queue, group_keys, limit)
-        self._worklist.is_complete = len(listing.rows) < limit
-        return [row for row in listing.rows if row.message_id not in skipped_ids]
+        rows = [row for row in listing.rows if row.message_id not in skipped_ids]
+        return _Listed(rows, is_complete=len(listing.rows) < limit)
 
     def _omit_blocked(self, rows: list[RowInfo]) -> list[RowInfo]:
         return [row for row in rows if row.group_key not in self._worklist.blocked_keys]

@@ -10,7 +10,7 @@ from groupqueue.core.calls.publish import RelayResult
 from groupqueue.core.messages import Envelope
 from groupqueue.outbox import queries
 from groupqueue.outbox.pending_rows import Listing
-from groupqueue.outbox.queries import Row, RowInfo
+from groupqueue.outbox.queries import Row
 from groupqueue.transport.redis import RedisTransport
 
 CallBuilder = Callable[..., ScriptCall[RelayResult]]
@@ -53,8 +53,8 @@ class Outcome(NamedTuple):
 class Disposal:
     """Deletes sent rows. Subclasses wait for replicas first, or keep the rows.
 
-    For each page, a sender calls `prepare`, then `send` and `dispose` for each shard, and then
-    `end_page`. After the last page, it calls `finish`.
+    For each page, a sender calls `prepare`, then `send` and `dispose` for each shard. After the
+    last page, it calls `finish`.
     """
 
     needs_tails = False
@@ -70,13 +70,9 @@ class Disposal:
         """The messages that are still in the outbox, but needn't be sent again."""
         return ()
 
-    def choose_rows(
-        self,
-        listing: Listing,
-        own: Mapping[str, Envelope],  # noqa: ARG002
-    ) -> list[RowInfo]:
+    def choose_rows(self, listing: Listing, own: Mapping[str, Envelope]) -> Listing:  # noqa: ARG002
         """Given all pending rows of a commit's groups, return those that it must send."""
-        return listing.rows
+        return listing
 
     def prepare(self, listing: Listing, own_ids: Collection[str]) -> set[str]:  # noqa: ARG002
         """Prepare to send a page. Return the keys of the groups that must wait."""
@@ -95,9 +91,6 @@ class Disposal:
     def restore(self, groups: Collection[str]) -> set[str]:
         """Restore `Outcome.broken` groups if that is quick. Return those that are still broken."""
         return set(groups)
-
-    def end_page(self) -> None:
-        """Forget what only applied to the last page."""
 
     def finish(self) -> None:
         """Raise any error that was put off until all rows had been sent."""

@@ -16,7 +16,7 @@ from collections.abc import Collection, Mapping
 
 from django.db import connections
 
-from groupqueue.core.calls.publish import BROKEN, RelayResult
+from groupqueue.core.calls.publish import BROKEN, NOT_STORED, OUTDATED, RelayResult
 from groupqueue.core.generated_groups import CONCURRENCY_PREFIX
 from groupqueue.core.messages import Envelope
 from groupqueue.outbox import commit_times, queries
@@ -36,8 +36,6 @@ MAX_UNORDERED_ROWS = 200
 """The same for the group of a task's `concurrency`, whose rows are listed but not verified."""
 MAX_LEFT_BYTES = 16_384
 """The relay reads and sends a pending row again, so moving a larger one at once is cheaper."""
-NOT_STORED = 0
-"""The position of a message that no durable send has stored, such as a duplicate."""
 
 
 class KeepingDisposal(Disposal):
@@ -53,29 +51,26 @@ class KeepingDisposal(Disposal):
         self._predecessors: dict[str, list[str]] | None = None
         """If the page's rows may stay pending, the ids of the rows before them, by group."""
 
-    def choose_rows(self, listing: Listing, own: Mapping[str, Envelope]) -> list[RowInfo]:
-        """Return only the commit's own rows if they can stay pending, or else all rows.
-
-        In the first case, remember the other rows as predecessors for `send`.
-        """
+    def choose_rows(self, listing: Listing, own: Mapping[str, Envelope]) -> Listing:
+        """Return the commit's rows and their predecessors if they can stay pending, or all rows."""
         relevant = _omit_unordered_rows(listing, own)
         if not self._may_leave(relevant, own):
-            return listing.rows
+            return listing
         own_rows = [row for row in relevant.rows if row.message_id in own]
         if queries.get_page_size(own_rows) < len(own_rows):  # Predecessors apply to one page.
-            return listing.rows
+            return listing
         predecessors = _find_predecessors(relevant.rows, own)
         if predecessors is None:
-            return listing.rows
-        self._predecessors = predecessors
-        return own_rows
+            return listing
+        return listing._replace(rows=own_rows, predecessors=predecessors)
 
     def prepare(self, listing: Listing, own_ids: Collection[str]) -> set[str]:
-        """Note the tails, and return the keys of the groups that have inherited rows.
+        """Note the tails and predecessors. Return the keys of the groups with inherited rows.
 
         An *inherited* row came with a copy of another database. Its group waits for an operator.
         """
         self._tails = listing.tails or {}
+        self._predecessors = listing.predecessors
         # This stores which environment the rows belong to, if that is new. For a copied database,
         # its result has the last inherited primary key of the kept rows and of the pending rows.
         flow = origins.establish(self._rows, listing.origin, own_ids)
@@ -93,10 +88,6 @@ class KeepingDisposal(Disposal):
         call = build(get_tail=self._describe_tail, predecessors=self._predecessors)
         return self._transport.perform(call), ""
 
-    def end_page(self) -> None:
-        """Forget the predecessors. Only the rows of the first page may stay pending."""
-        self._predecessors = None
-
     def dispose(self, reply: Reply) -> Outcome:
         """Keep the rows that the shard has stored, and delete those that it didn't need.
 
@@ -107,8 +98,6 @@ class KeepingDisposal(Disposal):
         unneeded_ids = set()  # Messages such as duplicates, whose rows can be deleted.
         outdated_keys = set()  # Groups that must be listed and sent again.
         missing_tail_ids = set()  # The message ids of the tails that the shard doesn't have.
-        # In place of a position, the shard may reply NOT_STORED, BROKEN if it lacks the group's
-        # tail, or another negative number if the group's predecessors must be sent too.
         for (position, _due_ms), row in zip(reply.result.kept, reply.rows, strict=True):
             if position == NOT_STORED:
                 unneeded_ids.add(row.envelope.id)
@@ -152,7 +141,7 @@ class KeepingDisposal(Disposal):
         # `result.kept` has a (position, due_ms) for each row.
         by_position = sorted(zip(result.kept, reply.rows, strict=True))
         for (position, due_ms), row in by_position:
-            if position <= NOT_STORED:  # A negative position rejects the whole group.
+            if position in (NOT_STORED, BROKEN, OUTDATED):
                 continue
             group_key = queries.get_group_key(row.envelope.group)
             previous = last_positions.get(group_key, 0)

@@ -12,6 +12,7 @@ from groupqueue.outbox.pending_rows import Listing
 from groupqueue.outbox.senders.base import Sender
 from groupqueue.outbox.senders.disposal import CallBuilder
 from groupqueue.outbox.senders.keeping import KeepingDisposal
+from groupqueue.transport.redis import RedisTransport
 
 
 class SentRowKeeper(Sender):
@@ -20,17 +21,18 @@ class SentRowKeeper(Sender):
     It only asks the shards for the messages' positions, so it works even if Redis is full.
     """
 
+    def __init__(self, queue: str, using: str, transport: RedisTransport) -> None:
+        super().__init__(queue, using, transport, _LookupDisposal(queue, using, transport))
+
     def keep(self, group_keys: set[str]) -> None:
         """Keep the pending rows of these groups, as far as their shards have them."""
-        self._disposal = _LookupDisposal(self._queue, self._using, self._transport)
         limit = queries.MAX_BATCH_ROWS
         while self.has_more:
             # A row that its shard doesn't have blocks its group, so it isn't listed again.
             keys = group_keys - self._worklist.blocked_keys
             rows = pending_rows.list_groups(self._using, self._queue, keys, limit).rows
-            page = rows[: queries.get_page_size(rows)]
-            has_listed_all = len(rows) < limit
-            self._worklist.is_complete = has_listed_all and len(page) == len(rows)
+            self._worklist.fill(rows, is_last=len(rows) < limit)
+            page = self._worklist.take_page()
             try:
                 if page:
                     self._send(Listing(page), time.monotonic())

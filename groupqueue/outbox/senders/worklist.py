@@ -18,16 +18,29 @@ class Worklist:
     def __init__(self) -> None:
         self.rows: list[RowInfo] = []
         """In sending order."""
-        self.is_complete = False
-        """Whether no further listing is needed after these rows."""
         self.blocked_keys: set[str] = set()
         """The keys of the groups that currently cannot accept messages."""
         self._relists = Counter[str]()
+        self._needs_listing = True
+
+    @property
+    def has_more(self) -> bool:
+        """Whether the sender must continue, with these rows or with another listing."""
+        return bool(self.rows) or self._needs_listing
 
     @property
     def max_relists(self) -> int:
         """The most times that any group had to be listed again."""
         return max(self._relists.values(), default=0)
+
+    def fill(self, rows: list[RowInfo], *, is_last: bool) -> None:
+        """Start on a listing's rows. Unless it is the last one, another listing must follow."""
+        self.rows = rows
+        self._needs_listing = not is_last
+
+    def request_listing(self) -> None:
+        """Have another listing follow these rows."""
+        self._needs_listing = True
 
     def take_page(self, max_rows: int | None = None) -> list[RowInfo]:
         """Remove and return the first rows, as many as fit in one script call."""
@@ -52,7 +65,7 @@ class Worklist:
         if not group_keys:
             return
         self.rows = [row for row in self.rows if row.group_key not in group_keys]
-        self.is_complete = False
+        self.request_listing()
         for key in group_keys:
             self._relists[key] += 1
             if self._relists[key] > MAX_RELISTS_PER_GROUP:
@@ -61,4 +74,4 @@ class Worklist:
     def restart(self) -> None:
         """Discard a listing that is out of date."""
         self.rows = []
-        self.is_complete = False
+        self.request_listing()
