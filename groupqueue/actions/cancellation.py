@@ -32,7 +32,7 @@ from groupqueue.core.operations import cancellation
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.outbox.backlog import find_unfinished, get_outbox_databases
 from groupqueue.outbox.listing import translate_errors
-from groupqueue.publishing import transactions
+from groupqueue.publishing import sending, transactions
 from groupqueue.queues import Queue
 
 MAX_SEARCH_CALLS = 100
@@ -121,6 +121,8 @@ def cancel_message(
         may_be_merged=request.may_be_merged and not unsent,
     )
 
+    if request.may_be_merged:  # The script can't tell an unsent call from a merged, lost one.
+        queue.run(sending.wait_for_sender(queue.name, [message_id]))
     flow = partial(cancellation.cancel, request=request)
     reply, _cursor = queue.run(queue.shards.run_for_group(request.group, flow))
     status = CancelStatus(reply)

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, cast
 from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from groupqueue import conf
 from groupqueue.core.identifiers import get_timestamp_ms
 from groupqueue.core.messages import Envelope
 from groupqueue.database.connection_recovery import discard_if_broken
@@ -39,7 +40,10 @@ POLL_SECONDS = 0.01
 OFFSET_STEP_MS = 100
 
 _by_message_id: weakref.WeakValueDictionary[str, Commit] = weakref.WeakValueDictionary()
-"""The commits that are in progress in this process. An entry vanishes with its commit hooks."""
+"""The commits that are in progress in this process. An entry vanishes with its `Commit`."""
+_failing_databases: set[str] = set()
+"""The aliases for which `record` has logged a failure since it last succeeded."""
+conf.on_reset(_failing_databases.clear)
 
 
 class Commit:
@@ -111,6 +115,19 @@ def track(
     return commit
 
 
+def track_committed(using: str, envelopes: Iterable[Envelope]) -> Commit | None:
+    """Like `track`, for messages that have just been committed but will be sent later."""
+    message_ids = [envelope.id for envelope in envelopes if is_timed(envelope)]
+    if not message_ids:
+        return None
+    commit = _by_message_id.get(message_ids[0])
+    if commit is None:  # They were published outside a transaction.
+        commit = Commit(using, SharedWaits())
+        commit.time_ms = queries.commit_time_ms()
+        _by_message_id.update(dict.fromkeys(message_ids, commit))
+    return commit
+
+
 def is_timed(envelope: Envelope) -> bool:
     """Return whether a message has an option that depends on its commit time."""
     options = envelope.options
@@ -150,9 +167,13 @@ def record(using: str, message_ids: Collection[str], time_ms: int, waits: Shared
     try:
         with limit_after_commit(waits):
             queries.set_commit_time(using, message_ids, time_ms)
+        _failing_databases.discard(using)
     except Error as error:
         with limit_after_commit(waits):
             discard_if_broken(using, error)
+        if using in _failing_databases:
+            return
+        _failing_databases.add(using)
         fields = {"action": "outbox_commit_time_failed", "database": using}
         log.warning("Could not record the commit time of outbox rows: %s", error, extra=fields)
 

@@ -118,6 +118,26 @@ def translate_errors(using: str) -> Iterator[None]:
         ) from error
 
 
+def find_waiting(queue: str, messages: list[tuple[str, str]]) -> set[tuple[str, str]]:
+    """Return the (group, id) pairs whose rows have yet to be sent."""
+    from groupqueue.outbox import queries, waiting_rows  # noqa: PLC0415 - imports models
+
+    # No id has other characters, and databases reject some of them.
+    ids = [text for _, text in messages if text.isascii() and text.isalnum()]
+    found: set[tuple[str, str]] = set()
+    for using in get_outbox_databases(queue):
+        rows = queries.get_queue_rows(using, queue).filter(message_id__in=ids, refused="")
+        with translate_errors(using):
+            waiting, _ = waiting_rows.exclude_sent(rows, queue)
+            with query_timeout(connections[using]):
+                found.update(waiting.values_list("group_key", "message_id"))
+    return {
+        (group, message_id)
+        for group, message_id in messages
+        if (queries.get_group_key(group), message_id) in found
+    }
+
+
 def search_outbox(queue: str, query: Query) -> OutboxMatches:
     """Return the matching rows. A database error makes the result incomplete."""
     try:

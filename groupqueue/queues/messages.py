@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from groupqueue import conf
 from groupqueue.common.durations import Duration
+from groupqueue.common.sync_calls import call_sync
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.cross_shard_pagination import read_scheduled
@@ -17,6 +18,8 @@ from groupqueue.core.message_history import History
 from groupqueue.core.message_options import encode_due_time
 from groupqueue.core.message_validation import validate_group
 from groupqueue.exceptions import InvalidArgument
+from groupqueue.outbox import listing
+from groupqueue.publishing.sending import wait_for_sender
 from groupqueue.queues.base import BaseQueue, validate_page_size, validate_total
 
 
@@ -165,13 +168,40 @@ class MessagesMixin(BaseQueue):
         Returns:
             The statuses, in the same order.
         """
-        return tuple(self.run(self._read_statuses(messages)))
+        statuses = self.run(self._read_statuses(messages))
+        if self._sends_in_background:
+            statuses = self._check_outbox(messages, statuses)
+        return tuple(statuses)
 
     async def amessage_statuses(
         self, messages: Sequence[tuple[str, str]]
     ) -> tuple[MessageStatus, ...]:
         """Async version of `message_statuses`."""
-        return tuple(await self.arun(self._read_statuses(messages)))
+        statuses = await self.arun(self._read_statuses(messages))
+        if self._sends_in_background:
+            statuses = await call_sync(self._check_outbox, messages, statuses)
+        return tuple(statuses)
+
+    @property
+    def _sends_in_background(self) -> bool:
+        config = conf.get_config(self.name)
+        return config.background_send and bool(config.outbox)
+
+    def _check_outbox(
+        self, messages: Sequence[tuple[str, str]], statuses: list[MessageStatus]
+    ) -> list[MessageStatus]:
+        """Correct the statuses of the messages that only seemed gone because they were unsent."""
+        pairs = [(group, message_id) for group, message_id in messages]  # Lists aren't hashable.
+        by_pair = dict(zip(pairs, statuses, strict=True))
+        gone = [pair for pair, status in by_pair.items() if status.state == "gone"]
+        if not gone:
+            return statuses
+        waiting = listing.find_waiting(self.name, gone)
+        by_pair.update(dict.fromkeys(waiting, MessageStatus(state="waiting")))
+        # The others may have been sent since Redis was read.
+        others = [pair for pair in gone if pair not in waiting]
+        by_pair.update(zip(others, self.run(self._read_statuses(others)), strict=True))
+        return [by_pair[pair] for pair in pairs]
 
     def _peek(self, group: str, start: int, limit: int) -> Flow[MessagePage]:
         limit, decode = validate_page_size(limit), peek_decoder(self._codec)
@@ -182,6 +212,7 @@ class MessagesMixin(BaseQueue):
         return read_scheduled(self.shards, self._codec, start, limit, self._skipped)
 
     def _cancel(self, message_id: str) -> Flow[bool]:
+        yield from wait_for_sender(self.name, [message_id])
         status = yield from self.shards.run_for_message(
             message_id,
             lambda prefix: calls.scheduling.cancel(prefix, message_id),
@@ -197,9 +228,11 @@ class MessagesMixin(BaseQueue):
         self, message_id: str, delay: Duration | None, eta: datetime.datetime | None
     ) -> Flow[bool]:
         due = encode_due_time(delay, eta, aware_only=conf.is_aware())
-        return self.shards.run_for_message(
+        yield from wait_for_sender(self.name, [message_id])
+        flow = self.shards.run_for_message(
             message_id, lambda prefix: calls.scheduling.reschedule(prefix, message_id, due), bool
         )
+        return (yield from flow)
 
     def _read_history(self, group: str, limit: int) -> Flow[Matches]:
         query = Query(validate_group(group), validate_total(limit), sources=["history"])
@@ -207,7 +240,9 @@ class MessagesMixin(BaseQueue):
         return look_up(self.shards, self._codec, limits, query, self._skipped)
 
     def _read_statuses(self, messages: Sequence[tuple[str, str]]) -> Flow[list[MessageStatus]]:
-        return self.shards.run_for_groups(
+        yield from wait_for_sender(self.name, [message_id for _, message_id in messages])
+        flow = self.shards.run_for_groups(
             [group for group, _ in messages],
             lambda prefix, indexes: read_statuses(prefix, [messages[index] for index in indexes]),
         )
+        return (yield from flow)

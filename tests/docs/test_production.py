@@ -59,7 +59,7 @@ def test_pages_print_the_same_settings() -> None:
 
     assert SETTINGS_BLOCK in readme
     assert blocks(section(TUTORIAL, "Create a project"), "python") == readme
-    assert list(names["GROUPQUEUE"]["default"]) == ["CONNECTION", "PRESET"]
+    assert list(names["GROUPQUEUE"]["default"]) == ["CONNECTION", "PRESET", "BACKGROUND_SEND"]
 
 
 def test_only_commands_that_need_redis_fail_in_production_without_its_url(project: Project) -> None:
