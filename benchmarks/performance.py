@@ -42,6 +42,7 @@ PARTS = {
         "*task",
         "Procrastinate",
     ),
+    "computing": ("workloads.end_to_end", "--compute", "--only", "*task"),
     "flat_out": ("workloads.end_to_end", "--flat-out"),
     "bulk": ("workloads.bulk",),
     "coalescing": ("workloads.coalescing",),

@@ -17,6 +17,7 @@ NO_MESSAGE = "No message"
 OUTBOX = f"{OURS}, outbox"
 DURABLE = f"{OURS}, durable"
 TASK = f"{OURS}, production task"
+INLINE_TASK = f"{OURS}, inline task"
 CELERY = "Celery"
 
 # Every queue runs the handler with the same package versions.
@@ -65,6 +66,7 @@ END_TO_END = (
     _contender(OUTBOX, "groupqueue", outbox=True),
     _contender(DURABLE, "groupqueue", durable=True),
     _contender(TASK, "groupqueue", production=True),
+    _contender(INLINE_TASK, "groupqueue", inline=True),
     PROCRASTINATE,
 )
 FLAT_OUT = tuple(peer for peer in END_TO_END if peer.name not in (NO_MESSAGE, OUTBOX, DURABLE))

@@ -40,6 +40,8 @@ class Job(NamedTuple):
     """Whether requests run as fast as they can, instead of at a steady rate."""
     reconnects: bool = False
     """Whether each request opens its own database connection, as with CONN_MAX_AGE = 0."""
+    compute_seconds: float = 0.0
+    """How long each request keeps running Python code after its commit."""
 
     @property
     def backlog(self) -> int:
@@ -93,5 +95,6 @@ def run(
             Path(job().journal),
             is_flat_out=job().is_flat_out,
             reconnects=job().reconnects,
+            compute_seconds=job().compute_seconds,
         )
         threading.Event().wait()  # Shutting down would count as CPU time of the requests.

@@ -15,9 +15,12 @@ QUEUE_OPTIONS = {
     "plain": {},
     "outbox": {"OUTBOX": True},
     "durable": {"OUTBOX": True, "DURABLE": True},
-    "production": None,
+    "production": {},
+    "inline": {"BACKGROUND_SEND": False},
 }
-"""The options of each kind of queue. None stands for the settings of docs/production.md."""
+"""The options of each kind of queue."""
+PRODUCTION_KINDS = ("production", "inline")
+"""The kinds whose options are added to the settings of docs/production.md."""
 
 
 class Project(NamedTuple):
@@ -36,7 +39,7 @@ class Project(NamedTuple):
     @property
     def is_production(self) -> bool:
         """Whether the project has the settings of docs/production.md, and so uses tasks."""
-        return any(QUEUE_OPTIONS[kind] is None for _, kind in self.queues)
+        return any(kind in PRODUCTION_KINDS for _, kind in self.queues)
 
     @property
     def variables(self) -> dict[str, str]:

@@ -24,6 +24,7 @@ from benchmarks.workloads import wal
 from benchmarks.workloads.contenders import (
     DURABLE,
     END_TO_END,
+    INLINE_TASK,
     OUTBOX,
     PROCRASTINATE,
     TASK,
@@ -48,7 +49,13 @@ DATABASE_SETTINGS = {
     "max_wal_size": "10GB",
     "wal_writer_delay": "10s",
 }
-NAMES = {"outbox": OUTBOX, "durable": DURABLE, "task": TASK, "procrastinate": PROCRASTINATE.name}
+NAMES = {
+    "outbox": OUTBOX,
+    "durable": DURABLE,
+    "task": TASK,
+    "inline": INLINE_TASK,
+    "procrastinate": PROCRASTINATE.name,
+}
 UNFINISHED = {
     OURS: "SELECT FROM groupqueue_outbox_outgoingmessage"
     " UNION ALL SELECT FROM groupqueue_outbox_keptmessage",

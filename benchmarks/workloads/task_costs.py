@@ -13,7 +13,7 @@ from benchmarks.workloads.project import Project
 from benchmarks.workloads.servers import add_latency, reset
 from support.databases import PostgreSQL
 
-COUNTED_TASKS = {"request_task": "production"}
+COUNTED_TASKS = {"request_task": "production", "request_task_inline": "inline"}
 """The kind of queue for each entry of the baseline."""
 
 

@@ -196,7 +196,12 @@ def test_database_benchmark_preserves_order(tmp_path: Path) -> None:
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("mode", "others"),
-    [((), {NO_MESSAGE}), (("--reconnect",), {NO_MESSAGE}), (("--flat-out",), set())],
+    [
+        ((), {NO_MESSAGE}),
+        (("--reconnect",), {NO_MESSAGE}),
+        (("--compute",), {NO_MESSAGE}),
+        (("--flat-out",), set()),
+    ],
 )
 def test_end_to_end_benchmark_times_requests_and_handlers(
     tmp_path: Path, mode: tuple[str, ...], others: set[str]

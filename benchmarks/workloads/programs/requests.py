@@ -10,10 +10,13 @@ from django.db import connection, transaction
 from benchmarks.peers import base_program
 from benchmarks.workloads.models import Note
 from benchmarks.workloads.project import get_project
+from benchmarks.workloads.steady_requests import act_as_web_server
 
 GROUPS = dict(base_program.job().options)["groups"]
 
 if get_project().library == "procrastinate":
+    from contextlib import nullcontext as counted_request
+
     from benchmarks.workloads.procrastinate_tasks import write
 
     WORKER = ("procrastinate", "worker")
@@ -23,6 +26,7 @@ if get_project().library == "procrastinate":
 
 else:
     import groupqueue
+    from benchmarks.workloads.counted_requests import counted_request
 
     WORKER = ("run_group_workers", "--processes=1", "--verbosity=0")
 
@@ -42,6 +46,7 @@ def prepare() -> None:
 
 
 def publish_backlog() -> None:
+    act_as_web_server()
     base_program.send_result(**_measure_requests(publishes=True))
 
 
@@ -72,12 +77,13 @@ def _measure_requests(*, publishes: bool) -> dict[str, object]:
 
 
 def _run_request(number: int, *, publishes: bool) -> tuple[float, float]:
-    started_at = time.monotonic()
-    with transaction.atomic():
-        Note.objects.create(number=number)
-        if publishes:
-            publish(number)
-    return started_at, time.monotonic()
+    with counted_request():
+        started_at = time.monotonic()
+        with transaction.atomic():
+            Note.objects.create(number=number)
+            if publishes:
+                publish(number)
+        return started_at, time.monotonic()
 
 
 def _count_flushes() -> int:

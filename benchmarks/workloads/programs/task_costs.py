@@ -11,8 +11,10 @@ from django.db import connection, transaction
 
 from benchmarks.metrics import drain
 from benchmarks.peers import base_program
+from benchmarks.workloads.counted_requests import counted_request
 from benchmarks.workloads.models import Note
 from benchmarks.workloads.production_tasks import deposit, deposit_unordered
+from benchmarks.workloads.steady_requests import act_as_web_server
 from groupqueue.outbox.relay import TableRelay
 from groupqueue.transport.connections import get_transport
 
@@ -26,6 +28,7 @@ FROM pg_stat_user_tables WHERE relname LIKE 'groupqueue_outbox_%message'
 
 def measure() -> None:
     call_command("migrate", run_syncdb=True, verbosity=0)
+    act_as_web_server()
     relay, results = TableRelay("default", "default", "benchmark"), {}
     _run_requests(relay, is_atomic=True, task=deposit)  # A warm-up.
     tasks = {"atomic": deposit, "autocommit": deposit, "ungrouped": deposit_unordered}
@@ -40,12 +43,13 @@ def _run_requests(relay: TableRelay, *, is_atomic: bool, task: Any) -> dict[str,
     """Run the requests, acknowledge their tasks, and let the relay delete the rows."""
     periods, before = [], _count_writes()
     for account in range(REQUESTS):
-        started_at = time.monotonic()
-        with transaction.atomic() if is_atomic else contextlib.nullcontext():
-            Note.objects.create(number=account)
-            if task:
-                task.enqueue(account, 1)
-        periods.append((started_at, time.monotonic()))
+        with counted_request():
+            started_at = time.monotonic()
+            with transaction.atomic() if is_atomic else contextlib.nullcontext():
+                Note.objects.create(number=account)
+                if task:
+                    task.enqueue(account, 1)
+            periods.append((started_at, time.monotonic()))
     if task:
         drain(get_transport("default"), REQUESTS)
         while relay.poll(leader_only=False):
