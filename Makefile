@@ -102,9 +102,10 @@ deploys: $(TEST) ## Run a site through deploys, pauses and kills (SEED=7 DEPLOYS
 full-redis: $(TEST) ## Run ten times the tasks that fill a 25 MB server, and a bad release
 	GROUPQUEUE_TEST_SERVERS=$(SERVER) $(RUN) -m pytest -m long tests/worker/test_full_redis.py
 
-web-servers: $(TEST) ## Test BACKGROUND_SEND under gunicorn, uWSGI and uvicorn
+web-servers: $(VENV)/.with-dev-web ## Test BACKGROUND_SEND under gunicorn, uWSGI and uvicorn
 	sh scripts/pgbouncer $(VENV)
 	sh scripts/mysql $(VENV).mysql
+	test -d $(VENV)/uwsgi-2.0.26 || $(PIP_INSTALL) --target $(VENV)/uwsgi-2.0.26 pyuwsgi==2.0.26
 	$(RUN) -m pytest tests/web_servers
 
 cluster: $(TEST) ## Test slot migration and failover (requires redis-server)
