@@ -61,6 +61,7 @@ SMOKE = (
     "tests/tasks/test_deploys.py",
     "tests/tasks/test_enqueue_many.py",
     "tests/tasks/test_errors.py",
+    "tests/tasks/test_exits.py",
     "tests/tasks/test_options.py",
     "tests/tasks/test_ported_tests.py",
     "tests/tasks/test_schedules.py",

@@ -6,6 +6,7 @@ Django's backend has no hooks for a call's arguments, its return value or its ex
 from __future__ import annotations
 
 import copy
+import os
 import threading
 import traceback
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from groupqueue import conf
 from groupqueue.payloads.argument_types import Arguments
 from groupqueue.tasks import compat, production_values
 from groupqueue.tasks.compat import TaskContext, TaskError, TaskResult, TaskResultStatus
+from groupqueue.worker.execution import exits
 
 MAX_RESULTS = 1000
 
@@ -68,7 +70,13 @@ class ImmediateCall:
         result = self.result
         args, kwargs = Arguments(result.args, result.kwargs, self.types).restore()
         context = [TaskContext(task_result=result)] if result.task.takes_context else []
-        value = result.task.call(*context, *args, **kwargs)
+        pid = os.getpid()
+        try:
+            value = result.task.call(*context, *args, **kwargs)
+        except SystemExit as error:
+            if os.getpid() != pid or not exits.is_return(error):  # A forked child must exit.
+                raise
+            value = None
         return compat.normalize_json(production_values.check_return_value(result.task, value))
 
     def _finish(self, status: TaskResultStatus) -> None:

@@ -11,6 +11,7 @@ task's status depends on whether the worker then decides to retry.
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -49,6 +50,7 @@ from groupqueue.tasks.progress import current_delivery, redis_threads
 from groupqueue.tasks.rerunning import enqueue_again
 from groupqueue.tasks.schedules import find_schedules
 from groupqueue.tasks.serialization import ASYNC_TOPIC, TOPIC
+from groupqueue.worker.execution import exits
 
 # During a deploy, an old worker may receive a task or an argument that only the new code defines.
 # Retry for about an hour.
@@ -167,8 +169,13 @@ def _run(
     def call(_: Delivery) -> bool:
         args, kwargs = attempt.get_arguments()
         token = current_delivery.set(delivery)  # For report_progress() and raise_if_cancelled().
+        pid = os.getpid()
         try:
             value = task.call(*args, **kwargs)
+        except SystemExit as error:
+            if os.getpid() != pid or not exits.is_return(error):  # A forked child must exit.
+                raise
+            value = None
         except Exception as error:
             attempt.has_raised = True
             translate_error(task, args, kwargs, error)
@@ -211,8 +218,13 @@ async def _arun(
     async def call(_: Delivery) -> bool:
         args, kwargs = attempt.get_arguments()
         current_delivery.set(delivery)
+        pid = os.getpid()
         try:
             value = await task.acall(*args, **kwargs)
+        except SystemExit as error:
+            if os.getpid() != pid or not exits.is_return(error):  # A forked child must exit.
+                raise
+            value = None
         except Exception as error:
             attempt.has_raised = True
             translate_error(task, args, kwargs, error)

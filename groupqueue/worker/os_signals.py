@@ -98,5 +98,12 @@ def restore_signal_handlers() -> None:
             signal.signal(signum, callback)
 
 
+def has_replaced_handlers() -> bool:
+    """Return whether this thread's message handler has replaced any of the signal handlers."""
+    return _is_main_thread() and any(
+        signal.getsignal(signum) is not callback for signum, callback in _installed.items()
+    )
+
+
 def _is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()

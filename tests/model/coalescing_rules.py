@@ -5,6 +5,7 @@ from __future__ import annotations
 from hypothesis import strategies as st
 
 from groupqueue.core import calls
+from groupqueue.core.calls.worker import Candidates
 from groupqueue.core.messages import Lease
 from tests.model.base_rules import NO_TIER, choices, step
 from tests.model.state import DAY_MS, Group
@@ -21,7 +22,7 @@ class CoalescingRules(WorkerRules):
         group = model.get_leased_group(lease)
         reply = self._supersede(calls.worker.Survivor(lease, 0, position))
         if not group or not group.lease:
-            assert reply == ("stale", [])
+            assert reply == Candidates("stale", [])
             return
         if extra := group.lease.size - 1:
             self._refund(group, extra)
@@ -40,8 +41,12 @@ class CoalescingRules(WorkerRules):
             survivor = lease.of(reply.messages[-1])._replace(
                 is_alone=lease.is_alone, deliveries=1 + target_index % 2
             )
-            assert self._supersede(calls.worker.Survivor(survivor, count, 0)) == ("ok", [], ())
-            assert self._supersede(calls.worker.Survivor(survivor, count, 0)) == ("moved", [], ())
+            assert self._supersede(calls.worker.Survivor(survivor, count, 0)) == Candidates(
+                "ok", []
+            )
+            assert self._supersede(calls.worker.Survivor(survivor, count, 0)) == Candidates(
+                "moved", []
+            )
             model._remove_messages(group, count)
             model.counts.update(superseded=count, delivered=count, acked=count)
             group.deliveries = survivor.deliveries
@@ -66,7 +71,7 @@ class CoalescingRules(WorkerRules):
             self.transport.perform(calls.worker.sweep_windows(self.prefix, window._replace(size=2)))
             self.model.requeue(group, is_parked=len(group.messages) < 2)
 
-    def _supersede(self, survivor: calls.worker.Survivor) -> calls.worker.Candidates:
+    def _supersede(self, survivor: calls.worker.Survivor) -> Candidates:
         call = calls.worker.supersede(self.prefix, [survivor], rates=self._get_rates())
         return self.transport.perform(call)[0]
 

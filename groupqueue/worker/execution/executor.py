@@ -38,6 +38,7 @@ from groupqueue.core.settlements import Settlement
 from groupqueue.database import pending_migrations
 from groupqueue.handlers.call import Scope, current_scope
 from groupqueue.worker.call import CallResult, HandlerCall
+from groupqueue.worker.execution import exits
 from groupqueue.worker.execution.database_connections import (
     check_transactions,
     has_manual_commits,
@@ -127,7 +128,7 @@ def invoke(
             elif middleware is not None and middleware.has_required:
                 _call_in_scope(call, handler, argument)
             else:
-                handler(argument)
+                _call(call, handler, argument)
         finally:
             if os.getpid() != call.leases[0].source.pid:  # This is a child that the handler forked.
                 exit_fork(sys.exception())
@@ -244,12 +245,22 @@ def _recover_commit(call: HandlerCall) -> bool:
     return recover_commit(call)
 
 
+def _call(call: HandlerCall, function: Function, argument: Any) -> Any:
+    """Call a sync function, which may end with `sys.exit(0)` instead of returning."""
+    try:
+        return function(argument)
+    except SystemExit as error:
+        if not _is_return(call, error):
+            raise
+        return None
+
+
 def _call_in_scope(call: HandlerCall, function: Function, argument: Any) -> Any:
     """Call a sync function in a new scope."""
     call.scope = Scope()
     token = current_scope.set(call.scope)
     try:
-        return function(argument)
+        return _call(call, function, argument)
     finally:
         # A child that the function forked must exit before it can end the transaction of `once`.
         if os.getpid() != call.leases[0].source.pid:
@@ -264,10 +275,24 @@ async def _await_in_scope(call: HandlerCall, function: Function, argument: Any) 
     current_scope.set(call.scope)
     try:
         return await function(argument)
+    except SystemExit as error:
+        if not _is_return(call, error):
+            raise
+        return None
     finally:
         if os.getpid() != call.leases[0].source.pid:
             exit_fork(sys.exception())
         current_scope.set(previous)  # reset() fails if the coroutine is garbage collected.
+
+
+def _is_return(call: HandlerCall, error: SystemExit) -> bool:
+    """Return whether `sys.exit()` in a handler's function counts as returning."""
+    handler = call.handler
+    if handler.batch is not None:  # It may not have reached the rest of its messages.
+        return False
+    if handler.get_result:  # A task's handler has already judged an exit from the task itself.
+        return False
+    return exits.is_return(error)
 
 
 def _release(call: HandlerCall) -> CallResult:

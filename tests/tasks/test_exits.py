@@ -1,0 +1,130 @@
+"""Tests for tasks and handlers that call `sys.exit()`."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from functools import partial
+from typing import Any
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.contrib.auth.models import Group
+
+from groupqueue import get_queue, handler, handlers, publish
+from groupqueue.tasks.compat import task_started
+from groupqueue.testing import run_until_empty
+from groupqueue.worker import os_signals
+from tests.tasks.test_concurrency import configure_queue
+
+
+@pytest.fixture(autouse=True)
+def _durable(db, default_client, settings, monkeypatch) -> None:
+    configure_queue(settings, OUTBOX=True, DURABLE=True)
+    monkeypatch.setattr(handlers.registry, "_handlers", dict(handlers.registry._handlers))
+    monkeypatch.setattr(os_signals, "_installed", {})
+
+
+def run_and_count_unfinished() -> int:
+    run_until_empty(raise_errors=False)
+    return len(get_queue().peek("g").messages)
+
+
+@pytest.mark.parametrize("status", [0, 1])
+@pytest.mark.parametrize("once", [False, True])
+@pytest.mark.parametrize("kind", ["task", "async task", "handler", "async handler"])
+def test_only_a_successful_exit_counts_as_a_return(define, kind, once, status) -> None:
+    def work(*_: object) -> None:
+        Group.objects.create(name="written")
+        sys.exit(status)
+
+    async def awork(*_: object) -> None:
+        await sync_to_async(work)()
+
+    if "task" in kind:
+        body = "async def job(): await awork()" if "async" in kind else "def job(): work()"
+        define(f"@task(group='g', once={once})\n{body}", work=work, awork=awork).job.enqueue()
+    else:
+        handler("exits", once=once)(awork if "async" in kind else work)
+        publish("exits", None, group="g")
+
+    assert run_and_count_unfinished() == status
+    assert Group.objects.exists() is not (once and status == 1)
+
+
+@pytest.mark.parametrize("is_eager", [False, True])
+def test_exit_without_a_status_returns_none(define, settings, is_eager) -> None:
+    if is_eager:
+        backend = "groupqueue.tasks.ImmediateBackend"
+        settings.TASKS = {"default": {"BACKEND": backend, "OPTIONS": {"EAGER": True}}}
+    result = define("@task\ndef job(): exit()", exit=sys.exit).job.enqueue()
+
+    run_until_empty()
+
+    result.refresh()
+    assert (result.status, result.return_value, result.attempts) == ("SUCCESSFUL", None, 1)
+
+
+def exit_without_arguments(signum: int, frame: Any) -> None:
+    del signum, frame
+    sys.exit(0)
+
+
+def raise_error(signum: int, frame: Any) -> None:
+    raise ValueError
+
+
+@pytest.mark.parametrize(
+    "callback",
+    [
+        lambda signum, frame: sys.exit(0),
+        partial(lambda *_: sys.exit(0), "first"),
+        exit_without_arguments,
+        raise_error,
+        signal.default_int_handler,
+    ],
+)
+def test_exit_caused_by_a_signal_is_a_failure(define, callback) -> None:
+    def work() -> None:
+        previous = signal.signal(signal.SIGTERM, callback)
+        try:
+            signal.raise_signal(signal.SIGTERM)
+        except (KeyboardInterrupt, ValueError):
+            sys.exit(0)
+        finally:
+            signal.signal(signal.SIGTERM, previous)
+
+    define("@task(group='g')\ndef job(): work()", work=work).job.enqueue()
+
+    assert run_and_count_unfinished() == 1
+
+
+def test_exit_is_a_failure_if_a_signal_may_have_set_a_flag(define) -> None:
+    def work() -> None:
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        signal.raise_signal(signal.SIGTERM)
+        sys.exit(0)
+
+    os_signals.install_signal_handler(signal.SIGTERM, lambda *_: None)
+    define("@task(group='g')\ndef job(): work()", work=work).job.enqueue()
+
+    assert run_and_count_unfinished() == 1
+
+
+def test_exit_does_not_acknowledge_a_batch() -> None:
+    handler("exits", batch=2)(lambda deliveries: sys.exit(0))
+    for number in range(2):
+        publish("exits", number, group="g")
+
+    assert run_and_count_unfinished() == 2
+
+
+def test_exit_in_a_receiver_does_not_stand_in_for_the_task(define, request) -> None:
+    def receive(**_: object) -> None:
+        sys.exit(0)
+
+    task_started.connect(receive)
+    request.addfinalizer(lambda: task_started.disconnect(receive))
+    define("@task(group='g')\ndef job(): pass").job.enqueue()
+
+    assert run_and_count_unfinished() == 1
