@@ -12,9 +12,11 @@ from django.utils.translation import ngettext
 
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.actions.declared_tasks import is_declared_task
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
+from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, parse_cutoff
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.messages import from_epoch_ms
@@ -178,20 +180,22 @@ def describe_filter(selection: HaltFilter | DeadLetterFilter) -> str:
     labels = {
         "entries": _("entry"),
         "group": _("group"),
-        "topic": _("topic"),
+        "topic": _("task") if selection.topic and is_declared_task(selection.topic) else _("topic"),
         "reason": _("reason"),
         "error_kind": _("error"),
         "origin": _("origin"),
         "error": _("error contains"),
         "since": _("since"),
         "until": _("before"),
-        "cutoff": _("up to"),
     }
     conditions = []
     for name, label in labels.items():
         value = getattr(selection, name, None)  # Each type of filter has only some of the fields.
         if value:
             conditions.append(f"{label} {_format_value(value)}")
+    if isinstance(selection, DeadLetterFilter) and selection.cutoff:
+        newest_ms, _sequence = max(map(entry_sort_key, parse_cutoff(selection.cutoff).values()))
+        conditions.append(_("up to %s") % _format_value(from_epoch_ms(newest_ms)))
     return printable(", ".join(conditions)) or _("all")
 
 

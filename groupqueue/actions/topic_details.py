@@ -10,6 +10,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from groupqueue import conf, handlers
+from groupqueue.actions.declared_tasks import find_task
 from groupqueue.actions.problems.wording import describe_paused, describe_unhandled
 from groupqueue.actions.topics import describe_older_workers
 from groupqueue.core.calls import Flow
@@ -32,6 +33,7 @@ from groupqueue.core.operations.dead_letter_reader import (
 from groupqueue.core.operations.error_summary import ErrorPage, read_errors
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.topic_statistics import TopicStats, decode_stats, percentile
+from groupqueue.handlers.task_descriptions import TaskDescription
 from groupqueue.queues import PartialQueue
 from groupqueue.worker import known_tasks
 
@@ -69,6 +71,15 @@ class TopicDetails:
     """The workers that are running the topic, each with only those calls."""
     dead_letters: DeadLetterScan
     unfinished: Unfinished
+    task: TaskDescription | None
+    """The task's declaration, if this process has it."""
+
+    @property
+    def is_task(self) -> bool:
+        """Whether the name is known to be a task's path, from its declaration or its messages."""
+        dead_topics = {letter.message.topic for letter in self.dead_letters.letters}
+        other_topics = {*self.unfinished.backlog, *dead_topics} - {self.name}
+        return bool(self.task or other_topics)
 
     def summarize(self, minutes: int) -> PeriodSummary | None:
         """Summarize the last minutes, including the current one."""
@@ -133,8 +144,10 @@ def read_topic(
         skipped=skipped,
     )
     may_have_halted = bool(errors.halted) or not errors.overview.is_complete
+    task = find_task(name)
+    own_group = task.limited_group if task else ""
     unfinished = yield from read_unfinished(
-        shards, name, codec, max_calls, skipped, has_halted=may_have_halted
+        shards, name, codec, max_calls, skipped, has_halted=may_have_halted, own_group=own_group
     )
     # The backlog is counted by topic. Pausing the topic that carries a task also stops the task.
     names = {name, *unfinished.backlog}
@@ -147,6 +160,7 @@ def read_topic(
         reports=reports,
         dead_letters=dead_letters,
         unfinished=unfinished,
+        task=task,
     )
 
 

@@ -33,6 +33,7 @@ from groupqueue.exceptions import (
     Reject,
     Retry,
 )
+from groupqueue.handlers.task_descriptions import TaskDescription
 from groupqueue.publishing import TopicPublisher
 
 R_co = TypeVar("R_co", covariant=True)
@@ -47,6 +48,9 @@ class Handler(TopicPublisher, Generic[R_co]):
     Calling the handler calls the function, which is useful in tests. It takes a `Delivery`, or a
     list of them if `batch` is set.
     """
+
+    _describe_task: Callable[[str], TaskDescription | None] | None = None
+    """For tasks, returns the parameters and options of the task with a dotted path."""
 
     def __init__(
         self,

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
-from typing import TypeVar
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import TYPE_CHECKING, TypeVar
 
 from groupqueue import conf
 from groupqueue.common.compat import accept_old_names
@@ -16,6 +18,9 @@ from groupqueue.queues.groups import GroupsMixin
 from groupqueue.queues.messages import MessagesMixin
 from groupqueue.queues.overview import OverviewMixin
 from groupqueue.transport.flows import perform_flow
+
+if TYPE_CHECKING:
+    from groupqueue.transport.redis import RedisTransport
 
 T = TypeVar("T")
 
@@ -80,6 +85,7 @@ class PartialQueue(Queue):
         """The shards that are missing from any result so far, each with its error."""
         self._skipped = self.skipped
         self._failed_nodes = FailedNodes()
+        self._shared_transport: RedisTransport | None = None
 
     def partial(self) -> PartialQueue:
         """Return `self`, because this view already skips unavailable shards."""
@@ -93,3 +99,18 @@ class PartialQueue(Queue):
             perform = functools.partial(self._failed_nodes.perform, queue_transport)
             perform = functools.partial(perform_call, self.name, perform)
             return perform_flow(flow, perform)
+
+    @contextmanager
+    def _share_connection(self) -> Iterator[None]:
+        """Use one transport in this block. With `fail_fast`, each operation would open its own."""
+        with self._open_transport() as queue_transport:
+            self._shared_transport = queue_transport
+            try:
+                yield
+            finally:
+                self._shared_transport = None
+
+    def _open_transport(self) -> AbstractContextManager[RedisTransport]:
+        if self._shared_transport:
+            return nullcontext(self._shared_transport)
+        return super()._open_transport()

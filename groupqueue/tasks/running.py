@@ -45,6 +45,7 @@ from groupqueue.tasks.compat import (
     task_backends,
     task_started,
 )
+from groupqueue.tasks.descriptions import describe_task
 from groupqueue.tasks.loading import load_task
 from groupqueue.tasks.progress import current_delivery, redis_threads
 from groupqueue.tasks.rerunning import enqueue_again
@@ -325,3 +326,4 @@ for _base in (run, arun):
 run.find_variant = _find_variant
 run.find_once_databases = options.find_once_databases
 run.find_schedules = find_schedules
+run._describe_task = describe_task

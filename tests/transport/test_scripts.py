@@ -278,7 +278,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [
             {"group": b"group-1", "token": 7001, "id": LEASES[1].id}
             | {"position": 2, "limit": 3, "window_ms": 4, "deliveries": 5}
-            | {"kind": "message", "any_order": 0}
+            | {"kind": "message", "any_order": 0, "tracks_ids": 0}
         ],
     ),
     "open_windows": (
@@ -605,6 +605,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             "may_stop": 1,
             "keeps_merged": 0,
             "may_be_merged": 0,
+            "dedup_ms": 0,
             "source": "outbox",
             "database": "db",
             "body": b"b",
@@ -785,6 +786,16 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"order": "messages", "cursor": "42", "names": 50, "limit": 20},
         [],
     ),
+    "leased": (
+        calls.inspection.leased("prefix", ["group-1", "group-2"]),
+        {"count": 2},
+        [{"group": "group-1"}, {"group": "group-2"}],
+    ),
+    "dead_errors": (
+        calls.inspection.dead_errors("prefix", "+", "7-0", 100),
+        {"from": "+", "to": "7-0", "limit": 100},
+        [],
+    ),
     "describe": (
         calls.inspection.describe("prefix", ["group-1", "group-2"]),
         {"count": 2},
@@ -854,7 +865,9 @@ def test_only_scripts_that_add_messages_are_rejected_when_redis_is_out_of_memory
             "audit_log",
             "list_scheduled",
             "check_integrity",
+            "dead_errors",
             "describe",
+            "leased",
             "errors",
             "explain",
             "find",

@@ -13,12 +13,13 @@ from groupqueue.core.calls.inspection import MessageSource, ScanPosition
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.message_status import read_activity
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
-from groupqueue.core.inspection.stored_messages import StoredMessage, decode_message
+from groupqueue.core.inspection.stored_messages import StoredMessage, decode_message, peek_decoder
 from groupqueue.core.inspection.topic_backlog import estimate_backlog
 from groupqueue.core.messages import get_group_name
 from groupqueue.core.shard_router import Shards
 
 MAX_ROWS = 20
+FRONT_SIZE = 50
 
 
 class WaitingMessage(NamedTuple):
@@ -57,21 +58,39 @@ def read_unfinished(
     skipped: SkippedShards,
     *,
     has_halted: bool,
+    own_group: str = "",
 ) -> Flow[Unfinished]:
-    """Count the unfinished messages of a topic or task, and list the oldest that are found."""
+    """Count the unfinished messages of a topic or task, and list the oldest that are found.
+
+    `own_group` is a group that is known to hold its messages, in case the scan doesn't reach it.
+    """
     found: dict[str, WaitingMessage] = {}  # Pages may overlap.
+
+    def add(source: MessageSource, group: str, message: StoredMessage) -> None:
+        if name in (message.topic, message.name):
+            found[message.id] = WaitingMessage(source, group, message, source)
+
+    def read_front(prefix: str, group: str) -> Flow[None]:
+        page = yield calls.inspection.peek(prefix, group, 0, FRONT_SIZE, peek_decoder(codec))
+        for message in page.messages:
+            add("queued", group, message)
 
     def scan(prefix: str, source: MessageSource) -> Flow[bool]:
         position, size = ScanPosition(), max(MAX_ROWS, MAX_LISTED_PER_CALL // shards.layout.in_use)
         for _ in range(max_calls):
             page = yield calls.inspection.scan_messages(prefix, source, size, position)
             for key, element, _entry in page.rows:
-                message = decode_message(element, codec)
-                if name in (message.topic, message.name):
-                    found[message.id] = WaitingMessage(source, get_group_name(key), message, source)
+                add(source, get_group_name(key), decode_message(element, codec))
             if not page.position:
                 return True
             position = page.position
+        if source == "queued":
+            # Groups are scanned from the back, so the last one's next messages are still unread.
+            unread = {get_group_name(position.name)} if position.unread else set()
+            if own_group and shards.layout.shard_of(own_group) == shards.number(prefix):
+                unread.add(own_group)
+            for group in unread:
+                yield from read_front(prefix, group)
         return False
 
     def scan_shards(source: MessageSource) -> Flow[bool]:

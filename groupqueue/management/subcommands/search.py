@@ -6,12 +6,15 @@ import datetime
 
 from django.core.management.base import CommandError, CommandParser
 
+from groupqueue import conf
 from groupqueue.actions.inactive_messages import find_related
 from groupqueue.actions.message_details import find_by_id, strip_ellipsis
 from groupqueue.actions.topic_details import find_topics
 from groupqueue.common.compat import with_old_keys
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
+from groupqueue.core.inspection.dead_letter_errors import DeadLetterSummary, summarize_dead_letters
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.search import MessageLocation
 from groupqueue.core.operations.error_summary import (
@@ -41,6 +44,7 @@ _RUNS_HINT = "To search the arguments of finished tasks, use `group_queues runs 
 _MESSAGE_COLUMNS = ("message", "group", "state", "position")
 _MATCH_COLUMNS = ("message", "group", "topic", "state", "entry", "payload")
 _ERROR_COLUMNS = ("topic", "error", "retrying", "halted", "first seen", "last seen", "example")
+_DEAD_LETTER_COLUMNS = ("task or topic", "dead letters", "first seen", "last seen", "latest error")
 
 
 @allow_partial
@@ -87,27 +91,40 @@ def find(queue: Queue, options: Options) -> Output:
 
 @allow_partial
 def errors(queue: Queue, options: Options) -> Output:
-    """Count failing groups by topic, exception class and source location."""
+    """Count failing groups and dead letters by task or topic, and by error."""
     selection, start = HaltFilter(topic=options["topic"], error=options["error"]), options["start"]
     page = queue.run(
         read_errors(
             queue.shards, queue.partial().skipped, selection, start=start, limit=options["limit"]
         )
     )
-    overview, kinds = page.overview, page.overview.kinds
-    return Output(
-        document=overview._asdict()
-        | {"kinds": list(map(json_output.to_dict, kinds)), "total": page.total, "start": start},
-        text=format_errors(page),
+    dead = queue.run(
+        summarize_dead_letters(
+            queue.shards,
+            conf.get_config(queue.name).codec,
+            queue.partial().skipped,
+            DeadLetterFilter(topic=selection.topic, error=selection.error),
+            start=start,
+            limit=options["limit"],
+        )
     )
+    text = format_errors(page)
+    if dead.total:
+        groups = format_errors(page, empty="no matching groups are halted or retrying")
+        text = f"{groups}\n\n{_format_dead_letters(dead)}"
+    document = page.overview._asdict() | {
+        "kinds": list(map(json_output.to_dict, page.overview.kinds)),
+        "total": page.total,
+        "start": start,
+        "dead_letters": _dead_letters_to_dict(dead),
+    }
+    return Output(document=document, text=text)
 
 
-def format_errors(page: ErrorPage) -> str:
+def format_errors(page: ErrorPage, *, empty: str = "no errors") -> str:
     """Return a table of the kinds of error, with samples."""
     overview, kinds = page.overview, page.overview.kinds
-    table = output.table(_ERROR_COLUMNS, list(map(_error_row, kinds)), empty="no errors").split(
-        "\n"
-    )
+    table = output.table(_ERROR_COLUMNS, list(map(_error_row, kinds)), empty=empty).split("\n")
     lines = table[: len(table) - len(kinds)]
     for row, kind in zip(table[len(lines) :], kinds, strict=True):
         lines.append(row)
@@ -122,6 +139,48 @@ def format_errors(page: ErrorPage) -> str:
             f"showing {len(kinds):,} of {page.total:,} errors; use --start to see the others"
         )
     return "\n".join((*lines, *_incomplete_scan_lines(overview)))
+
+
+def _format_dead_letters(summary: DeadLetterSummary) -> str:
+    rows = [
+        (
+            identifier(kind.latest.message.name) or EMPTY_VALUE,
+            len(kind.entries),
+            format_time(kind.first_at),
+            format_time(kind.latest.died_at),
+            excerpt(kind.latest.error) or EMPTY_VALUE,
+        )
+        for kind in summary.kinds
+    ]
+    lines = [output.table(_DEAD_LETTER_COLUMNS, rows, empty="no matching dead letters")]
+    if len(rows) < summary.kind_count:
+        lines.append(
+            f"showing {len(rows):,} of {summary.kind_count:,} errors; use --start to see the others"
+        )
+    lines.append(f"scanned the newest {summary.scanned:,} of {summary.total:,} dead letters")
+    return "\n".join(lines)
+
+
+def _dead_letters_to_dict(summary: DeadLetterSummary) -> dict[str, object]:
+    kinds = [
+        {
+            "topic": kind.latest.message.topic,
+            "name": kind.latest.message.name,
+            "exception": kind.exception,
+            "error": kind.latest.error,
+            "count": len(kind.entries),
+            "first_at": kind.first_at.isoformat(timespec="milliseconds"),
+            "last_at": kind.latest.died_at.isoformat(timespec="milliseconds"),
+        }
+        for kind in summary.kinds
+    ]
+    return {
+        "kinds": kinds,
+        "total": summary.kind_count,
+        "letters": summary.total,
+        "letters_seen": summary.scanned,
+        "is_complete": summary.is_complete,
+    }
 
 
 def _find_in_payloads(queue: Queue, options: Options) -> Output:
@@ -205,7 +264,7 @@ def _add_find_arguments(parser: CommandParser) -> None:
 
 
 def _add_errors_arguments(parser: CommandParser) -> None:
-    parser.add_argument("--topic", help="Only count groups with this topic or task path.")
+    parser.add_argument("--topic", help="Only count errors of this topic or task path.")
     parser.add_argument("--error", metavar="TEXT", help="Only count errors that contain TEXT.")
     arguments.add_start(parser, "error")
     parser.add_argument(
@@ -221,7 +280,7 @@ FIND = Subcommand(
 )
 ERRORS = Subcommand(
     name="errors",
-    help="Count retrying and halted groups by topic and error.",
+    help="Count failing groups and dead letters by task or topic, and by error.",
     handle=errors,
     add_arguments=_add_errors_arguments,
 )

@@ -547,6 +547,15 @@ async def _rank(shard: Shard) -> Operation:
     )
 
 
+async def _leased(shard: Shard) -> Operation:
+    await shard.publish("second")
+    return lambda: shard.transport.perform(calls.inspection.leased(shard.prefix, ["second"]))
+
+
+async def _dead_errors(shard: Shard) -> Operation:
+    return lambda: shard.transport.perform(calls.inspection.dead_errors(shard.prefix, "+", "-", 9))
+
+
 async def _describe(shard: Shard) -> Operation:
     await shard.publish("second")
     return lambda: shard.transport.perform(calls.inspection.describe(shard.prefix, ["second"]))
@@ -669,6 +678,8 @@ CASES = {
     "find": Case("find", _find, ("q:second", "lock:second")),
     "locate": Case("locate", _locate),
     "rank": Case("rank", _rank),
+    "leased": Case("leased", _leased),
+    "dead_errors": Case("dead_errors", _dead_errors),
     "describe": Case("describe", _describe, ("q:second", "lock:second")),
     "held": Case("held", _held, ("q:second", "lock:second")),
     "inspect": Case("inspect", _inspect, ("q:second", "lock:second", "worker:w")),
