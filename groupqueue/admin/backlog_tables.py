@@ -61,7 +61,7 @@ def _table(heading: str, rows: Mapping[int, Mapping[str, Any]]) -> Table:
             numeric(_("Parked"), "parked"),
             numeric(_("Held"), "held"),
             numeric(pgettext("in a queue", "Messages")),
-            numeric(_("Longest wait")),
+            numeric(_("Wait for a worker")),
         ),
         rows=[
             Row(Cell(str(number)), _cells(totals, {}), bar=list(_segments(totals, scale)))

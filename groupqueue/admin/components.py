@@ -33,6 +33,8 @@ class Field:
     """The type of the input element. If `choices` is set, a select element is used instead."""
     value: str = ""
     choices: Sequence[tuple[str, str]] = ()
+    suggestions: Sequence[tuple[str, str]] = ()
+    """Like `choices`, for a text field that also accepts other values."""
     help_text: str = ""
 
 
@@ -192,6 +194,8 @@ class Text:
     id: str
     caption: str
     text: str
+    is_closed: bool = False
+    """Whether the text is hidden until the user clicks the caption."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

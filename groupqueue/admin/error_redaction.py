@@ -24,6 +24,7 @@ from django.core.exceptions import PermissionDenied
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
+from groupqueue.admin.glossary import REASONS
 from groupqueue.admin.request_state import PageContext, Permissions
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
@@ -43,10 +44,7 @@ log = logging.getLogger("groupqueue")
 # Fields that may start with the exception's class, which stays visible.
 _ERROR_FIELDS = frozenset({"error", "error_kind", "last_error"})
 # These reasons are safe to show. Other reasons may contain the text of a `Reject` exception.
-_BUILT_IN_REASONS = frozenset({
-    "", "codec", "corrupt", "group", "outage", "payload", "poison", "rejected", "skipped",
-    "timeout", *LIMIT_REASONS,
-})  # fmt: skip
+_BUILT_IN_REASONS = frozenset({"", *REASONS, *LIMIT_REASONS})
 # Audit log entries for these actions include the filter, which may contain exception text.
 _BULK_ACTIONS = ("resume", "resume-many", "redrive", "drop", "export")
 _EXCEPTION_CLASS = re.compile(r"[A-Z]\w*: ", re.ASCII)

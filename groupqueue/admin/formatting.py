@@ -7,13 +7,18 @@ characters, such as control characters and bidirectional overrides.
 from __future__ import annotations
 
 import datetime
+import re
 from dataclasses import dataclass, replace
 
 from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 
+from groupqueue.actions.declared_tasks import is_declared_task
+from groupqueue.admin.glossary import REASONS
 from groupqueue.common import time_formats
 from groupqueue.common.time_formats import format_exact_time, format_time
+from groupqueue.core.display_names import abbreviate_group
+from groupqueue.core.generated_groups import COALESCE_PREFIX, CONCURRENCY_PREFIX, is_generated
 from groupqueue.core.text_formatting import printable, truncate
 
 MESSAGE_ID_LENGTH = 32
@@ -22,6 +27,8 @@ MAX_TEXT_LENGTH = 120
 MAX_UNBROKEN_LENGTH = 18
 
 EMPTY_VALUE = "—"
+
+_GENERATED_GROUP = re.compile(rf"(?:{CONCURRENCY_PREFIX}|{COALESCE_PREFIX})[\w.:]*\w")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,11 +47,14 @@ class Cell:
     """The glossary term that the cell uses, if any. It is defined below the cell's block."""
     percent: int | None = None
     """If set, a progress bar is shown before the text."""
+    subject: Cell | None = None
+    """For a call, the link to its task or topic. A row header shows it as a small tag."""
 
     @property
-    def path_segments(self) -> list[str]:
-        """The parts of a dotted path. A row header with the style "path" wraps between them."""
-        return self.text.split(".")
+    def segments(self) -> list[str]:
+        """The text, split at its dots if it is a long name that should wrap there."""
+        is_long_name = self.style in ("path", "identifier") and self.has_long_word
+        return self.text.split(".") if is_long_name else [self.text]
 
     @property
     def has_long_word(self) -> bool:
@@ -112,6 +122,27 @@ def identifier(text: str, *, link: str = "") -> Cell:
     return Cell(truncate(escaped, MAX_ID_LENGTH), escaped, "identifier", link=link)
 
 
+def group(name: str, *, link: str = "") -> Cell:
+    """Return a cell for a group. A generated group has a short label, and its name as a tooltip."""
+    cell = identifier(name, link=link)
+    if not is_generated(name):
+        return cell
+    key = name.removeprefix(CONCURRENCY_PREFIX)
+    label = abbreviate_group(name, key if is_declared_task(key) else "")
+    return replace(cell, text=identifier(label).text, style="path")
+
+
+def action_text(text: str) -> Cell:
+    """Return a cell for the description of an action, with labels for generated groups."""
+    short = _GENERATED_GROUP.sub(lambda match: group(match.group()).text, text)
+    return replace(long_text(short), title=escape_lines(text))
+
+
+def reason(code: str) -> Cell:
+    """Return a cell that says why a message failed permanently, with the code as its tooltip."""
+    return Cell(str(REASONS[code]), title=code) if code in REASONS else long_text(code)
+
+
 def message_id(text: str, *, link: str = "") -> Cell:
     """Return a cell that shows the end of a message id. The full id can be copied.
 
@@ -145,6 +176,11 @@ def plain(text: str) -> Cell:
 def format_number(number: float) -> str:
     """Format a number with localised thousands separators."""
     return number_format(number, force_grouping=True)
+
+
+def format_megabytes(size_bytes: int) -> str:
+    """Format a size in the unit of Redis's `maxmemory 100mb`."""
+    return _("%s MB") % format_number(round(size_bytes / 2**20))
 
 
 def format_duration(seconds: float) -> str:

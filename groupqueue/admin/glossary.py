@@ -1,4 +1,4 @@
-"""Definitions of the terms that the admin uses for a group's state."""
+"""Definitions of the terms that the admin uses for states and failures."""
 
 from __future__ import annotations
 
@@ -35,6 +35,22 @@ GLOSSARY = {
     ),
 }
 """The label and the definition of each term."""
+
+REASONS = {
+    "max_attempts": _("no attempts left"),
+    "max_block": _("blocked its group for too long"),
+    "retry_for": _("no retry time left"),
+    "rejected": _("rejected"),
+    "outage": _("an outage lasted too long"),
+    "poison": _("kept crashing or timing out"),
+    "timeout": _("timed out"),
+    "corrupt": _("corrupt message"),
+    "codec": _("the codec failed"),
+    "payload": _("invalid payload"),
+    "group": _("an earlier message failed"),
+    "skipped": _("skipped by an operator"),
+}
+"""The wording of each built-in reason for halting or dead-lettering a message."""
 
 
 class LegendEntry(NamedTuple):

@@ -66,7 +66,7 @@ def trend_graph(context: PageContext, page: str, *, index: int = 0) -> Graph:
     count = period.complete_intervals + 1
     counts = queue.run(read_counts(queue.shards, count, period.interval_minutes, queue.skipped))
     intervals = counts[:-1]
-    handled = Series("finished", _("Handled"), [item.finished for item in intervals])
+    handled = Series("finished", _("Succeeded"), [item.finished for item in intervals])
     failed = Series("failed", _("Failed"), [item.failed for item in intervals])
     published = Series("published", _("Published"), [item.published for item in intervals])
     backlog = Series("backlog", _("Backlog"), [item.backlog for item in intervals])
@@ -92,7 +92,7 @@ def topic_graph(context: PageContext, details: TopicDetails) -> Graph:
     def durations(quantile: float) -> list[float]:
         return [round(1000 * percentile(item, quantile), 1) for item in stats]
 
-    handled = Series("finished", _("Handled"), [item["handled"] for item in stats])
+    handled = Series("finished", _("Succeeded"), [item["handled"] for item in stats])
     failed = Series("failed", _("Failed"), [item["failed"] for item in stats])
     # The durations reuse the colours of two lines that only the queue's graph has.
     median = Series("published", _("Median (ms)"), durations(0.5))

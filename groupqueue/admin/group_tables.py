@@ -130,6 +130,13 @@ def state_cell(group: GroupView) -> Cell:
     return Cell(text, definition, badge=f"badge {state}", term=state)
 
 
+def held_reason_cell(group: GroupView) -> Cell:
+    """Return a cell with the reason for a halt, or the operator's reason for a pause."""
+    if group.state == "halted":
+        return formatting.reason(group.held_reason)
+    return formatting.long_text(group.held_reason)
+
+
 def _lease_cells(group: GroupView, _now: datetime.datetime) -> Sequence[Cell]:
     return (
         formatting.identifier(group.holder),
@@ -141,13 +148,13 @@ def _lease_cells(group: GroupView, _now: datetime.datetime) -> Sequence[Cell]:
 def _held_cells(group: GroupView, now: datetime.datetime) -> Sequence[Cell]:
     return (
         formatting.since(group.held_since, now),
-        formatting.long_text(group.held_reason),
+        held_reason_cell(group),
     )
 
 
 def _parked_cells(group: GroupView, now: datetime.datetime) -> Sequence[Cell]:
     if group.paused_topic:
-        return (Cell(_("when its topic is resumed")),)
+        return (Cell(_("when its task or topic is resumed")),)
     due_at = group.due_at or now
     remaining = (due_at - now).total_seconds()
     return (Cell(formatting.format_duration(remaining), format_exact_time(due_at), "number"),)
@@ -233,7 +240,7 @@ def can_skip(group: GroupView) -> bool:
 
 def pause_button(group: GroupView) -> Button:
     """Return the button that pauses a group without asking for confirmation."""
-    name = formatting.identifier(group.group).text
+    name = formatting.group(group.group).text
     return Button(
         action="pause",
         label=_("Pause"),
@@ -244,7 +251,7 @@ def pause_button(group: GroupView) -> Button:
 
 def resume_button(group: GroupView) -> Button:
     """Return the button that resumes a paused or halted group."""
-    name = formatting.identifier(group.group).text
+    name = formatting.group(group.group).text
     return Button(
         action="resume",
         label=_("Resume"),
@@ -258,7 +265,7 @@ def retry_button(group: str, hidden: Mapping[str, str]) -> Button:
     return Button(
         action="retry",
         label=_("Retry now"),
-        description=_("Retry group %(group)s now") % {"group": formatting.identifier(group).text},
+        description=_("Retry group %(group)s now") % {"group": formatting.group(group).text},
         group=quote(group, safe=""),
         hidden=hidden,
     )
@@ -266,7 +273,7 @@ def retry_button(group: str, hidden: Mapping[str, str]) -> Button:
 
 def release_button(group: GroupView, hidden: Mapping[str, str]) -> Button:
     """Return the button that releases a group's current lease."""
-    name = formatting.identifier(group.group).text
+    name = formatting.group(group.group).text
     return Button(
         action="release",
         label=_("Release lease"),
@@ -282,7 +289,7 @@ def release_button(group: GroupView, hidden: Mapping[str, str]) -> Button:
 
 def skip_button(group: GroupView) -> Button:
     """Return the button that dead-letters a group's first message."""
-    name = formatting.identifier(group.group).text
+    name = formatting.group(group.group).text
     return Button(
         action="skip",
         label=_("Skip first message"),

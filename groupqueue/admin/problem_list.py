@@ -58,12 +58,12 @@ def _get_hints() -> dict[str, str]:
     """Return hints that name the admin's buttons, for problems whose own hints name commands."""
     return {
         "halted": _("Open Errors to see why. Once it's fixed, choose “Retry one” or “Resume all”."),
-        "dead-letters": _("Open Dead letters to see why, then choose “Redrive” or “Delete”."),
+        "dead-letters": _("Open Errors to see why. Once it's fixed, choose “Redrive”."),
         "topic-failing": _(
-            "The topic's page shows why. If a service is down, “Pause topic” keeps the messages"
+            "Its page shows why. If a service is down, pausing it there keeps the messages"
             " from using up their attempts."
         ),
-        "topic-paused": _("Choose “Resume topic” on the topic's page to deliver its messages."),
+        "topic-paused": _("Resume it on its page to deliver its messages."),
         "stopped": _(
             "Choose “Start queue” on the dashboard to resume delivery. Running handlers can finish,"
             " and publishing still works."

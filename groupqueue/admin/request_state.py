@@ -54,6 +54,8 @@ class PageContext:
     totals: list[Totals] = field(default_factory=list)
     """A page that reads the queue's totals appends them here, so that the counts on the tabs need
     no further Redis call. This is a list because the context is frozen."""
+    titles: list[str] = field(default_factory=list)
+    """Likewise, a page appends its title here if that depends on what it has read."""
 
     def group_cell(self, group: str, message_id: str = "") -> Cell:
         """Return a cell that links to a group's page. Pass `message_id` if the row shows it."""
@@ -64,12 +66,13 @@ class PageContext:
                 return formatting.plain("")
             return self.message_cell(message_id=group, group=group)
         link = self.url("group", group=group) if group else ""
-        return formatting.identifier(group, link=link)
+        return formatting.group(group, link=link)
 
     def topic_cell(self, name: str) -> Cell:
         """Return a cell that links to the page of a topic or task."""
-        link = self.url("topic", topic=name) if name else ""
-        return replace(formatting.plain(name), link=link)
+        if not name:
+            return formatting.plain("")
+        return replace(formatting.long_text(name), style="path", link=self.url("topic", topic=name))
 
     def message_cell(self, message_id: str, group: str, entry: str = "") -> Cell:
         """Return a cell that links to a message's page. For a dead letter, pass its entry id."""

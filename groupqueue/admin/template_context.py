@@ -12,7 +12,7 @@ from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Notice, Tab
 from groupqueue.admin.filter_params import get_filter_params
 from groupqueue.admin.graphs import get_hours
-from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES, SEARCH, Page, runs
+from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES, SEARCH, Page, runs, search
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.totals import read_totals
 from groupqueue.core.text_formatting import printable
@@ -47,15 +47,21 @@ def get_layout_context(page: str, context: PageContext) -> dict[str, Any]:
     current = PAGES[page]
     subtitle = current.label if page == OVERVIEW else f"{current.label} ({context.queue_name})"
     titles = {"subtitle": subtitle}
-    if current.required_param:
+    if context.titles:
+        titles = {"title": context.titles[-1], "subtitle": context.queue_name}
+    elif current.required_param:
         subject = formatting.identifier(context.params[current.required_param]).text
         titles["title"] = f"{current.label} {subject}"
     json_url = None
     if current.get_json:
         json_params = {**context.params, "format": "json"}
         json_url = context.url(page, **json_params)
+    search_label = _("Task, group or id")
+    if context.permissions.see_payloads:
+        search_label = _("Task, group, id or email")
     return {
         **titles,
+        "search_label": search_label,
         "search_url": context.url(SEARCH),
         "search_text": context.params.get(PAGES[SEARCH].required_param, ""),
         "json_url": json_url,
@@ -73,6 +79,8 @@ def _get_refresh_seconds(page: str, context: PageContext) -> int:
     if page == "dead" and get_filter_params(context.params):
         return 0
     if page == "topic" and runs.is_searching(context):
+        return 0
+    if page == SEARCH and search.includes_payloads(context):
         return 0
     if page == DASHBOARD and get_hours(context) > 1:  # A day of statistics is slow to read.
         return 60
@@ -188,7 +196,9 @@ def _read_counts(context: PageContext) -> dict[str, str]:
     except OutboxUnavailable:
         rows = 0
     return {
-        "errors": _format_count(totals.halted, is_exact=totals.is_halted_exact),
+        "errors": _format_count(
+            totals.halted + totals.dead_letters, is_exact=totals.is_halted_exact
+        ),
         "groups": _format_count(totals.groups),
         "dead": _format_count(totals.dead_letters),
         "scheduled": _format_count(totals.scheduled),

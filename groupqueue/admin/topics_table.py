@@ -41,9 +41,9 @@ def topics_table(snapshot: Snapshot, context: PageContext) -> Table:
     """Return a table with a row per topic or task, for the selected period and order."""
     # The keys are fields of _Topic, and the valid values of the `sort` parameter.
     headings = {
-        "name": _("Topic"),
+        "name": _("Task or topic"),
         "backlog": _("Backlog (estimate)"),
-        "handled": _("Handled"),
+        "handled": _("Succeeded"),
         "failed": _("Failed"),
         "median_seconds": _("Median"),
         "p95_seconds": _("p95"),
@@ -65,12 +65,15 @@ def topics_table(snapshot: Snapshot, context: PageContext) -> Table:
         )
         for field, heading in headings.items()
     ]
+    caption = _("Tasks and topics in the last hour")
+    if hours > 1:
+        caption = _("Tasks and topics in the last 24 hours")
     return Table(
         id="topics",
-        caption=_("Topics in the last hour") if hours == 1 else _("Topics in the last 24 hours"),
+        caption=caption,
         columns=columns,
         rows=[_row(topic, context) for topic in topics],
-        note=_("The current backlog is estimated from a sample, which may miss rare topics."),
+        note=_("The current backlog is estimated from a sample, which may miss rare names."),
         empty=_("No messages are waiting, and none were handled recently."),
         is_compact=True,
     )
@@ -144,4 +147,4 @@ def _row(topic: _Topic, context: PageContext) -> Row:
     )
     if not topic.name:
         return Row(Cell(_("others")), cells)
-    return Row(replace(context.topic_cell(topic.name), style="path"), cells)
+    return Row(context.topic_cell(topic.name), cells)

@@ -63,11 +63,11 @@ def test_longest_wait_tooltip_shows_exact_value(
 
     page = get_page(viewer, page_url)
 
-    lowest = page.tables["tiers"][-1]["Longest wait"]
+    lowest = page.tables["tiers"][-1]["Wait for a worker"]
     assert lowest.text == "1 h 0 min"
     assert lowest.title.startswith("3,6")
     assert lowest.title.endswith(" s")
-    assert page.totals["tiers"]["Longest wait"].text == "1 h 0 min"
+    assert page.totals["tiers"]["Wait for a worker"].text == "1 h 0 min"
     page = get_groups(viewer, "waiting")
     assert page.groups("waiting") == ["due-2", "due-1"]
     assert page.tables["waiting"][0]["Wait time"].text == "1 h 0 min"
@@ -97,7 +97,7 @@ def test_halted_and_paused_group_rows_show_state_and_reason(
     assert rows.keys() == {"halted-1", "paused-1"}
     halted = rows["halted-1"]
     assert halted["State"].text == "halted"
-    assert halted["Reason"].text == "max_attempts"
+    assert halted["Reason"] == ("no attempts left", "max_attempts")
     assert halted["Last error"].text == "ValueError: no such day"
     assert halted["Messages"].text == "3"
     assert halted["Held for"].title.startswith("20")
@@ -279,7 +279,7 @@ def test_empty_queue_shows_placeholders(
         assert "No groups" in get_groups(viewer, section).texts[section]
     assert "run_group_workers" in get_page(viewer, admin_url("workers")).texts["workers"]
     assert "Nothing has been published yet." in page.texts["counters"]
-    assert page.totals["tiers"]["Longest wait"].text == "—"
+    assert page.totals["tiers"]["Wait for a worker"].text == "—"
 
 
 def test_untrusted_text_is_escaped(manager: Client, shard: RedisTransport) -> None:
@@ -347,7 +347,7 @@ def test_tasks_are_counted_once(viewer: Client, shard: RedisTransport, page_url:
         work = [(to_label("tasks", name), TopicStats({"handled": handled, 40: handled}))]
         shard.perform(calls.worker.report_metrics(shard.prefix, work))
         rows = get_page(viewer, page_url).tables["topics"]
-        return {row["Topic"].text: row["Handled"].text for row in rows}
+        return {row["Task or topic"].text: row["Succeeded"].text for row in rows}
 
     assert report("shop.mail", 5) == {"shop.mail": "5"}
     # A task whose name can't be read is counted under its topic.
@@ -361,7 +361,7 @@ def test_tabs_show_counts(viewer: Client, busy_shard: RedisTransport) -> None:
     html = get_page(viewer, admin_url("jobs"), part="live").html
 
     counts = dict(re.findall(r'>([\w ]+) <span class="count">(\d+)<', html))
-    assert counts == {"Errors": "1", "Groups": "5", "Dead letters": "1", "Scheduled": "1"}
+    assert counts == {"Errors": "2", "Groups": "5", "Dead letters": "1", "Scheduled": "1"}
 
 
 @pytest.mark.failure_mode(row=30)

@@ -199,9 +199,7 @@ def test_selection_can_include_distant_entries(sharded: ShardedQueue, manager: C
 def test_corrupt_message_is_not_shown_as_null(sharded: ShardedQueue, admin_client: Client) -> None:
     sharded.dead_letter(0, "400-0", element=b"\xff")
 
-    assert (
-        get_page(admin_client, admin_url("dead")).tables["dead"][0]["Payload"].text == "unreadable"
-    )
+    assert get_page(admin_client, admin_url("dead")).tables["dead"][0]["Call"].text == "unreadable"
     assert (
         "corrupt" in get_page(admin_client, admin_url("letter"), entry="400-0@0").texts["payload"]
     )

@@ -38,7 +38,7 @@ def test_page_uses_the_translations_formats_and_urls_of_the_language(
     page = get_page(viewer, admin_url("now"), part=part)
 
     assert "Ansehen" in page.texts["problems"]  # From Django's catalogue.
-    assert page.totals["tiers"]["Longest wait"].title.count(",") == 1  # A decimal comma.
+    assert page.totals["tiers"]["Wait for a worker"].title.count(",") == 1  # A decimal comma.
     links = [attrs.get("href") or "" for tag, attrs in page.tags if tag == "a"]
     assert {link[:4] for link in links if "/admin/" in link} == {"/de/"}
 

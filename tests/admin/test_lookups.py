@@ -96,7 +96,7 @@ def test_message_is_shown_as_handled_only_if_it_was_acknowledged(
     for group, message_id in ids.items():
         query = {"group": group, "follow": message_id}
         html = viewer.get(admin_url("group"), query, follow=True).content.decode()
-        assert ("was handled" in html) == (group == "handled")
+        assert ("message succeeded" in html) == (group == "handled")
 
 
 def test_backlog_is_counted_by_topic(helper: QueueHelper, viewer: Client) -> None:
@@ -109,4 +109,6 @@ def test_backlog_is_counted_by_topic(helper: QueueHelper, viewer: Client) -> Non
 
     expected = {"deep": 1000, "even": 1000, "odd": 1000, "urgent": 1}
     assert {row["topic"]: row["messages"] for row in topics} == pytest.approx(expected, rel=0.2)
-    assert {row["Topic"].text: row["Backlog (estimate)"].text for row in rows}["deep"] == "1,000"
+    assert {row["Task or topic"].text: row["Backlog (estimate)"].text for row in rows}[
+        "deep"
+    ] == "1,000"

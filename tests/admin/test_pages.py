@@ -48,11 +48,11 @@ def test_group_page_shows_halt_reason(admin_client: Client, halted: str) -> None
     page = get_page(admin_client, link)
 
     notices = page.html.partition('class="buttons')[0]
-    assert "max_attempts" in notices
+    assert "no attempts left" in notices
     assert "ValueError: no rate" in notices
     assert '"card": "4111"' in page.texts["payload"]
     assert "line 17\nValueError: no rate\\x1b[0m" in page.texts["traceback"]
-    assert [row["Topic"].text for row in page.tables["messages"]] == ["orders.paid"] * 3
+    assert [row["Call"].text.split()[0] for row in page.tables["messages"]] == ["orders.paid"] * 3
     assert "<script>" not in page.html
 
 
@@ -217,7 +217,7 @@ def test_running_a_schedule_requires_permission(
     assert get_page(viewer, admin_url("periodic")).controls() == []
     page = get_page(operator, admin_url("periodic"))
     [row] = page.tables["periodic"]
-    assert (row["Topic"].text, row["Schedule"].text) == ("reports.daily", "every 1d")
+    assert (row["Task or topic"].text, row["Schedule"].text) == ("reports.daily", "every 1d")
     [run] = page.controls()
     html = operator.post(run.action, run.fields, follow=True).content.decode()
 
@@ -230,10 +230,10 @@ def test_payload_previews_honour_permissions_and_redaction(
 ) -> None:
     def get_previews(client: Client) -> list[str]:
         rows = get_page(client, admin_url("group"), group=halted).tables["messages"]
-        return [row["Payload"].title or row["Payload"].text for row in rows]
+        return [row["Call"].text.partition(" ")[2] for row in rows]
 
     assert get_previews(admin_client)[2] == '{"n": 2, "card": "4111"}'
-    assert get_previews(viewer) == ["hidden"] * 3
+    assert get_previews(viewer) == [""] * 3
 
     redact = {"SHOW_PAYLOADS": lambda _topic, payload: payload["n"]}
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | redact}

@@ -31,7 +31,7 @@ def test_search_leads_to_a_dead_letter(
     second = Page(admin_client.get(get_links(first, "cursor=")[-1]))
 
     rows = first.tables["payloads"] + second.tables["payloads"]
-    assert [row["Payload"].text for row in rows] == ['"<b>Zoë</b> 2"', '"<b>Zoë</b> 1"']
+    assert [row["Call"].text for row in rows] == ['note "<b>Zoë</b> 2"', 'note "<b>Zoë</b> 1"']
     assert "<b>" not in first.html
     assert 'data-seconds="0"' in first.html
     assert "Zoë</b> 1" in Page(admin_client.get(get_links(second, "/message/")[0])).texts["payload"]

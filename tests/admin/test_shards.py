@@ -111,4 +111,4 @@ def test_pages_warn_about_resharding_and_wrong_shards_setting(
     assert "set it to 4" in get_page(viewer, admin_url("now")).html
     overview = viewer.get(admin_url("overview")).content.decode()
     assert "set it to 4" in overview
-    assert "Longest wait" in overview  # The other queue is still shown.
+    assert "Wait for a worker" in overview  # The other queue is still shown.

@@ -104,11 +104,11 @@ def test_page_and_subcommand_show_only_their_topic(viewer: Client, calls_made: l
         "Dead letters": "1",
     }
     assert [
-        [row[name].text for name in ("Handled", "Failed", "Failure rate")]
+        [row[name].text for name in ("Succeeded", "Failed", "Failure rate")]
         for row in page.tables["periods"]
     ] == [["30", "10", "25.0%"], ["1,030", "10", "0.9%"]]
-    assert "30" in [row["Handled"].text for row in page.tables["trend-table"]]
-    assert "1,000" in [row["Handled"].text for row in day.tables["trend-table"]]
+    assert "30" in [row["Succeeded"].text for row in page.tables["trend-table"]]
+    assert "1,000" in [row["Succeeded"].text for row in day.tables["trend-table"]]
     assert (page.groups("calls"), page.groups("dead")) == ([f"running-{TOPIC}"], [f"dead-{TOPIC}"])
     assert get_actions(page) == []
     assert (document["backlog"], document["day"]["handled"], len(document["errors"])) == (
@@ -151,7 +151,7 @@ def test_dashboard_topics_follow_the_period_and_the_order(
 
     def list_topics(**query: str) -> list[tuple[str, str]]:
         rows = get_page(viewer, admin_url("now"), **query).tables["topics"]
-        return [(row["Topic"].text, row["Handled"].text) for row in rows]
+        return [(row["Task or topic"].text, row["Succeeded"].text) for row in rows]
 
     assert list_topics(sort="unknown") == [("busy", "50"), ("failing", "1")]
     assert list_topics(sort="failed") == [("failing", "1"), ("busy", "50")]
@@ -215,7 +215,7 @@ def test_pause_and_resume_buttons(manager: Client, sign_in: SignIn) -> None:
     assert "too old" in html
     assert "Retry all" not in html
     problems = get_page(manager, admin_url("now")).texts["problems"]
-    assert ("Resume topic" in problems, "group_queues" in problems) == (True, False)
+    assert ("Resume it on its page" in problems, "group_queues" in problems) == (True, False)
     assert "The CRM is down" in run_cli("topic", TOPIC).stdout
     assert "paused by" not in press("resume-topic")
     assert get_queue().snapshot().paused_topics == ()

@@ -69,7 +69,7 @@ with fresh_workers():
     for path, names in TABLES.items():
         wait_until(lambda: all(map(get_tables(path).get, names)), f"rows in {path}")
     for hours in (1, 24):
-        assert get_tables(f"now/?hours={hours}")["trend-0-table"][-1]["Handled"].text != "0"
+        assert get_tables(f"now/?hours={hours}")["trend-0-table"][-1]["Succeeded"].text != "0"
 """
 
 

@@ -64,8 +64,8 @@ def test_finished_task_is_found_by_id_without_a_history(
     found = run_cli("find", message_id.upper(), "--queue", queue, "--json").document
 
     [row] = page.tables[f"message-{queue}"]
-    assert (row["Topic"].text, row["Group"].text) == (SEND, "—")
-    assert "handled" in row["Status"].text
+    assert (row["Call"].text, row["Group"].text) == ("sendMail(1)", "—")
+    assert "succeeded" in row["Status"].text
     assert escape(f"message/?queue={queue}&id={message_id}") in page.html
     assert found["message"] == {
         "id": message_id,
@@ -107,10 +107,9 @@ def test_topic_page_lists_only_its_own_runs_and_waiting_messages(
     document = run_cli("topic", SEND, "--json").document
 
     runs = {(row["Group"].text, row["Outcome"].text) for row in page.tables["runs"]}
-    assert runs == {("order", "handled"), ("—", "dead-lettered")}
+    assert runs == {("order", "succeeded"), ("—", "failed")}
     assert [
-        [row[name].text for name in ("Status", "Group", "Payload")]
-        for row in page.tables["waiting"]
+        [row[name].text for name in ("Status", "Group", "Call")] for row in page.tables["waiting"]
     ] == [
         ["halted", "halted", "sendMail(0)"],
         ["queued", "—", 'sendMail(17, to="<é>")'],
@@ -173,8 +172,11 @@ def test_old_run_is_found_behind_those_of_a_similar_name(
     [
         (True, 'sendMail(17, to="secret")'),
         (lambda _, payload: payload | {"kwargs": {"to": "…"}}, 'sendMail(17, to="…")'),
-        (lambda _, payload: payload | {"args": None, "kwargs": None, "using": None}, '{"task": '),
-        (False, "hidden"),
+        (
+            lambda _, payload: payload | {"args": None, "kwargs": None, "using": None},
+            'sendMail(…) {"task": ',
+        ),
+        (False, "sendMail(…)"),
     ],
 )
 def test_rows_show_calls_subject_to_redaction(
@@ -186,9 +188,9 @@ def test_rows_show_calls_subject_to_redaction(
 
     page = get_page(admin_client, admin_url("group"), group="g")
 
-    call, other = column(page.tables["messages"], "Payload")
+    call, other = column(page.tables["messages"], "Call")
     assert call.startswith(expected)
-    assert not other.startswith("b(")
+    assert "b(" not in other
     assert ("secret" in page.html) == (show is True)
     assert 'sendMail(17, to="secret")' in run_cli("peek", "g", "--payloads").stdout
 

@@ -38,7 +38,7 @@ def test_finished_task_shows_its_result_and_errors(
     assert (document["state"], document["result"]) == ("handled", "secret result")
     assert [attempt["outcome"] for attempt in document["attempts"]] == ["failed", "succeeded"]
     assert "<secret error>" in run_cli("message", message_id).stdout
-    assert page.counters["Topic"] == jobs.greet.module_path
+    assert page.counters["Task"] == jobs.greet.module_path
     assert "secret argument" in page.texts["payload"]
     assert "secret result" in page.texts["result"]
     assert "<secret error>" in page.texts["traceback-1"]

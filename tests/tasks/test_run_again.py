@@ -81,7 +81,7 @@ def test_double_click_runs_the_task_once_more(
     page = Page(admin_client.get(response.url))
     if is_durable:  # In a transaction, the second click gets an id of its own.
         page = follow(admin_client, page, "Show that task")
-    assert "was handled" in page.html
+    assert "The task succeeded" in page.html
     entry = get_queue().audit_log()[0]
     assert (entry.action, entry.target, entry.reason) == ("run-again", original.id, "Lost")
 

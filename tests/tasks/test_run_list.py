@@ -98,7 +98,7 @@ def test_filters(jobs: Any, admin_client: Client, settings: Any, shards: int) ->
     publish("note", "ada", group="notes")
     run_until_empty(raise_errors=False)
     sent = 'send(17, to="<b>Zoë")'
-    failed = 'send(0, to="ada")'
+    failed = 'send(0, to="ada") ZeroDivisionError: division by zero'
 
     for query, options, expected in (
         ({}, [], {sent, failed, 'archive("ada")', "note"}),
@@ -288,7 +288,9 @@ def test_other_searches_lead_to_a_finished_task(jobs: Any, admin_client: Client)
 
     assert "No record" not in by_name.html
     assert get_calls(follow(admin_client, by_name, "Show runs")) == ['send(1, "ada")']
-    assert get_calls(follow(admin_client, by_argument, "Search payloads")) == ['send(1, "ada")']
+    assert get_calls(follow(admin_client, by_argument, "Search arguments and payloads")) == [
+        'send(1, "ada")'
+    ]
     assert "group_queues runs" in run_cli("find", "ada", "--payloads").stdout
 
 

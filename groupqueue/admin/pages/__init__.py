@@ -72,7 +72,7 @@ PAGES: Mapping[str, Page] = {
         _("Search payloads for"), payload_search.get_blocks, "text", refresh_seconds=0
     ),
     "group": Page(_("Group"), group_detail.get_blocks, "group", group_detail.get_json),
-    "topic": Page(_("Topic"), topic_detail.get_blocks, "topic"),
+    "topic": Page(_("Task or topic"), topic_detail.get_blocks, "topic"),
     "edit": Page(_("Edit payload in group"), edit_payload.get_blocks, "group", refresh_seconds=0),
     "message": Page(_("Message"), message_detail.get_blocks, "id"),
     "letter": Page(_("Dead letter"), message_detail.get_blocks, "entry"),

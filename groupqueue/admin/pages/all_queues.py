@@ -45,7 +45,8 @@ def get_blocks(context: PageContext) -> list[Block]:
             trend = queue.trend(minutes=DRAIN_MINUTES)
             if len(graphs) < MAX_GRAPHS:
                 graphs.append(trend_graph(current, "overview", index=len(graphs)))
-            problems.append((current, find_problems(queue, snapshot, outbox)))
+            with queue._share_connection():
+                problems.append((current, find_problems(queue, snapshot, outbox)))
         except GroupQueueError as error:
             # Other queues may be readable if they have the right shard count or use other nodes.
             if not (isinstance(error, WrongShards) or is_on_known_node(name)):

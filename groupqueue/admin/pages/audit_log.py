@@ -59,13 +59,13 @@ def _row(action: Action, context: PageContext) -> Row:
     if re.fullmatch(r"[0-9a-f]{32}", action.target):
         target = formatting.message_id(action.target, link=link)
     else:
-        target = formatting.identifier(action.target, link=link)
+        target = formatting.group(action.target, link=link)
     cells = (
         formatting.plain(action.user),
         formatting.plain(action.action),
         target,
         Cell("", style="number") if action.count is None else formatting.count(action.count),
-        formatting.long_text(action.detail),
+        formatting.action_text(action.detail),
         formatting.long_text(action.reason),
         formatting.plain(action.source),
     )

@@ -21,7 +21,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             Column(_("Bulk action")),
             Column(_("State")),
             numeric(_("Progress")),
-            numeric(_("Handled")),
+            numeric(_("Succeeded")),
             numeric(_("Failed again")),
             numeric(_("Pending")),
             Column(_("Error")),
@@ -30,7 +30,7 @@ def get_blocks(context: PageContext) -> list[Block]:
         ),
         rows=[_row(job, context) for job in reversed(context.queue.jobs())],
         empty=_(
-            "No bulk actions. Start one from the Errors or Dead letters page, or a topic's page."
+            "No bulk actions. Start one from Errors, Dead letters, or a task's or topic's page."
         ),
     )
     return [table]
@@ -69,7 +69,7 @@ def _row(job: JobView, context: PageContext) -> Row:
             ),
         )
     return Row(
-        formatting.long_text(describe_job(request) if request else _("unknown")),
+        formatting.action_text(describe_job(request) if request else _("unknown")),
         cells,
         buttons,
     )

@@ -29,6 +29,7 @@ from groupqueue.admin.components import (
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filter_params import get_filter_params, parse_dead_letter_filter
 from groupqueue.admin.formatting import Cell
+from groupqueue.admin.glossary import REASONS
 from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
@@ -225,12 +226,11 @@ def dead_letters_table(
         id="dead",
         caption=_("Dead letters, newest first"),
         columns=(
-            Column(_("Dead-lettered")),
-            Column(_("Topic")),
+            Column(_("Call")),
+            Column(_("Error")),
             Column(_("Group")),
             Column(_("Reason")),
-            Column(_("Error")),
-            Column(_("Payload")),
+            Column(_("Dead-lettered")),
             numeric(_("Redriven")),
         ),
         rows=[_row(dead_letter, context) for dead_letter in dead_letters],
@@ -240,24 +240,21 @@ def dead_letters_table(
 
 
 def _row(dead_letter: DeadLetter, context: PageContext) -> Row:
-    timestamp = formatting.timestamp(dead_letter.died_at)
     message = context.message_cell(dead_letter.message.id, dead_letter.group, dead_letter.entry)
     cells = (
-        context.topic_cell(dead_letter.message.name),
-        context.group_cell(dead_letter.group, dead_letter.message.id),
-        formatting.plain(dead_letter.reason),
         formatting.long_text(dead_letter.error),
-        payload_display.payload_preview(dead_letter.message, context),
+        context.group_cell(dead_letter.group, dead_letter.message.id),
+        formatting.reason(dead_letter.reason),
+        formatting.timestamp(dead_letter.died_at),
         formatting.count(dead_letter.redriven),
     )
-    return Row(
-        Cell(timestamp.text, timestamp.title, link=message.link), cells, key=dead_letter.entry
-    )
+    call = payload_display.call_cell(dead_letter.message, context, link=message.link)
+    return Row(call, cells, key=dead_letter.entry)
 
 
 def _filter_form(context: PageContext) -> Filter:
     labels = {
-        "topic": _("Topic"),
+        "topic": _("Task or topic"),
         "error": _("Error contains"),
         "reason": _("Reason"),
         "group": _("Group"),
@@ -266,6 +263,7 @@ def _filter_form(context: PageContext) -> Filter:
     }
     if should_redact(context.queue_name, context.permissions):
         del labels["error"]
+    reasons = [(code, str(text)) for code, text in REASONS.items()]
     return Filter(
         fields=[
             Field(
@@ -273,6 +271,7 @@ def _filter_form(context: PageContext) -> Filter:
                 label=label,
                 kind="date" if name in ("since", "until") else "text",
                 value=context.params.get(name, ""),
+                suggestions=reasons if name == "reason" else (),
             )
             for name, label in labels.items()
         ],

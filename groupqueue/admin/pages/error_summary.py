@@ -1,4 +1,4 @@
-"""The errors page, which summarises failing groups by topic and error, and lists them."""
+"""The errors page, which summarises failing groups and dead letters by task and error."""
 
 from __future__ import annotations
 
@@ -32,8 +32,10 @@ from groupqueue.admin.group_tables import (
     reason_field,
     retry_button,
 )
+from groupqueue.admin.pages.dead_letter_summary import summary_table
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.operations.error_summary import (
     ErrorKind,
     ErrorPage,
@@ -48,11 +50,11 @@ MAX_CALLS = 5
 
 
 def get_blocks(context: PageContext) -> list[Block]:
-    """Return a table of errors, ordered by the number of groups affected."""
+    """Return the errors of failing groups and of dead letters, most frequent first."""
     if context.params.get("kind"):  # The user has followed the link of a count. See make_key().
         return _group_blocks(context)
     queue = context.queue
-    labels = {"topic": _("Topic"), "error": _("Error contains")}
+    labels = {"topic": _("Task or topic"), "error": _("Error contains")}
     if should_redact(context.queue_name, context.permissions):
         del labels["error"]
     params = get_nonblank(context.params, labels.keys())
@@ -81,7 +83,11 @@ def get_blocks(context: PageContext) -> list[Block]:
         if buttons:
             blocks.append(Controls(buttons=buttons))
     table = errors_table(page, selection, context)
-    return [*blocks, paginate(table, context, "errors", size=PAGE_SIZE, total=page.total)]
+    groups = paginate(table, context, "errors", size=PAGE_SIZE, total=page.total)
+    dead = summary_table(DeadLetterFilter(topic=selection.topic, error=selection.error), context)
+    if dead.rows and not groups.rows:
+        return [*blocks, dead, groups]
+    return [*blocks, groups, dead]
 
 
 def errors_table(page: ErrorPage, selection: HaltFilter, context: PageContext) -> Table:
@@ -89,7 +95,7 @@ def errors_table(page: ErrorPage, selection: HaltFilter, context: PageContext) -
     overview = page.overview
     selection = replace(selection, until=page.until)
     if overview.is_complete:
-        empty = _("No matching errors.") if overview.groups else _("No groups have errors.")
+        empty = _("No matching errors.") if overview.groups else _("Nothing is halted or retrying.")
         note = ""
     else:
         empty = _("No matches among the scanned groups.")
@@ -99,10 +105,10 @@ def errors_table(page: ErrorPage, selection: HaltFilter, context: PageContext) -
         }
     return Table(
         id="errors",
-        caption=_("Errors, most frequent first"),
+        caption=_("Halted and retrying, most frequent error first"),
         columns=(
             Column(_("Error")),
-            Column(_("Topic")),
+            Column(_("Task or topic")),
             numeric(_("Halted")),
             numeric(_("Retrying")),
             numeric(_("First seen")),

@@ -31,13 +31,28 @@ def action_buttons(
             yield group_tables.retry_button(view.group, _BACK_TO_GROUP)
         if explanation.state != "empty":
             yield from _hold_buttons(view, failing)
-        yield _rate_button(view)
+        yield rate_button(view)
         if view.depth:
             yield _tier_button(view)
         if view.token:  # The group is leased.
             yield group_tables.release_button(view, _BACK_TO_GROUP)
     if context.permissions.act_in_bulk and count_purgeable(view):
         yield _purge_button(view, explanation.cutoff)
+
+
+def rate_button(view: GroupView) -> Button:
+    """Return the button that sets a group's rate limit."""
+    name = formatting.group(view.group).text
+    help_text = _("For example, 10/m. Use “none” for no limit, or leave blank for the default.")
+    button = Button(
+        action="rate",
+        label=_("Set rate"),
+        description=_("Set the rate limit of group %(group)s") % {"group": name},
+        confirmation=_("Limit how often this group's messages are delivered."),
+        fields=[Field(name="rate", label=_("Rate"), value=view.rate, help_text=help_text)],
+        is_safe=True,
+    )
+    return _for_group(view, button)
 
 
 def _can_retry(view: GroupView) -> bool:
@@ -72,22 +87,8 @@ def _pause_button(view: GroupView) -> Button:
     return _for_group(view, button)
 
 
-def _rate_button(view: GroupView) -> Button:
-    name = formatting.identifier(view.group).text
-    help_text = _("For example, 10/m. Use “none” for no limit, or leave blank for the default.")
-    button = Button(
-        action="rate",
-        label=_("Set rate"),
-        description=_("Set the rate limit of group %(group)s") % {"group": name},
-        confirmation=_("Limit how often this group's messages are delivered."),
-        fields=[Field(name="rate", label=_("Rate"), value=view.rate, help_text=help_text)],
-        is_safe=True,
-    )
-    return _for_group(view, button)
-
-
 def _tier_button(view: GroupView) -> Button:
-    name = formatting.identifier(view.group).text
+    name = formatting.group(view.group).text
     choices = [(tier, tier) for tier in ("4", "3", "2", "1", "0")]
     button = Button(
         action="set-tier",
@@ -101,7 +102,7 @@ def _tier_button(view: GroupView) -> Button:
 
 
 def _purge_button(view: GroupView, cutoff: str) -> Button:
-    name = formatting.identifier(view.group).text
+    name = formatting.group(view.group).text
     confirmation = _(
         "Messages that will be permanently deleted: %(count)s. Messages published after"
         " this page was loaded will be kept."

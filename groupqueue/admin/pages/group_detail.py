@@ -24,13 +24,16 @@ from groupqueue.admin.components import (
     numeric,
 )
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.group_tables import state_cell
+from groupqueue.admin.glossary import REASONS
+from groupqueue.admin.group_tables import held_reason_cell, state_cell
 from groupqueue.admin.pages.audit_log import actions_table
 from groupqueue.admin.pages.group_actions import action_buttons
 from groupqueue.admin.pages.related_messages import incomplete_notice, related_tables
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
+from groupqueue.admin.tracebacks import traceback_blocks
 from groupqueue.core import calls, json_output
+from groupqueue.core.generated_groups import is_generated
 from groupqueue.core.inspection.explanations import Explanation, decode_explanation
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.stored_messages import MessagePage, StoredMessage
@@ -49,6 +52,7 @@ _STYLES = {"halted": "error", "paused": "warning", "unhandled": "warning"}
 def get_blocks(context: PageContext) -> list[Block]:
     """Return an explanation of the group's state, followed by its details and messages."""
     name = context.params["group"]
+    context.titles.append(_("Group %s") % formatting.group(name).text)
     queue = context.queue
     start = get_start(context)
     explanation = queue.explain(name)
@@ -71,8 +75,9 @@ def get_blocks(context: PageContext) -> list[Block]:
     if message := _find_halted_or_first(explanation, page, start):
         blocks.append(_payload_block(message, context))
     if failing.traceback:
-        text = formatting.escape_lines(failing.traceback)
-        blocks.append(Text(id="traceback", caption=_("Traceback"), text=text))
+        blocks += traceback_blocks(
+            failing.traceback, failing.group.name, block_id="traceback", caption=_("Traceback")
+        )
     blocks.append(_messages_table(page, start, context))
     blocks += related_tables(related, context)
     blocks += incomplete_notice(related, context)
@@ -102,6 +107,9 @@ def _find_halted_or_first(
 def _payload_block(message: StoredMessage, context: PageContext) -> Text:
     payload, *_headers = payload_display.payload_blocks(message, context)
     caption = _("Payload of message …%s") % printable(message.id[-8:])
+    if arguments := payload_display.arguments_block(message, context):
+        payload = replace(arguments, id=payload.id)
+        caption = _("Arguments of call …%s") % printable(message.id[-8:])
     return replace(payload, caption=caption, text=truncate(payload.text, MAX_PAYLOAD_LENGTH))
 
 
@@ -146,10 +154,14 @@ def get_json(context: PageContext) -> dict[str, Any]:
 
 
 def _describe_state(explanation: Explanation) -> str:
+    view = explanation.group
+    reason = explanation.reason
+    if view.state == "halted" and view.held_reason in REASONS:
+        reason = reason.replace(f"({view.held_reason})", f"({REASONS[view.held_reason]})")
     params = {
-        "group": formatting.identifier(explanation.group.group).text,
-        "state": state_cell(explanation.group).text,
-        "reason": printable(explanation.reason),
+        "group": formatting.group(view.group).text,
+        "state": state_cell(view).text,
+        "reason": printable(reason),
     }
     if explanation.state == "empty":
         return _("Group %(group)s: %(reason)s") % params
@@ -161,6 +173,8 @@ def _describe_state(explanation: Explanation) -> str:
 
 def _detail_rows(explanation: Explanation, queue: str) -> Iterator[tuple[str, Cell]]:
     view = explanation.group
+    if is_generated(view.group):
+        yield _("Name for commands"), Cell(printable(view.group))
     yield pgettext("in a queue", "Messages"), formatting.count(view.depth)
     if explanation.shard is not None:
         yield _("Shard"), Cell(str(explanation.shard))
@@ -173,9 +187,11 @@ def _detail_rows(explanation: Explanation, queue: str) -> Iterator[tuple[str, Ce
         yield _("Failures of first message"), formatting.count(view.failures)
     if explanation.failed_at:
         yield _("Last failure"), formatting.timestamp(explanation.failed_at)
-    # While leased, due_at is the lease expiry. A topic's pause has no end time.
-    if view.due_at and not (explanation.leased_since or view.paused_topic):
-        yield _("Due"), replace(formatting.timestamp(view.due_at), term="due")
+    # While leased, due_at is when the lease expires, or when a full group is checked again.
+    # A topic's pause has no end time.
+    if view.due_at and view.state != "leased" and not view.paused_topic:
+        label = _("Waiting for a worker since") if view.state == "due" else _("Waiting until")
+        yield label, formatting.timestamp(view.due_at)
     if explanation.leased_since:
         yield (
             _("Leased since"),
@@ -187,7 +203,7 @@ def _detail_rows(explanation: Explanation, queue: str) -> Iterator[tuple[str, Ce
         yield _("Worker"), formatting.plain(process or view.holder)
     if view.held_since:
         yield _("Held since"), replace(formatting.timestamp(view.held_since), term="held")
-        yield _("Reason"), formatting.long_text(view.held_reason)
+        yield _("Reason"), held_reason_cell(view)
     configured = conf.get_config(queue).rates.group
     default_rate = configured.text if configured else ""
     rate = view.rate or default_rate
@@ -202,30 +218,31 @@ def _messages_table(page: MessagePage, start: int, context: PageContext) -> Tabl
         id="messages",
         caption=_("Messages in delivery order"),
         columns=(
+            Column(_("Call")),
             numeric(_("Position")),
             Column(_("Id")),
-            Column(_("Topic")),
-            Column(_("Payload")),
             Column(_("Published")),
             numeric(_("Bytes")),
         ),
         rows=[
-            Row(
-                Cell(formatting.format_number(position), style="number"),
-                (
-                    context.message_cell(message.id, context.params["group"]),
-                    context.topic_cell(message.name),
-                    payload_display.payload_preview(message, context),
-                    formatting.timestamp(message.published_at),
-                    formatting.count(message.size_bytes),
-                ),
-            )
+            _message_row(position, message, context)
             for position, message in enumerate(page.messages, start + 1)
         ],
         note=_("Total messages: %(count)s.") % {"count": formatting.format_number(page.depth)},
         empty=_("The group has no messages."),
     )
     return paginate(table, context, "group", size=MESSAGES_PER_PAGE, total=page.depth)
+
+
+def _message_row(position: int, message: StoredMessage, context: PageContext) -> Row:
+    message_id = context.message_cell(message.id, context.params["group"])
+    cells = (
+        Cell(formatting.format_number(position), style="number"),
+        message_id,
+        formatting.timestamp(message.published_at),
+        formatting.count(message.size_bytes),
+    )
+    return Row(payload_display.call_cell(message, context, link=message_id.link), cells)
 
 
 def _links(explanation: Explanation, context: PageContext) -> Iterator[Cell]:

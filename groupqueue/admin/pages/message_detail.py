@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 from urllib.parse import quote
 
 from django.http import Http404
@@ -32,9 +33,13 @@ from groupqueue.admin.components import (
     numeric,
 )
 from groupqueue.admin.formatting import Cell
+from groupqueue.admin.glossary import REASONS
 from groupqueue.admin.pages import dead_letters, outbox, scheduled
 from groupqueue.admin.pages.related_messages import history_table
+from groupqueue.admin.pages.task_options import describe_limit
 from groupqueue.admin.request_state import PageContext
+from groupqueue.admin.tracebacks import traceback_blocks
+from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.json_output import json_or_repr
 from groupqueue.core.text_formatting import printable
@@ -44,8 +49,10 @@ MAX_CALLS = 3
 
 
 def get_blocks(context: PageContext) -> list[Block]:
-    """Return a message's state, actions, payload, attempts and errors."""
+    """Return a message's state, actions, arguments, outcome and attempts."""
     details = _find_message(context)
+    if details.name:
+        context.titles.append(_get_title(details, context))
     failure = details.failure
     blocks: list[Block] = [state_notice(details, context)]
     if failure.error:
@@ -56,46 +63,74 @@ def get_blocks(context: PageContext) -> list[Block]:
     links = list(_links(details, context))
     if buttons or links:
         blocks.append(Controls(buttons=buttons, links=links))
+    raw = payload_display.payload_blocks(details.message, context) if details.message else []
+    arguments = details.message and payload_display.arguments_block(details.message, context)
+    blocks += [arguments] if arguments else raw
+    blocks += _outcome_blocks(details, context)
     if details.id:
         rows = list(_detail_rows(details, context))
         blocks.append(DefinitionList(id="details", caption=_("Details"), rows=rows))
-    if details.message:
-        blocks += payload_display.payload_blocks(details.message, context)
-    if details.task_result:
-        blocks.append(_result_block(details, context))
-    attempts = details.task_attempts
-    if attempts:
-        blocks += _attempt_blocks(attempts)
-    is_traceback_shown = bool(attempts and attempts[-1].traceback)
-    if failure.traceback and not is_traceback_shown:
-        text = formatting.escape_lines(failure.traceback)
-        blocks.append(Text(id="traceback", caption=_("Traceback"), text=text))
     if details.history and details.history.entries:
         blocks.append(history_table(details.history, context))
+    if arguments:
+        blocks += (replace(block, is_closed=True) for block in raw)
     return blocks
 
 
 def state_notice(details: MessageDetails, context: PageContext) -> Notice:
     """Return a notice that explains a message's state."""
     text, style = {
-        "waiting": (_("The message is waiting to be delivered."), "quiet"),
-        "running": (_("The message is being handled."), "quiet"),
-        "retrying": (_("The message failed and will be retried."), "warning"),
-        "halted": (_("The message failed and is halted."), "error"),
-        "scheduled": (_("The message is scheduled."), "quiet"),
-        "dead": (_("The message was dead-lettered."), "error"),
-        "outbox": (_("The message is waiting in the outbox."), "quiet"),
-        "rejected": (_("The queue rejected the message, which is still in the outbox."), "error"),
-        "kept": (_("The message is kept in the database."), "warning"),
-        "handled": (_("The message was handled."), "success"),
-        "superseded": (_("The message was superseded by a newer one."), "quiet"),
-        "duplicate": (_("The message was dropped as a duplicate."), "quiet"),
-        "expired": (_("The message expired."), "warning"),
-        "cancelled": (_("The message was cancelled."), "quiet"),
-        "unknown": (_("The message's state is unknown."), "warning"),
+        "waiting": (_("%s is waiting."), "quiet"),
+        "running": (_("%s is running."), "quiet"),
+        "retrying": (_("%s failed and will be retried."), "warning"),
+        "halted": (_("%s failed and is halted."), "error"),
+        "scheduled": (_("%s is scheduled."), "quiet"),
+        "dead": (_("%s failed and was dead-lettered."), "error"),
+        "outbox": (_("%s is waiting in the outbox."), "quiet"),
+        "rejected": (_("%s was rejected by the queue, and is still in the outbox."), "error"),
+        "kept": (_("%s is kept in the database."), "warning"),
+        "handled": (_("%s succeeded."), "success"),
+        "superseded": (_("%s was superseded by a newer one."), "quiet"),
+        "duplicate": (_("%s was dropped as a duplicate."), "quiet"),
+        "expired": (_("%s expired."), "warning"),
+        "cancelled": (_("%s was cancelled."), "quiet"),
+        "unknown": (_("%s is in an unknown state."), "warning"),
     }[details.state]
-    reason = printable(describe_message(context.queue, details))
+    if details.dead_letter and details.dead_letter.reason in ("skipped", "group"):
+        text = _("%s was dead-lettered.")  # It may never have run.
+    text %= _("The task") if _get_topic(details) in TASK_TOPICS else _("The message")
+    reason = printable(_explain_state(details, context))
     return Notice(text=text, details=[reason] if reason else [], style=style)
+
+
+def _explain_state(details: MessageDetails, context: PageContext) -> str:
+    if details.dead_letter:
+        return _describe_reason(details.dead_letter.reason)
+    if details.explanation and details.location:
+        view = details.explanation.group
+        if details.state == "halted":
+            return _describe_reason(view.held_reason)
+        limit = describe_limit(view)
+        if details.state == "waiting" and limit and not details.explanation.stopped_since:
+            ahead = _("Calls ahead of it: %s.") % formatting.format_number(details.location.ahead)
+            return f"{limit} {ahead}"
+    return describe_message(context.queue, details)
+
+
+def _describe_reason(code: str) -> str:
+    return _("Reason: %s.") % REASONS.get(code, code)
+
+
+def _get_topic(details: MessageDetails) -> str:
+    if details.message:
+        return details.message.topic
+    return details.history.entries[0].topic if details.history and details.history.entries else ""
+
+
+def _get_title(details: MessageDetails, context: PageContext) -> str:
+    if details.message and details.is_task:
+        return payload_display.call_cell(details.message, context).text
+    return payload_display.bare_call_cell(_get_topic(details), details.name, context).text
 
 
 def _find_message(context: PageContext) -> MessageDetails:
@@ -128,7 +163,8 @@ def _detail_rows(details: MessageDetails, context: PageContext) -> Iterator[tupl
     if details.group not in ("", details.id):  # An ungrouped message's group is named after its id.
         yield _("Group"), context.group_cell(details.group, details.id)
     if details.name:
-        yield _("Topic"), context.topic_cell(details.name)
+        label = _("Task") if _get_topic(details) in TASK_TOPICS else _("Topic")
+        yield label, context.topic_cell(details.name)
     if details.message:
         yield _("Published"), formatting.timestamp(details.message.published_at)
     if progress := details.progress:
@@ -155,26 +191,41 @@ def _detail_rows(details: MessageDetails, context: PageContext) -> Iterator[tupl
             yield _("First dead-lettered"), formatting.timestamp(letter.first_died_at)
 
 
+def _outcome_blocks(details: MessageDetails, context: PageContext) -> Iterator[Block]:
+    """Yield the return value or the error, followed by a task's attempts."""
+    if details.task_result:
+        yield _result_block(details, context)
+    attempts = details.task_attempts
+    traceback = details.failure.traceback
+    has_last_attempt_failed = bool(attempts and attempts[-1].traceback)
+    if traceback and not has_last_attempt_failed:
+        caption = _("Traceback")
+        yield from traceback_blocks(traceback, details.name, block_id="traceback", caption=caption)
+    if attempts:
+        yield from _attempt_blocks(attempts, details.name)
+
+
 def _result_block(details: MessageDetails, context: PageContext) -> Text:
     """Return a task's result, if both SHOW_PAYLOADS and the user's permissions allow it."""
     result = get_visible_result(context.queue_name, details)
     if result and context.permissions.see_payloads:
         text = payload_display.format_json(json_or_repr(result.payload))
     else:
-        text = _("The result is hidden.")
-    return Text(id="result", caption=_("Result"), text=text)
+        text = _("The return value is hidden.")
+    return Text(id="result", caption=_("Return value"), text=text)
 
 
-def _attempt_blocks(attempts: Sequence[TaskAttempt]) -> list[Block]:
-    """Return a table of a task's attempts, followed by their distinct tracebacks."""
+def _attempt_blocks(attempts: Sequence[TaskAttempt], name: str) -> list[Block]:
+    """Return the last attempt's traceback, a table of the attempts, and the other tracebacks."""
     rows = []
-    tracebacks: dict[str, Text] = {}  # Attempts with the same traceback link to the same block.
+    tracebacks: dict[str, list[Text]] = {}  # Attempts with the same traceback share its blocks.
     for number, attempt in reversed(list(enumerate(attempts, 1))):
-        text = formatting.escape_lines(attempt.traceback)
+        text = attempt.traceback
         if text and text not in tracebacks:
             caption = _("Traceback of attempt %d") % number
-            tracebacks[text] = Text(id=f"traceback-{number}", caption=caption, text=text)
-        traceback_link = f"#{tracebacks[text].id}" if text else ""
+            block_id = f"traceback-{number}"
+            tracebacks[text] = traceback_blocks(text, name, block_id=block_id, caption=caption)
+        traceback_link = f"#{tracebacks[text][0].id}" if text else ""
         rows.append(_attempt_row(number, attempt, traceback_link))
     columns = (
         numeric(_("Attempt")),
@@ -185,7 +236,8 @@ def _attempt_blocks(attempts: Sequence[TaskAttempt]) -> list[Block]:
         Column(_("Exception")),
     )
     table = Table(id="attempts", caption=_("Attempts, newest first"), columns=columns, rows=rows)
-    return [table, *tracebacks.values()]
+    last = tracebacks.pop(attempts[-1].traceback, [])
+    return [*last, table, *chain.from_iterable(tracebacks.values())]
 
 
 def _attempt_row(number: int, attempt: TaskAttempt, traceback_link: str) -> Row:

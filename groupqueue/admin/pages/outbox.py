@@ -25,6 +25,7 @@ from groupqueue.admin.group_tables import reason_field
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.codec import Content
+from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.text_formatting import printable
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.listing import STATES, OutboxRow, OutboxUnavailable, list_rows
@@ -61,10 +62,11 @@ def _list_blocks(context: PageContext) -> Iterator[Block]:
 
 
 def _read_contents(rows: Sequence[OutboxRow], context: PageContext) -> dict[OutboxRow, Content]:
-    """Return the rows' contents, or empty placeholders if the user can't see payloads."""
-    if context.permissions.see_payloads:
-        return read_contents(context.queue_name, rows)
-    return {row: Content(row.topic, None, {}) for row in rows}
+    """Return the rows' contents, or placeholders if the user only needs their topics."""
+    # A task's name is in its payload.
+    needed = [row for row in rows if context.permissions.see_payloads or row.topic in TASK_TOPICS]
+    placeholders = {row: Content(row.topic, None, {}) for row in rows}
+    return placeholders | read_contents(context.queue_name, needed)
 
 
 def _table(
@@ -74,27 +76,26 @@ def _table(
     context: PageContext,
 ) -> Table:
     reasons = explain_rows(context.queue, rows)
-    labels = (_("Message"), _("Group"), _("Topic"), _("Published"), _("Payload"), _("Reason"))
+    labels = (_("Call"), _("Message"), _("Group"), _("Published"), _("Reason"))
     return Table(
         id=state,
         caption=_("Rejected by the queue") if state == "rejected" else _("Waiting to be sent"),
         columns=list(map(Column, labels)),
-        rows=[
-            Row(
-                context.message_cell(row.id, row.group),
-                (
-                    context.group_cell(row.group, row.id),
-                    context.topic_cell(row.topic),
-                    formatting.timestamp(row.published_at),
-                    payload_display.payload_preview(contents[row], context),
-                    formatting.long_text(reasons[row]),
-                ),
-                list(row_buttons([row], context)),
-            )
-            for row in rows
-        ],
+        rows=[_row(row, contents[row], reasons[row], context) for row in rows],
         empty=_("No messages."),
     )
+
+
+def _row(row: OutboxRow, content: Content, reason: str, context: PageContext) -> Row:
+    message_id = context.message_cell(row.id, row.group)
+    cells = (
+        message_id,
+        context.group_cell(row.group, row.id),
+        formatting.timestamp(row.published_at),
+        formatting.long_text(reason),
+    )
+    call = payload_display.call_cell(content, context, link=message_id.link)
+    return Row(call, cells, list(row_buttons([row], context)))
 
 
 def row_buttons(rows: Sequence[OutboxRow], context: PageContext) -> Iterator[Button]:

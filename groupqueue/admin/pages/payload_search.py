@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 
 from django.utils.translation import gettext as _
@@ -15,7 +14,6 @@ from groupqueue.admin.formatting import Cell
 from groupqueue.admin.pages.related_messages import status_cell
 from groupqueue.admin.pages.runs import runs_table
 from groupqueue.admin.request_state import PageContext
-from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.inspection.history_scan import HistoryFilter
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument
@@ -41,9 +39,16 @@ def get_blocks(context: PageContext) -> list[Block]:
         clear_url=context.url("payloads", text=text),
     )
     try:
-        result = search_payloads(context.queue, text, source=source, cursor=cursor, limit=PAGE_SIZE)
+        return [form, *result_tables(text, context, source=source, cursor=cursor)]
     except InvalidArgument as error:
         return [form, Notice(text=printable(str(error)), style="error")]
+
+
+def result_tables(
+    text: str, context: PageContext, *, source: str = "", cursor: str = ""
+) -> list[Table]:
+    """Search a queue's payloads and runs. The caller must check the user's permission."""
+    result = search_payloads(context.queue, text, source=source, cursor=cursor, limit=PAGE_SIZE)
     url = context.url("payloads", text=text, source=source, cursor=result.cursor)
     if cursor or result.cursor:
         empty = _("No matches in this part of the search.")
@@ -52,9 +57,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     table = Table(
         id="payloads",
         caption=_("Unfinished messages and dead letters"),
-        columns=list(
-            map(Column, (_("Message"), _("Status"), _("Topic"), _("Group"), _("Payload")))
-        ),
+        columns=list(map(Column, (_("Call"), _("Status"), _("Group"), _("Message")))),
         rows=[_row(match, context) for match in result.matches],
         note=result.summary,
         next_link=Cell(_("Continue searching"), link=url) if result.cursor else None,
@@ -63,18 +66,20 @@ def get_blocks(context: PageContext) -> list[Block]:
     # Finished runs are only searched on the first page. Links from a search of the runs set runs=0.
     has_searched_runs = bool(cursor) or context.params.get("runs") == "0"
     if source or has_searched_runs:
-        return [form, table]
+        return [table]
     page = find_runs(context.queue, HistoryFilter(), text=text, limit=PAGE_SIZE)
     runs = runs_table(page, context, partial(context.url, "runs", arguments=text))
     if runs.rows and not table.rows:
-        return [form, runs, table]
-    return [form, table, runs]
+        return [runs, table]
+    return [table, runs]
 
 
 def search_links(text: str, context: PageContext) -> list[Cell]:
     """Return links to this page for each queue whose payloads the user can see."""
     queues = conf.configured_queues()
-    label = _("Search payloads in %(queue)s") if len(queues) > 1 else _("Search payloads")
+    label = _("Search arguments and payloads")
+    if len(queues) > 1:
+        label = _("Search arguments and payloads in %(queue)s")
     return [
         Cell(label % {"queue": name}, link=context.for_queue(name).url("payloads", text=text))
         for name in queues
@@ -83,15 +88,9 @@ def search_links(text: str, context: PageContext) -> list[Cell]:
 
 
 def _row(match: Match, context: PageContext) -> Row:
-    preview = payload_display.payload_preview(match.message, context)
-    # Show a task's call if all of it fits in the cell. Otherwise, show the text around the match.
-    is_whole_call = match.message.topic in TASK_TOPICS and preview.text == preview.title
-    if not is_whole_call:
-        preview = replace(preview, text=printable(match.excerpt))
-    cells = (
-        status_cell(match.status),
-        context.topic_cell(match.message.name),
-        context.group_cell(match.group, match.message.id),
-        preview,
-    )
-    return Row(context.message_cell(match.message.id, match.group, match.entry), cells)
+    message_id = context.message_cell(match.message.id, match.group, match.entry)
+    call = payload_display.call_cell(match.message, context, link=message_id.link)
+    is_shortened = call.text != call.title  # The text that matched may have been cut off.
+    excerpts = [Cell(printable(match.excerpt), link=call.link)] if is_shortened else []
+    group = context.group_cell(match.group, match.message.id)
+    return Row(call, (status_cell(match.status), group, message_id), samples=excerpts)

@@ -19,9 +19,9 @@ def get_blocks(context: PageContext) -> list[Block]:
     last_runs = read_last_runs(context.queue, statuses)
     table = Table(
         id="periodic",
-        caption=_("Periodic messages, next run first"),
+        caption=_("Schedules, next run first"),
         columns=(
-            Column(_("Topic")),
+            Column(_("Task or topic")),
             Column(_("Next run")),
             Column(_("Schedule")),
             Column(_("Group")),
@@ -31,7 +31,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             numeric(_("Backlog")),
         ),
         rows=[_row(status, last_runs.get(status.topic), context) for status in statuses],
-        empty=_("No handlers have a schedule."),
+        empty=_("No tasks or handlers have a schedule."),
     )
     notices = [_halted_notice(status) for status in statuses if status.state == "halted"]
     return [*notices, table]

@@ -8,6 +8,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, pgettext
 
 from groupqueue import conf
+from groupqueue.actions.memory import read_memory
 from groupqueue.actions.problems import find_problems
 from groupqueue.admin import formatting
 from groupqueue.admin.backlog_tables import shards_table, tiers_table
@@ -22,6 +23,7 @@ from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.snapshot_merging import sum_tiers
 from groupqueue.core.inspection.totals import get_totals
 from groupqueue.core.inspection.trends import Trend
+from groupqueue.core.server_memory import Memory
 from groupqueue.core.text_formatting import printable
 from groupqueue.outbox.backlog import Backlog, get_backlog
 
@@ -35,9 +37,12 @@ def get_blocks(context: PageContext) -> list[Block]:
     recent = queue.trend(minutes=RECENT_MINUTES)
     context.totals.append(get_totals(snapshot))  # For the counts on the tabs.
     outbox = get_backlog(queue.name)
-    activity: list[Block] = [topics_table(snapshot, context), trend_graph(context, "now")]
+    with queue._share_connection():
+        activity: list[Block] = [topics_table(snapshot, context), trend_graph(context, "now")]
+        found = find_problems(queue, snapshot, outbox)
+        memory = read_memory(queue)
     problems = problem_list(
-        [(context, find_problems(queue, snapshot, outbox))],
+        [(context, found)],
         buttons=list(_buttons(queue.name, snapshot)) if context.permissions.act_in_bulk else (),
     )
     totals = [
@@ -55,7 +60,7 @@ def get_blocks(context: PageContext) -> list[Block]:
         DefinitionList(
             id="summary",
             caption=_("Summary (partial)") if queue.skipped else _("Summary"),
-            rows=summary_rows(snapshot, recent, context),
+            rows=[*summary_rows(snapshot, recent, context), *_memory_rows(memory)],
         ),
         Columns(blocks=[problems, tiers_table(snapshot, context)]),
         Columns(blocks=activity, style="wide-first"),
@@ -78,15 +83,31 @@ def summary_rows(snapshot: Snapshot, trend: Trend, context: PageContext) -> list
             formatting.count(snapshot.halted, link=context.url("errors"), warn=True),
         ),
         (_("Dead letters"), formatting.count(snapshot.dead_letters, link=context.url("dead"))),
-        (_("Longest wait"), formatting.optional_duration(totals["longest_wait_seconds"])),
+        (_("Wait for a worker"), formatting.optional_duration(totals["longest_wait_seconds"])),
         (_("Published/min"), formatting.count(minute.published)),
-        (_("Handled/min"), formatting.count(minute.finished)),
+        (_("Succeeded/min"), formatting.count(minute.finished)),
         (_("Time to drain"), _drain_cell(snapshot, trend)),
         (
             _("Workers"),
             workers if snapshot.has_worker_registry else Cell(_("unknown"), style="quiet"),
         ),
     ]
+
+
+def _memory_rows(memory: Memory | None) -> Iterator[tuple[str, Cell]]:
+    """Yield the memory use of the fullest server, unless the servers don't report it."""
+    if memory is None:
+        return
+    used = formatting.format_megabytes(memory.used_bytes)
+    if not memory.limit_bytes:
+        yield _("Memory (no limit)"), Cell(used, _("Redis memory in use. maxmemory isn't set."))
+        return
+    badge = "badge warning" if memory.needs_warning else ""
+    title = _("Redis memory in use: %d%% of maxmemory.") % round(100 * memory.ratio)
+    yield (
+        _("Memory (of %s)") % formatting.format_megabytes(memory.limit_bytes),
+        Cell(used, title, badge=badge),
+    )
 
 
 def _drain_cell(snapshot: Snapshot, trend: Trend) -> Cell:
@@ -153,7 +174,7 @@ _COUNTER_LABELS = {
     "published": gettext_lazy("Published"),
     "duplicates": gettext_lazy("Duplicates skipped"),
     "delivered": gettext_lazy("Delivered"),
-    "acked": gettext_lazy("Acknowledged"),
+    "acked": gettext_lazy("Succeeded"),
     "superseded": gettext_lazy("Superseded"),
     "retried": gettext_lazy("Retried"),
     "released": gettext_lazy("Released"),

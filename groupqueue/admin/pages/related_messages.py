@@ -12,6 +12,7 @@ from groupqueue.admin.components import Column, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.pages.dead_letters import dead_letters_table
 from groupqueue.admin.pages.scheduled import scheduled_table
+from groupqueue.admin.payload_display import bare_call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.message_history import History, HistoryEntry
 from groupqueue.outbox.listing import OutboxRow
@@ -46,7 +47,7 @@ def incomplete_notice(related: RelatedMessages, context: PageContext) -> Iterato
 
 
 def _outbox_table(rows: Sequence[OutboxRow], context: PageContext) -> Table:
-    labels = (_("Published"), _("Message"), _("Topic"), _("Group"), _("Status"))
+    labels = (_("Published"), _("Message"), _("Task or topic"), _("Group"), _("Status"))
     return Table(
         id="outbox",
         caption=_("Messages in the outbox"),
@@ -82,9 +83,9 @@ def history_table(history: History, context: PageContext) -> Table:
         id="history",
         caption=_("Finished messages"),
         columns=(
+            Column(_("Call")),
             Column(_("Finished")),
             Column(_("Message")),
-            Column(_("Topic")),
             Column(_("Group")),
             Column(_("Outcome")),
             numeric(_("Attempts")),
@@ -100,8 +101,8 @@ def history_table(history: History, context: PageContext) -> Table:
 def get_outcome_labels() -> dict[str, str]:
     """Return the label of each outcome in the history."""
     return {
-        "handled": _("handled"),
-        "dead": _("dead-lettered"),
+        "handled": _("succeeded"),
+        "dead": _("failed"),
         "skipped": _("skipped"),
         "cancelled": _("cancelled"),
         "expired": _("expired"),
@@ -137,13 +138,14 @@ def status_cell(status: str) -> Cell:
 
 
 def _history_row(entry: HistoryEntry, context: PageContext) -> Row:
+    message_id = context.message_cell(entry.id, entry.group)
     cells = (
-        context.message_cell(entry.id, entry.group),
-        context.topic_cell(entry.name),
+        formatting.timestamp(entry.finished_at),
+        message_id,
         context.group_cell(entry.group, entry.id),
         outcome_cell(entry),
         formatting.count(entry.attempts),
         duration_cell(entry),
         formatting.plain(entry.worker),
     )
-    return Row(formatting.timestamp(entry.finished_at), cells)
+    return Row(bare_call_cell(entry.topic, entry.name, context, link=message_id.link), cells)

@@ -27,10 +27,11 @@ from groupqueue.admin.components import (
 from groupqueue.admin.filter_params import get_nonblank
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.pages.related_messages import duration_cell, get_outcome_labels, outcome_cell
-from groupqueue.admin.payload_display import payload_preview
+from groupqueue.admin.payload_display import bare_call_cell, call_cell
 from groupqueue.admin.request_state import PageContext
-from groupqueue.core.generated_groups import COALESCE_PREFIX, CONCURRENCY_PREFIX
+from groupqueue.core.inspection.dead_letter_errors import find_dead_letters
 from groupqueue.core.inspection.history_scan import HistoryFilter
+from groupqueue.core.message_history import HistoryEntry
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument
 
@@ -84,6 +85,7 @@ def runs_table(page: RunPage, context: PageContext, url: Callable[..., str]) -> 
     if page.is_enabled:
         notes.append(_("Waiting, running, retrying and halted messages aren't in this list."))
     next_label = _("Older runs") if page.runs else _("Continue searching")
+    errors = _read_errors(page, context)
     return Table(
         id="runs",
         caption=_("Finished runs, newest first"),
@@ -95,7 +97,7 @@ def runs_table(page: RunPage, context: PageContext, url: Callable[..., str]) -> 
             numeric(_("Duration")),
             numeric(_("Attempts")),
         ),
-        rows=[_row(run, context) for run in page.runs],
+        rows=[_row(run, errors.get(run.entry, ""), context) for run in page.runs],
         note=" ".join(notes),
         empty=describe_no_runs(context.queue_name, page),
         previous_link=Cell(_("Newest runs"), link=url()) if page.is_continued else None,
@@ -167,11 +169,25 @@ def _fields(context: PageContext, topic: str) -> Iterator[Field]:
     yield field("before", _("Finished before"), "datetime-local")
 
 
-def _row(run: Run, context: PageContext) -> Row:
+def _read_errors(page: RunPage, context: PageContext) -> dict[HistoryEntry, str]:
+    """Return the errors of the failed runs, which only their dead letters have."""
+    failed = [run.entry for run in page.runs if run.entry.outcome in ("dead", "skipped")]
+    if not failed:
+        return {}
+    codec = conf.get_config(context.queue_name).codec
+    letters = context.queue.run(find_dead_letters(context.queue.shards, codec, failed))
+    return {entry: letter.error for entry, letter in zip(failed, letters, strict=True) if letter}
+
+
+def _row(run: Run, error: str, context: PageContext) -> Row:
     entry = run.entry
     link = context.message_cell(entry.id, entry.group).link
-    call = _call_cell(run, context)
+    call = bare_call_cell(entry.topic, entry.name, context)
+    if run.message and run.message.topic:
+        call = call_cell(run.message, context)
     remarks = []
+    if error:
+        remarks.append(replace(formatting.long_text(error), link=link))
     if run.has_expired_arguments and _can_see_arguments(context):
         remarks.append(Cell(_("The arguments have expired."), link=link))
     is_shortened = call.text != call.title
@@ -179,38 +195,9 @@ def _row(run: Run, context: PageContext) -> Row:
         remarks.append(Cell(printable(run.excerpt), link=link))
     cells = (
         outcome_cell(entry),
-        _group_cell(run, context),
+        context.group_cell(entry.group, entry.id),
         replace(formatting.timestamp(entry.finished_at), style="timestamp"),
         duration_cell(entry),
         formatting.count(entry.attempts),
     )
     return Row(replace(call, link=link), cells, samples=remarks)
-
-
-def _group_cell(run: Run, context: PageContext) -> Cell:
-    """Return the group, without a long generated name that only repeats the task's."""
-    entry = run.entry
-    cell = context.group_cell(entry.group, entry.id)
-    if entry.group == CONCURRENCY_PREFIX + entry.name:
-        return replace(cell, text=_("(concurrency)"), style="")
-    if entry.group.startswith(COALESCE_PREFIX):
-        return replace(cell, text=_("(coalesce)"), style="")
-    return cell
-
-
-def _call_cell(run: Run, context: PageContext) -> Cell:
-    """Return a message's topic, or a task's call such as `send(17)`.
-
-    If the arguments are hidden or have expired, the call is shown as `send(…)`.
-    """
-    stored_name = run.message.name if run.message else ""
-    name = printable(stored_name or run.entry.name)
-    if not run.is_task:
-        return Cell(name or _("unknown"), style="long-text preview")
-    function = name.rpartition(".")[2]
-    if run.message:
-        preview = payload_preview(run.message, context)
-        # A payload that is hidden, or redacted as a whole, doesn't name its task.
-        if preview.text.startswith(f"{function}("):
-            return preview
-    return Cell(f"{function}(…)", name, "long-text preview")

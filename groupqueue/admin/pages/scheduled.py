@@ -33,7 +33,7 @@ def scheduled_table(
     return Table(
         id="scheduled",
         caption=_("Scheduled messages, soonest first"),
-        columns=list(map(Column, (_("Due"), _("Message"), _("Topic"), _("Group"), _("Payload")))),
+        columns=list(map(Column, (_("Call"), _("Due"), _("Message"), _("Group")))),
         rows=[_row(message, context) for message in messages],
         note=note,
         empty=_("No scheduled messages."),
@@ -41,16 +41,17 @@ def scheduled_table(
 
 
 def _row(scheduled: Scheduled, context: PageContext) -> Row:
-    message = scheduled.message  # None for a holding message, which is stored in its group.
+    message_id = context.message_cell(scheduled.id, scheduled.group)
+    if scheduled.message:
+        call = payload_display.call_cell(scheduled.message, context, link=message_id.link)
+    else:  # A holding message is stored in its group.
+        call = formatting.Cell(_("waiting in its group"), link=message_id.link)
     cells = (
-        context.message_cell(scheduled.id, scheduled.group),
-        context.topic_cell(message.name if message else ""),
+        formatting.timestamp(scheduled.due_at),
+        message_id,
         context.group_cell(scheduled.group, scheduled.id),
-        payload_display.payload_preview(message, context) if message else formatting.plain(""),
     )
-    return Row(
-        formatting.timestamp(scheduled.due_at), cells, list(message_buttons(scheduled, context))
-    )
+    return Row(call, cells, list(message_buttons(scheduled, context)))
 
 
 def message_buttons(scheduled: Scheduled, context: PageContext) -> Iterator[Button]:

@@ -18,8 +18,9 @@ from groupqueue.admin.components import Block, Column, Controls, Notice, Row, Ta
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import name_cell, state_cell
 from groupqueue.admin.pages.message_detail import state_notice
-from groupqueue.admin.pages.payload_search import search_links
+from groupqueue.admin.pages.payload_search import result_tables, search_links
 from groupqueue.admin.pages.related_messages import incomplete_notice, related_tables
+from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.search import MessageLocation, SearchResult
@@ -55,11 +56,18 @@ def get_blocks(context: PageContext) -> list[Block]:
         is_complete = is_complete and results.is_complete
         if results.has_exact_id:
             break  # Message ids are unique.
+    if includes_payloads(context):  # Show every queue's matches before the empty tables.
+        blocks.sort(key=lambda block: isinstance(block, Table) and not block.rows)
     if not any(isinstance(block, Table) and block.rows for block in blocks):
-        blocks.insert(0, _no_matches_notice(is_complete=is_complete))
+        blocks.insert(0, _no_matches_notice(context, is_complete=is_complete))
     runs = Cell(_("Search runs by name"), link=context.url("runs", name=text))
-    topic = Cell(_("Open as a topic"), link=context.url("topic", topic=text))
+    topic = Cell(_("Open as a task or topic"), link=context.url("topic", topic=text))
     return [Controls(buttons=(), links=[*search_links(text, context), runs, topic]), *blocks]
+
+
+def includes_payloads(context: PageContext) -> bool:
+    """Return whether to search payloads too. That is slow, so it's only done for an address."""
+    return context.permissions.see_payloads and "@" in context.params["text"]
 
 
 def _search_queue(text: str, context: PageContext, max_calls: int) -> _QueueResults:
@@ -72,15 +80,18 @@ def _search_queue(text: str, context: PageContext, max_calls: int) -> _QueueResu
         is_id_listed = text in related.ids or any(item.id == text for item in result.messages)
         # A direct lookup may still find a message that these scans missed.
         details = None if is_id_listed else find_by_id(queue, text)
+        can_search_payloads = includes_payloads(context) and conf.get_config(name).show_payloads
+        payloads = result_tables(text, context) if can_search_payloads else []
     except GroupQueueError as error:
         notice = Notice(text=f"{name}: {printable(str(error))}", style="error")
         return _QueueResults([notice], is_complete=False, has_exact_id=False)
 
     topics = find_topics(name, text)
     blocks: list[Block] = [*_name_tables(details, topics, context), *_tables(result, context)]
-    for table in related_tables(related, context):
-        if topics and not table.rows:
-            continue  # An empty history would suggest that the matching topics never ran.
+    tables = list(related_tables(related, context))
+    if topics or payloads:  # An empty history would suggest that the matching tasks never ran.
+        tables = [table for table in tables if table.rows]
+    for table in (*payloads, *tables):
         blocks.append(replace(table, id=f"{table.id}-{name}", caption=f"{table.caption} ({name})"))
     has_exact_id = is_id_listed or details is not None
     if not has_exact_id:
@@ -89,7 +100,7 @@ def _search_queue(text: str, context: PageContext, max_calls: int) -> _QueueResu
     return _QueueResults(blocks, is_complete, has_exact_id)
 
 
-def _no_matches_notice(*, is_complete: bool) -> Notice:
+def _no_matches_notice(context: PageContext, *, is_complete: bool) -> Notice:
     if is_complete:
         text = _("No matching groups, tasks, topics or message ids were found.")
         if not all(conf.get_config(name).history for name in conf.configured_queues()):
@@ -102,6 +113,8 @@ def _no_matches_notice(*, is_complete: bool) -> Notice:
             "No matches were found, but the search was incomplete. To search a queue more"
             " thoroughly, select it and search again."
         )
+    if includes_payloads(context) and conf.get_config(context.queue_name).show_payloads:
+        return Notice(text=text)  # The tables say which payloads were searched.
     return Notice(text=text, details=[_("Payloads and task arguments weren't searched.")])
 
 
@@ -111,16 +124,20 @@ def _name_tables(
     """Yield tables of the message with the full id, and of the matching topics."""
     queue = {"queue": context.queue_name}
     if details:
+        message_id = context.message_cell(details.id, details.group)
+        call = context.topic_cell(details.name)
+        if details.message:
+            call = call_cell(details.message, context, link=message_id.link)
         cells = (
-            context.topic_cell(details.name),
+            message_id,
             context.group_cell(details.group, details.id),
             Cell(state_notice(details, context).text),
         )
         yield Table(
             id=f"message-{context.queue_name}",
             caption=_("Messages in queue %(queue)s") % queue,
-            columns=list(map(Column, (_("Message"), _("Topic"), _("Group"), _("Status")))),
-            rows=[Row(context.message_cell(details.id, details.group), cells)],
+            columns=list(map(Column, (_("Call"), _("Message"), _("Group"), _("Status")))),
+            rows=[Row(call, cells)],
         )
     if topics:
         yield Table(
@@ -190,7 +207,7 @@ def _message_row(location: MessageLocation, context: PageContext) -> Row:
     labels = {
         "head": _("first in its group"),
         "waiting": _("waiting in its group"),
-        "started": _("being handled"),
+        "started": _("running"),
         "scheduled": _("scheduled"),
         "dead": _("dead-lettered"),
     }

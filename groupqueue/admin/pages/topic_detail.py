@@ -36,8 +36,9 @@ from groupqueue.admin.pages.dead_letters import dead_letters_table
 from groupqueue.admin.pages.error_summary import errors_table, make_key
 from groupqueue.admin.pages.related_messages import status_cell
 from groupqueue.admin.pages.runs import run_blocks
+from groupqueue.admin.pages.task_options import limit_notices, option_blocks, read_limits
 from groupqueue.admin.pages.workers import call_blocks
-from groupqueue.admin.payload_display import payload_preview
+from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.operations.halted_group_search import HaltFilter
 
@@ -51,12 +52,18 @@ def get_blocks(context: PageContext) -> list[Block]:
     name = context.params["topic"]
     queue = context.queue
     details = queue.run(read_topic(queue, name, max_calls=MAX_CALLS, make_key=make_key))
+    title = _("Task %s") if details.is_task else _("Topic %s")
+    context.titles.append(title % context.topic_cell(name).text)
+    limits = read_limits(details, context)
     blocks: list[Block] = [Notice(text=text) for text in describe_topic(details)]
+    if not details.snapshot.stopped_since:
+        blocks += limit_notices(limits)
     blocks.append(
         DefinitionList(id="summary", caption=_("Summary"), rows=_summary(details, context))
     )
     if context.permissions.act_in_bulk and not queue.skipped:
         blocks.append(Controls(buttons=[*_buttons(details), _cancel_button(details)]))
+    blocks += option_blocks(details, limits, context)
     has_activity = any(statistics.strip() for statistics in details.minutes.values())
     if has_activity:
         blocks += (_periods_table(details), topic_graph(context, details))
@@ -86,14 +93,16 @@ def _summary(details: TopicDetails, context: PageContext) -> list[tuple[str, Cel
         return cell if is_exact else replace(cell, text=f"{cell.text}+")
 
     is_exact = errors.overview.is_complete
-    running = sum(len(report.calls) for _worker, report in details.reports)
+    reported = sum(len(report.calls) for _worker, report in details.reports)
+    # The workers' reports lack the calls that have started since their last heartbeats.
+    running = max(reported, sum(item.status == "running" for item in details.unfinished.oldest))
     delayed = formatting.count(details.unfinished.delayed)
     if not details.unfinished.is_delayed_exact:
         delayed = replace(delayed, text=f"{delayed.text}+")
     return [
         (_("Backlog (estimate)"), formatting.count(details.unfinished.backlog.total())),
         (_("Delayed"), delayed),
-        (_("Running calls"), formatting.count(running, link="#calls")),
+        (_("Running calls"), formatting.count(running, link="#calls" if reported else "#waiting")),
         (_("Retrying groups"), count(errors.retried, "errors", is_exact=is_exact)),
         (_("Halted groups"), count(errors.halted, "errors", is_exact=is_exact, warn=True)),
         (_("Dead letters"), count(len(dead.letters), "dead", is_exact=not dead.cursor)),
@@ -103,8 +112,8 @@ def _summary(details: TopicDetails, context: PageContext) -> list[tuple[str, Cel
 def _periods_table(details: TopicDetails) -> Table:
     labels = {"hour": _("Last hour"), "day": _("Last 24 hours")}
     headings = (
-        _("Handled"),
-        _("Handled/min"),
+        _("Succeeded"),
+        _("Succeeded/min"),
         _("Failed"),
         _("Failure rate"),
         _("Median"),
@@ -129,25 +138,23 @@ def _periods_table(details: TopicDetails) -> Table:
 
 
 def _waiting_table(details: TopicDetails, context: PageContext) -> Table:
-    rows = [
-        Row(
-            context.message_cell(message.id, group),
-            (
-                status_cell(status),
-                context.group_cell(group, message.id),
-                payload_preview(message, context),
-                formatting.timestamp(message.published_at),
-            ),
+    rows = []
+    for _source, group, message, status in details.unfinished.oldest:
+        message_id = context.message_cell(message.id, group)
+        cells = (
+            status_cell(status),
+            context.group_cell(group, message.id),
+            message_id,
+            formatting.timestamp(message.published_at),
         )
-        for _source, group, message, status in details.unfinished.oldest
-    ]
-    labels = (_("Message"), _("Status"), _("Group"), _("Payload"), _("Published"))
+        rows.append(Row(call_cell(message, context, link=message_id.link), cells))
+    labels = (_("Call"), _("Status"), _("Group"), _("Message"), _("Published"))
     note = ""
     if not details.unfinished.lists_all:
         note = _("There may be more: only part of the queue was read.")
     return Table(
         id="waiting",
-        caption=_("Waiting and running messages"),
+        caption=_("Waiting and running, oldest first"),
         columns=list(map(Column, labels)),
         rows=rows,
         note=note,
@@ -164,20 +171,20 @@ def _dead_letters_table(details: TopicDetails, context: PageContext) -> Table:
             "total": formatting.format_number(scan.total),
         }
         table = replace(table, note=note, empty=_("No matches among the scanned dead letters."))
-    link = Cell(_("All dead letters of this topic"), link=context.url("dead", topic=details.name))
+    link = Cell(_("All of its dead letters"), link=context.url("dead", topic=details.name))
     return replace(table, next_link=link) if scan.letters or scan.cursor else table
 
 
 def _cancel_button(details: TopicDetails) -> Button:
     topic = details.name
     warning = _(
-        "A worker will permanently delete this topic's queued, delayed, retrying and halted"
+        "A worker will permanently delete its queued, delayed, retrying and halted"
         " messages. Those that are running or still in the outbox are kept."
     )
     return Button(
         action="cancel-topic",
         label=_("Cancel waiting messages"),
-        description=_("Cancel all waiting messages of topic %s") % formatting.plain(topic).text,
+        description=_("Cancel all waiting messages of %s") % formatting.plain(topic).text,
         confirmation=f"{describe_unfinished(details.unfinished)} {warning}",
         fields=[rate_field(), reason_field()],
         hidden={"topic": quote(topic, safe=""), "back": "jobs"},
@@ -186,23 +193,25 @@ def _cancel_button(details: TopicDetails) -> Button:
 
 def _buttons(details: TopicDetails) -> Iterator[Button]:
     hidden = {"topic": quote(details.name, safe=""), "back": "topic"}
-    params = {"topic": formatting.plain(details.name).text}
+    name = formatting.plain(details.name).text
     if any(pause.topic == details.name for pause in details.pauses):
+        label = _("Resume task") if details.is_task else _("Resume topic")
         yield Button(
             action="resume-topic",
-            label=_("Resume topic"),
-            description=_("Resume topic %(topic)s") % params,
+            label=label,
+            description=f"{label} {name}",
             hidden=hidden,
         )
         return
+    label = _("Pause task") if details.is_task else _("Pause topic")
     confirmation = _(
-        "Groups whose first message has this topic will wait, without using attempts, until you"
-        " resume it. Its schedule is suspended too. Running handlers are not interrupted."
+        "Its calls and the rest of their groups will wait, without using attempts, until you"
+        " resume it. Its schedule is suspended too. Running calls are not interrupted."
     )
     yield Button(
         action="pause-topic",
-        label=_("Pause topic"),
-        description=_("Pause topic %(topic)s") % params,
+        label=label,
+        description=f"{label} {name}",
         confirmation=f"{confirmation} {describe_older_workers(details.snapshot)}".rstrip(),
         fields=[reason_field()],
         hidden=hidden,
@@ -213,7 +222,7 @@ def _buttons(details: TopicDetails) -> Iterator[Button]:
         yield Button(
             action="retry-topic",
             label=_("Retry all now"),
-            description=_("Retry all retrying groups of topic %(topic)s now") % params,
+            description=_("Retry all retrying groups of %s now") % name,
             confirmation=_(
                 "Workers will retry these groups without waiting for their backoff, which uses an"
                 " attempt. Halted groups are not included. You can close this page while the job"

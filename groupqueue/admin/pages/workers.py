@@ -5,24 +5,27 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import PurePath
-from typing import NamedTuple
 
 from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
 
+from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Controls, Notice, Row, Table, Text, numeric
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.pagination import get_start, paginate
+from groupqueue.admin.payload_display import bare_call_cell, call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.common.time_formats import format_exact_time
+from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.inspection.running_calls import (
     STACK_AFTER_SECONDS,
     CallReport,
-    RunningCall,
     read_reports,
 )
+from groupqueue.core.inspection.running_tasks import WorkerCall, read_running_tasks
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
+from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.inspection.worker_status import get_state, is_unresponsive
 
 WORKERS_PER_PAGE = 50
@@ -31,11 +34,6 @@ MAX_CALLS_SHOWN = 100
 MAX_GROUPS_SHOWN = 5
 
 Reports = Sequence[tuple[WorkerView, CallReport]]
-
-
-class _WorkerCall(NamedTuple):
-    worker: WorkerView
-    call: RunningCall
 
 
 def get_blocks(context: PageContext) -> list[Block]:
@@ -187,13 +185,17 @@ def call_blocks(
     reports: Reports, snapshot: Snapshot, context: PageContext, max_calls: int | None = None
 ) -> Iterator[Block]:
     """Yield a table of the calls in one or more reports, followed by their stacks."""
-    running = [_WorkerCall(worker, call) for worker, report in reports for call in report.calls]
+    running = [WorkerCall(worker, call) for worker, report in reports for call in report.calls]
     running.sort(key=lambda item: item.call.seconds, reverse=True)
     if not context.params.get("worker"):
         limit = max_calls or MAX_CALLS_SHOWN
         running = running[:limit]
     stacks: dict[str, Text] = {}
-    rows = [_call_row(worker, call, stacks, context) for worker, call in running]
+    codec = conf.get_config(context.queue_name).codec
+    messages = context.queue.run(read_running_tasks(context.queue.shards, codec, running))
+    rows = [
+        _call_row(item, messages.get(index), stacks, context) for index, item in enumerate(running)
+    ]
     notes = []
     total = sum(report.call_count or len(report.calls) for _worker, report in reports)
     if total > len(rows):
@@ -211,12 +213,14 @@ def call_blocks(
     else:
         caption = _("Running calls")
         notes.append(_("Calls are as of the last heartbeat. Stacks are shown after a minute."))
+        if sum(item.call.topic in TASK_TOPICS for item in running) > len(messages):
+            notes.append(_("Tasks that have ended since then are shown without arguments."))
     yield Table(
         id="calls",
         caption=caption,
         columns=(
+            Column(_("Call")),
             Column(_("Group")),
-            Column(_("Topic")),
             numeric(pgettext("in a queue", "Messages")),
             numeric(_("Running for")),
             Column(_("Progress")),
@@ -231,18 +235,23 @@ def call_blocks(
 
 
 def _call_row(
-    worker: WorkerView, call: RunningCall, stacks: dict[str, Text], context: PageContext
+    item: WorkerCall, message: StoredMessage | None, stacks: dict[str, Text], context: PageContext
 ) -> Row:
     """Return the row for a call, and add its stack to `stacks` unless it is already there."""
+    worker, call = item
     link = context.url("workers", worker=worker.id)
     limit = None if context.params.get("worker") else MAX_GROUPS_SHOWN
     groups = [context.group_cell(group) for group in call.groups[:limit]]
-    if not groups:  # The row still needs a header.
+    if not groups:
         groups = [formatting.plain("")]
     omitted = call.group_count - len(groups)
     if omitted > 0:
         groups.append(Cell(_("and %s more") % formatting.format_number(omitted), link=link))
     topic = context.topic_cell(call.name)
+    header = bare_call_cell(call.topic, call.name, context)
+    if message:
+        message_link = context.message_cell(message.id, call.groups[0]).link
+        header = call_cell(message, context, link=message_link)
     is_slow = call.seconds > STACK_AFTER_SECONDS
     location = Cell(_("not reported") if is_slow else formatting.EMPTY_VALUE, style="quiet")
     if text := call.format_stack():
@@ -252,14 +261,14 @@ def _call_row(
         location = formatting.plain(f"{PurePath(frame.file).name}:{frame.line} {frame.function}")
         location = replace(location, link=f"#{block.id}")
     cells = (
-        topic,
+        groups[0],
         _number_cell(str(call.messages or "")),
         formatting.duration(call.seconds, warn=is_slow),
         formatting.plain("") if call.done is None else formatting.progress(call.done, call.total),
         formatting.identifier(worker.id, link=link),
         location,
     )
-    return Row(groups[0], cells, samples=groups[1:])
+    return Row(header, cells, samples=groups[1:])
 
 
 def _format_counts(shown: int, total: int) -> dict[str, str]:

@@ -1,0 +1,47 @@
+"""Tests for hiding the worker's frames in a traceback."""
+
+from __future__ import annotations
+
+import textwrap
+
+import pytest
+
+from groupqueue.admin.tracebacks import traceback_blocks
+
+
+def frame(path: str, function: str) -> str:
+    return f'  File "{path}", line 7, in {function}\n    call()\n    ^^^^^^\n'
+
+
+START = "Traceback (most recent call last):\n"
+ERROR = "KeyError: 1"
+WORKER = frame("/env/groupqueue/tasks/running.py", "run") + frame("/env/django/tasks/base.py", "f")
+TASK = frame("/srv/groupqueue/shop/tasks.py", "run")
+OTHER = frame("/srv/shop/tools.py", "wrapper")
+CAUSE = f"{START}{OTHER}{TASK}OSError\n\nThis caused:\n\n"
+
+
+@pytest.mark.parametrize("margin", ["", "  | "])
+@pytest.mark.parametrize(
+    ("full", "short"),
+    [
+        (START + WORKER + TASK + OTHER, START + TASK + OTHER),
+        (START + WORKER + OTHER + WORKER + TASK, START + TASK),
+        (START + WORKER + OTHER + WORKER, START + OTHER + WORKER),
+        (CAUSE + START + WORKER + TASK, CAUSE + START + TASK),
+    ],
+    ids=["task", "middleware", "handler", "chained"],
+)
+def test_traceback_starts_at_the_task(full: str, short: str, margin: str) -> None:
+    full, short = (textwrap.indent(text + ERROR, margin) for text in (full, short))
+
+    blocks = traceback_blocks(full, "shop.tasks.run", block_id="id", caption="")
+
+    assert [(block.text, block.is_closed) for block in blocks] == [(short, False), (full, True)]
+
+
+@pytest.mark.parametrize("text", [START + WORKER + ERROR, START + TASK + ERROR, "(hidden)"])
+def test_traceback_with_nothing_to_hide_is_shown_once(text: str) -> None:
+    [block] = traceback_blocks(text, "shop.tasks.run", block_id="id", caption="")
+
+    assert block.text == text
