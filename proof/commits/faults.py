@@ -72,7 +72,9 @@ class ProcessFaults:
         )
 
     def kill_publisher(self) -> bool:
-        return self._rng.choice(self._processes.with_role("publisher")).signal(signal.SIGKILL)
+        # Take turns, starting with the publisher that sends in the background.
+        publishers = self._processes.with_role("publisher")
+        return min(publishers, key=lambda actor: actor.starts).signal(signal.SIGKILL)
 
     def freeze_publisher(self) -> bool:
         return self._freeze_one(self._processes.with_role("publisher"))

@@ -44,7 +44,7 @@ from proof.commits.limited_tasks import EQUAL
 from proof.commits.message_kinds import ACTION_KINDS, FORWARDED, KINDS
 from proof.commits.models import Effect, Publication
 from proof.commits.operator import ACTIONS
-from proof.commits.settings import INBOX_RETENTION_SECONDS, PRUNES_INBOX
+from proof.commits.settings import INBOX_RETENTION_SECONDS, PRUNES_INBOX, SENDS_IN_BACKGROUND
 from proof.commits.state import CONFIG
 from proof.commits.verdict import summarize
 from proof.event_log import LogEvent, read_records
@@ -87,6 +87,8 @@ def count_exercised(faults: Iterable[str], *, is_quick: bool) -> dict[str, int]:
         # The quick run without losses already covers the other features.
         required = {"faults": faults} if is_quick else required
         required["actions"] = ACTION_KINDS
+    if SENDS_IN_BACKGROUND:
+        required["publishers"] = ["background"]
     if CONFIG.is_durable:
         required["database"] = ["long_snapshots", "crashes", "lost_moves"]
         required["cancels"] = ["without_faults", *dict.fromkeys(CANCEL_MODES)]

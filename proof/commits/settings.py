@@ -8,8 +8,9 @@ from groupqueue.conf import KEYS
 from proof.commits.state import CONFIG
 
 INBOX_RETENTION_SECONDS = 10
-# The harness also runs against releases that lack this setting.
+# The harness also runs against releases that lack these settings.
 PRUNES_INBOX = "INBOX_RETENTION" in KEYS
+SENDS_IN_BACKGROUND = "BACKGROUND_SEND" in KEYS
 
 SECRET_KEY = "insecure-test-key"  # noqa: S105
 USE_TZ = True
@@ -31,6 +32,7 @@ GROUPQUEUE = {
         "OUTBOX": True,
         **({} if CONFIG.has_losses else {"CONFIRM": 1}),
         **({"DURABLE": True} if CONFIG.is_durable else {}),
+        **({"BACKGROUND_SEND": True} if SENDS_IN_BACKGROUND else {}),
         "VISIBILITY_TIMEOUT": 2,
         "BACKOFF": (0.05, 0.3),
         "DEDUP_WINDOW": 900,
