@@ -1,0 +1,1 @@
+"""Tests under real web servers. Run them with `make web-servers`."""

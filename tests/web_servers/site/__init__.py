@@ -1,0 +1,1 @@
+"""A site whose requests enqueue numbered tasks."""
