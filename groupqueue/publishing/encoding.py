@@ -22,8 +22,8 @@ from groupqueue.handlers.registry import warn_if_unhandled
 from groupqueue.middleware import installed, trace_send, with_headers
 
 
-def prepare(config: QueueConfig, message: Outgoing) -> Envelope:
-    """Validate a message, add the middleware's headers and encode it."""
+def prepare(config: QueueConfig, message: Outgoing, result_ms: int = 0) -> Envelope:
+    """Validate a message, add the middleware's headers and encode it. `result_ms` is for tasks."""
     topic = validate_topic(message.topic)
     group = message.group
     warn_if_unhandled(topic)
@@ -38,11 +38,11 @@ def prepare(config: QueueConfig, message: Outgoing) -> Envelope:
             reject_generated(group)
     middleware = installed(config)
     if not middleware:
-        return _encode(config, message, tier)
+        return _encode(config, message, tier, result_ms)
     message = with_headers(middleware, message, config.name)
     name = get_name(topic, message.payload)
     try:
-        return _encode(config, message, tier, name, message.headers)
+        return _encode(config, message, tier, result_ms, name=name, headers=message.headers)
     except InvalidMessage:
         # The message may already have a span, so its trace must show that it wasn't sent.
         rejected = Envelope(
@@ -72,6 +72,8 @@ def _encode(
     config: QueueConfig,
     message: Outgoing,
     tier: int,
+    result_ms: int,
+    *,
     name: str = "",
     headers: Mapping[str, Any] | None = None,
 ) -> Envelope:
@@ -97,7 +99,7 @@ def _encode(
     # An ungrouped message gets a group of its own, which is named after the message.
     group_name = message_id if group is None else group
     envelope = Envelope(
-        message_id, group_name, tier, body, options, topic, raw_options, name, headers
+        message_id, group_name, tier, body, options, topic, raw_options, name, headers, result_ms
     )
     if message.dedup_key is None:
         return envelope

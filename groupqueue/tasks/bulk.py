@@ -48,7 +48,7 @@ def enqueue_many(
     """
     backend = _get_backend(task)
     if isinstance(backend, GroupQueueBackend) and not _is_replaced("enqueue", task, backend):
-        calls = _prepare_each(arguments, backend._get_preparer(task))
+        calls = _prepare_each(arguments, backend._get_preparer(task).prepare)
         if calls:
             backend._publish(calls)
         return [call.result for call in calls]

@@ -30,7 +30,8 @@ def get_coalescing_group(
 ) -> str:
     """Return the group that a task's equal calls share. Every release must give the same name."""
     arguments = _name_arguments(task, args, kwargs)
-    has_only_defaults = arguments == _name_arguments(task, args=(), kwargs={})
+    no_arguments = _name_arguments(task, args=(), kwargs={}) if task.takes_context else {}
+    has_only_defaults = arguments == no_arguments
     if has_only_defaults:
         # There are no arguments to hide. Without a digest, a schedule also keeps its group if
         # SECRET_KEY changes.

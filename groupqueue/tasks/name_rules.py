@@ -86,7 +86,7 @@ def _get_template_values(
     if names and len(args) + len(kwargs) == len(names):
         values = dict(zip(names, args, strict=False))
         values.update(kwargs)
-        if values.keys() == set(names):
+        if not kwargs or values.keys() == set(names):
             return values
     try:
         bound = get_cached_signature(task.func).bind(*args, **kwargs)

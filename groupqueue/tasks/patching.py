@@ -9,17 +9,13 @@ from typing import Any
 _METHODS = ("enqueue", "aenqueue", "using", "call", "acall", "get_result", "aget_result")
 
 
-class Patchable:
-    """Gives a dataclass with slots a `__dict__`, which holds the replaced methods."""
-
-
 def allow_patching(task_class: Any) -> None:
     """Set `__setattr__` and `__delattr__`, which a frozen dataclass can't define in its body."""
     task_class.__setattr__ = _set_method
     task_class.__delattr__ = _restore_method
 
 
-def _set_method(task: Patchable, name: str, value: object) -> None:
+def _set_method(task: object, name: str, value: object) -> None:
     _restore_method(task, name)  # This also rejects any name that isn't a method.
     # pytest's monkeypatch undoes a patch by assigning the original method. Storing that on the task
     # would hide later patches of its class.
@@ -28,7 +24,7 @@ def _set_method(task: Patchable, name: str, value: object) -> None:
         vars(task)[name] = value
 
 
-def _restore_method(task: Patchable, name: str) -> None:
+def _restore_method(task: object, name: str) -> None:
     if name not in _METHODS:
         raise FrozenInstanceError(
             f"cannot change {name!r} of a task: call using() to change an option, or patch one of"

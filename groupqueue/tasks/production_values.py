@@ -16,7 +16,7 @@ from groupqueue.exceptions import ConfigurationError, UnknownQueue
 from groupqueue.payloads.argument_types import Arguments
 from groupqueue.tasks.arguments import describe_argument
 from groupqueue.tasks.compat import Task, normalize_json
-from groupqueue.tasks.serialization import TOPIC, add_task_name, serialize_task
+from groupqueue.tasks.serialization import TOPIC, MessageBuilder, add_task_name
 from groupqueue.tasks.stored_results import encode_value
 
 log = logging.getLogger("groupqueue")
@@ -32,7 +32,8 @@ def check_arguments(task: Task[..., Any], arguments: Arguments) -> Arguments:
         group = getattr(task, "group", None)
         if isinstance(group, str):
             validate_group(str(group))
-        stored = _round_trip(task, serialize_task(task, arguments))
+        payload = MessageBuilder(task, options={}).build_payload(task, arguments)
+        stored = _round_trip(task, payload)
     except Exception as error:  # A custom codec can raise anything.
         if is_strict:
             add_task_name(error, task)

@@ -19,7 +19,7 @@ from groupqueue.tasks.loading import load_task
 from groupqueue.tasks.name_rules import FixedName
 from groupqueue.tasks.options import get_options
 from groupqueue.tasks.routing import resolve_group
-from groupqueue.tasks.serialization import build_message, deserialize_task, get_record_ms
+from groupqueue.tasks.serialization import MessageBuilder, deserialize_task
 from groupqueue.tasks.stored_results import NEW_RECORD, build_result
 
 
@@ -35,8 +35,8 @@ def enqueue_again(queue: str, original: StoredMessage, group: str, dedup_key: st
     task = deserialize_task(original.payload, load_task(original.payload["task"]))
     task = copy_task(task, run_after=None, queue_name=queue)
     backend_class = type(task.get_backend())
-    message = _build_message(task, original, group, dedup_key)
-    envelope = _prepare(config, message)
+    message, result_ms = _build_message(task, original, group, dedup_key)
+    envelope = _prepare(config, message, result_ms)
     message_id = envelope.id
 
     def on_sent(stored_ids: Mapping[int, str]) -> None:
@@ -58,8 +58,8 @@ def enqueue_again(queue: str, original: StoredMessage, group: str, dedup_key: st
 
 def _build_message(
     task: Task[..., Any], original: StoredMessage, group: str, dedup_key: str
-) -> Outgoing:
-    """Build the new call's message with the task's current options. `group` is the original's."""
+) -> tuple[Outgoing, int]:
+    """Return the new call's message and how long to keep its record. `group` is the original's."""
     arguments = Arguments.from_payload(original.payload)
     options = get_options(task, task.backend) | {"dedup_key": FixedName(dedup_key)}
 
@@ -77,13 +77,14 @@ def _build_message(
     # these old arguments must not supersede a waiting call that has newer ones.
     if new_group and not new_group.startswith(COALESCE_PREFIX):
         options.pop("coalesce", None)
-    message = build_message(task, arguments, new_group, options)
-    return replace(message, headers=original.headers)
+    builder = MessageBuilder(task, options)
+    message = builder.build(task, arguments, new_group)
+    return replace(message, headers=original.headers), builder.get_record_ms(message)
 
 
-def _prepare(config: conf.QueueConfig, message: Outgoing) -> Envelope:
-    envelope = prepare(config, message)
+def _prepare(config: conf.QueueConfig, message: Outgoing, result_ms: int) -> Envelope:
+    envelope = prepare(config, message, result_ms)
     # Encode the body again, without the headers that middleware has added in `prepare`. They
     # describe the operator's context, such as their tenant, and not that of the original call.
     body = config.codec.encode(message.topic, message.payload, message.headers or None)
-    return envelope._replace(body=body, result_ms=get_record_ms(message))
+    return envelope._replace(body=body)

@@ -42,6 +42,8 @@ def resolve_group(
         if options.get("coalesce"):
             generated = get_coalescing_group(task, args, kwargs)
             return copy_task(task, group=rule, _generated_group=generated), generated
+        if getattr(task, "group", None) is rule:
+            return task, None
         return copy_task(task, group=rule), None
 
     reject_generated(group)  # The prefixes of generated groups are reserved.

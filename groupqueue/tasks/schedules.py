@@ -24,7 +24,7 @@ from groupqueue.tasks.copying import copy_task
 from groupqueue.tasks.name_rules import apply_rule, to_plain_string
 from groupqueue.tasks.options import get_options, has_own_concurrency, validate_options
 from groupqueue.tasks.routing import resolve_queue
-from groupqueue.tasks.serialization import build_message, deserialize_task, get_record_ms
+from groupqueue.tasks.serialization import MessageBuilder, deserialize_task
 from groupqueue.tasks.stored_results import NEW_RECORD, build_result
 
 log = logging.getLogger("groupqueue")
@@ -96,9 +96,9 @@ def _build_task_schedule(
     else:  # Without a named group, the schedule has defaulted to the task's path.
         task = copy_task(task, group=to_plain_string(schedule.group))
     # Ticks don't use the dedup key, so don't apply its rule, which may need arguments.
-    options = options | {"dedup_key": None}
-    message = build_message(task, Arguments([], {}), schedule.group, options)
-    result_ms = get_record_ms(message)
+    builder = MessageBuilder(task, options | {"dedup_key": None})
+    message = builder.build(task, Arguments([], {}), schedule.group)
+    result_ms = builder.get_record_ms(message)
     return replace(schedule, priority=message.priority, message=message, result_ms=result_ms)
 
 

@@ -42,7 +42,7 @@ def new_result(
     task: Task[..., Any], arguments: Arguments, result_id: str, alias: str
 ) -> TaskResult[..., Any]:
     """Return the result of a call that has yet to be sent."""
-    return TaskResult(
+    result: TaskResult[..., Any] = TaskResult(
         task=task,
         id=result_id,
         status=TaskResultStatus.READY,
@@ -50,12 +50,16 @@ def new_result(
         started_at=None,
         finished_at=None,
         last_attempted_at=None,
-        args=arguments.args,
-        kwargs=arguments.kwargs,
+        args=[],
+        kwargs={},
         backend=alias,
         errors=[],
         worker_ids=[],
     )
+    # The constructor would normalise the arguments a second time.
+    object.__setattr__(result, "args", arguments.args)
+    object.__setattr__(result, "kwargs", arguments.kwargs)
+    return result
 
 
 def build_result(

@@ -1,7 +1,8 @@
 """Tests for mocking a task, eager mode, counting calls, and the errors for rejected values."""
 
+import copy
 import warnings
-from dataclasses import FrozenInstanceError
+from dataclasses import FrozenInstanceError, dataclass
 from datetime import timedelta
 from unittest import mock
 
@@ -205,3 +206,21 @@ def test_rejected_value_names_the_task(jobs, settings, backend, value, group):
 
     assert str(caught.value).count("ported_jobs.charge") == 1
     assert "django.tasks" not in str(caught.value)
+
+
+def test_copies_keep_their_fields_but_not_a_patch(jobs, published_messages):
+    @dataclass(frozen=True, slots=True, kw_only=True)
+    class TenantTask(GroupTask):
+        tenant: str = ""
+
+    options = {"priority": 0, "backend": "default", "queue_name": "default", "run_after": None}
+    subclassed = TenantTask(func=jobs.charge.func, group="{order}", tenant="acme", **options)
+    with mock.patch.object(jobs.charge, "enqueue"):
+        copied = copy.copy(jobs.charge)
+
+    copied.enqueue(1)
+    result = subclassed.enqueue(2)
+
+    assert copied == jobs.charge
+    assert (result.task.tenant, result.task.group, subclassed.group) == ("acme", "2", "{order}")
+    assert [message.group for message in published_messages] == [None, "2"]
