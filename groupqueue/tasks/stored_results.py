@@ -40,7 +40,7 @@ _MESSAGE_REMOVED = (
 
 def new_result(
     task: Task[..., Any], arguments: Arguments, result_id: str, alias: str
-) -> TaskResult[..., Any]:
+) -> TaskResult[Any, Any]:
     """Return the result of a call that has yet to be sent."""
     result: TaskResult[..., Any] = TaskResult(
         task=task,

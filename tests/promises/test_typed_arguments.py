@@ -12,6 +12,11 @@ from tests.docs.project import Project
 from tests.markdown import ROOT, Block
 from tests.promises.test_mixed_releases import WORKER, old_code  # noqa: F401
 
+# Not the manual's settings block, which may have keys that the old release rejects.
+SETTINGS = """# mysite/settings.py, at the end
+INSTALLED_APPS += ["groupqueue.outbox"]
+TASKS = {"default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend"}}
+"""
 TASKS = """# shop/tasks.py
 from groupqueue.tasks import task
 
@@ -47,9 +52,8 @@ def run_worker(project, code, *options):
 @pytest.mark.parametrize("old_commit", ["24ed4299"])
 def test_old_worker_leaves_a_typed_call_to_a_new_one(old_code, tmp_path, default_server):  # noqa: F811
     project = Project(tmp_path)
-    project.create_from_manual()
-    project.environment["REDIS_URL"] = default_server.url
-    project.write(Block("python", TASKS))
+    project.create(CONNECTION=default_server.url, PRESET="production")
+    project.write(Block("python", SETTINGS), Block("python", TASKS))
     project.run("django-admin migrate")
     queue = get_queue()
     calls = tmp_path / "calls"

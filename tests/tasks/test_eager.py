@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection, transaction
+from django.http import Http404
 from django.utils import timezone
 
 from groupqueue import Snooze, signals
@@ -16,7 +17,7 @@ from groupqueue.exceptions import UnknownQueue
 from groupqueue.tasks import cancel, compat, enqueue_many, get_progress, immediate, report_progress
 from groupqueue.tasks.schedules import find_schedules
 from groupqueue.testing import run_until_empty
-from tests.markdown import DOCS, rows
+from tests.markdown import DOCS, blocks, rows
 from tests.tasks.test_concurrency import configure_queue
 from tests.tasks.test_test_helpers import use_immediate
 
@@ -263,6 +264,21 @@ def test_latest_results_are_shared_by_threads(shop, settings, monkeypatch):
     assert [job.get_result(result.id).return_value for result in latest] == [2, 3]
     with pytest.raises(compat.TaskResultDoesNotExist):
         oldest.refresh()
+
+
+def test_export_page_shows_an_eager_result(define, settings):
+    use_immediate(settings, EAGER=True)
+    tasks, views, *_ = blocks((DOCS / "recipes/export-page.md").read_text(), "python")
+    export = define(tasks.text).export
+    page = define(views.text.replace("shop.tasks", "tests.jobs"), "tests.export_page")
+    page.render = lambda _request, _template, context: context
+    request = mock.Mock(method="GET", user=mock.Mock(pk=7))
+
+    context = page.show_export(request, export.enqueue(7).id)
+
+    assert context["result"].return_value == "/media/exports/7.csv"
+    with pytest.raises(Http404):
+        page.show_export(request, "unknown")
 
 
 def test_errors_name_the_eager_option(shop, settings):

@@ -224,3 +224,10 @@ def test_copies_keep_their_fields_but_not_a_patch(jobs, published_messages):
     assert copied == jobs.charge
     assert (result.task.tenant, result.task.group, subclassed.group) == ("acme", "2", "{order}")
     assert [message.group for message in published_messages] == [None, "2"]
+
+
+def test_task_is_validated_again_if_the_backends_features_are_patched(jobs):
+    backend = jobs.afail.get_backend()
+
+    with mock.patch.multiple(backend, supports_async_task=False), pytest.raises(compat.InvalidTask):
+        backend.validate_task(jobs.afail)
