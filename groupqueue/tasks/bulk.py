@@ -10,15 +10,17 @@ from groupqueue import conf
 from groupqueue.common.sync_calls import call_sync
 from groupqueue.tasks import production_values
 from groupqueue.tasks.arguments import encode_arguments
-from groupqueue.tasks.backends import DummyBackend, GroupQueueBackend, ImmediateBackend
+from groupqueue.tasks.backends import (
+    STANDARD_METHODS,
+    DummyBackend,
+    GroupQueueBackend,
+    ImmediateBackend,
+)
 from groupqueue.tasks.compat import BaseTaskBackend, Task, TaskResult
 
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
-
-# Read on import, because a test may replace these methods on their classes.
-_BACKEND_METHODS = (GroupQueueBackend.enqueue, GroupQueueBackend.aenqueue, BaseTaskBackend.aenqueue)
 
 
 def enqueue_many(
@@ -81,7 +83,7 @@ def _is_replaced(method: str, task: Task[..., Any], backend: BaseTaskBackend) ->
     return (
         task_function is not getattr(Task, method)
         or hasattr(task_function, "mock")
-        or backend_function not in _BACKEND_METHODS
+        or backend_function not in STANDARD_METHODS
     )
 
 
