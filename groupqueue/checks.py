@@ -6,6 +6,7 @@ Only `check_servers` connects to Redis, and it only runs with `check --deploy`.
 from __future__ import annotations
 
 import datetime
+import difflib
 import importlib.util
 import logging
 from collections.abc import Callable, Iterable, Iterator
@@ -13,7 +14,6 @@ from typing import Any
 
 from django import db
 from django.core import checks
-from django.core.cache import DEFAULT_CACHE_ALIAS
 from django.utils.module_loading import import_string
 
 from groupqueue import conf, handlers
@@ -64,6 +64,29 @@ def check_connections(**_kwargs: Any) -> Messages:
         if check is not None:
             path = f"GROUPQUEUE[{config.name!r}]['CONNECTION']"
             messages += check(path, str(config.connection))
+    return messages
+
+
+@checks.register(TAG)
+def check_silenced_problems(**_kwargs: Any) -> Messages:
+    """Check for entries of SILENCED_PROBLEMS that silence nothing (W017)."""
+    configs = [config for config in _get_configs() if config.silenced_problems]
+    if not configs:
+        return []
+    from groupqueue.actions.problems.ids import PROBLEM_IDS  # noqa: PLC0415 - loads the driver
+    from groupqueue.core.operations.integrity import FAULT_KINDS  # noqa: PLC0415 - rarely needed
+
+    known = PROBLEM_IDS.union(FAULT_KINDS) - {"unchecked"}
+    messages: Messages = []
+    for config in configs:
+        for name in sorted(set(config.silenced_problems) - known):
+            text = (
+                f"GROUPQUEUE[{config.name!r}]['SILENCED_PROBLEMS'] contains {name!r}, which is not"
+                " a problem or integrity fault that can be silenced"
+            )
+            similar = difflib.get_close_matches(name, known, n=1)
+            hint = f"Did you mean {similar[0]!r}?" if similar else "Use an id that doctor prints."
+            messages.append(checks.Warning(text, hint=hint, id=f"{TAG}.W017"))
     return messages
 
 
@@ -260,6 +283,8 @@ def check_embedded(**_kwargs: Any) -> Messages:
 @checks.register(TAG, deploy=True)
 def check_shared_cache(**_kwargs: Any) -> Messages:
     """Check for a queue that shares a Redis database with the default cache (W005)."""
+    from groupqueue.transport import connections  # noqa: PLC0415 - loads the driver
+
     return [
         checks.Warning(
             f"queue {config.name!r} shares its Redis database with the 'default' cache",
@@ -277,7 +302,7 @@ def check_shared_cache(**_kwargs: Any) -> Messages:
             id=f"{TAG}.W005",
         )
         for config in _get_configs()
-        if _shares_default_cache(config)
+        if connections.shares_default_cache(config.name)
     ]
 
 
@@ -331,17 +356,6 @@ def _get_tick_payload_error(handler: handlers.Handler[Any]) -> str:
     except PayloadMismatch as error:
         return str(error)
     return ""
-
-
-def _shares_default_cache(config: conf.QueueConfig) -> bool:
-    from groupqueue.transport import connections  # noqa: PLC0415 - loads the driver
-
-    if config.connection == DEFAULT_CACHE_ALIAS:
-        return True
-    try:
-        return connections.shares_cache_database(config.name, DEFAULT_CACHE_ALIAS)
-    except GroupQueueError:
-        return False  # Other checks report a CONNECTION that cannot be used.
 
 
 def _check_alias(path: str, alias: str) -> Iterator[checks.CheckMessage]:

@@ -53,6 +53,17 @@ def test_each_invalid_option_is_reported_with_a_hint(settings: Settings) -> None
     assert "MAX_ATTEMPTS" in str(messages[0].hint)
 
 
+def test_unknown_silenced_problem_causes_a_warning(settings: Settings) -> None:
+    names = ["halted", "old-server", "unknown-key", "topic_paused", "unchecked"]
+    configure(settings, URL, SILENCED_PROBLEMS=names)
+
+    messages = get_messages()
+
+    assert ids(messages) == ["groupqueue.W017"] * 2
+    assert "'topic-paused'" in str(messages[0].hint)
+    assert "'unchecked'" in messages[1].msg
+
+
 def test_missing_setting_error_includes_an_example(settings: Settings) -> None:
     settings.GROUPQUEUE = None
 

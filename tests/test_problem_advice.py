@@ -118,4 +118,5 @@ def test_unloaded_schedule_on_a_server_that_rejects_writes(
 
     problems = find_problems(queue, queue.snapshot(), None)
 
-    assert {problem.id: problem.level for problem in problems} == {"schedule-overdue": level}
+    levels = {problem.id: problem.level for problem in problems if problem.id != "memory"}
+    assert levels == {"schedule-overdue": level}

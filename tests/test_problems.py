@@ -10,8 +10,10 @@ import hashlib
 import re
 import shlex
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import cache
 from inspect import getsource
 from pathlib import Path
 from types import SimpleNamespace
@@ -24,7 +26,8 @@ from django.test import Client
 import groupqueue
 from groupqueue import handler, handlers, monitoring, publish
 from groupqueue.actions.autoscaling import count_due_work
-from groupqueue.actions.problems import find_problems, reading
+from groupqueue.actions.problems import Problem, find_problems, reading
+from groupqueue.actions.problems.ids import PROBLEM_IDS
 from groupqueue.actions.problems.rules import failures, workers
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
@@ -63,10 +66,17 @@ class Site(QueueHelper):
 
     def stop_clock(self) -> None:
         """Fix the time of the scripts, so that no state depends on the speed of the test."""
-        load, now = RedisTransport._script, f"{{ 0, {self.ms_ago(0)}000 }}"
+        self.replace_clock(f"{{ 0, {self.ms_ago(0)}000 }}")
+
+    def replace_clock(self, now: str) -> None:
+        """Make the scripts use a Lua expression instead of TIME."""
+        load = RedisTransport._script
 
         def load_with_fixed_time(*args: Any) -> Script:
-            script = load(*args)
+            return replace_time(load(*args))
+
+        @cache
+        def replace_time(script: Script) -> Script:
             source = script.source.replace('redis.call("TIME")', now)
             # Keys still expire in real time, so the integrity check can't compare the two clocks.
             source = source.replace("math.abs(difference_ms) > TOLERANCE_MS", "false")
@@ -130,6 +140,13 @@ class Site(QueueHelper):
         retry = Settlement.retry(self.claim(), HOUR, "ConnectionError: refused")
         self.transport.settle(retry.with_details("note", ""))
         self.client.hset(self.key("failures"), group, f"9 {self.ms_ago(age)}")
+
+    def recover(self) -> None:
+        """Let every failing message succeed."""
+        for group in self.client.hkeys(self.key("failures")):
+            self.client.zadd(self.key("ready:2"), {group: 1})
+            self.transport.ack(self.claim())
+        self.report(handled=1)
 
     def run(self, group: str, *, seconds: float) -> Lease:
         """Claim a group as if that had happened some time ago."""
@@ -265,7 +282,7 @@ def snoozing_until_the_shop_opens(site: Site) -> None:
 
 @state()
 def group_rate_limit(site: Site) -> None:
-    site.fill("partner", 250, age=HOUR, until=0)
+    site.fill("partner", 250, age=HOUR)
     site.queue.set_rate("1/m", group="partner")
     site.claim()
     site.report(handled=5)
@@ -283,13 +300,6 @@ def one_webhook_within_retry_for(site: Site) -> None:
     handler("note", retry_for="3d")(lambda delivery: None)
     site.fail("customer", 250, age=24 * HOUR)
     site.report(failed=30)
-
-
-@state()
-def some_webhooks_fail_and_others_succeed(site: Site) -> None:
-    for number in range(6):
-        site.fail(f"customer-{number}", age=HOUR)
-    site.report(failed=30, handled=1)
 
 
 @state()
@@ -414,6 +424,16 @@ def large_group_that_keeps_growing(site: Site) -> Steps:
     site.fill("ledger", 830, age=20 * MINUTE, until=0)
     site.claim()
     yield
+    site.report(handled=300)
+    site.client.zadd(site.key("deep"), {"ledger": 1000})
+
+
+@state("group-behind", "'import'")
+def large_import_at_the_default_priority(site: Site) -> Steps:
+    site.fill("import", 100, age=20 * MINUTE)
+    site.claim()
+    site.report(seconds=10, handled=30)
+    yield
     run_advice("group-behind")
 
 
@@ -424,7 +444,7 @@ def small_group_with_a_slow_handler(site: Site) -> Steps:
     site.report(seconds=100, handled=3)
     site.beat(("note", "ledger", 1), **{TIMED_FIELD: "note"})
     yield
-    for _ in range(2):
+    for _ in range(9):
         site.report(seconds=1, handled=1)
 
 
@@ -446,6 +466,7 @@ def concurrent_group_with_a_slow_handler(site: Site) -> Steps:
     site.report(seconds=100, handled=6)
     yield
     publish("note", 1, group="wide", width=20, on_commit=False)
+    site.report(seconds=100, handled=60)
 
 
 @state("schedule-behind", r"'report' is 1 h 28 min behind; messages waiting: 88")
@@ -537,7 +558,7 @@ def every_call_of_a_topic_fails(site: Site) -> Steps:
         site.fail(f"customer-{number}", age=6 * MINUTE)
     site.report(failed=400)
     yield
-    site.report(handled=1)
+    site.recover()
 
 
 @state("topic-failing", r"'note' .*retrying: 1 \(for up to 6 min")
@@ -548,6 +569,75 @@ def schedule_that_skips_ticks_while_it_fails(site: Site) -> Steps:
     site.report(failed=9)
     yield
     site.report(handled=1)
+
+
+@state("keeps-failing", r"'customer-.' .* 1 h.*: 5")
+def some_webhooks_fail_and_others_succeed(site: Site) -> Steps:
+    for number in range(6):
+        site.fail(f"customer-{number}", age=HOUR)
+    site.report(failed=30, handled=1)
+    yield
+    handler("note", retry_for="3d")(lambda delivery: None)
+
+
+@state("topic-failing", "failed attempts: 2$")
+def failed_messages_that_have_left_no_trace(site: Site) -> Steps:
+    site.fail("order", age=0)
+    site.queue.purge("order")
+    earlier = site.key(f"work:{site.ms_ago(7 * MINUTE) // 60_000}")
+    site.client.hset(earlier, "note", "failed=1")
+    site.client.expire(earlier, HOUR)
+    site.report(failed=1)
+    yield
+    site.report(handled=1)
+
+
+@state("group-behind", "'partner'")
+def more_is_published_than_a_group_rate_allows(site: Site) -> Steps:
+    site.fill("partner", 250, age=HOUR, until=0)
+    site.queue.set_rate("1/m", group="partner")
+    site.transport.ack(site.claim())
+    assert site.transport.claim("w", HOUR) is None
+    yield
+    site.backdate("partner", HOUR, HOUR)
+
+
+@state("group-behind", "'import'")
+def low_priority_group_that_keeps_growing(site: Site) -> Steps:
+    site.fill("import", 100, age=HOUR, until=0, tier=0)
+    site.claim()
+    site.report(seconds=100, handled=3)
+    yield
+    site.backdate("import", HOUR, HOUR)
+
+
+@state("group-behind", "'ledger'")
+def group_that_brief_retries_slow_down(site: Site) -> Steps:
+    site.fail("ledger", 150, age=HOUR)
+    site.client.hset(site.key("failures"), "ledger", f"5 {site.ms_ago(40)}")
+    site.report(failed=20, handled=300)
+    yield
+    handler("note", retry_for="3d")(lambda delivery: None)
+
+
+@state("schedule-halted", "'report'")
+def halted_schedule(site: Site) -> Steps:
+    site.configure(SILENCED_PROBLEMS=["halted"])
+    site.schedule()
+    run_now(site.queue, "report")
+    site.transport.settle(Settlement.halt(site.claim(), "max_attempts", "boom"))
+    yield
+    site.queue.resume("report")
+
+
+@state("rates-differ")
+def rate_override_that_one_shard_has_lost(site: Site) -> Steps:
+    site.client.flushdb()
+    site.configure(SHARDS=2)
+    site.queue.set_rate("1/s")
+    site.client.delete(site.key("rates"), site.key("paused"))
+    yield
+    run_advice("rates-differ")
 
 
 @state("group-blocked", r"'ledger' .* 22 min.*behind it: 440")
@@ -582,7 +672,7 @@ def backoff_longer_than_the_statistics(site: Site) -> Steps:
     for number in range(30):
         site.fail(f"order-{number}", age=40 * MINUTE)
     yield
-    site.report(handled=1)
+    site.recover()
 
 
 @state("schedule-overdue", r"'report' is overdue by (59 min|1 h)")
@@ -872,7 +962,7 @@ def limited_backlog_between_two_calls(site: Site) -> None:
     site.report(seconds=10, handled=60)
 
 
-@state("group-behind", "concurrency:export")
+@state("group-behind", "'export'")
 def limited_backlog_without_enough_workers(site: Site) -> Steps:
     fill_limited(site, width=20)
     run_limited(site, 2, seconds=1)
@@ -881,17 +971,16 @@ def limited_backlog_without_enough_workers(site: Site) -> Steps:
     run_limited(site, 15, seconds=1)
 
 
-@state("group-behind", "concurrency:export")
+@state("group-behind", "'export'")
 def limited_backlog_that_keeps_growing(site: Site) -> Steps:
     fill_limited(site, width=1, until=0)
     run_limited(site, 1, seconds=5)
     site.report(seconds=30, handled=10)
-    site.count(published=4, acked=2)
     yield
-    site.count(published=1)
+    site.backdate(LIMITED, HOUR, 40 * MINUTE)
 
 
-@state("group-stalled", "concurrency:export")
+@state("group-stalled", "'export'")
 def limited_backlog_without_progress(site: Site) -> Steps:
     site.configure(HANDLER_TIMEOUT="1h")
     fill_limited(site, width=2)
@@ -918,11 +1007,12 @@ def check(client: Client) -> dict[str, str]:
     """Return the text of each warning and error by id, and check that all three sources agree."""
     result = run_cli("doctor", "--json", "--fail-level=warning")
     found = result.document["queues"][0]["server"]
-    gauge = re.findall(r'groupqueue_problems\{id="(.+)",level="(error|warning)"', scrape(client))
+    sample = r'groupqueue_problems\{id="(.+)",level="(error|warning)".* (.+)'
+    gauge = {(name, level): float(n) for name, level, n in re.findall(sample, scrape(client))}
     page = get_page(client, admin_url("overview"))
 
     assert bool(result.code) == bool(found)
-    assert sorted(gauge) == sorted((item["id"], item["level"]) for item in found)
+    assert gauge == Counter((item["id"], item["level"]) for item in found)
     assert len(re.findall('<li class="level-(?:error|warning)', page.html)) == len(found)
     for item in found:
         assert item["text"][1:20] in page.texts["problems"]
@@ -1105,12 +1195,42 @@ def test_doctor_honours_both_ways_to_silence_a_server_check(site: Site) -> None:
     assert (get_ids(), run_cli("doctor").code) == ([], 0)
 
 
+def test_doctor_notices_a_shared_cache(site: Site) -> None:
+    url = site.settings.GROUPQUEUE["default"]["CONNECTION"]
+    backend = "django.core.cache.backends.redis.RedisCache"
+    site.settings.CACHES = {"default": {"BACKEND": backend, "LOCATION": url}}
+    assert "cache.clear()" in get_hint("shared-cache")
+    assert run_cli("doctor", "--fail-level=warning").code == 0
+
+    site.settings.SILENCED_SYSTEM_CHECKS = ["groupqueue.W005"]
+    assert "no problems found" in run_cli("doctor").stdout
+
+
+def test_silent_and_lost_workers_are_notices(site: Site) -> None:
+    site.stop_clock()
+    site.client.zadd(site.key("workers"), {"w": site.ms_ago(30)})
+    site.client.zadd(site.key("workers:lost"), {"killed": site.ms_ago(MINUTE)})
+    site.client.hset(site.key("worker:killed"), "pid", 1)
+
+    problems = find_problems(site.queue, site.queue.snapshot(), None)
+
+    levels = {problem.id: problem.level for problem in problems}
+    assert levels == {"unresponsive-workers": "notice", "lost-workers": "notice"}
+
+
 def test_every_problem_is_documented() -> None:
-    package = Path(groupqueue.__file__).parent
-    source = "".join(path.read_text() for path in package.rglob("*.py"))
-    ids = set(re.findall(r'\b(?:Problem|Finding|_report_group)\(\s*"([a-z-]+)"', source))
     tables = section(DOCS / "operations/doctor.md", "Problems")
 
-    ids.add("unchecked")
-    assert ids > set(preflight.CHECK_IDS)
-    assert sorted(re.findall(r"^\| `([a-z-]+)` \|", tables, re.MULTILINE)) == sorted(ids)
+    assert sorted(re.findall(r"^\| `([a-z-]+)` \|", tables, re.MULTILINE)) == sorted(PROBLEM_IDS)
+    assert set(preflight.CHECK_IDS) < PROBLEM_IDS
+
+
+def test_every_problem_is_named_in_a_test() -> None:
+    source = "".join(path.read_text() for path in Path(__file__).parent.rglob("test_*.py"))
+
+    assert PROBLEM_IDS - set(re.findall(r'["\[]([a-z-]+)["\]]', source)) == set()
+
+
+def test_problem_needs_a_listed_id() -> None:
+    with pytest.raises(ValueError, match="PROBLEM_IDS"):
+        Problem("unlisted", "warning", "text", "hint")

@@ -17,7 +17,7 @@ from django.utils.module_loading import import_string
 
 from groupqueue import conf
 from groupqueue.common import fork_safety, key_prefix_for_tests
-from groupqueue.exceptions import ConfigurationError
+from groupqueue.exceptions import ConfigurationError, GroupQueueError
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.driver.client_cloning import has_sentinels, is_fake
 from groupqueue.transport.driver.cluster_routing import Cluster, format_address, get_cluster
@@ -190,6 +190,16 @@ def shares_cache_database(queue: str, alias: str) -> bool:
         return False
     queue_url = _normalize_location(location(queue))
     return any(_normalize_location(url) == queue_url for url in cache_urls)
+
+
+def shares_default_cache(queue: str) -> bool:
+    """Return whether clearing the default cache would delete a queue's data."""
+    if conf.get_config(queue).connection == "default":
+        return True
+    try:
+        return shares_cache_database(queue, "default")
+    except GroupQueueError:
+        return False  # Other checks report a CONNECTION that cannot be used.
 
 
 def check_url(url: str, path: str) -> None:

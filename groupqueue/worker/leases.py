@@ -70,6 +70,8 @@ class Source:
     """The topics and task names that were paused at the last claim."""
     finished: list[OwnedLease] = field(default_factory=list)
     """The leases to settle, oldest first."""
+    next_error_log_at: dict[str, float] = field(default_factory=dict)
+    """By label, the monotonic time from which `keeps_failing` may be logged again."""
     pid: int = field(default_factory=os.getpid)
     """The process that holds the leases. A handler may return in a forked one."""
 
@@ -88,8 +90,8 @@ class Source:
 class OwnedLease:
     """A lease that this process owns.
 
-    Preparing a lease sets `lease`, `handler`, `batch_size`, `deliveries` and `superseded_ids`. Only
-    the table changes the other fields.
+    Preparing a lease sets `lease`, `handler`, `batch_size`, `deliveries` and the `superseded_`
+    fields. Only the table changes the other fields.
     """
 
     source: Source
@@ -118,6 +120,8 @@ class OwnedLease:
     """The maximum number of messages to pass to the handler in one call."""
     superseded_ids: tuple[str, ...] = ()
     """The messages that coalescing has removed, if `once` has to record them."""
+    superseded_failure_ms: int = 0
+    """When the messages that coalescing has removed began to fail, or 0."""
     started: int = 0
     """The number of messages that have been passed to a handler."""
     done: int = 0

@@ -53,9 +53,10 @@ class InspectionRules(BaseRules):
         names = [to_text(calls.common.pairs_to_dict(row[0])["group"]) for row in rows]
         assert len(names) == len(set(names))
         assert set(names) >= {key for key, group in self.model.groups.items() if group.lease}
-        for name, (row, tail, _depth, head) in zip(names, rows, strict=True):
+        for name, (row, tail, _depth, head, arrivals) in zip(names, rows, strict=True):
             group = self.model.groups[name]
             assert calls.common.pairs_to_dict(row)["depth"] == len(group.messages)
+            assert 0 <= arrivals < len(group.messages)
             assert get_message_id(tail) == group.messages[-1].id
             assert not head or get_message_id(head) == group.head.id
 

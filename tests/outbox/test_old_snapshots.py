@@ -211,4 +211,6 @@ def test_doctor_reports_an_old_snapshot(
         dump.execute(HOLD_SNAPSHOT)
         pass_transactions(admin)
 
-        assert "warning: database 'default': an open transaction" in run_cli("doctor").stdout
+        output = run_cli("doctor").stdout
+        assert "warning: database 'default': an open transaction" in output
+        assert "[old-snapshot]" in output

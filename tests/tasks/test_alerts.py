@@ -41,6 +41,7 @@ def test_task_may_block_its_group_within_its_retry_for(
     site.transport.settle(Settlement.retry(site.claim(), HOUR, "OSError").with_details(LABEL, ""))
     site.client.hset(site.key("failures"), "ledger", f"1 {site.ms_ago(HOUR)}")
     assert list(get_warnings()) == ["topic-failing"]
+    assert get_warnings()["topic-failing"].startswith(f"task {PATH!r}")
 
     define(f"@task(group='ledger', retry_for='1d')\n{keyword} charge(): ...")
     assert get_warnings() == {}

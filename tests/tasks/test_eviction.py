@@ -40,6 +40,8 @@ from support.servers import Server, start_server, wait_until
 from tests.tasks.conftest import Define
 from tests.tasks.test_links import enqueue_twice
 
+pytestmark = pytest.mark.slow
+
 MB = 2**20
 DAY = datetime.timedelta(days=1)
 HOUR_MS = 3_600_000

@@ -74,11 +74,27 @@ async def create_durable_keys(shard: Shard) -> None:
     await shard.transport.perform(calls.operations.resume(shard.prefix, "other"))
 
 
-async def create_deep_group_and_link(shard: Shard) -> None:
+async def create_uncommon_keys(shard: Shard) -> None:
+    await create_streak_keys(shard)
     await shard.publish_many([("many", b"1", 0)] * 200)
     options = EnvelopeOptions(dedup_key="key", dedup_ms=60_000)
     twice = [Envelope(new_id(), "linked", 0, b"1", options, needs_link=True) for _ in range(2)]
     await shard.transport.publish_envelopes(twice)
+
+
+async def create_streak_keys(shard: Shard) -> None:
+    """Let a message supersede one that has failed, and then expire."""
+    shard.redis.flushdb()
+    await shard.publish_many([("group", b"1", 0)] * 2)
+    [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases
+    await shard.transport.settle(Settlement.retry(lease, 0, "E").with_details("t"))
+    [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases
+    element = shard.redis.lindex(shard.named("q:group"), 1)
+    survivor = calls.worker.Survivor(lease._replace(id=element[:32].decode()), 1, 0)
+    await shard.transport.perform(calls.worker.supersede(shard.prefix, [survivor]))
+    await shard.transport.settle(Settlement.release(survivor.lease))
+    shard.redis.lset(shard.named("q:group"), 0, element[:45] + element[32:45] + element[58:])
+    await shard.transport.fetch("w", [], 1, visibility=30)
 
 
 async def test_key_types_match_server(sync_shard: Shard):
@@ -101,7 +117,7 @@ async def test_key_types_match_server(sync_shard: Shard):
         record_key_types()
         await operation(shard)
         record_key_types()
-    await create_deep_group_and_link(shard)
+    await create_uncommon_keys(shard)
     record_key_types()
     shard.redis.flushdb()
     await shard.publish("group")

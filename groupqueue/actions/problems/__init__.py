@@ -1,8 +1,8 @@
 """Find a queue's problems, for `doctor`, the admin and the metrics alike.
 
-`reading` collects the `Evidence`, and the modules in `rules` turn it into problems. `lateness`
-decides which delays are expected. A new problem also needs a row in docs/operations/doctor.md, and
-a state in tests/test_problems.py.
+`reading` collects the `Evidence`, and the modules in `rules` turn it into problems. `failing` and
+`lateness` decide which failures and delays are expected. A new problem also needs an entry in
+`PROBLEM_IDS`, a row in docs/operations/doctor.md, and a state in tests/test_problems.py.
 """
 
 from __future__ import annotations

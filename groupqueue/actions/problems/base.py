@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal, get_args
 
+from groupqueue.actions.problems.ids import PROBLEM_IDS
+
 Severity = Literal["error", "warning", "notice"]
 """An error or a warning means that a person must act. A notice never affects an exit code."""
 SEVERITIES: tuple[Severity, ...] = get_args(Severity)
@@ -26,6 +28,10 @@ class Problem:
     """The admin page that has the details, if any."""
     params: Mapping[str, str] = field(default_factory=dict)
     """The query parameters of that page."""
+
+    def __post_init__(self) -> None:
+        if self.id not in PROBLEM_IDS:
+            raise ValueError(f"a problem's id must be in PROBLEM_IDS, got {self.id!r}")
 
 
 def warn_if(condition: object) -> Severity:

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 from groupqueue.conf import QueueConfig
 from groupqueue.core.inspection.dead_letters import DeadLetter
-from groupqueue.core.inspection.lateness import FailingMessage, LateGroup
+from groupqueue.core.inspection.lateness import Expiry, FailingMessage, LateGroup
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
-from groupqueue.core.inspection.trends import Minute, TopicSummary
+from groupqueue.core.inspection.trends import Minute, TopicLoad
 from groupqueue.core.inspection.worker_status import is_unresponsive
 from groupqueue.core.periodic_schedules import Schedule, ScheduleStatus
 from groupqueue.core.server_memory import Memory
@@ -27,6 +27,15 @@ class Wait(NamedTuple):
     message_id: str
 
 
+class Outcomes(NamedTuple):
+    """What a day's statistics say about a topic's last success, and its failures since then."""
+
+    succeeded_at: datetime.datetime | None
+    failures: int
+    failing_seconds: float
+    """The minimum time between the first and the last of those failures."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evidence:
     """What is known about a queue. A field is left empty if no rule could need it."""
@@ -36,26 +45,27 @@ class Evidence:
     memory: Memory | None
     """The memory use of the fullest server, if known."""
     handlers: Mapping[str, Handler[Any]]
-    """The handlers of `groups` and `failing` that this process knows, by topic or task."""
+    """The handlers of late and failing work that this process knows, by topic or task."""
     schedules: Mapping[str, Schedule]
     schedule_statuses: Sequence[ScheduleStatus]
     unloaded_since: Mapping[str, datetime.datetime]
     """When each schedule that no worker has loaded was first seen."""
     groups: Sequence[LateGroup]
     """The groups that are most likely to be late, oldest first."""
+    tier_arrival_rates: Mapping[int, float]
+    """The new groups per second in each tier that has a long wait."""
     overdue: Sequence[Wait]
     """The delayed message that has been due the longest, if any is due."""
     minutes: Sequence[Minute]
     """The queue's recent throughput. The last minute is still in progress."""
-    topics: Mapping[str, TopicSummary]
+    topics: Mapping[str, TopicLoad]
     """The recent statistics, by topic or task."""
     failing: Sequence[FailingMessage]
     """The messages that are being retried, longest first."""
-    last_successes: Mapping[str, datetime.datetime | None]
-    """When each topic last succeeded, or None if no success was found.
-
-    This only has topics with no recent success, and a message that has failed beyond MAX_LATENESS.
-    """
+    expiries: Sequence[Expiry]
+    """The messages that have expired after failing, newest first."""
+    outcomes: Mapping[str, Outcomes]
+    """The outcomes of the topics and tasks that have failures, but no recent success."""
     dead_letters: Sequence[DeadLetter]
     """The newest dead letters, newest first, except for those that an operator skipped."""
 

@@ -1,8 +1,12 @@
 """Decide whether a delay is expected, or needs a person's attention.
 
-Work is late when it has waited longer than MAX_LATENESS. That is expected if the project asked for
-it, for example with a rate limit or a low priority, and the work is making progress. These are pure
-functions of the evidence. docs/operations/doctor.md has the resulting rules.
+Work is late when it has waited longer than MAX_LATENESS. That is only expected if its own backlog
+is shrinking, and the project asked for a slow pace, for example with a limit or a low priority.
+These are pure functions of the evidence. docs/operations/doctor.md has the resulting rules.
+
+A backlog *grows* if, during the second half of its longest wait, work arrived about as fast as it
+is handled, or faster. That period excludes the burst that is being handled, and includes later
+bursts, however far apart they are.
 
 A *turn* is one claim of a group, in which a worker handles a message or a batch. Between turns, the
 group waits for a worker behind the other groups of its tier.
@@ -11,18 +15,20 @@ group waits for a worker behind the other groups of its tier.
 from __future__ import annotations
 
 import math
-from dataclasses import replace
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from groupqueue.actions.problems.evidence import Evidence
+from groupqueue.actions.problems.failing import is_within_retry_for
 from groupqueue.core.generated_groups import CONCURRENCY_PREFIX
-from groupqueue.core.inspection.lateness import FailingMessage, LateGroup
+from groupqueue.core.inspection.lateness import LateGroup
 from groupqueue.core.inspection.worker_status import has_own_timeout
 from groupqueue.core.periodic_schedules import ScheduleStatus
 from groupqueue.core.rate_limits import Rate, parse_rate
-from groupqueue.core.retries import UNLIMITED_ATTEMPTS
 from groupqueue.exceptions import InvalidArgument
 
+MAX_ARRIVAL_SHARE = 0.85
+"""A backlog shrinks if its arrivals are below this share of its estimated throughput."""
 MIN_RATE_SHARE = 0.7
 """A queue that delivers this share of its rate limit counts as limited by it."""
 MIN_SLOT_SHARE = 0.7
@@ -31,45 +37,25 @@ MIN_SLOT_SHARE = 0.7
 
 def is_wait_expected(evidence: Evidence, late: LateGroup) -> bool:
     """Return whether a due group may wait for a worker for longer than MAX_LATENESS."""
+    if _is_tier_growing(evidence, late.view.tier):
+        return False
     if _is_draining_at_rate_limit(evidence):
         return True
     return _has_low_priority(evidence, late) and _is_tier_served(evidence, late.view.tier)
 
 
-def is_backlog_expected(evidence: Evidence, late: LateGroup) -> bool:
-    """Return whether the project has accepted that a group falls behind."""
-    return (
-        _has_low_priority(evidence, late)
-        or _is_draining_at_rate_limit(evidence)
-        or _is_paced_by_rate_limit(evidence, late)
-        or _is_draining_at_concurrency_limit(evidence, late)
-        or _runs_long_jobs(evidence, late)
-    )
-
-
 def is_falling_behind(evidence: Evidence, late: LateGroup) -> bool:
-    """Return whether a group is being handled, but is late and getting later."""
+    """Return whether a group is being handled, but too slowly."""
     view = late.view
-    limit = evidence.config.max_lateness
-    if view.state not in ("due", "leased") or view.last_error or view.held_since:
-        return False  # It is blocked, which other rules report.
-    if late.head_wait_seconds <= limit:
+    if late.is_held or late.head_wait_seconds <= evidence.config.max_lateness:
         return False
-
-    turn_seconds = _get_call_seconds(evidence, late) + _get_seconds_between_turns(evidence, late)
-    messages_behind_head = view.depth - 1
-    drain_seconds = messages_behind_head * turn_seconds / _count_messages_per_turn(evidence, late)
-    # The time over which the group's current messages were published.
-    arrival_seconds = late.head_age_seconds - late.tail_age_seconds
-    # The last message will be later than the first if they drain slower than they arrived.
-    if drain_seconds > max(arrival_seconds, limit):
+    if view.last_error:
+        return _is_slowed_by_retries(evidence, late)
+    if view.state not in ("due", "leased", "rate-limited"):
+        return False  # It is blocked, which other rules report.
+    if is_group_growing(evidence, late):
         return True
-
-    # That estimate may be too low, so also compare the depth with an earlier one. Publishing only
-    # records the depth of large groups; for the others, `recorded_depth` is 0.
-    has_grown = 0 < late.recorded_depth < view.depth
-    is_receiving_messages = late.tail_age_seconds < limit
-    return has_grown and is_receiving_messages
+    return _is_getting_later(evidence, late) and not _is_pace_intended(evidence, late)
 
 
 def is_waiting_for_slot(late: LateGroup) -> bool:
@@ -87,7 +73,7 @@ def is_stalled(evidence: Evidence, late: LateGroup) -> bool:
     call = _find_running_call(evidence, late)
     if call and call.has_own_timeout:
         return False  # The project expects long calls.
-    long_calls = _count_leases_older_than(evidence, late.view.group, seconds=2 * limit)
+    long_calls = sum(seconds > 2 * limit for seconds in _get_lease_ages(evidence, late.view.group))
     return long_calls >= late.view.width
 
 
@@ -102,31 +88,6 @@ def is_schedule_behind(evidence: Evidence, status: ScheduleStatus) -> bool:
     # The oldest tick may be running, so measure the wait of the tick after it.
     second_tick_at = evidence.schedules[status.topic].times.following(status.oldest_at)
     return evidence.seconds_since(second_tick_at) > evidence.config.max_lateness
-
-
-def is_topic_failing(evidence: Evidence, name: str) -> bool:
-    """Return whether every call of a topic or task has failed for longer than MAX_LATENESS."""
-    if name not in evidence.last_successes:
-        return False  # For example, it has succeeded recently, or hasn't been failing for long.
-    messages = [message for message in evidence.failing if message.name == name]
-    last_success = evidence.last_successes[name]
-    if last_success:
-        # A message that failed while others succeeded has a fault of its own.
-        messages = [message for message in messages if message.first_failed_at >= last_success]
-    if not any(message.seconds > evidence.config.max_lateness for message in messages):
-        return False
-    # One failing message, such as one customer's webhook, says little about its topic, so allow it
-    # its `retry_for`. A schedule is different, because one message may be all that it has.
-    if len(messages) == 1 and name not in evidence.schedules:
-        return not _is_within_retry_for(evidence, messages[0])
-    return True
-
-
-def is_blocking(evidence: Evidence, message: FailingMessage) -> bool:
-    """Return whether a failing message has kept its group waiting for too long."""
-    if not message.blocked_messages or message.seconds <= evidence.config.max_lateness:
-        return False
-    return not _is_within_retry_for(evidence, message)
 
 
 def is_timeout_raised(evidence: Evidence, late: LateGroup) -> bool:
@@ -163,27 +124,114 @@ def is_tier_accepted(evidence: Evidence, tier: int) -> bool:
     return str(tier) >= min(lowest_tiers, default="0")
 
 
-def _count_leases_older_than(evidence: Evidence, group: str, *, seconds: float) -> int:
+def is_paced_by_rate_limit(evidence: Evidence, late: LateGroup) -> bool:
+    """Return whether a rate limit, rather than its handler, determines a group's speed."""
+    if late.view.state == "rate-limited":
+        return True
+    message_seconds = _get_call_seconds(evidence, late) / _count_messages_per_turn(evidence, late)
+    return any(seconds >= message_seconds for seconds in _get_rate_intervals(evidence, late))
+
+
+def is_group_growing(evidence: Evidence, late: LateGroup, retry_seconds: float = 0.0) -> bool:
+    """Return whether a late group's backlog grows, given how long its head has been retried."""
+    if not late.arrivals:
+        return False
+    if late.view.wait_seconds > evidence.config.max_lateness and not is_waiting_for_slot(late):
+        return False  # It is part of its tier's backlog, which `long-wait` reports.
+    arrival_rate = late.arrivals / (late.head_age_seconds / 2)
+    message_seconds = max(retry_seconds, _estimate_message_seconds(evidence, late))
+    return arrival_rate * message_seconds >= MAX_ARRIVAL_SHARE
+
+
+def _is_tier_growing(evidence: Evidence, tier: int) -> bool:
+    arrival_rate = evidence.tier_arrival_rates.get(tier)
+    if not arrival_rate:
+        return False
+    # Tiers have no statistics, so use those of the topics that are running or next in this tier.
+    groups = [late for late in evidence.groups if late.view.tier == tier]
+    names = {late.name for late in groups}
+    # The name of a large message is unknown.
+    handled_rate = _measure_throughput(
+        evidence, groups[0], names if all(names) else evidence.topics
+    )
+    return arrival_rate >= MAX_ARRIVAL_SHARE * handled_rate
+
+
+def _estimate_message_seconds(evidence: Evidence, late: LateGroup) -> float:
+    """Estimate how often a group finishes a message. The tightest of its limits decides."""
+    view = late.view
+    call_seconds = _get_call_seconds(evidence, late)
+    if view.width:  # The calls of one key may be much slower than their task's average.
+        call_seconds = max(call_seconds, min(_get_lease_ages(evidence, view.group), default=0.0))
+    turn_seconds = call_seconds + _get_seconds_between_turns(evidence, late)
+    limits = [turn_seconds / _count_messages_per_turn(evidence, late)]
+    limits += _get_rate_intervals(evidence, late)
+
+    # Durations omit retries and the time between calls, so also use what was really handled.
+    has_one_task = view.group == CONCURRENCY_PREFIX + late.name
+    names = [late.name] if has_one_task else list(evidence.topics)
+    handled_rate = _measure_throughput(evidence, late, names)
+    if handled_rate:  # Long calls may not have reached the statistics yet.
+        limits.append(1 / handled_rate)
+    return max(limits)
+
+
+def _measure_throughput(evidence: Evidence, oldest: LateGroup, names: Iterable[str]) -> float:
+    """Return how many messages of these topics were recently handled per second."""
+    loads = [evidence.topics[name] for name in names if name in evidence.topics]
+    # Workers may have been idle before the backlog began.
+    busy_seconds = max(1.0, oldest.head_age_seconds)
+    return sum(load.handled / min(load.period_seconds, busy_seconds) for load in loads)
+
+
+def _is_slowed_by_retries(evidence: Evidence, late: LateGroup) -> bool:
+    """Return whether a group grows because of retries that are too brief for the failure rules."""
+    limit = evidence.config.max_lateness
+    failure = late.failure
+    if failure is None or failure.seconds > limit:
+        return False
+    if is_within_retry_for(evidence, failure.name, failure.seconds):
+        return False
+    wait_seconds = late.head_age_seconds - evidence.seconds_since(failure.first_failed_at)
+    return wait_seconds > limit and is_group_growing(evidence, late, failure.seconds)
+
+
+def _is_getting_later(evidence: Evidence, late: LateGroup) -> bool:
+    """Return whether a group's last message will be later than its first."""
+    view = late.view
+    limit = evidence.config.max_lateness
+    turn_seconds = _get_call_seconds(evidence, late) + _get_seconds_between_turns(evidence, late)
+    messages_behind_head = view.depth - 1
+    drain_seconds = messages_behind_head * turn_seconds / _count_messages_per_turn(evidence, late)
+    # The time over which the group's current messages were published.
+    arrival_seconds = late.head_age_seconds - late.tail_age_seconds
+    if drain_seconds > max(arrival_seconds, limit):
+        return True
+
+    # That estimate may be too low, so also compare the depth with an earlier one. Publishing only
+    # records the depth of large groups; for the others, `recorded_depth` is 0.
+    has_grown = 0 < late.recorded_depth < view.depth
+    is_receiving_messages = late.tail_age_seconds < limit
+    return has_grown and is_receiving_messages
+
+
+def _is_pace_intended(evidence: Evidence, late: LateGroup) -> bool:
+    """Return whether the project has accepted that a group's backlog shrinks slowly."""
+    return (
+        _has_low_priority(evidence, late)
+        or _is_draining_at_rate_limit(evidence)
+        or is_paced_by_rate_limit(evidence, late)
+        or _is_at_concurrency_limit(late)
+        or _runs_long_jobs(evidence, late)
+    )
+
+
+def _get_lease_ages(evidence: Evidence, group: str) -> list[float]:
     # Each running message of a concurrent group is listed separately, under the group's name.
     tokens = [late.view.token for late in evidence.groups if late.view.group == group]
     # A fencing token is the time of the claim in microseconds.
-    cutoff_us = (evidence.snapshot.taken_at.timestamp() - seconds) * 1_000_000
-    return sum(1 for token in tokens if token and token < cutoff_us)
-
-
-def _is_within_retry_for(evidence: Evidence, message: FailingMessage) -> bool:
-    """Return whether a message has unlimited attempts, and its `retry_for` hasn't run out."""
-    policies = [evidence.config.policy]
-    handler = evidence.handlers.get(message.name)
-    if handler:
-        general = handler.policy_for(evidence.config.policy)
-        # Only the name of the error's class is stored, so any entry of `on_error` may apply.
-        entries = handler.options.error_policies.values()
-        policies = [general, *(replace(general, **changes) for changes in entries)]
-    return any(
-        policy.max_attempts == UNLIMITED_ATTEMPTS and policy.block_left_seconds(message.seconds) > 0
-        for policy in policies
-    )
+    now = evidence.snapshot.taken_at.timestamp()
+    return [now - token / 1_000_000 for token in tokens if token]
 
 
 def _has_low_priority(evidence: Evidence, late: LateGroup) -> bool:
@@ -207,15 +255,13 @@ def _has_concurrency_limit(group: str) -> bool:
     return group.startswith(CONCURRENCY_PREFIX)
 
 
-def _is_draining_at_concurrency_limit(evidence: Evidence, late: LateGroup) -> bool:
-    """Return whether a task's backlog isn't growing, and runs as fast as `concurrency` allows."""
+def _is_at_concurrency_limit(late: LateGroup) -> bool:
+    """Return whether a task runs as fast as `concurrency` allows."""
     view = late.view
     if not _has_concurrency_limit(view.group):
         return False
-    is_receiving_messages = late.tail_age_seconds < evidence.config.max_lateness
-    if is_receiving_messages and _is_queue_growing(evidence):
-        return False
-    # Round down, because a slot is free for a moment between two calls.
+    # Round down, because a slot is free for a moment between two calls. A limit of 1 therefore
+    # always counts as reached.
     return view.in_flight >= int(MIN_SLOT_SHARE * view.width)
 
 
@@ -229,14 +275,11 @@ def _is_queue_growing(evidence: Evidence) -> bool:
     return all(minute.published > minute.finished for minute in complete_minutes)
 
 
-def _is_paced_by_rate_limit(evidence: Evidence, late: LateGroup) -> bool:
-    """Return whether a rate limit, rather than its handler, determines a group's speed."""
-    message_seconds = _get_call_seconds(evidence, late) / _count_messages_per_turn(evidence, late)
+def _get_rate_intervals(evidence: Evidence, late: LateGroup) -> list[float]:
+    """Return the seconds per message of each rate limit that applies to a group."""
     queue_rate = _get_rate(evidence.snapshot.rate, evidence.config.rates.queue)
     group_rate = _get_rate(late.view.rate, evidence.config.rates.group)
-    # A rate allows one message per interval. It sets the pace if a message takes less time.
-    intervals = [rate.interval_us / 1_000_000 for rate in (queue_rate, group_rate) if rate]
-    return any(seconds >= message_seconds for seconds in intervals)
+    return [rate.interval_us / 1_000_000 for rate in (queue_rate, group_rate) if rate]
 
 
 def _runs_long_jobs(evidence: Evidence, late: LateGroup) -> bool:
@@ -247,13 +290,13 @@ def _runs_long_jobs(evidence: Evidence, late: LateGroup) -> bool:
     summary = evidence.topics.get(late.name)
     if summary is None:
         return True  # No call has ended for minutes.
-    return max(call.seconds, summary.median_seconds) > evidence.config.max_lateness
+    return max(call.seconds, summary.mean_seconds) > evidence.config.max_lateness
 
 
 def _get_call_seconds(evidence: Evidence, late: LateGroup) -> float:
     """Estimate the duration of a group's calls from the statistics, or else its running call."""
     if late.name in evidence.topics:
-        return evidence.topics[late.name].median_seconds
+        return evidence.topics[late.name].mean_seconds
     call = _find_running_call(evidence, late)
     return call.seconds if call else 0.0
 

@@ -11,20 +11,20 @@ from typing import TYPE_CHECKING, Any
 
 from groupqueue.actions.memory import read_memory
 from groupqueue.actions.problems.base import MAX_LISTED
-from groupqueue.actions.problems.evidence import Evidence, Wait
+from groupqueue.actions.problems.evidence import Evidence, Outcomes, Wait
 from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.calls.eviction import probe_memory
 from groupqueue.core.inspection.dead_letters import DeadLetter
-from groupqueue.core.inspection.lateness import FailingMessage, LateWork, read_late_work
+from groupqueue.core.inspection.lateness import LateWork, read_late_work
 from groupqueue.core.inspection.partial_reads import read_shards
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.trends import (
     Minute,
-    TopicSummary,
+    TopicLoad,
     read_counts,
+    read_topic_loads,
     read_topic_minutes,
-    read_topic_summaries,
 )
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.periodic_schedules import ScheduleStatus
@@ -45,33 +45,38 @@ if TYPE_CHECKING:
 
 RECENT_MINUTES = 5
 """How many minutes of statistics count as recent."""
-SUCCESS_MINUTES = 24 * 60
-"""How far back to look for the last success of a failing topic."""
+SUCCESS_MINUTES = 25 * 60
+"""How far back to look for the last success of a failing topic. This spans two daily runs."""
 DEAD_LETTERS_READ = 50
 
 
 def read_evidence(queue: PartialQueue, snapshot: Snapshot) -> Evidence:
     """Read what the rules need besides the snapshot. Skip statistics that no rule would use."""
     config = get_config(queue.name)
-    groups, failing = _read_late_work(queue, snapshot)
+    work = _read_late_work(queue, snapshot)
     statuses = read_schedule_statuses(queue)
     overdue = _read_overdue(queue, snapshot)
-    is_late = any(late.head_age_seconds > config.max_lateness for late in groups)
-    may_be_retrying = any(tier.parked or tier.leased for tier in snapshot.tiers)
+    waits = [max(late.head_age_seconds, late.view.wait_seconds) for late in work.groups]
+    is_late = any(seconds > config.max_lateness for seconds in waits)
+    has_ever_failed = any(snapshot.counters.get(name) for name in ("retried", "halted", "dead"))
 
     minutes: Sequence[Minute] = ()
     if is_late or overdue:
         flow = read_counts(queue.shards, RECENT_MINUTES, step_minutes=1, skipped=queue.skipped)
         minutes = queue.run(flow)
     topics = {}
-    last_successes = {}
+    outcomes = {}
     # The topics' statistics are in shard 0, like the worker registry. That shard may have been
     # unavailable for the snapshot, or for one of the reads above.
     has_statistics = snapshot.has_worker_registry and 0 not in queue.skipped
-    if has_statistics and (is_late or failing or may_be_retrying):
+    if has_statistics and (is_late or has_ever_failed):
         topics = _read_topics(queue)
-        last_successes = _read_last_successes(queue, failing, topics)
-    names = {late.name for late in groups} | {message.name for message in failing}
+        suspects = _choose_suspects(work, topics, config.max_lateness)
+        outcomes = {name: _read_outcomes(queue, name) for name in suspects}
+    names = set(outcomes)
+    names.update(late.name for late in work.groups)
+    names.update(message.name for message in work.failing)
+    names.update(expiry.name for expiry in work.expiries)
 
     return Evidence(
         config=config,
@@ -81,12 +86,14 @@ def read_evidence(queue: PartialQueue, snapshot: Snapshot) -> Evidence:
         schedules=get_schedules(queue.name),
         schedule_statuses=statuses,
         unloaded_since=_record_unloaded(queue, statuses),
-        groups=groups,
+        groups=work.groups,
+        tier_arrival_rates=work.tier_arrival_rates,
         overdue=overdue,
         minutes=minutes,
         topics=topics,
-        failing=failing,
-        last_successes=last_successes,
+        failing=work.failing,
+        expiries=work.expiries,
+        outcomes=outcomes,
         dead_letters=_read_dead_letters(queue, snapshot),
     )
 
@@ -155,8 +162,9 @@ def _record_unloaded(
 
 
 def _read_late_work(queue: PartialQueue, snapshot: Snapshot) -> LateWork:
-    if not any(tier.groups for tier in snapshot.tiers):
-        return LateWork(groups=[], failing=[])
+    has_groups = any(tier.groups for tier in snapshot.tiers)
+    if not has_groups and not snapshot.counters.get("expired"):
+        return LateWork(groups=[], failing=[], expiries=[], tier_arrival_rates={})
     config = get_config(queue.name)
     return queue.run(
         read_late_work(queue.shards, config.codec, config.grace_seconds, queue.skipped)
@@ -177,36 +185,40 @@ def _read_overdue(queue: PartialQueue, snapshot: Snapshot) -> list[Wait]:
     ]
 
 
-def _read_topics(queue: PartialQueue) -> dict[str, TopicSummary]:
+def _read_topics(queue: PartialQueue) -> dict[str, TopicLoad]:
     """Read each topic's statistics for the last MAX_LATENESS, but at most RECENT_MINUTES."""
     # One more, because the current minute is incomplete.
     minutes = math.ceil(get_config(queue.name).max_lateness / 60) + 1
-    summaries = queue.run(read_topic_summaries(queue.shards, min(minutes, RECENT_MINUTES)))
-    return {summary.name: summary for summary in summaries}
+    loads = queue.run(read_topic_loads(queue.shards, min(minutes, RECENT_MINUTES)))
+    return {load.name: load for load in loads}
 
 
-def _read_last_successes(
-    queue: PartialQueue, failing: Sequence[FailingMessage], topics: Mapping[str, TopicSummary]
-) -> dict[str, datetime.datetime | None]:
-    """Look further back for a success of the topics that have the most long-failing messages."""
-    limit = get_config(queue.name).max_lateness
-    succeeding = {name for name, summary in topics.items() if summary.handled}
-    counts = Counter(
-        message.name
-        for message in failing
-        if message.seconds > limit
-        if message.name and message.name not in succeeding
-    )
-    return {name: _read_last_success(queue, name) for name, _ in counts.most_common(MAX_LISTED)}
+def _choose_suspects(work: LateWork, topics: Mapping[str, TopicLoad], limit: float) -> list[str]:
+    """Return the topics with the most failures, among those that have no recent success."""
+    counts = Counter({name: load.failed for name, load in topics.items()})
+    counts.update(message.name for message in work.failing if message.seconds > limit)
+    # Each topic counts once, so that old expiries don't displace current failures.
+    counts.update(list(dict.fromkeys(expiry.name for expiry in work.expiries)))
+    succeeding = {name for name, load in topics.items() if load.handled}
+    names = [name for name, _ in counts.most_common() if name and name not in succeeding]
+    return names[:MAX_LISTED]
 
 
-def _read_last_success(queue: PartialQueue, name: str) -> datetime.datetime | None:
+def _read_outcomes(queue: PartialQueue, name: str) -> Outcomes:
     read = partial(read_topic_minutes, name=name, minutes=SUCCESS_MINUTES)
     by_minute: dict[int, str] = queue.run(queue.shards.at(0, read))
+    succeeded_at = None
+    failures_by_minute = {}
     for minute, encoded in reversed(by_minute.items()):
-        if encoded and decode_stats(encoded)["handled"]:
-            return from_epoch_ms(minute * 60_000)
-    return None
+        if not encoded.strip():
+            continue
+        stats = decode_stats(encoded)
+        if stats["handled"]:
+            succeeded_at = from_epoch_ms(minute * 60_000)
+            break
+        failures_by_minute[minute] = stats["failed"]
+    minutes_between = max(failures_by_minute, default=0) - min(failures_by_minute, default=0) - 1
+    return Outcomes(succeeded_at, sum(failures_by_minute.values()), max(0, minutes_between) * 60)
 
 
 def _read_dead_letters(queue: PartialQueue, snapshot: Snapshot) -> list[DeadLetter]:

@@ -7,8 +7,9 @@ import shlex
 from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 
+from groupqueue.actions.declared_tasks import is_declared_task
 from groupqueue.common.time_formats import format_duration, format_time
-from groupqueue.core.display_names import abbreviate_ungrouped
+from groupqueue.core.display_names import abbreviate_group, abbreviate_ungrouped
 from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic
 from groupqueue.core.inspection.snoozes import SnoozeSummary
 from groupqueue.core.inspection.topic_pauses import PausedTopic
@@ -40,11 +41,11 @@ def describe_unhandled(topic: UnhandledTopic) -> str:
 
 def describe_paused(pause: PausedTopic) -> str:
     """Describe who paused a topic, when and why."""
-    text = _("topic '%(topic)s' has been paused since %(time)s")
+    text = _("%(topic)s has been paused since %(time)s")
     if pause.user:
-        text = _("topic '%(topic)s' has been paused by %(user)s since %(time)s")
+        text = _("%(topic)s has been paused by %(user)s since %(time)s")
     text %= {
-        "topic": format_name(pause.topic),
+        "topic": format_topic(pause.topic),
         "user": format_name(pause.user),
         "time": format_time(pause.since),
     }
@@ -113,12 +114,19 @@ def format_command(queue: str, subcommand: str, name: str = "", *arguments: str)
 
 
 def format_group(group: str, name: str = "", message_id: str = "") -> str:
-    """Name a group, or the message in a generated group, followed by its topic or task."""
+    """Name a group, or a message that has none, followed by its topic or task."""
     short_id = abbreviate_ungrouped(group, message_id)
-    text = _("message %s") % short_id if short_id else _("group '%s'") % format_name(group)
+    label = format_name(abbreviate_group(group, name))
+    text = _("message %s") % short_id if short_id else _("group '%s'") % label
     if name in ("", group):
         return text
     return f"{text} ({format_name(name)})"
+
+
+def format_topic(name: str) -> str:
+    """Name a topic or a task."""
+    text = _("task '%s'") if is_declared_task(name) else _("topic '%s'")
+    return text % format_name(name)
 
 
 def format_name(text: str) -> str:

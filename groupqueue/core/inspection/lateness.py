@@ -1,9 +1,10 @@
-"""Read the groups that may be late."""
+"""Read the work that may be late or failing."""
 
 from __future__ import annotations
 
 import datetime
 import re
+from collections import defaultdict
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -12,7 +13,7 @@ from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
 from groupqueue.core.display_names import split_label
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
-from groupqueue.core.inspection.snapshot import GroupView, decode_group, decode_text
+from groupqueue.core.inspection.snapshot import GroupView, decode_group, decode_int, decode_text
 from groupqueue.core.inspection.stored_messages import decode_message
 from groupqueue.core.messages import from_epoch_ms, split_element
 from groupqueue.core.shard_router import Shards
@@ -36,6 +37,10 @@ class LateGroup:
     """The timeout that the last call exceeded, if known."""
     recorded_depth: int
     """The depth when publishing last took it past a multiple of 200, or 0."""
+    arrivals: int
+    """How many of its messages were published in the second half of `head_age_seconds`."""
+    failure: FailingMessage | None
+    """A message of the group that is being retried, if any."""
 
     @property
     def is_held(self) -> bool:
@@ -52,7 +57,10 @@ class LateGroup:
 
 
 class FailingMessage(NamedTuple):
-    """A message that is being retried. Its group isn't halted, paused or snoozing."""
+    """A message that is being retried. Its group isn't halted, paused or snoozing.
+
+    Its times include the failures of the messages that it has superseded.
+    """
 
     group: str
     topic: str
@@ -65,11 +73,25 @@ class FailingMessage(NamedTuple):
     """How long it has been failing, not counting a retry that is due or running."""
 
 
+class Expiry(NamedTuple):
+    """The messages of a topic or task that last failed in the same minute, and then expired."""
+
+    topic: str
+    name: str
+    first_failed_at: datetime.datetime
+    last_failed_at: datetime.datetime
+    """Rounded down to the minute."""
+
+
 class LateWork(NamedTuple):
     """The work that may be late, oldest first."""
 
     groups: list[LateGroup]
     failing: list[FailingMessage]
+    expiries: list[Expiry]
+    """Unlike the other lists, this is newest first."""
+    tier_arrival_rates: dict[int, float]
+    """The new groups per second in each tier, during the second half of its longest wait."""
 
 
 def read_late_work(
@@ -79,13 +101,30 @@ def read_late_work(
     replies = yield from read_shards(
         shards, lambda prefix: calls.inspection.late(prefix, round(age_seconds * 1000)), skipped
     )
-    work = LateWork(groups=[], failing=[])
-    for now_ms, groups, failing in replies.values():
-        work.groups.extend(_decode_row(row, now_ms, codec) for row in groups)
-        work.failing.extend(map(_decode_failing, failing))
+    work = LateWork(groups=[], failing=[], expiries=[], tier_arrival_rates=defaultdict(float))
+    for now_ms, groups, failing, tiers, expiries in replies.values():
+        messages = [_decode_failing(row) for row in failing]
+        failures = {message.group: message for message in messages}
+        work.groups.extend(_decode_row(row, now_ms, codec, failures) for row in groups)
+        work.failing.extend(messages)
+        work.expiries.extend(_decode_expiries(expiries))
+        for tier, period_ms, arrivals in tiers:
+            work.tier_arrival_rates[tier] += arrivals * 1000 / period_ms
+    work.expiries.sort(key=lambda expiry: expiry.last_failed_at, reverse=True)
     work.groups.sort(key=lambda group: -group.head_age_seconds)
     work.failing.sort(key=lambda message: -message.seconds)
     return work
+
+
+def _decode_expiries(entries: list[bytes]) -> list[Expiry]:
+    expiries = []
+    for member, first_ms in zip(entries[::2], entries[1::2], strict=True):
+        minute, _, label = member.partition(b" ")
+        topic, name = split_label(decode_text(label))
+        first_failed_at = from_epoch_ms(float(first_ms))
+        last_failed_at = from_epoch_ms(decode_int(minute) * 60_000)
+        expiries.append(Expiry(topic, name, first_failed_at, last_failed_at))
+    return expiries
 
 
 def _decode_failing(row: list[Any]) -> FailingMessage:
@@ -101,8 +140,10 @@ def _decode_failing(row: list[Any]) -> FailingMessage:
     )
 
 
-def _decode_row(row: list[Any], now_ms: int, codec: Codec) -> LateGroup:
-    fields, tail, recorded_depth, head = row
+def _decode_row(
+    row: list[Any], now_ms: int, codec: Codec, failures: dict[str, FailingMessage]
+) -> LateGroup:
+    fields, tail, recorded_depth, head, arrivals = row
     view = decode_group(fields, now_ms)
     head_age_seconds = 0.0
     if view.head_published_at:
@@ -117,4 +158,6 @@ def _decode_row(row: list[Any], now_ms: int, codec: Codec) -> LateGroup:
         is_timed_out=view.last_error.startswith("HandlerTimeout: "),
         exceeded_timeout_seconds=float(timeout[1]) if timeout else None,
         recorded_depth=recorded_depth,
+        arrivals=arrivals,
+        failure=failures.get(view.group),
     )

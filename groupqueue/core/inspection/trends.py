@@ -16,7 +16,7 @@ from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.shard_router import Shards
-from groupqueue.core.topic_statistics import TopicStats, decode_stats, percentile
+from groupqueue.core.topic_statistics import TopicStats, decode_stats, percentile, total_seconds
 from groupqueue.core.validators import validate_integer
 
 RETENTION_MINUTES = 48 * 60
@@ -86,6 +86,17 @@ class Trend:
     names: tuple[TopicSummary, ...] = ()
 
 
+class TopicLoad(NamedTuple):
+    """The calls of a topic or task that have ended within a period."""
+
+    topic: str
+    name: str
+    handled: int
+    failed: int
+    mean_seconds: float
+    period_seconds: float
+
+
 class _TrendPage(NamedTuple):
     """A decoded `trend` reply."""
 
@@ -112,14 +123,25 @@ def read_trend(shards: Shards, minutes: int, skipped: SkippedShards | None = Non
     return _build_trend(list(pages.values()))
 
 
-def read_topic_summaries(shards: Shards, minutes: int) -> Flow[list[TopicSummary]]:
+def read_topic_loads(shards: Shards, minutes: int) -> Flow[list[TopicLoad]]:
     """Read the statistics of each topic or task with one call. Workers report them to shard 0."""
     page = yield from shards.at(
         0, lambda prefix: calls.inspection.trend(prefix, minutes, 0, _decode_page)
     )
-    trend = _build_trend([page])
-    topics = (summary for summary in trend.topics if summary.topic not in ("", *TASK_TOPICS))
-    return [*topics, *trend.names]
+    stats_by_label: defaultdict[str, TopicStats] = defaultdict(TopicStats)
+    for _minute, _counters, topics in page.minutes:
+        for label in topics.keys() - {"", *TASK_TOPICS}:  # These combine many topics or tasks.
+            stats_by_label[label].update(topics[label])
+    period_seconds = (minutes - 1) * MINUTE_SECONDS + page.now_ms / 1000 % MINUTE_SECONDS
+    loads = []
+    for label, stats in sorted(stats_by_label.items()):
+        topic, name = split_label(label)
+        timed_calls = sum(count for key, count in stats.items() if isinstance(key, int))
+        mean_seconds = total_seconds(stats) / max(1, timed_calls)
+        loads.append(
+            TopicLoad(topic, name, stats["handled"], stats["failed"], mean_seconds, period_seconds)
+        )
+    return loads
 
 
 def read_counts(

@@ -2,14 +2,18 @@
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] age_ms  integer  minimum age of a group's head, unless the group is first in its tier
--- Reply {now_ms, {{group, the tail's header, recorded depth, head}, …}, {failing message, …}}
+-- Reply {now_ms, {{group, the tail's header, recorded depth, head, arrivals}, …}, {failing message, …}, {tier, …},
+--   expiries}
 --   group           {name, value, …}, see describe_group in inspection/_rows.lua
 --   recorded depth  the group's score in `deep`, or 0
 --   head            the first element, or "" if it is large
+--   arrivals        how many of its messages were published in the second half of the head's age
 --   failing message {group, label, depth, first failure in ms, how long it has been failing in ms}
+--   tier            {tier, half of its longest wait in ms, how many groups have arrived in that time}
+--   expiries        {member, score, …}, see worker/_streaks.lua
 -- Invariants: read-only. To bound the cost, a call scans about 20,000 errors and stops after 16 MB of messages. It
--- examines about 100 groups of each kind: timed out, quarantined, largest, leased, and paused, and about 1,000 that
--- have failed.
+-- examines about 100 groups of each kind: timed out, quarantined, largest, leased, paused and failed. It lists about
+-- 1,000 failing messages.
 --
 -- `deep` has the last recorded depth of each large group. A label is a message's topic, followed by its task's name if
 -- it is a task.
@@ -23,6 +27,9 @@
 --@include get_tier
 --@include is_waiting_for_slot
 --@include each_pair
+--@include count_group_arrivals
+--@include count_tier_arrivals
+--@include read_inherited_streak
 local MAX_GROUPS = 100
 local MAX_FAILED_GROUPS = 1000
 local MAX_ERROR_PAGES = 20
@@ -35,6 +42,7 @@ local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "h
   "unhandled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
 local rows = {}
+local tiers = {}
 local is_examined = {}
 local bytes_read = 0
 
@@ -45,13 +53,19 @@ local function read_head(group)
   return head
 end
 
+local function get_age_ms(element)
+  local published_ms = tonumber(string.sub(element, PUBLISHED_START, PUBLISHED_END)) or shard.now_ms
+  return shard.now_ms - published_ms
+end
+
 local function add_row(group, head)
   local tail = redis.call("LINDEX", prefix .. ":q:" .. group, "-1")
   bytes_read = bytes_read + #tail
   local summary = flatten(describe_group(shard, group))
   local recorded_depth = tonumber(try_read("ZSCORE", prefix .. ":deep", group) or "0")
+  local arrivals = count_group_arrivals(shard, group, shard.now_ms - get_age_ms(head) / 2)
   if #head > MAX_HEAD_BYTES then head = "" end
-  table.insert(rows, { summary, string.sub(tail, 1, HEADER_LENGTH), recorded_depth, head })
+  table.insert(rows, { summary, string.sub(tail, 1, HEADER_LENGTH), recorded_depth, head, arrivals })
 end
 
 -- Report a group regardless of its head's age and of the byte limit.
@@ -67,9 +81,7 @@ local function report_if_old(group)
   if is_examined[group] or bytes_read > MAX_READ_BYTES then return end
   is_examined[group] = true
   local head = read_head(group)
-  if head == "" then return end
-  local published_ms = tonumber(string.sub(head, PUBLISHED_START, PUBLISHED_END)) or shard.now_ms
-  if shard.now_ms - published_ms >= age_ms then add_row(group, head) end
+  if head ~= "" and get_age_ms(head) >= age_ms then add_row(group, head) end
 end
 
 -- Run ZRANGE on one of the shard's keys. A key of the wrong type counts as empty.
@@ -77,6 +89,13 @@ local function read_range(name, ...)
   local key = prefix .. ":" .. name
   if not try_read("ZCARD", key) then return {} end
   return redis.call("ZRANGE", key, ...)
+end
+
+local function report_tier(tier, longest_waiting)
+  local wait_ms = shard.now_ms - tonumber(redis.call("ZSCORE", prefix .. ":ready:" .. tier, longest_waiting))
+  if wait_ms < age_ms then return end
+  local period_ms = math.floor(wait_ms / 2) + 1
+  table.insert(tiers, { tier, period_ms, count_tier_arrivals(shard, tier, shard.now_ms - period_ms) })
 end
 
 local function report_longest_waiting(tier)
@@ -88,6 +107,7 @@ local function report_longest_waiting(tier)
   for _, group in ipairs(due) do
     if not is_waiting_for_slot(shard, group) then
       report(group)
+      report_tier(tier, group)
       break
     end
   end
@@ -133,11 +153,17 @@ local function is_backing_off(group)
   return due and tonumber(due) > shard.now
 end
 
--- Return a "failing message" of the reply, given the entry of a group or subgroup in `failures`. Return nil unless its
--- head first failed at least age_ms ago, and is still being retried.
+local function find_inherited_streak(group)
+  if redis.call("EXISTS", prefix .. ":streak:" .. group) == 0 or bytes_read > MAX_READ_BYTES then return nil end
+  return read_inherited_streak(shard, group, read_head(group))
+end
+
+-- Return a "failing message" of the reply, given the entry of a group or subgroup in `failures`, or "". Return nil
+-- unless its head has failed or has superseded a failed message, and is still being tried.
 local function describe_failing(group, failures)
   local first_ms = tonumber(string.match(failures, " (%d+)$") or "") -- The entry is "<count> <time of the first>".
-  if not first_ms or shard.now_ms - first_ms < age_ms then return nil end
+  local inherited = find_inherited_streak(group)
+  if not first_ms and not inherited then return nil end
   local reported_name = get_parent_group(group) or group
   local own_pause, parent_pause = unpack(redis.call("HMGET", prefix .. ":paused", group, reported_name))
   if own_pause or parent_pause then return nil end
@@ -145,10 +171,16 @@ local function describe_failing(group, failures)
 
   local details = try_read("HGET", prefix .. ":details", group) or ""
   local last_ms, label = string.match(details, "^(%d+) ([^\n]*)")
+  local depth = try_read("LLEN", prefix .. ":q:" .. group) or 0
+  if inherited then
+    first_ms = inherited.first_ms
+    last_ms = last_ms or inherited.last_ms
+    label = inherited.label
+    depth = 1 -- The messages behind the head replace it instead of waiting for it.
+  end
   -- A retry that is due or running may succeed, so the time since the last failure only counts during a backoff.
   local until_ms = tonumber(last_ms or first_ms)
   if is_backing_off(group) then until_ms = shard.now_ms end
-  local depth = try_read("LLEN", prefix .. ":q:" .. group) or 0
   return { reported_name, label or "", depth, first_ms, until_ms - first_ms }
 end
 
@@ -159,6 +191,12 @@ local function list_failing_messages()
     local group = entries[index]
     local failures = entries[index + 1]
     local message = describe_failing(group, failures)
+    if message then table.insert(messages, message) end
+  end
+  -- A survivor has no failures of its own during its first call.
+  local _, holders = unpack(redis.call("HSCAN", prefix .. ":holders", "0", "COUNT", MAX_GROUPS))
+  for group in each_pair(holders) do
+    local message = redis.call("HEXISTS", prefix .. ":failures", group) == 0 and describe_failing(group, "")
     if message then table.insert(messages, message) end
   end
   return messages
@@ -173,4 +211,9 @@ local largest_groups = read_range("deep", 0, MAX_GROUPS - 1, "REV")
 for _, group in ipairs(largest_groups) do report_if_old(group) end
 examine_groups_in("holders")
 examine_groups_in("paused")
-return { shard.now_ms, rows, list_failing_messages() }
+local failing = list_failing_messages()
+for index = 1, math.min(#failing, MAX_GROUPS) do
+  local group = unpack(failing[index])
+  report_if_old(group)
+end
+return { shard.now_ms, rows, failing, tiers, read_range("expiries", "0", "-1", "WITHSCORES") }

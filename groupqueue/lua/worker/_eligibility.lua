@@ -71,6 +71,7 @@ end
 --@include end_leases
 --@include record_removed
 --@include record_changes
+--@include record_expired_streak
 local DROP_CHUNK_SIZE = 100
 
 local function drop_expired(shard, group, tier)
@@ -92,6 +93,7 @@ local function drop_expired(shard, group, tier)
   record_removed(shard, group, elements, "expired")
   record_changes(shard, CHANGE_FINISHED, elements)
   shard.drop_budget = shard.drop_budget - dropped
+  record_expired_streak(shard, group, elements[1])
   clear_head_state(shard, { group })
   local due = format_score(shard.now)
   local remaining = redis.call("LLEN", list)

@@ -19,8 +19,9 @@
 --   kind        "message", "task", or "result" for a task whose removed calls must report the survivor's result
 --   any_order   1 if the group's messages are interchangeable, so that an older one may replace a newer one, or 0
 --   tracks_ids  1 to store the ids of the removed messages with the survivor, for `once` to record, or 0
--- Reply {{status, ids, element, …}, …}, one per lease. With `tracks_ids`, `ids` names the messages that the head has
--- replaced under any lease, separated by spaces. Otherwise it is "". The status is one of:
+-- Reply {{status, ids, failed_ms, element, …}, …}, one per lease. With `tracks_ids`, `ids` names the messages that the
+-- head has replaced under any lease, separated by spaces. Otherwise it is "". If this call has replaced a failing head,
+-- `failed_ms` is when its streak began; see worker/_streaks.lua. Otherwise it is 0. The status is one of:
 --   "ok"     the survivor is the head, and no candidates follow the returned ones
 --   "more"   the survivor is the head, and more candidates may follow
 --   "moved"  the survivor has moved or expired, so nothing was removed
@@ -42,6 +43,7 @@
 --@include record_removed
 --@include record_changes
 --@include take_snooze
+--@include inherit_streak
 --@lazy refund_rates
 --@lazy save_gathering
 --@lazy link_tasks
@@ -119,7 +121,8 @@ end
 -- Return a lease's row of the reply. Its elements are the messages that can each supersede the message before.
 local function read_candidates(request, head)
   local superseded_ids = request.tracks_ids and read_superseded_ids(request.id) or ""
-  local row = { "ok", superseded_ids }
+  local failed_ms = request.failed_ms or 0
+  local row = { "ok", superseded_ids, failed_ms }
   if request.limit == 0 then return row end
   if get_width(shard, request.group) then return row end -- A concurrent group doesn't coalesce.
   local cost = request.kind == "result" and LINK_COST or 1
@@ -135,7 +138,9 @@ local function read_candidates(request, head)
     -- can_replace_head never removes a redriven message that follows the head. Offer that message alone, so that it
     -- becomes the head first. Otherwise, the worker would choose a later survivor and be rejected every time.
     local is_second_candidate = index == 3
-    if is_second_candidate and was_redriven(first_candidate) then return { "more", superseded_ids, first_candidate } end
+    if is_second_candidate and was_redriven(first_candidate) then
+      return { "more", superseded_ids, failed_ms, first_candidate }
+    end
     table.insert(row, elements[index])
   end
   local has_reached_limit = added == limit or shard.lease_budget_bytes <= 0
@@ -152,15 +157,20 @@ local function shrink_lease(group)
   released = released + extra
 end
 
--- Remove the messages before the survivor, count them in `superseded`, and return their elements.
+-- Remove the messages before the survivor, count them in `superseded`, and return their elements. Set
+-- `request.failed_ms` if the old head was failing.
 local function remove_superseded(request)
   local group = request.group
   local position = request.position
   local survivor_id = request.id
   local removed = redis.call("LPOP", prefix .. ":q:" .. group, format_int(position))
-  -- The survivor inherits the time at which the old head was first snoozed.
+  -- The survivor inherits the time at which the old head was first snoozed, or else began to fail.
   local snoozed_ms = take_snooze(shard, group, removed[1])
-  if snoozed_ms then redis.call("ZADD", prefix .. ":snoozed", snoozed_ms, survivor_id .. group) end
+  if snoozed_ms then
+    redis.call("ZADD", prefix .. ":snoozed", snoozed_ms, survivor_id .. group)
+  else
+    request.failed_ms = inherit_streak(shard, group, removed[1], survivor_id)
+  end
   -- Add the messages to the history and to a durable queue's journal, in which a task's entry names its survivor.
   record_removed(shard, group, removed, "superseded")
   local is_task = request.kind ~= "message"
@@ -196,13 +206,13 @@ end
 local function supersede(request)
   local group = request.group
   local id = request.id
-  if try_read("GET", prefix .. ":lock:" .. group) ~= request.token then return { "stale", "" } end
+  if try_read("GET", prefix .. ":lock:" .. group) ~= request.token then return { "stale", "", 0 } end
   shrink_lease(group)
   -- The survivor may have moved, because a redrive to the front inserts messages after the leased head.
   local survivor = try_read("LINDEX", prefix .. ":q:" .. group, format_int(request.position))
-  if not survivor or string.sub(survivor, 1, ID_LENGTH) ~= id then return { "moved", "" } end
+  if not survivor or string.sub(survivor, 1, ID_LENGTH) ~= id then return { "moved", "", 0 } end
   if request.position > 0 then
-    if not can_replace_head(request, survivor) then return { "moved", "" } end
+    if not can_replace_head(request, survivor) then return { "moved", "", 0 } end
     local removed = remove_superseded(request)
     if request.tracks_ids then save_superseded_ids(id, removed) end
     if request.kind == "result" then link_to_survivor(group, removed, id) end

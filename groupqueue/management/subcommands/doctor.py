@@ -28,6 +28,7 @@ from groupqueue.management.base import (
 from groupqueue.outbox.backlog import get_backlog, get_outbox_databases
 from groupqueue.outbox.old_snapshots import find_old_snapshot
 from groupqueue.queues import Queue
+from groupqueue.transport.connections import shares_default_cache
 from groupqueue.transport.diagnostics import doctor
 from groupqueue.transport.diagnostics.preflight import CHECK_IDS, Finding
 from groupqueue.transport.shard_placement import Placement, get_placement
@@ -85,6 +86,7 @@ def check(queue: Queue) -> Report:
     try:
         findings += _check_databases(queue.name)
         findings += _check_servers(queue.name)
+        findings += _check_cache(queue.name)
         audit = _audit(view)
         faults = audit.faults if audit else ()
         placement = get_placement(queue.name)
@@ -126,6 +128,13 @@ def _check_servers(queue: str) -> Iterator[Finding | Problem]:
         # Nothing is lost, and managed services often have no append-only file.
         is_notice = finding.id == "snapshots-only"
         yield Problem(finding.id, "notice", finding.text, finding.hint) if is_notice else finding
+
+
+def _check_cache(queue: str) -> Iterator[Problem]:
+    if shares_default_cache(queue) and not conf.is_silenced("W005"):
+        text = "the queue shares its Redis database with the 'default' cache"
+        hint = "cache.clear() deletes the queue's data too. Use a separate database for the queue."
+        yield Problem("shared-cache", "notice", text, hint)
 
 
 def _check_databases(queue: str) -> Iterator[Problem]:

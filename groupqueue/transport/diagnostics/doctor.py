@@ -88,7 +88,7 @@ def _check_clock_skew(client: redis.Redis, clock: Clock) -> Finding | None:
 
 
 def _check_memory(transport: RedisTransport, prefixes: Sequence[str]) -> Finding | None:
-    info, _error = preflight.read_info(transport.client_of(prefixes[0]), "memory")
+    info = preflight.read_info(transport.client_of(prefixes[0]), "memory")[0]
     memory = parse_memory(info)
     if memory is None or not memory.needs_warning:
         return None

@@ -117,6 +117,8 @@ def _apply_reply(  # noqa: PLR0911 - each return is one outcome of the round
 
     # The survivor is now the head, and the lease covers no other message.
     owned.superseded_ids += reply.superseded_ids
+    if reply.failing_since_ms:
+        owned.superseded_failure_ms = reply.failing_since_ms
     if owned.lease != survivor.lease:
         owned.lease = survivor.lease
         prepare(table, owned)  # Decode the new head.

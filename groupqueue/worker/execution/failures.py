@@ -43,6 +43,7 @@ from groupqueue.exceptions import (
 from groupqueue.handlers import Handler
 from groupqueue.worker import blame, known_tasks
 from groupqueue.worker.call import CallResult, HandlerCall
+from groupqueue.worker.logs import get_log_fields
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -163,6 +164,8 @@ def _apply_retry_policy(
     if call.is_committed and (is_exhausted or settlement.outcome == "crash"):
         return _ignore_error(call, error, seconds)
 
+    if settlement.outcome == "retry" and not call.is_committed:
+        _log_superseded_failures(call, error, seconds)
     may_exhaust_wrong_message = is_exhausted and not _is_cause_known(call, error, finished)
     may_blame_wrong_group = len(call.leases) > 1 and not _affects_all(error, settlement)
     if may_exhaust_wrong_message or may_blame_wrong_group:
@@ -179,6 +182,30 @@ def _ignore_error(call: HandlerCall, error: BaseException, seconds: float) -> Ca
         extra={"action": "failed_when_done", "group": first.group, "topic": first.topic},
     )
     return CallResult(call.deliveries, seconds)
+
+
+def _log_superseded_failures(call: HandlerCall, error: BaseException, call_seconds: float) -> None:
+    """Log an error for a group that keeps failing, but that coalescing saves from exhaustion."""
+    owned = call.leases[0]
+    seconds = _seconds_since(owned.superseded_failure_ms, owned.lease, call_seconds)
+    if seconds <= call.queue.max_lateness:
+        return
+    policy = call.handler.policy_after(error, call.queue.policy)
+    if policy.max_attempts == UNLIMITED_ATTEMPTS and policy.block_left_seconds(seconds) > 0:
+        return  # Its `retry_for` expects this.
+    now = time.monotonic()
+    if now < owned.source.next_error_log_at.get(call.handler.label, now):
+        return
+    owned.source.next_error_log_at[call.handler.label] = now + call.queue.max_lateness
+    delivery = call.deliveries[0]
+    log.error(
+        "Message %r in group %r and the messages that it superseded have been failing for %.0f s",
+        delivery.name,
+        delivery.group,
+        seconds,
+        exc_info=get_exc_info(error),
+        extra=get_log_fields("keeps_failing", delivery),
+    )
 
 
 def _log_dropped_tick(tick: Delivery) -> None:

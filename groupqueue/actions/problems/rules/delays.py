@@ -129,6 +129,8 @@ def _advise_on_wait(evidence: Evidence, *, is_expected: bool) -> str:
     due_tiers = [tier.tier for tier in evidence.snapshot.tiers if tier.due]
     if not all(lateness.is_tier_accepted(evidence, tier) for tier in due_tiers):
         return _("Start a worker without --min-priority, because none accepts every priority.")
+    if due_tiers and max(due_tiers) < evidence.config.default_priority:
+        return _("The backlog of low-priority work isn't shrinking. Add workers, or publish less.")
     return _(
         "If this is a batch that can wait, set concurrency on its task or give it a priority below"
         " DEFAULT_PRIORITY. Otherwise, run %s to look for slow calls, or add workers."
@@ -147,7 +149,7 @@ def _check_backlogs(evidence: Evidence) -> Iterator[Problem]:
         for late in evidence.groups
         if late.view.group not in reported_as_schedules
         if lateness.is_falling_behind(evidence, late)
-        if not lateness.is_backlog_expected(evidence, late)
+        if not lateness.is_stalled(evidence, late)
     ]
     for late in groups[:MAX_LISTED]:
         hint = _advise_on_backlog(evidence, late)
@@ -157,10 +159,14 @@ def _check_backlogs(evidence: Evidence) -> Iterator[Problem]:
 def _advise_on_backlog(evidence: Evidence, late: LateGroup) -> str:
     if lateness.is_waiting_for_slot(late):
         return _("It is at its concurrency limit. Raise the limit, or make its calls faster.")
+    if lateness.is_paced_by_rate_limit(evidence, late):
+        return _("It is at a rate limit. Raise the limit, or publish less.")
     hint = _(
         "Make its handler faster, spread its messages over more groups, or add workers if all are"
         " busy."
     )
+    if late.view.last_error or lateness.is_group_growing(evidence, late):
+        return hint
     lower_tier = evidence.config.default_priority - 1
     if lower_tier < 0:
         return hint + " " + _("If the messages can wait, raise MAX_LATENESS.")

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from django.utils.translation import gettext as _
 
-from groupqueue.actions.problems import lateness
+from groupqueue.actions.problems import failing
 from groupqueue.actions.problems.base import MAX_LISTED, Problem, warn_if
 from groupqueue.actions.problems.evidence import Evidence
 from groupqueue.actions.problems.wording import (
@@ -15,8 +15,8 @@ from groupqueue.actions.problems.wording import (
     format_command,
     format_count,
     format_group,
-    format_name,
     format_seconds,
+    format_topic,
 )
 from groupqueue.core.inspection.lateness import FailingMessage
 
@@ -32,21 +32,29 @@ def check_undeliverable(evidence: Evidence) -> Iterator[Problem]:
 
 
 def check_failures(evidence: Evidence) -> Iterator[Problem]:
-    """Report dead letters, failing topics and the groups that failures block."""
+    """Report dead letters, and work that keeps failing."""
     yield from _check_dead_letters(evidence)
     # `topic-paused` already covers a paused topic. Its messages can still look as if they were
     # being retried, until a worker claims their groups and parks them.
     paused = {pause.topic for pause in evidence.snapshot.paused_topics}
-    messages = [
-        message for message in evidence.failing if paused.isdisjoint((message.topic, message.name))
-    ]
-    names = dict.fromkeys(message.name for message in messages)
-    failing_topics = [name for name in names if lateness.is_topic_failing(evidence, name)]
+    for works in (evidence.failing, evidence.expiries, evidence.topics.values()):
+        paused |= {work.name for work in works if work.topic in paused}
+    names = [name for name in evidence.outcomes if name not in paused]
+    failing_topics = [name for name in names if failing.is_topic_failing(evidence, name)]
     for name in failing_topics:
         yield _report_failing_topic(evidence, name)
-    others = [message for message in messages if message.name not in failing_topics]
-    yield from _check_blocked(evidence, others)
-    yield from _check_recent_failures(evidence, ignored=paused.union(failing_topics))
+
+    reported = paused.union(failing_topics)
+    messages = [
+        message
+        for message in evidence.failing
+        if message.name not in reported
+        if failing.has_failed_too_long(evidence, message.name, message.seconds)
+    ]
+    yield from _check_blocked(evidence, messages)
+    yield from _check_retrying(evidence, messages)
+    yield from _check_expiring(evidence, ignored=reported)
+    yield from _check_recent_failures(evidence, ignored=reported)
 
 
 def _check_halted(evidence: Evidence) -> Iterator[Problem]:
@@ -96,24 +104,25 @@ def _check_dead_letters(evidence: Evidence) -> Iterator[Problem]:
 
 def _report_failing_topic(evidence: Evidence, name: str) -> Problem:
     messages = [message for message in evidence.failing if message.name == name]
-    text = _(
-        "topic '%(topic)s' has had no recent success; messages retrying: %(count)s (for up to"
-        " %(time)s)"
-    ) % {
-        "topic": format_name(name),
-        "count": format_count(len(messages)),
-        "time": format_seconds(messages[0].seconds),
-    }
+    outcomes = evidence.outcomes[name]
+    text = _("%s has had no recent success") % format_topic(name)
+    if outcomes.failures:
+        text += _("; failed attempts: %s") % format_count(outcomes.failures)
+    if messages:
+        text += _("; messages retrying: %(count)s (for up to %(time)s)") % {
+            "count": format_count(len(messages)),
+            "time": format_seconds(messages[0].seconds),
+        }
     blocked = sum(message.blocked_messages for message in messages)
     if blocked:
         text += _("; messages waiting behind them: %s") % format_count(blocked)
-    hint = _advise_on_topic(evidence, name)
+    hint = _advise_on_topic(evidence, name) if messages else _advise_on_removed()
     return Problem("topic-failing", "warning", text, hint, "topic", {"topic": name})
 
 
 def _check_blocked(evidence: Evidence, messages: list[FailingMessage]) -> Iterator[Problem]:
     queue = evidence.config.name
-    blocking = [message for message in messages if lateness.is_blocking(evidence, message)]
+    blocking = [message for message in messages if message.blocked_messages]
     for message in blocking[:MAX_LISTED]:
         text = _(
             "the first message of %(group)s has been failing for %(time)s; messages waiting behind"
@@ -133,16 +142,49 @@ def _check_blocked(evidence: Evidence, messages: list[FailingMessage]) -> Iterat
         yield Problem("group-blocked", "warning", text, hint, "group", {"group": message.group})
 
 
+def _check_retrying(evidence: Evidence, messages: list[FailingMessage]) -> Iterator[Problem]:
+    """Report the messages that block no others, once for each topic."""
+    head_ids = {late.view.group: late.view.head_id for late in evidence.groups}
+    by_name: dict[str, list[FailingMessage]] = {}
+    for message in messages:
+        if not message.blocked_messages:
+            by_name.setdefault(message.name, []).append(message)
+    for longest, *others in list(by_name.values())[:MAX_LISTED]:
+        message_id = head_ids.get(longest.group, "")
+        text = _("%(group)s has been failing for %(time)s") % {
+            "group": format_group(longest.group, longest.name, message_id),
+            "time": format_seconds(longest.seconds),
+        }
+        if others:
+            text += _("; similar messages: %s") % format_count(len(others))
+        hint = _("Run %s to see why. If this is normal, set retry_for on the task or handler.")
+        hint %= format_command(evidence.config.name, "explain", longest.group)
+        yield Problem("keeps-failing", "warning", text, hint, "group", {"group": longest.group})
+
+
+def _check_expiring(evidence: Evidence, ignored: set[str]) -> Iterator[Problem]:
+    problems = []
+    for name in sorted({expiry.name for expiry in evidence.expiries} - ignored):
+        seconds = failing.measure_expiring_seconds(evidence, name)
+        if failing.has_failed_too_long(evidence, name, seconds):
+            text = _("messages of %(topic)s have been failing and expiring for %(time)s")
+            text %= {"topic": format_topic(name), "time": format_seconds(seconds)}
+            hint = _advise_on_removed()
+            params = {"topic": name}
+            problems.append(Problem("keeps-failing", "warning", text, hint, "topic", params))
+    yield from problems[:MAX_LISTED]
+
+
 def _check_recent_failures(evidence: Evidence, ignored: set[str]) -> Iterator[Problem]:
     summaries = [
         summary
         for summary in evidence.topics.values()
         if summary.failed >= MIN_FAILURES and not summary.handled
-        if ignored.isdisjoint((summary.topic, summary.name))
+        if summary.name not in ignored
     ]
     for summary in heapq.nlargest(MAX_LISTED, summaries, key=lambda summary: summary.failed):
-        fields = {"topic": format_name(summary.name), "count": format_count(summary.failed)}
-        text = _("topic '%(topic)s' has had no recent success; failed attempts: %(count)s") % fields
+        fields = {"topic": format_topic(summary.name), "count": format_count(summary.failed)}
+        text = _("%(topic)s has had no recent success; failed attempts: %(count)s") % fields
         hint = _advise_on_topic(evidence, summary.name)
         yield Problem("topic-failing", "notice", text, hint, "topic", {"topic": summary.name})
 
@@ -157,3 +199,7 @@ def _advise_on_topic(evidence: Evidence, name: str) -> str:
         "retry": format_command(queue, "retry-topic", name),
         "pause": format_command(queue, "pause-topic", name),
     }
+
+
+def _advise_on_removed() -> str:
+    return _("The failed messages are no longer being retried. The workers' logs have the errors.")

@@ -43,6 +43,8 @@ class Candidates(NamedTuple):
     messages: Sequence[Leased]
     superseded_ids: tuple[str, ...] = ()
     """With `tracks_ids`, the messages that the head has replaced, possibly under another lease."""
+    failing_since_ms: int = 0
+    """If this call has replaced a failing message, when the group began to fail."""
 
 
 class Window(NamedTuple):
@@ -68,8 +70,10 @@ def supersede(
 
     def decode(reply: Reply) -> list[Candidates]:
         return [
-            Candidates(status.decode(), list(map(Leased, elements)), tuple(ids.decode().split()))
-            for status, ids, *elements in reply
+            Candidates(
+                status.decode(), list(map(Leased, elements)), tuple(ids.decode().split()), failed_ms
+            )
+            for status, ids, failed_ms, *elements in reply
         ]
 
     arguments = [*encode_rates(rates), len(survivors)]
