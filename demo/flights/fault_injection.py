@@ -22,10 +22,10 @@ def inject(deliveries: list[Delivery]) -> None:
     for delivery in deliveries if IS_ENABLED else ():
         time.sleep(HANDLER_SECONDS)
         # A checksum selects the same aircraft in every run.
-        match zlib.crc32(delivery.group.encode()) % 150:
+        match zlib.crc32(delivery.group.encode()) % 1500:
             case 0:
                 raise Reject("aircraft grounded for maintenance")
             case 1:
                 raise NoPositionReport(f"no position report from {delivery.group}")
-        if delivery.attempt == 1 and zlib.crc32(delivery.id.encode()) % 15 == 0:
+        if delivery.attempt == 1 and zlib.crc32(delivery.id.encode()) % 100 == 0:
             raise Retry(RETRY_DELAY_SECONDS, "the radar feed is busy")

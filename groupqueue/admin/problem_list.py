@@ -58,7 +58,7 @@ def _get_hints() -> dict[str, str]:
     """Return hints that name the admin's buttons, for problems whose own hints name commands."""
     return {
         "halted": _("Open Errors to see why. Once it's fixed, choose “Retry one” or “Resume all”."),
-        "dead-letters": _("Open Errors to see why. Once it's fixed, choose “Redrive”."),
+        "dead-letters": _("Errors counts them by cause. Once that's fixed, choose “Redrive”."),
         "topic-failing": _(
             "Its page shows why. If a service is down, pausing it there keeps the messages"
             " from using up their attempts."

@@ -26,6 +26,7 @@ class Site:
 
     def __init__(self, directory: Path, redis_url: str) -> None:
         self.directory = directory
+        self.redis_url = redis_url
         self.is_shared = True
         """Whether several tests use the site, so that none may change its data."""
         self.url = f"http://127.0.0.1:{free_port()}"

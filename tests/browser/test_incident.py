@@ -31,7 +31,7 @@ def test_dashboard_fits_one_screen(sign_in: SignIn) -> None:
 
     expect(page.locator("#nav-sidebar")).to_be_in_viewport()
     expect(page.locator("#problems li")).to_have_count(11)
-    expect(page.get_by_role("link", name="Errors 500")).to_be_visible()
+    expect(page.get_by_role("link", name="Errors 765")).to_be_visible()  # 265 are dead letters.
     for selector in ("#summary", "#problems li >> nth=-1", "#tiers", "#topics tbody tr >> nth=0"):
         expect(page.locator(selector)).to_be_in_viewport(ratio=0.99)
     expect(page.locator(".graph svg").first).to_be_in_viewport(ratio=0.99)
@@ -71,11 +71,11 @@ def test_short_message_id_is_copied_in_full(sign_in: SignIn) -> None:
     message_id = cell.get_attribute("title")
 
     cell.get_by_role("button").click()
-    page.get_by_role("searchbox", name="Task, group or id").press("ControlOrMeta+v")
+    page.get_by_role("searchbox", name="Task, group").press("ControlOrMeta+v")
 
     assert message_id is not None
     assert len(message_id) == 32
-    expect(page.get_by_role("searchbox", name="Task, group or id")).to_have_value(message_id)
+    expect(page.get_by_role("searchbox", name="Task, group")).to_have_value(message_id)
     assert cell.locator("code").evaluate("code => code.offsetWidth") < 100
 
 
@@ -83,7 +83,7 @@ def test_refresh_keeps_the_focus_and_typed_filters(sign_in: SignIn) -> None:
     page = sign_in("root")
     page.clock.install()
     page.goto(page.url.partition("?")[0] + "errors/")
-    page.get_by_label("Error contains").fill("half a wo")
+    page.get_by_label("Error contains", exact=True).fill("half a wo")
     row = page.locator("#errors tbody tr", has=page.locator("[popovertarget]")).last
 
     for element in (
@@ -97,4 +97,4 @@ def test_refresh_keeps_the_focus_and_typed_filters(sign_in: SignIn) -> None:
         expect(page.locator("#errors.old")).to_have_count(0)
 
         expect(element).to_be_focused()
-        expect(page.get_by_label("Error contains")).to_have_value("half a wo")
+        expect(page.get_by_label("Error contains", exact=True)).to_have_value("half a wo")

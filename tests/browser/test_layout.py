@@ -32,6 +32,8 @@ CONTENT = {
     "edit": ("textarea",),
     "topic": ("#periods td", ".graph", "#errors td"),
     "message": ("#payload", "#traceback"),
+    "errors": ("#errors td", "#failures td"),
+    "run": ("#arguments", "#traceback-1", "#payload summary"),
     "long name": ("#details",),
 }
 FIND_CLIPPED = """() => [document.documentElement, ...document.querySelectorAll(
@@ -53,6 +55,8 @@ def test_no_page_has_clipped_content(sign_in: SignIn) -> None:
     urls = {name: f"{base}{name}/?{QUERIES.get(name, '')}" for name in PAGES}
     page.goto(urls["dead"])
     urls["message"] = page.locator("a[href*='/message/']").first.evaluate("link => link.href")
+    page.goto(f"{base}dead/?topic=tests.browser.shop.tasks.send_welcome")
+    urls["run"] = page.locator("#dead tbody th a").evaluate("link => link.href")
     del urls["letter"]  # The same page.
     urls["long name"] = f"{base}group/?group={'W' * 100}"
 

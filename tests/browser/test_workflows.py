@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
+import redis
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import SCALE, SignIn
@@ -24,7 +25,7 @@ def root(sign_in: SignIn) -> Page:
 
 def search(page: Page, text: str) -> None:
     """Submit the search form."""
-    page.get_by_label("Task, group or id").fill(text)
+    page.get_by_label("Task, group").fill(text)
     page.keyboard.press("Enter")
 
 
@@ -37,7 +38,7 @@ def test_find_and_retry_halted_group(root: Page, own_site: Site) -> None:
     search(root, "order-of-smith")
     root.get_by_role("link", name="order-of-Smith", exact=True).click()
 
-    expect(root.get_by_role("alert").first).to_contain_text("max_attempts")
+    expect(root.get_by_role("alert").first).to_contain_text("no attempts left")
     expect(root.get_by_text("Last error: ValueError: order of-Smith has no VAT")).to_be_visible()
     expect(root.locator("#payload")).to_contain_text('"vat": "1"')
     expect(root.locator("#traceback")).to_contain_text("in invoice")
@@ -46,7 +47,7 @@ def test_find_and_retry_halted_group(root: Page, own_site: Site) -> None:
 
     own_site.fix("Smith")
     root.get_by_role("button", name="Retry group order-of-Smith now").click()
-    expect(root.get_by_text("The message was handled.")).to_be_visible()
+    expect(root.get_by_text("The message succeeded.")).to_be_visible()
     assert "group=order-of-Smith" in root.url  # The URL can be shared.
     root.locator("#details").get_by_role("link", name="order-of-Smith").click()
     expect(root.locator("#log")).to_contain_text("retry")
@@ -71,6 +72,31 @@ def test_find_a_run_and_run_it_again(root: Page, own_site: Site) -> None:
     expect(root.locator("#log")).to_contain_text("run-again")
 
 
+def test_failed_tasks_and_a_full_server_are_found_from_the_dashboard(
+    root: Page, own_site: Site
+) -> None:
+    root.get_by_role("link", name="default", exact=True).first.click()
+    expect(root.locator("#summary")).to_contain_text("Memory (no limit)")
+    own_site.fix("welcome")
+
+    root.get_by_role("link", name="Errors").click()
+    row = root.locator("#failures").get_by_role("row", name=re.compile("send_welcome"))
+    expect(row).to_contain_text("RuntimeError: the mailbox is full")
+    row.get_by_role("button", name="Redrive 1").click()
+    row.locator(":popover-open [type=submit]").click()
+
+    job = root.locator("#jobs").get_by_role("row", name=re.compile("send_welcome"))
+    expect(job.locator("[data-label=Succeeded]")).to_have_text("1", timeout=JOB_TIMEOUT_MS)
+
+    with redis.Redis.from_url(own_site.redis_url) as client:
+        client.setrange("ballast", 80 * 2**20, "x")
+        client.config_set("maxmemory", int(client.info("memory")["used_memory"] / 0.9))
+    root.get_by_role("link", name="Dashboard").click()
+
+    expect(root.locator("#summary")).to_contain_text("Memory (of")
+    expect(root.locator("#problems")).to_contain_text("maxmemory")
+
+
 def test_viewer_finds_a_run_without_its_arguments(sign_in: SignIn) -> None:
     page = sign_in("support")
     page.goto(page.url.partition("?")[0] + "runs/?queue=default&outcome=dead")
@@ -88,7 +114,7 @@ def test_investigate_backlog(root: Page) -> None:
     root.get_by_role("link", name="default", exact=True).first.click()
 
     expect(root.locator("#summary")).to_contain_text("Time to drain")
-    expect(root.locator("#tiers")).to_contain_text("Longest wait", ignore_case=True)
+    expect(root.locator("#tiers")).to_contain_text("Wait for a worker", ignore_case=True)
     stock = root.locator("#topics").get_by_role("row", name=re.compile("^stock.sync"))
     stock.get_by_role("link").last.click()  # The longest running delivery.
     expect(root.get_by_role("heading", name="Group partner-7")).to_be_visible()
@@ -101,7 +127,7 @@ def test_operator_can_retry_one_group_and_then_resume_all_groups(
     row = root.locator("#errors").get_by_role("row", name=re.compile("has no VAT rate"))
     own_site.fix("invoice")
     row.get_by_role("button", name="Retry group").click()
-    expect(root.get_by_text("The message was handled.")).to_be_visible()
+    expect(root.get_by_text("The message succeeded.")).to_be_visible()
 
     root.get_by_role("link", name="Errors").click()
     row.locator("[popovertarget]").first.click()
@@ -120,7 +146,7 @@ def test_dead_letters_can_be_inspected_redriven_and_deleted(root: Page, own_site
     root.get_by_label("Error contains").fill("CUSTOMER-7@")
     root.get_by_role("button", name="Filter").click()
     expect(root.get_by_text("Matching dead letters: 1.")).to_be_visible()
-    root.locator("#dead tbody th a").click()
+    root.locator("#dead tbody th a").first.click()
     expect(root.locator("#payload")).to_contain_text("customer-7@example.com")
     root.go_back()
 

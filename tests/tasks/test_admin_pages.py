@@ -156,7 +156,7 @@ def test_limited_task_says_why_it_waits_and_lists_the_next_calls(
     assert (limit["Running"].text, limit["Waiting"].text) == ("2 / 2", "128")
     group = get_page(admin_client, admin_url("group"), group=SEND_GROUP)
     assert group.counters["Name for commands"] == SEND_GROUP
-    assert "Waiting until" not in group.counters
+    assert not any(label.startswith("Waiting") for label in group.counters)
 
 
 def test_next_calls_of_a_long_keyed_group_are_listed(
@@ -258,6 +258,7 @@ def test_pages_show_no_generated_names_markup_or_hidden_text(
         assert ("secret" in html) == (access == "full"), name
         assert "<i>" not in html, name
         assert not re.search("groupqueue:co", strip_tags(html)), name
+    assert "groupqueue:co" not in get_page(client, admin_url("now")).texts["problems"]
     found = get_page(client, admin_url("find"), text="secret@")
     assert bool(found.tables) == (access == "full")
     groups = get_page(client, admin_url("groups"), order="messages").texts["largest"]

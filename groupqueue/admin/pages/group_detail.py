@@ -189,7 +189,8 @@ def _detail_rows(explanation: Explanation, queue: str) -> Iterator[tuple[str, Ce
         yield _("Last failure"), formatting.timestamp(explanation.failed_at)
     # While leased, due_at is when the lease expires, or when a full group is checked again.
     # A topic's pause has no end time.
-    if view.due_at and view.state != "leased" and not view.paused_topic:
+    is_busy = view.state == "leased" or view.in_flight >= view.width > 0
+    if view.due_at and not is_busy and not view.paused_topic:
         label = _("Waiting for a worker since") if view.state == "due" else _("Waiting until")
         yield label, formatting.timestamp(view.due_at)
     if explanation.leased_since:
