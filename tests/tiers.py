@@ -29,6 +29,7 @@ SLOW_PACKAGES = (
     "tests/demo/",
     "tests/durable/",
     "tests/fuzz/",
+    "tests/management/",
     "tests/proof/",
     "tests/shards/",
     "tests/transport/driver/",

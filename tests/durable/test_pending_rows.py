@@ -34,6 +34,8 @@ from tests.durable.conftest import (
 )
 from tests.outbox.test_durations import unsent
 
+pytestmark = pytest.mark.quick
+
 
 @ALL_DATABASES
 def test_busy_group_is_moved_in_batches_and_survives_losses(snapshots) -> None:

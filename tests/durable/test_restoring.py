@@ -43,8 +43,6 @@ from tests.durable.conftest import (
 from tests.worker.databases import PostgreSQL, requires_postgresql
 from tests.worker.traces import wait_until
 
-pytestmark = pytest.mark.quick
-
 
 def read_expiry_ms(client: Any, group: str) -> int:
     """Return the expiry time of a group's last message."""

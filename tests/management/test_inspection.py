@@ -12,6 +12,9 @@ from groupqueue.core.inspection.snapshot import encode_running
 from support.servers import wait_for_next_ms
 from tests.management.conftest import QueueHelper, dump_keys, run_cli
 from tests.table_rows import row
+import pytest
+
+pytestmark = pytest.mark.quick
 
 # These JSON fields are part of the public interface.
 TIER_FIELDS = {

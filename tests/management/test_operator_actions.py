@@ -13,6 +13,8 @@ from groupqueue import publish
 from groupqueue.core.calls import Settlement
 from tests.management.conftest import QueueHelper, Terminal, run_cli, type_input
 
+pytestmark = pytest.mark.quick
+
 
 def test_pause_and_resume(helper: QueueHelper) -> None:
     helper.publish("group")

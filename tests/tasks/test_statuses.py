@@ -30,7 +30,7 @@ from tests.management.conftest import run_cli
 from tests.tasks.conftest import Define
 from tests.tasks.test_eviction import drop_results
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 OUTBOX = {"OUTBOX": True}
 DURABLE = {"OUTBOX": True, "DURABLE": True}

@@ -64,6 +64,8 @@ from groupqueue.transport.diagnostics import preflight
 from support.servers import Server, free_port
 from tests.table_rows import row
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from pytest_django import Settings
 

@@ -16,7 +16,7 @@ from groupqueue.worker.dispatch import cross_group_batching
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from tests.fuzz.inline_worker import drain_queue, run_dispatcher
 
-pytestmark = pytest.mark.usefixtures("default_client")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("default_client")]
 
 
 @pytest.fixture(autouse=True)
