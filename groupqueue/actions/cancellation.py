@@ -46,7 +46,7 @@ class CancelStatus(StrEnum):
     ASKED = "asked"
     """A worker has claimed the task, which was asked to stop."""
     LEASED = "leased"
-    """A worker has claimed the message. It isn't a task, so it can't be asked to stop."""
+    """A worker has claimed the message. It wasn't asked to stop, which only a task can be."""
     MERGED = "merged"
     """The task may have superseded other calls, which depend on its run."""
     GONE = "gone"
@@ -85,7 +85,7 @@ def cancel(context: ActionContext, message_id: str, group: str = "") -> ActionRe
 
 
 def cancel_message(
-    queue: Queue, message_id: str, group: str = "", *, is_task: bool
+    queue: Queue, message_id: str, group: str = "", *, is_task: bool, may_stop: bool = True
 ) -> CancelStatus:
     """Cancel a message wherever it waits.
 
@@ -96,6 +96,7 @@ def cancel_message(
         is_task: True if the project's code is cancelling a task, and False for an operator. Only
             an operator can cancel a plain message, a merged task, or a `once` task that has
             already committed. Such a task may have to be removed if it has halted its group.
+        may_stop: Whether to ask a running task to stop.
     """
     if not (message_id.isascii() and message_id.isalnum()):
         return CancelStatus.GONE
@@ -115,6 +116,7 @@ def cancel_message(
     if is_task and not _may_project_cancel(queue.name, request):
         return CancelStatus.GONE
     request = request._replace(
+        may_stop=may_stop,
         # With this flag, the script replies MERGED instead of cancelling a merged task.
         keeps_merged=is_task,
         # No worker has seen an unsent call, so it can't have superseded others.
@@ -126,7 +128,7 @@ def cancel_message(
     flow = partial(cancellation.cancel, request=request)
     reply, _cursor = queue.run(queue.shards.run_for_group(request.group, flow))
     status = CancelStatus(reply)
-    if status is CancelStatus.LEASED and _targets_task(request):
+    if status is CancelStatus.LEASED and may_stop and _targets_task(request):
         return CancelStatus.ASKED
     if status.is_cancelled:
         transactions.discard_unsent(queue.name, message_id)
@@ -204,7 +206,6 @@ def _build_envelope_request(
         envelope.group,
         envelope.id,
         _get_retention_ms(queue, envelope.id, envelope.body),
-        may_stop=True,
         source=source,
         database=database,
         body=envelope.body,
@@ -227,9 +228,7 @@ def _build_stored_request(
         retention_ms = 0
     coalesces = record is not None and _coalesces(queue.name, message_id, record.body)
     dedup_ms = round(conf.get_config(queue.name).dedup_window * 1000)
-    return Cancellation(
-        group, message_id, retention_ms, may_stop=True, may_be_merged=coalesces, dedup_ms=dedup_ms
-    )
+    return Cancellation(group, message_id, retention_ms, may_be_merged=coalesces, dedup_ms=dedup_ms)
 
 
 def _coalesces(queue: str, message_id: str, body: bytes) -> bool:

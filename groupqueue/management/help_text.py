@@ -46,7 +46,7 @@ EXAMPLES = {
     "errors": ("--topic mail.receipt --error timeout",),
     "outbox": ("--state rejected",),
     "set-tier": ("order-17 4",),
-    "purge": ("order-17 --yes",),
+    "purge": ("order-17 --yes", "--all"),
     "dead": ("--topic mail.receipt --since 2h", "--topic mail.receipt --payloads"),
     "redrive": ("--topic mail.receipt --since 2h", "--all --background --per-second 100"),
     "drop": ("--until 30d",),

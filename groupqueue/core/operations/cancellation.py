@@ -1,4 +1,4 @@
-"""Cancel one message of a known group, or find the waiting messages of a topic."""
+"""Cancel one message of a known group, or find the messages to cancel."""
 
 from __future__ import annotations
 
@@ -43,17 +43,30 @@ def find_messages(
     Each comes with the name of its list, if it was queued. A list's messages are in reverse order.
     """
     found: dict[str, tuple[Cancellation, bytes]] = {}
+
+    def add(source: MessageSource, name: bytes, element: bytes) -> None:
+        message = decode_message(element, codec)
+        if topic in (message.topic, message.name) and split_element(element)[1] <= until_ms:
+            retention_ms = get_result_ms(message.topic, message.payload)
+            group = get_group_name(name)
+            request = Cancellation(group, message.id, retention_ms, dedup_ms=dedup_ms)
+            found.setdefault(message.id, (request, name if source == "queued" else b""))
+
+    yield from scan_unfinished(prefix, add)
+    return list(found.values())
+
+
+def scan_unfinished(
+    prefix: str, visit: Callable[[MessageSource, bytes, bytes], None]
+) -> Flow[None]:
+    """Pass each message's source, list name and element to `visit`, in the order of cancelling.
+
+    A message may be visited more than once.
+    """
     for source in _SOURCES:
         position: ScanPosition | None = ScanPosition()
         while position:
             limit = calls.common.MAX_LISTED_PER_CALL
             rows, position = yield calls.inspection.scan_messages(prefix, source, limit, position)
             for name, element, _ in rows:
-                message = decode_message(element, codec)
-                if topic in (message.topic, message.name) and split_element(element)[1] <= until_ms:
-                    retention_ms = get_result_ms(message.topic, message.payload)
-                    request = Cancellation(
-                        get_group_name(name), message.id, retention_ms, dedup_ms=dedup_ms
-                    )
-                    found.setdefault(message.id, (request, name if source == "queued" else b""))
-    return list(found.values())
+                visit(source, name, element)

@@ -10,7 +10,15 @@ from dataclasses import replace
 from django.core.management.base import CommandParser
 
 from groupqueue import conf
-from groupqueue.actions import bulk, cancellation, groups, queues, scheduled_messages, topics
+from groupqueue.actions import (
+    bulk,
+    cancellation,
+    groups,
+    purging,
+    queues,
+    scheduled_messages,
+    topics,
+)
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.actions.topic_details import describe_unfinished
 from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY
@@ -108,6 +116,8 @@ def _release(context: ActionContext, options: Options) -> ActionResult:
 
 @action_handler
 def _purge(context: ActionContext, options: Options) -> ActionResult:
+    if options["all"]:
+        return purging.purge_all(context, options.get("confirmed_contents"))
     return groups.purge(context, options["group"], options.get("confirmed_cutoff"))
 
 
@@ -187,7 +197,19 @@ def _release_prompt(queue: Queue, options: Options) -> str:
     )
 
 
+def _purge_all_prompt(queue: Queue, options: Options) -> str:
+    contents = options["confirmed_contents"] = purging.read_contents(queue)
+    if not contents.messages:
+        return ""
+    return (
+        f"Queue {queue.name} has {pluralize(len(contents.messages), 'message')}"
+        f" ({contents.describe()}). Permanently delete all that aren't running?"
+    )
+
+
 def _purge_prompt(queue: Queue, options: Options) -> str:
+    if options["all"]:
+        return _purge_all_prompt(queue, options)
     explanation = queue.explain(options["group"])
     options["confirmed_cutoff"] = explanation.cutoff
     depth, group = count_purgeable(explanation.group), identifier(options["group"])
@@ -262,6 +284,17 @@ def _add_release_arguments(parser: CommandParser) -> None:
         type=arguments.number(int, "a fencing token", 1, 1e18),
         help="Release the lease only if it has this fencing token, as shown by the explain"
         " subcommand.",
+    )
+
+
+def _add_purge_arguments(parser: CommandParser) -> None:
+    selection = parser.add_mutually_exclusive_group(required=True)
+    selection.add_argument("group", metavar="GROUP", nargs="?", help="Name of the group.")
+    selection.add_argument(
+        "--all",
+        action="store_true",
+        help="Delete the waiting messages of every group, including delayed messages and those in"
+        " the outbox. Running messages and dead letters remain.",
     )
 
 
@@ -414,9 +447,9 @@ WRITE_SUBCOMMANDS = (
     ),
     Subcommand(
         name="purge",
-        help="Delete all messages in a group.",
+        help="Delete all messages in a group, or all waiting messages in the queue.",
         handle=_purge,
-        add_arguments=arguments.add_group,
+        add_arguments=_add_purge_arguments,
         get_prompt=_purge_prompt,
     ),
     Subcommand(
