@@ -7,7 +7,7 @@ import redis
 
 from support.servers import Server
 from tests.docs.project import Project
-from tests.markdown import DOCS, Block, blocks
+from tests.markdown import DOCS, Block, blocks, section
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -49,15 +49,26 @@ DATABASES["default"]["OPTIONS"] = {{"timeout": 60, "transaction_mode": "IMMEDIAT
     shop.run("python -m pytest --rootdir . -p no:cacheprovider --exitfirst scenarios.py")
 
 
-def test_eager_settings(shop: Project):
+def test_stored_schedules_and_eager_settings(shop: Project):
+    (shop.directory / "test_eager.py").write_text((FILES / "eager.py").read_text())
+    shop.environment["DJANGO_SETTINGS_MODULE"] = "mysite.settings_for_tests"
+
+    assert shop.run_tests() == 13
+
+
+def test_first_eager_settings_need_no_commit(shop: Project):
     code = """
 from django.core import mail
+from django.db import transaction
 from django.utils import timezone
 from shop.tasks import send_receipt
 
-send_receipt.using(run_after=timezone.now()).enqueue(17)
-print(mail.outbox[0].subject)
+with transaction.atomic():
+    send_receipt.using(run_after=timezone.now()).enqueue(17)
+    print(mail.outbox[0].subject)
 """
+    shop.write(blocks(section(GUIDE, "Tests"), "python")[0])
+
     output = shop.run("django-admin shell --settings mysite.settings_for_tests -c", code)
 
     assert "Receipt for order 17" in output

@@ -42,3 +42,6 @@ def test_failure_is_logged_and_mailed_once(project: Project, default_server: Ser
     assert (output.count("Traceback (most"), output.count("LOG mail:")) == (1, 1)
     assert "LOG groupqueue: 0 processed, 1 failed" in output
     assert set(re.findall(r"^\w+", output, re.MULTILINE)) == {"LOG", "Traceback", "ValueError"}
+    log = (project.directory / "site.log").read_text()
+    assert "ValueError" in log  # From the worker process.
+    assert "0 processed, 1 failed" in log

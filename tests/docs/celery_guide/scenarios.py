@@ -141,24 +141,14 @@ def test_chain_stops_at_a_failure(order_id, status):
 
 
 def test_schedules_in_database():
-    def create(order_id, **fields):
-        defaults = {"task": "shop.tasks.send_receipt", "cron": "0 0 1 1 *", "last_run_at": long_ago}
-        return Schedule.objects.create(kwargs={"order_id": order_id}, **defaults | fields)
-
     wait(lambda: get_queue().snapshot().workers)
-    long_ago = datetime.now(UTC) - timedelta(days=1000)
-    create("invalid", cron="often")
-    create("missing", task="shop.tasks.missing")
-    create("disabled", enabled=False)
-    create("early", last_run_at=datetime.now(UTC) + timedelta(days=1))
-    due = create("due")
+    kwargs = {"order_id": "due"}
+    Schedule.objects.create(task="shop.tasks.send_receipt", cron="0 0 1 1 *", kwargs=kwargs)
+    Schedule.objects.update(checked_at=datetime.now(UTC) - timedelta(days=1000))
 
     call_command("group_queues", "schedule", "--run", "shop.tasks.enqueue_due_tasks")
 
-    wait(lambda: ([], {"order_id": "due"}) in get_calls("send_receipt"))
-    assert Schedule.objects.filter(last_run_at=long_ago).count() == 3
-    assert Schedule.objects.get(pk=due.pk).last_run_at > long_ago
-    assert [kwargs for _, kwargs in get_calls("send_receipt") if kwargs] == [{"order_id": "due"}]
+    wait(lambda: ([], kwargs) in get_calls("send_receipt"))
 
 
 def test_celery_message_is_forwarded():

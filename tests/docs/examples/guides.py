@@ -6,16 +6,18 @@ from unittest import mock
 
 import pytest
 from delays.tasks import schedule_reminder
+from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.db import transaction
 from django.utils import timezone
 from outbox.tasks import sign_up
-from retries.tasks import send_invoice, send_newsletter, send_receipt
+from retries.tasks import import_upload, send_invoice, send_newsletter, send_receipt
 
 from groupqueue import get_queue
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.tasks import cancel
 from groupqueue.testing import run_until_empty
+from tests.docs.examples.replicas import forbid_replica_reads
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -42,6 +44,29 @@ def test_task_for_a_deleted_row_succeeds():
     send_newsletter.enqueue(404)
 
     assert run_until_empty().processed == 1
+
+
+def test_user_is_read_from_the_primary(mailoutbox):
+    send_newsletter.enqueue(User.objects.create_user("ada", "ada@example.com").pk)
+
+    with forbid_replica_reads():
+        run_until_empty()
+
+    assert len(mailoutbox) == 1
+
+
+@pytest.mark.parametrize(("content", "failures"), [(b"text", 0), (b"\xff", 3)])
+def test_upload_is_only_deleted_after_the_last_failure(settings, tmp_path, content, failures):
+    settings.MEDIA_ROOT = tmp_path
+    upload = tmp_path / "upload"
+    upload.write_bytes(content)
+    result = import_upload.using(priority=10).enqueue(name="upload")
+
+    run_until_empty(advance_parked=True, raise_errors=False)
+
+    result.refresh()
+    assert [error.exception_class for error in result.errors] == [UnicodeDecodeError] * failures
+    assert upload.exists() == (failures == 0)
 
 
 def test_task_is_saved_with_its_transaction(mailoutbox):

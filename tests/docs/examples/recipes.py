@@ -10,7 +10,7 @@ from articles.models import Article
 from articles.tasks import index
 from billing.models import Subscription
 from billing.views import webhook
-from catalog.tasks import import_products
+from catalog.tasks import import_products, set_price
 from django.db import transaction
 from hooks.models import Endpoint
 from hooks.tasks import send
@@ -21,6 +21,7 @@ from receipts.handlers import send_receipt
 
 from groupqueue import get_queue
 from groupqueue.testing import run_until_empty
+from tests.docs.examples.replicas import forbid_replica_reads
 
 
 def test_bad_and_repeated_readings_do_not_affect_others(transactional_db, groupqueue_server):
@@ -75,6 +76,30 @@ def test_small_import_does_not_wait_for_a_large_one(db, groupqueue_server, capsy
     run_until_empty()
 
     assert "small:1" in capsys.readouterr().out.split()[:4]
+
+
+def test_buckets_are_fair_and_ordered(db, groupqueue_server, capsys):
+    for price in (1, 2):
+        for sku in range(40):
+            set_price.enqueue("large", sku, price)
+    set_price.enqueue("small", sku="a", price=1)
+
+    run_until_empty()
+
+    calls = capsys.readouterr().out.split()
+    assert calls.index("small:a:1") <= 16
+    assert all(calls.index(f"large:{sku}:1") < calls.index(f"large:{sku}:2") for sku in range(40))
+
+
+def test_new_rows_are_read_from_the_primary(db, groupqueue_server):
+    send.enqueue(Endpoint.objects.create(url="https://customer.example/hook").pk, {})
+    article = Article.objects.create(text="new")
+    response = mock.Mock(status_code=200)
+
+    with forbid_replica_reads(), mock.patch("requests.post", return_value=response) as post:
+        run_until_empty()
+
+    assert (post.call_count, index.pop(article.pk)) == (1, "new")
 
 
 def test_first_event_is_retried_for_three_days(db, groupqueue_server):
