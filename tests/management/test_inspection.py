@@ -5,6 +5,8 @@ from __future__ import annotations
 import datetime
 import re
 
+import pytest
+
 from groupqueue import publish
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
@@ -12,7 +14,6 @@ from groupqueue.core.inspection.snapshot import encode_running
 from support.servers import wait_for_next_ms
 from tests.management.conftest import QueueHelper, dump_keys, run_cli
 from tests.table_rows import row
-import pytest
 
 pytestmark = pytest.mark.quick
 
