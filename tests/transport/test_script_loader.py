@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from groupqueue.actions.problems.reading import SUCCESS_MINUTES
 from groupqueue.conf import PENDING_RESULT_RETENTION_SECONDS
 from groupqueue.core.calls import durable
 from groupqueue.core.inspection.worker_status import HEARTBEAT_TIMEOUT_SECONDS
@@ -63,6 +64,7 @@ def test_constants_match_their_python_counterparts():
 
     assert {name: parse_literal(value.text) for name, value in constants.items()} == {
         "FORGOTTEN_TTL_MS": 60_000,
+        "STREAK_TTL_SECONDS": str(SUCCESS_MINUTES * 60),
         "ID_LENGTH": ID_LENGTH,
         "PUBLISHED_START": ID_LENGTH + 1,
         "PUBLISHED_END": published_end,
