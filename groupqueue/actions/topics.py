@@ -24,8 +24,8 @@ def pause(context: ActionContext, topic: str) -> ActionResult:
     # Read first, so that a failure can't hide a change that has been made.
     warnings = [describe_older_workers(queue.snapshot(limit=1)), _check_spelling(queue, topic)]
     if not queue.pause_topic(topic, context.reason, user=context.user):
-        return make_result("paused", _("Topic %(topic)s is already paused."), topic=topic)
-    result = make_result("ok", _("Paused topic %(topic)s."), topic=topic)
+        return make_result("paused", _("%(topic)s is already paused."), topic=topic)
+    result = make_result("ok", _("Paused %(topic)s."), topic=topic)
     for warning in filter(None, warnings):
         result = result.with_warning(warning)
     return context.record(result)
@@ -34,8 +34,8 @@ def pause(context: ActionContext, topic: str) -> ActionResult:
 def resume(context: ActionContext, topic: str) -> ActionResult:
     """Resume a paused topic."""
     if not context.queue.resume_topic(topic):
-        return make_result("not paused", _("Topic %(topic)s is not paused."), topic=topic)
-    return context.record(make_result("ok", _("Resumed topic %(topic)s."), topic=topic))
+        return make_result("not paused", _("%(topic)s is not paused."), topic=topic)
+    return context.record(make_result("ok", _("Resumed %(topic)s."), topic=topic))
 
 
 def submit_job(

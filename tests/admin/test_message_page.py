@@ -100,7 +100,7 @@ def test_every_state_is_shown_with_its_payload_and_actions(
         assert (document["state"], document["group"]) == (state, f"{state}/g")
         assert get_actions(page) == ACTIONS[state]
         assert get_actions(restricted) == []
-        assert restricted.counters["Task or topic"] == document["topic"] == "note"
+        assert restricted.counters["Topic"] == document["topic"] == "note"
         assert f"{state} payload" not in restricted.html + run_cli("message", message_id).stdout
         if state != "handled":
             assert document["payload"] == f"{state} payload"

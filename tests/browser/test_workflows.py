@@ -216,7 +216,7 @@ def test_operator_can_pause_and_resume_a_topic(root: Page) -> None:
     expect(root.get_by_text(re.compile("paused by root .*partner is down"))).to_be_visible()
     root.get_by_role("button", name="Resume topic stock.sync").click()
 
-    expect(root.get_by_text("Resumed topic stock.sync.")).to_be_visible()
+    expect(root.get_by_text("Resumed stock.sync.")).to_be_visible()
 
 
 def test_support_user_is_read_only(sign_in: SignIn) -> None:
