@@ -124,7 +124,7 @@ def cancel_message(
     )
 
     if request.may_be_merged:  # The script can't tell an unsent call from a merged, lost one.
-        queue.run(sending.wait_for_sender(queue.name, [message_id]))
+        sending.send_committed(queue.name, [message_id])
     flow = partial(cancellation.cancel, request=request)
     reply, _cursor = queue.run(queue.shards.run_for_group(request.group, flow))
     status = CancelStatus(reply)

@@ -43,13 +43,18 @@ def has_outbox() -> bool:
 
 def get_preset_queues() -> list[str]:
     """Return the names of the queues that have a PRESET, without validating any settings."""
+    return get_queues_with("PRESET")
+
+
+def get_queues_with(key: str) -> list[str]:
+    """Return the names of the queues that enable a key themselves, without validating it."""
     queues: object = getattr(settings, "GROUPQUEUE", None)
     if not isinstance(queues, Mapping):
         return []
     return [
         name
         for name, options in queues.items()
-        if isinstance(options, Mapping) and options.get("PRESET")
+        if isinstance(options, Mapping) and options.get(key)
     ]
 
 

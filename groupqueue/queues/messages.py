@@ -17,9 +17,10 @@ from groupqueue.core.inspection.stored_messages import MessagePage, ScheduledPag
 from groupqueue.core.message_history import History
 from groupqueue.core.message_options import encode_due_time
 from groupqueue.core.message_validation import validate_group
+from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.outbox import listing
-from groupqueue.publishing.sending import wait_for_sender
+from groupqueue.publishing.sending import send_committed
 from groupqueue.queues.base import BaseQueue, validate_page_size, validate_total
 
 
@@ -78,10 +79,13 @@ class MessagesMixin(BaseQueue):
             InvalidArgument: If the message was published with `hold` and more than 1,000 messages
                 are ahead of it in its group.
         """
+        self._send_committed(message_id)
         return self.run(self._cancel(message_id))
 
     async def acancel(self, message_id: str) -> bool:
         """Async version of `cancel`."""
+        if self._sends_in_background:
+            await call_sync(self._send_committed, message_id)
         return await self.arun(self._cancel(message_id))
 
     def reschedule(
@@ -104,6 +108,7 @@ class MessagesMixin(BaseQueue):
         Raises:
             InvalidMessage: If `delay` or `eta` is invalid, or if both or neither are given.
         """
+        self._send_committed(message_id)
         return self.run(self._reschedule(message_id, delay, eta))
 
     async def areschedule(
@@ -114,6 +119,8 @@ class MessagesMixin(BaseQueue):
         eta: datetime.datetime | None = None,
     ) -> bool:
         """Async version of `reschedule`."""
+        if self._sends_in_background:
+            await call_sync(self._send_committed, message_id)
         return await self.arun(self._reschedule(message_id, delay, eta))
 
     def history(self, group: str, *, limit: int = 20) -> History:
@@ -187,6 +194,10 @@ class MessagesMixin(BaseQueue):
         config = conf.get_config(self.name)
         return config.background_send and bool(config.outbox)
 
+    def _send_committed(self, message_id: str) -> None:
+        validate_string("message_id", message_id)
+        send_committed(self.name, [message_id])
+
     def _check_outbox(
         self, messages: Sequence[tuple[str, str]], statuses: list[MessageStatus]
     ) -> list[MessageStatus]:
@@ -197,10 +208,12 @@ class MessagesMixin(BaseQueue):
         if not gone:
             return statuses
         waiting = listing.find_waiting(self.name, gone)
-        by_pair.update(dict.fromkeys(waiting, MessageStatus(state="waiting")))
-        # The others may have been sent since Redis was read.
-        others = [pair for pair in gone if pair not in waiting]
-        by_pair.update(zip(others, self.run(self._read_statuses(others)), strict=True))
+        if waiting:  # Redis only records the outcome of a message that a lookup has found there.
+            send_committed(self.name, [message_id for _, message_id in waiting])
+        # Read the others again too. They may have been sent since Redis was read.
+        for pair, status in zip(gone, self.run(self._read_statuses(gone)), strict=True):
+            is_unsent = status.state == "gone" and pair in waiting
+            by_pair[pair] = MessageStatus(state="waiting") if is_unsent else status
         return [by_pair[pair] for pair in pairs]
 
     def _peek(self, group: str, start: int, limit: int) -> Flow[MessagePage]:
@@ -212,7 +225,6 @@ class MessagesMixin(BaseQueue):
         return read_scheduled(self.shards, self._codec, start, limit, self._skipped)
 
     def _cancel(self, message_id: str) -> Flow[bool]:
-        yield from wait_for_sender(self.name, [message_id])
         status = yield from self.shards.run_for_message(
             message_id,
             lambda prefix: calls.scheduling.cancel(prefix, message_id),
@@ -228,11 +240,9 @@ class MessagesMixin(BaseQueue):
         self, message_id: str, delay: Duration | None, eta: datetime.datetime | None
     ) -> Flow[bool]:
         due = encode_due_time(delay, eta, aware_only=conf.is_aware())
-        yield from wait_for_sender(self.name, [message_id])
-        flow = self.shards.run_for_message(
+        return self.shards.run_for_message(
             message_id, lambda prefix: calls.scheduling.reschedule(prefix, message_id, due), bool
         )
-        return (yield from flow)
 
     def _read_history(self, group: str, limit: int) -> Flow[Matches]:
         query = Query(validate_group(group), validate_total(limit), sources=["history"])
@@ -240,9 +250,7 @@ class MessagesMixin(BaseQueue):
         return look_up(self.shards, self._codec, limits, query, self._skipped)
 
     def _read_statuses(self, messages: Sequence[tuple[str, str]]) -> Flow[list[MessageStatus]]:
-        yield from wait_for_sender(self.name, [message_id for _, message_id in messages])
-        flow = self.shards.run_for_groups(
+        return self.shards.run_for_groups(
             [group for group, _ in messages],
             lambda prefix, indexes: read_statuses(prefix, [messages[index] for index in indexes]),
         )
-        return (yield from flow)

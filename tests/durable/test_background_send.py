@@ -7,14 +7,17 @@ import os
 import sys
 import threading
 from collections.abc import Iterator
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.apps import apps
 from django.core.handlers.asgi import ASGIHandler
 from django.core.handlers.wsgi import WSGIHandler
+from django.core.signals import request_started
 from django.db import OperationalError, connection, connections, transaction
 from django.test.client import ClientHandler
 from django.test.utils import CaptureQueriesContext
@@ -47,6 +50,7 @@ from tests.durable.conftest import (
     relay,
 )
 from tests.durable.test_task_results import HANDLERS
+from tests.tasks.test_coalescing import plan
 
 
 @task(group="group")
@@ -136,6 +140,14 @@ def test_only_a_web_server_with_threads_counts_as_a_web_process(monkeypatch: Any
     assert not is_serving(WSGIHandler)
 
 
+@pytest.mark.parametrize("is_enabled", [True, False])
+def test_requests_are_only_observed_with_the_setting(configure: Configure, *, is_enabled: bool):
+    configure(BACKGROUND_SEND=is_enabled)
+    apps.get_app_config("groupqueue_outbox").ready()
+
+    assert request_started.disconnect(web_process.note_request) == is_enabled
+
+
 def test_sqlite_sends_inline(sender: Sender):
     with sender.stuck():
         publish_range(1)
@@ -216,12 +228,13 @@ def test_overflow_is_left_to_the_relay_and_logged_once(
         with sender.stuck():
             for group in "abcd":
                 publish("t", "x" * 1000, group=group)
-    publish_range(400)
+    with caplog.at_level("INFO", "groupqueue"):
+        publish_range(400)
     sender.stop()
 
     assert [len(payloads(group)) for group in "abcd"] == [2, 2, 0, 0]
     assert payloads() == []
-    assert logged_actions(caplog) == ["outbox_waits"] * 2
+    assert logged_actions(caplog) == ["outbox_waits", "outbox_waits", "outbox_large_commit"]
     assert relay() == 404
 
 
@@ -276,42 +289,95 @@ def test_each_message_of_a_batch_has_its_own_commit_time(sender: Sender, default
 
 
 @ON_POSTGRESQL
-def test_calls_that_need_the_message_in_redis_wait_for_the_thread(sender: Sender, monkeypatch: Any):
-    is_waiting = threading.Semaphore(0)
-    send_batch = sender._send_batch
-    wait_for = background.wait_for
-
-    def send_late(*arguments: Any) -> None:
-        is_waiting.acquire(timeout=DEADLINE_SECONDS)
-        send_batch(*arguments)
-
-    def release_and_wait(message_ids: list[str]) -> Any:
-        is_waiting.release()
-        return wait_for(message_ids)
-
-    monkeypatch.setattr(sender, "_send_batch", send_late)
-    monkeypatch.setattr(background, "wait_for", release_and_wait)
+@pytest.mark.parametrize("is_durable", [True, False])
+def test_unsent_messages_can_be_cancelled_and_rescheduled(
+    sender: Sender, configure: Configure, caplog: Any, *, is_durable: bool
+):
+    configure(BACKGROUND_SEND=True, DURABLE=is_durable, SHARDS=2)
     queue = get_queue()
+    actions = [
+        queue.cancel,
+        async_to_sync(queue.acancel),
+        partial(queue.reschedule, delay="2h"),
+        partial(async_to_sync(queue.areschedule), delay="2h"),
+    ]
+    with sender.stuck():
+        for block in (contextlib.nullcontext, transaction.atomic):
+            for action in actions:
+                message_id = publish("t", 0, group="group", delay="1h")
+                with block():
+                    assert action(message_id)
+                    assert not action("\0")
+    sender.stop()
+    relay()
 
-    assert cancel(coalescing.enqueue(0))
-    assert queue.cancel(publish("t", 0, group="group", delay="1h"))
-    assert queue.reschedule(publish("t", 1, group="group", delay="1h"), delay="2h")
-    assert queue.scheduled().total == 1
+    assert queue.scheduled().total == 4
+    assert "outbox_waits" not in logged_actions(caplog)
+
+
+@ALL_SERVERS
+def test_sending_on_demand_keeps_the_order_and_omits_uncommitted_rows(sender: Sender):
+    with sender.stuck():
+        publish_range(2)
+        message_id = publish("t", 2, group="group", delay="1h", hold=True)
+        with transaction.atomic():
+            publish("t", "rolled back", group="group")
+            assert get_queue().reschedule(message_id, delay="2h")
+            transaction.set_rollback(True)
+        assert payloads() == [0, 1, 2]
+
+    assert payloads() == [0, 1, 2]
+
+
+@ON_POSTGRESQL
+def test_unsent_coalescing_task_can_be_cancelled(sender: Sender):
+    with sender.stuck():
+        for block in (contextlib.nullcontext, transaction.atomic):
+            result = coalescing.enqueue(0)
+            with block():
+                assert cancel(result)
+    relay()
+
+    assert get_transport().claim("worker", 60) is None
+
+
+@ON_POSTGRESQL
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_cancelling_a_lost_survivor_leaves_one_call(
+    snapshots: Snapshots, monkeypatch: Any, *, is_recorded: bool
+):
+    monkeypatch.setattr(handlers.registry, "_handlers", HANDLERS)
+    coalescing.enqueue(0)
+    survivor = coalescing.enqueue(0)
+    background.flush()
+    assert [call.deliveries[0].id for call in plan()] == [survivor.id]
+    if is_recorded:
+        relay()
+    snapshots.flush()
+
+    cancel(survivor)
+    relay()
+
+    assert run_until_empty().processed == 1
 
 
 @ALL_SERVERS
 def test_status_of_an_unsent_message_is_waiting(sender: Sender):
     with sender.stuck():
         [message_id] = publish_range(1)
-        assert get_state(message_id) == "waiting"
+        with mock.patch.object(pending_rows, "list_groups", side_effect=OperationalError):
+            assert get_state(message_id) == "waiting"
         assert async_to_sync(get_queue().amessage_status)("group", message_id).state == "waiting"
         assert get_state(message_id, "other") == "gone"
         assert get_state("\0") == "gone"
-    lease = get_transport().claim("worker", 60)
-    get_transport().ack(lease)
+    unwatched_id = publish("t", 1, group="group")
+    background.flush()
+    for _ in range(2):
+        get_transport().ack(get_transport().claim("worker", 60))
 
-    assert OutgoingMessage.objects.exists()
-    assert get_state(message_id) == "gone"
+    assert get_state(message_id) == "handled"
+    assert OutgoingMessage.objects.filter(message_id=unwatched_id).exists()
+    assert get_state(unwatched_id) == "gone"
 
 
 @ON_POSTGRESQL
@@ -396,6 +462,30 @@ def test_connection_is_outside_the_pool_and_closed_when_idle(monkeypatch: Any):
 
     assert payloads() == [0]
     wait_until(lambda: sessions[0].closed, "the connection to close")
+
+
+@ON_POSTGRESQL
+def test_pool_with_its_own_authentication_sends_inline(sender: Sender, monkeypatch: Any):
+    settings = connections.settings["default"]
+    user = connection.connection.info.user
+
+    class Authenticating(connection.Database.Connection):
+        @classmethod
+        def connect(cls, *arguments: Any, **options: Any) -> Any:
+            return super().connect(*arguments, **options | {"user": user})
+
+    connection.close()
+    with monkeypatch.context() as patch:
+        patch.setitem(settings, "USER", "unknown")
+        patch.setitem(settings["OPTIONS"], "pool", {"connection_class": Authenticating})
+        try:
+            publish_range(1)
+            sender.stop()
+        finally:
+            connection.close()
+            connection.close_pool()
+
+    assert payloads() == [0]
 
 
 @ON_MYSQL
