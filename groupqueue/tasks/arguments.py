@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from groupqueue.common.signatures import get_cached_signature
@@ -43,10 +44,19 @@ def encode_arguments(
         )
     except (TypeError, ValueError):
         pass  # Only calls that Django rejects are searched for other types.
+    allows_types = getattr(task.func, _TYPED_PATH, None) == task.module_path
+    return convert_arguments(task, args, kwargs, allows_types=allows_types)
+
+
+def convert_arguments(
+    task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], *, allows_types: bool
+) -> Arguments:
+    """Like `encode_arguments`, but the caller decides whether UUIDs and so on are allowed."""
+    encode = partial(_encode, task, allows_types=allows_types)
     return Arguments(
-        [_encode(task, index, value) for index, value in enumerate(args)],
-        {name: _encode(task, name, value) for name, value in kwargs.items()},
-        find_call_types(args, kwargs),
+        [encode(index, value) for index, value in enumerate(args)],
+        {name: encode(name, value) for name, value in kwargs.items()},
+        find_call_types(args, kwargs) or None,
     )
 
 
@@ -60,8 +70,7 @@ def describe_argument(task: Task[..., Any], key: int | str) -> str:
     return f"argument {label!r} of the task {task.module_path}"
 
 
-def _encode(task: Task[..., Any], key: int | str, value: Any) -> Any:
-    allows_types = getattr(task.func, _TYPED_PATH, None) == task.module_path
+def _encode(task: Task[..., Any], key: int | str, value: Any, *, allows_types: bool) -> Any:
     try:
         return normalize_json(to_strings(value) if allows_types else value)
     except (TypeError, ValueError) as error:

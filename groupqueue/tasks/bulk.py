@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from inspect import ismethod
 from typing import Any, ParamSpec, TypeVar
 
 from groupqueue import conf
 from groupqueue.common.sync_calls import call_sync
 from groupqueue.tasks import production_values
-from groupqueue.tasks.arguments import encode_arguments
+from groupqueue.tasks.arguments import convert_arguments
 from groupqueue.tasks.backends import (
     STANDARD_METHODS,
     DummyBackend,
@@ -63,7 +64,9 @@ async def aenqueue_many(
     task: Task[P, R], arguments: Iterable[tuple[Any, ...] | Mapping[str, Any]]
 ) -> list[TaskResult[P, R]]:
     """Async version of `enqueue_many`. It iterates in a thread, so a queryset is allowed."""
-    if not _is_replaced("aenqueue", task, _get_backend(task)):
+    backend = _get_backend(task)
+    # A mock of the task's `enqueue` has precedence, because a mocked task may not be awaitable.
+    if _is_replaced_on_task("enqueue", task) or not _is_replaced("aenqueue", task, backend):
         return await call_sync(lambda: enqueue_many(task, arguments))
     validated = await call_sync(lambda: _prepare_each(arguments, partial(_validate, task)))
     return [await task.aenqueue(*args, **kwargs) for args, kwargs in validated]
@@ -77,14 +80,14 @@ def _get_backend(task: Task[..., Any]) -> BaseTaskBackend:
 
 def _is_replaced(method: str, task: Task[..., Any], backend: BaseTaskBackend) -> bool:
     """Return whether a subclass or a mock expects to see each call of a method."""
+    function = getattr(getattr(backend, method), "__func__", None)
+    return _is_replaced_on_task(method, task) or function not in STANDARD_METHODS
+
+
+def _is_replaced_on_task(method: str, task: Task[..., Any]) -> bool:
     # A mock is only a bound method if it was set on a class, with `autospec`.
-    task_function = getattr(getattr(task, method), "__func__", None)
-    backend_function = getattr(getattr(backend, method), "__func__", None)
-    return (
-        task_function is not getattr(Task, method)
-        or hasattr(task_function, "mock")
-        or backend_function not in STANDARD_METHODS
-    )
+    function = getattr(getattr(task, method), "__func__", None)
+    return function is not getattr(Task, method) or hasattr(function, "mock")
 
 
 def _validate(
@@ -93,7 +96,9 @@ def _validate(
     """Check a call as far as its backend allows, and return a copy of its arguments."""
     backend = task.get_backend()
     if not isinstance(backend, GroupQueueBackend | ImmediateBackend | DummyBackend):
-        return encode_arguments(task, args, kwargs).restore()
+        # Other backends only take JSON, but a mock may stand for any task.
+        is_mock = not ismethod(backend.enqueue)
+        return convert_arguments(task, args, kwargs, allows_types=is_mock).restore()
     resolved, arguments = backend._resolve(task, args, kwargs)
     if isinstance(backend, ImmediateBackend) and conf.task_options(task.backend).strict:
         production_values.check_arguments(resolved, arguments)

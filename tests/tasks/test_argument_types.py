@@ -14,7 +14,7 @@ from groupqueue import get_queue, publish
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.exceptions import UnknownTask
 from groupqueue.payloads.export import export_dead_letters
-from groupqueue.tasks import enqueue_many, redact_arguments
+from groupqueue.tasks import compat, enqueue_many, redact_arguments
 from groupqueue.testing import capture_published, run_until_empty
 from tests.admin.conftest import admin_url
 from tests.durable.conftest import relay
@@ -139,6 +139,16 @@ def test_djangos_decorator_keeps_djangos_rule(define, settings, backend):
 
     with pytest.raises(TypeError, match=r"groupqueue\.tasks\.task"):
         job.enqueue(ID)
+
+
+def test_enqueue_many_rejects_types_before_it_calls_another_backend(define, settings):
+    job = define_job(define).job
+    settings.TASKS = {"default": {"BACKEND": f"{compat.DummyBackend.__module__}.DummyBackend"}}
+
+    with pytest.raises(TypeError, match=r"item 1.*groupqueue's backends"):
+        enqueue_many(job, [(1,), (ID,)])
+
+    assert job.get_backend().results == []
 
 
 def test_rules_receive_the_types(define, published_messages):

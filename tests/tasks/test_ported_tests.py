@@ -95,6 +95,15 @@ def test_enqueue_many_calls_a_mock_instead_of_enqueuing(
     published_messages.assert_nothing_published()
 
 
+@pytest.mark.parametrize("autospec", [None, True])
+@pytest.mark.parametrize("enqueue", [enqueue_many, async_to_sync(aenqueue_many)])
+def test_enqueue_many_accepts_a_mock_of_the_whole_task(jobs, enqueue, autospec):
+    with mock.patch.object(jobs, "charge", autospec=autospec) as charge:
+        enqueue(charge, [(1,), (timedelta(2),)])
+
+    assert charge.enqueue.call_args_list == [mock.call(1), mock.call(timedelta(2))]
+
+
 def test_monkeypatch_leaves_nothing_behind(jobs):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("ported_jobs.charge.enqueue", jobs.calls.append)
