@@ -85,7 +85,7 @@ def cancel(context: ActionContext, message_id: str, group: str = "") -> ActionRe
 
 
 def cancel_message(
-    queue: Queue, message_id: str, group: str = "", *, is_task: bool, may_stop: bool = True
+    queue: Queue, message_id: str, group: str = "", *, is_task: bool, is_purge: bool = False
 ) -> CancelStatus:
     """Cancel a message wherever it waits.
 
@@ -96,7 +96,8 @@ def cancel_message(
         is_task: True if the project's code is cancelling a task, and False for an operator. Only
             an operator can cancel a plain message, a merged task, or a `once` task that has
             already committed. Such a task may have to be removed if it has halted its group.
-        may_stop: Whether to ask a running task to stop.
+        is_purge: If true, don't ask a running task to stop, and store no result for an unsent
+            task. Such results would copy the outbox's backlog to Redis, even beyond `maxmemory`.
     """
     if not (message_id.isascii() and message_id.isalnum()):
         return CancelStatus.GONE
@@ -116,7 +117,8 @@ def cancel_message(
     if is_task and not _may_project_cancel(queue.name, request):
         return CancelStatus.GONE
     request = request._replace(
-        may_stop=may_stop,
+        may_stop=not is_purge,
+        body=b"" if is_purge else request.body,
         # With this flag, the script replies MERGED instead of cancelling a merged task.
         keeps_merged=is_task,
         # No worker has seen an unsent call, so it can't have superseded others.
@@ -128,7 +130,7 @@ def cancel_message(
     flow = partial(cancellation.cancel, request=request)
     reply, _cursor = queue.run(queue.shards.run_for_group(request.group, flow))
     status = CancelStatus(reply)
-    if status is CancelStatus.LEASED and may_stop and _targets_task(request):
+    if status is CancelStatus.LEASED and request.may_stop and _targets_task(request):
         return CancelStatus.ASKED
     if status.is_cancelled:
         transactions.discard_unsent(queue.name, message_id)

@@ -1,11 +1,12 @@
 """Delete all waiting messages of a queue, without needing a worker.
 
 The messages are listed first, so that the operator confirms exactly the ones that are deleted. Each
-is then cancelled, which also deletes its row and records a task's result.
+is then cancelled, which also deletes its row and, if a task is in Redis, records its result.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,7 +21,7 @@ from groupqueue.core.calls.inspection import MessageSource
 from groupqueue.core.inspection.partial_reads import run_unless_resharding
 from groupqueue.core.messages import get_group_name, split_element
 from groupqueue.core.operations.cancellation import scan_unfinished
-from groupqueue.exceptions import GroupQueueError
+from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.listing import translate_errors
 from groupqueue.queues import Queue
@@ -93,16 +94,17 @@ def purge_all(context: ActionContext, confirmed: QueueContents | None = None) ->
     contents = confirmed or read_contents(queue)
     deleted = Counter[str]()  # By group.
     running_ids = set()
+    unrestored_groups = set()
     try:
         _restore_lost_groups(queue, contents)
         for message_id, location in contents.messages.items():
-            if not location.group:
+            if not location.group or location.group in unrestored_groups:
                 continue
-            status = cancel_message(
-                queue, message_id, location.group, is_task=False, may_stop=False
-            )
-            if status.is_cancelled and message_id in contents.leftover_rows:
-                _delete_leftover_row(queue, contents.leftover_rows[message_id], message_id)
+            try:
+                status = _delete_message(queue, contents, message_id)
+            except ServerOutOfMemory:  # Leave the group's earlier messages too, to avoid a gap.
+                unrestored_groups.add(location.group)
+                continue
             if status is CancelStatus.CANCELLED:
                 deleted[location.group] += 1
             elif status is CancelStatus.LEASED:
@@ -117,8 +119,14 @@ def purge_all(context: ActionContext, confirmed: QueueContents | None = None) ->
 
     data = {"messages": deleted.total(), "remaining": remaining}
     warnings = _describe_remaining(queue, remaining)
+    if unrestored_groups:
+        text = _(
+            "Groups left because Redis is too full to restore their lost messages: %d. Run"
+            " `drop-results` and try again, or use `purge GROUP`."
+        )
+        warnings += (text % len(unrestored_groups),)
     if not deleted:
-        return ActionResult("none", _("No waiting messages to delete."), data, warnings)
+        return ActionResult("none", _("No messages were deleted."), data, warnings)
     result = ActionResult("ok", _("Messages deleted: %d.") % deleted.total(), data, warnings)
     return context.record(result, count=deleted.total(), groups=deleted.keys())
 
@@ -140,8 +148,17 @@ def _restore_lost_groups(queue: Queue, contents: QueueContents) -> None:
         from groupqueue.outbox.durable.restoring import Restorer  # noqa: PLC0415 - imports models
         from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415
 
-        with translate_errors(using):
+        # A full Redis can still be purged. Some of these messages may only have finished.
+        with translate_errors(using), contextlib.suppress(ServerOutOfMemory):
             queue.run(Restorer(KeptRows(queue.name, using)).restore(groups))
+
+
+def _delete_message(queue: Queue, contents: QueueContents, message_id: str) -> CancelStatus:
+    group = contents.messages[message_id].group
+    status = cancel_message(queue, message_id, group, is_task=False, is_purge=True)
+    if status.is_cancelled and message_id in contents.leftover_rows:
+        _delete_leftover_row(queue, contents.leftover_rows[message_id], message_id)
+    return status
 
 
 def _delete_leftover_row(queue: Queue, using: str, message_id: str) -> None:
@@ -166,7 +183,7 @@ def _count_remaining(queue: Queue, running_ids: set[str]) -> dict[str, int]:
 def _describe_remaining(queue: Queue, remaining: dict[str, int]) -> tuple[str, ...]:
     texts = {
         "running": _("Messages left because a worker has claimed them: %d. They may be retried."),
-        "other": _("Messages left because they are new or unreadable: %d."),
+        "other": _("Messages left because they are new, lost or unreadable: %d."),
         "dead_letters": _("Dead letters left: %d. To delete them, run `drop --all`."),
     }
     warnings = [texts[kind] % count for kind, count in remaining.items() if count]

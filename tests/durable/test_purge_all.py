@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -50,6 +51,15 @@ def confirm_after(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object])
             return "y\n"
 
     monkeypatch.setattr(sys, "stdin", SlowTerminal())
+
+
+@contextlib.contextmanager
+def full(client: Any) -> Iterator[None]:
+    client.config_set("maxmemory", 1)
+    try:
+        yield
+    finally:
+        client.config_set("maxmemory", 0)
 
 
 def fill_queue() -> int:
@@ -149,6 +159,48 @@ def test_waiting_tasks_are_cancelled_and_a_running_one_is_left(configure, outbox
         assert result.errors[-1].exception_class is TaskCancelled
     get_transport().nack(lease, 0)
     assert claim().id == running.id
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_unsent_tasks_are_not_copied_to_a_full_redis(configure, default_client, durable) -> None:
+    configure(DURABLE=durable)
+    with full(default_client):
+        result = shop.charge.enqueue(17)
+
+        assert purge()["messages"] == 1
+
+    assert default_client.keys(f"*{result.id}*") == []
+    assert_empty()
+
+
+def test_full_redis_is_purged_while_a_finished_message_has_its_row(default_client) -> None:
+    publish_range(3)
+    relay()
+    get_transport().ack(claim())
+
+    with full(default_client):
+        document = purge()
+
+    assert (document["messages"], document["remaining"]) == (2, NOTHING)
+    assert_empty()
+
+
+def test_lost_group_that_does_not_fit_is_left_whole(snapshots, default_client) -> None:
+    publish_range(2)
+    publish_range(3, "other")
+    relay()
+    saved = snapshots.save()
+    publish("t", 2, group="group")
+    relay()
+    snapshots.restore(saved)
+
+    with full(default_client):
+        result = run_cli("purge", "--all", "--yes", "--json")
+
+    assert (result.document["messages"], payloads()) == (3, [0, 1])
+    assert "too full" in result.stderr
+    assert purge()["messages"] == 3
+    assert_empty()
 
 
 def test_only_the_confirmed_messages_are_deleted(monkeypatch) -> None:

@@ -8,7 +8,7 @@
 -- ARGV[5] source        string   "outbox" or "durable" if the message has a row, "caller" if only the caller has it,
 --                                otherwise ""
 -- ARGV[6] database      string   name of the database that has the row, or ""
--- ARGV[7] body          bytes    the message's body if there is a `source`, or ""
+-- ARGV[7] body          bytes    the message's body, for the result of an unsent task; "" to store no such result
 -- ARGV[8] cursor        string   from the last reply for this message or a later one of its group; "" at first
 -- ARGV[9] operation     string   unique id, used to detect retries
 -- ARGV[10] keeps_merged 0 | 1    1 to leave a task that has superseded other calls
@@ -144,7 +144,7 @@ local function cancel_unsent()
     end
   end
   record_call(shard, operation, "1")
-  if is_task then mark_task("removed", body) end
+  if is_task and body ~= "" then mark_task("removed", body) end
 end
 
 -- A lease covers the head, or the first messages if it is a batch.
