@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
+from django.db import transaction
 
 from groupqueue import get_queue, handler, handlers, publish
 from groupqueue.tasks.compat import task_started
@@ -63,6 +64,35 @@ def test_exit_without_a_status_returns_none(define, settings, is_eager) -> None:
 
     result.refresh()
     assert (result.status, result.return_value, result.attempts) == ("SUCCESSFUL", None, 1)
+
+
+@transaction.atomic
+def exit_in_atomic_function() -> None:
+    Group.objects.create(name="written")
+    sys.exit(0)
+
+
+def exit_in_atomic_block() -> None:
+    with transaction.atomic(using="default"):
+        exit_after_atomic_block()
+
+
+def exit_after_atomic_block() -> None:
+    with transaction.atomic():
+        Group.objects.create(name="written")
+    sys.exit(0)
+
+
+@pytest.mark.parametrize("once", [False, True])
+@pytest.mark.parametrize(
+    "work", [exit_in_atomic_function, exit_in_atomic_block, exit_after_atomic_block]
+)
+def test_exit_that_rolls_back_a_transaction_is_a_failure(define, work, once) -> None:
+    define(f"@task(group='g', once={once})\ndef job(): work()", work=work).job.enqueue()
+
+    is_finished = run_and_count_unfinished() == 0
+
+    assert is_finished == Group.objects.exists() == (work is exit_after_atomic_block)
 
 
 def exit_without_arguments(signum: int, frame: Any) -> None:
