@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from redis import exceptions as driver
 
 from groupqueue.core.shard_layout import parse_routing_error
@@ -55,7 +57,7 @@ _WRONG_NODE_IN_SCRIPT = (
 )
 
 # Parts of the errors of a full server. The last is for Upstash's limit on a database's size.
-_FULL = ("OOM ", " OOM", "capacity quota exceeded")
+_FULL = re.compile(r"\bOOM | OOM\b|capacity quota exceeded")
 
 # Errors raised before a script has written anything.
 SERVER_REJECTIONS = (ServerOutOfMemory, ServerRefused, ServerUnsupported, WrongKeyType)
@@ -84,7 +86,7 @@ def translate_error(error: Exception) -> GroupQueueError:
         )
         wrong_type.key = text.partition("WRONGKEY ")[2].rpartition(" is a ")[0]
         return wrong_type
-    if isinstance(error, driver.OutOfMemoryError) or any(mark in text for mark in _FULL):
+    if isinstance(error, driver.OutOfMemoryError) or _FULL.search(text):
         return ServerOutOfMemory(f"Redis has reached maxmemory: {detail}")
     if "unexpected symbol near '#'" in text:
         return ServerUnsupported(

@@ -385,6 +385,23 @@ def test_rejection_causes_eviction_although_info_shows_room(
     assert client.exists(*keys[-30:]) == 30
 
 
+def test_provider_gets_time_to_notice_an_eviction(
+    client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keys = store_results(client, 50)
+    rejection = 'do return redis.error_reply("ERR DB capacity quota exceeded") end '
+    edit_scripts(monkeypatch, "#!lua\n", f"#!lua\n{rejection}")
+    monkeypatch.setattr(eviction, "PROVIDER_DELAY_SECONDS", 3600)
+    server = new_eviction()
+
+    assert not any(server.make_room() for _ in range(10))
+    assert 30 <= client.exists(*keys) < 50
+
+    monkeypatch.setattr(eviction, "PROVIDER_DELAY_SECONDS", 0)
+    server.make_room()
+    assert client.exists(*keys) < 30
+
+
 def test_earlier_rejection_is_ignored_once_info_shows_room(client: Any) -> None:
     keys = store_results(client, 50)
     fill_to(client, 2)

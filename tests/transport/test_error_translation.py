@@ -45,6 +45,9 @@ REFUSED = [
     driver.NoPermissionError("this user has no permissions to run the 'evalsha' command"),
     driver.ResponseError("unknown command 'EVALSHA'"),
     driver.DataError("Invalid input"),
+    # Mistaking these for a full server would evict results.
+    driver.ResponseError("max requests limit exceeded. Limit: 500000, Usage: 500000"),
+    driver.NoPermissionError("User SHOWROOM has no permissions to run the 'set' command"),
 ]
 OUT_OF_MEMORY = [
     driver.OutOfMemoryError("command not allowed when used memory > 'maxmemory'."),

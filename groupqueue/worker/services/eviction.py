@@ -43,6 +43,8 @@ LAST_RESORT_SECONDS = 3.0
 # The share of results and history to delete if only its rejections show that a server is full.
 UNMEASURED_SHARE = 1 - TARGET_RATIO
 MIN_UNMEASURED_HISTORY_BYTES = 1_000_000
+# A provider may only measure its own limit periodically, and reject writes until then.
+PROVIDER_DELAY_SECONDS = 30.0
 
 
 class EvictionInterrupted(Exception):
@@ -86,6 +88,8 @@ class ServerEviction:
         """The monotonic time at which to renew the role."""
         self._critical_since = math.inf
         """The monotonic time at which memory became critical, or infinity if it isn't critical."""
+        self._provider_round_at = -math.inf
+        """The monotonic time of the last eviction during a provider's current rejections."""
 
     def make_room(self) -> bool:
         """Evict if the server is nearly full, and return whether it has room now."""
@@ -102,7 +106,8 @@ class ServerEviction:
         if not memory.is_critical:
             self._critical_since = math.inf
             if is_rejecting_writes(self._first):  # The provider has a limit that INFO doesn't show.
-                return self._make_room_unmeasured(election.now_ms)
+                return self._make_room_for_provider(election.now_ms)
+            self._provider_round_at = -math.inf
             return not memory.is_nearly_full
         # Deleting results wasn't enough. If that lasts, delete metrics and more of the history.
         self._critical_since = min(self._critical_since, time.monotonic())
@@ -120,6 +125,15 @@ class ServerEviction:
             raise EvictionInterrupted
         self._renew_at = time.monotonic() + ROLE_RENEWAL_SECONDS
         return election
+
+    def _make_room_for_provider(self, now_ms: int) -> bool:
+        """Evict, unless the provider may not have noticed the last eviction yet."""
+        if time.monotonic() - self._provider_round_at < PROVIDER_DELAY_SECONDS:
+            return False
+        has_room = self._make_room_unmeasured(now_ms)
+        if not has_room:
+            self._provider_round_at = time.monotonic()
+        return has_room
 
     def _make_room_unmeasured(self, now_ms: int) -> bool:
         """Like `make_room`, for a server that only shows that it is full by rejecting calls."""
