@@ -11,6 +11,7 @@ from django.test import Client
 from groupqueue import BulkJob, HaltFilter, Outgoing, conf, publish, publish_many
 from groupqueue.core import calls
 from groupqueue.exceptions import InvalidArgument, TaskCancelled
+from groupqueue.worker.services.bulk_jobs import BulkJobService
 from tests.admin.conftest import admin_url, get_page, sign_in, viewer  # noqa: F401
 from tests.management.conftest import QueueHelper, run_cli
 from tests.management.test_bulk_jobs import execute_job
@@ -127,6 +128,28 @@ def test_job_cancels_one_task_on_every_shard(
     assert shop.note.get_result(kept.id).status == "READY"
     entries = [(entry.action, entry.count) for entry in helper.queue.audit_log()]
     assert entries == [("cancel", 2), ("cancel-topic", None)]
+
+
+@pytest.mark.parametrize("command", ["cancel-topic", "purge"])
+def test_bulk_cancellation_outlasts_a_long_dedup_window(
+    helper: QueueHelper, settings: Any, command: str
+) -> None:
+    from tests.tasks import shop
+
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"DEDUP_WINDOW": "7d"}}
+    result = shop.note.using(dedup_key="key").enqueue("text")
+
+    if command == "purge":
+        assert run_cli("purge", "--all", "--yes").code == 0
+    else:
+        assert run_cli("cancel-topic", shop.note.module_path, "--yes").code == 0
+        service = BulkJobService("worker")
+        service.start("default", helper.queue.jobs()[0].id)
+        wait_until(lambda: service.is_idle, "the job")
+
+    prefix = helper.queue.prefix
+    dedup_end = helper.client.pexpiretime(f"{prefix}:dedup:key")
+    assert helper.client.pexpiretime(f"{prefix}:task:{result.id}") >= dedup_end > 0
 
 
 def test_job_searches_a_deep_group_only_once(helper: QueueHelper) -> None:
