@@ -86,6 +86,12 @@ class SimulatedSite(Site):
         self.beat()
         self.minute += 1
 
+    def wait(self, seconds: int) -> None:
+        """Skip a period in which the worker is idle."""
+        self.now += seconds
+        self._set_clock()
+        self.beat()
+
     def _start_calls(self) -> None:
         for thread in self._threads:
             if thread.call is None and not thread.start(self.now):

@@ -5,6 +5,7 @@ A new option needs one row in OPTIONS.
 
 from __future__ import annotations
 
+import datetime
 import itertools
 import logging
 from collections.abc import Callable, Iterator
@@ -14,7 +15,7 @@ import pytest
 import redis
 from django.test import Client, TestCase
 
-from groupqueue import monitoring
+from groupqueue import Snooze, monitoring
 from groupqueue.actions.problems import find_problems
 from groupqueue.exceptions import HandlerTimeout
 from tests.tasks.conftest import Define
@@ -218,6 +219,83 @@ def test_groups_that_take_turns_are_not_arrivals(site: SimulatedSite, define: De
 
     assert not any(run(site, job, 12, lambda _: 0))
     assert site.queue.snapshot().waiting[0].wait_seconds > 5 * MINUTE
+
+
+def test_draining_batch_of_long_calls_is_silent(site: SimulatedSite, define: Define) -> None:
+    job = define_job(define, {"priority": -10}, {})
+    site.call_seconds = 9 * MINUTE
+
+    warnings = run(site, job, 8, lambda minute: {0: 20, 5: 1}.get(minute, 0))
+
+    assert not any(warnings), str(warnings)
+
+
+def test_snoozing_is_not_failing(site: SimulatedSite, define: Define) -> None:
+    errors: dict[int, Any] = {0: ValueError}
+    job = define_job(define, {"coalesce": True}, errors)
+    run(site, job, 2, lambda _: 1)
+    errors[0] = lambda _: Snooze(30)
+
+    assert not any(run(site, job, 8, lambda _: 1))
+
+
+@pytest.mark.parametrize("is_growing", [False, True])
+def test_small_group_at_its_rate_limit(
+    site: SimulatedSite, define: Define, *, is_growing: bool
+) -> None:
+    job = define_job(define, {"group": "partner"}, {})
+    site.queue.set_rate("1/h", group="partner")
+
+    warnings = run(site, job, 8, lambda minute: 3 if is_growing or minute == 0 else 0)
+
+    assert warnings[-1] == ({"group-behind"} if is_growing else set())
+
+
+@pytest.mark.parametrize("is_growing", [False, True])
+def test_delayed_calls_arrive_when_they_are_due(
+    site: SimulatedSite, define: Define, *, is_growing: bool
+) -> None:
+    job = define_job(define, {"priority": -10}, {})
+    site.call_seconds = 4 * MINUTE
+    with TestCase.captureOnCommitCallbacks(execute=True):
+        for number in range(40):
+            due = site.now + MINUTE + (20 * number if is_growing else 0)
+            job.using(run_after=datetime.datetime.fromtimestamp(due, datetime.UTC)).enqueue()
+
+    warnings = run(site, job, 12, lambda _: 0)
+
+    assert warnings[-1] == ({"long-wait"} if is_growing else set())
+
+
+@pytest.mark.parametrize("options", [{}, {"retry_for": "10m"}], ids=str)
+def test_rare_calls_keep_expiring_while_others_succeed(
+    site: SimulatedSite, define: Define, options: dict[str, Any]
+) -> None:
+    job = define_job(define, {"expires_in": 50} | options, {0: ValueError})
+    warnings = []
+    for _ in range(3):
+        warnings.append(run(site, job, 2, lambda _: 2)[-1])
+        run(site, job, 1, lambda _: 0)
+        site.wait(30 * MINUTE)
+
+    assert warnings == [set(), set(), set() if options else {"keeps-failing"}]
+    assert run(site, job, 1, lambda _: 0) == [set()]
+
+
+def test_calls_that_expire_before_they_run_cause_a_notice(
+    site: SimulatedSite, define: Define
+) -> None:
+    site.configure(SHARDS=3)
+    job = define_job(define, {"expires_in": 50}, {})
+    site.call_seconds = MINUTE
+    run(site, job, 2, lambda minute: 0 if minute else 10)
+
+    [problem] = find_problems(site.queue, site.queue.snapshot(), None)
+    assert (problem.id, problem.level) == ("expired", "notice")
+    assert problem.text.endswith(": 6")
+
+    site.wait(60 * MINUTE)
+    assert not find_problems(site.queue, site.queue.snapshot(), None)
 
 
 def test_record_of_expiries_is_bounded(site: SimulatedSite, define: Define) -> None:

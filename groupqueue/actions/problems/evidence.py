@@ -64,6 +64,8 @@ class Evidence:
     """The messages that are being retried, longest first."""
     expiries: Sequence[Expiry]
     """The messages that have expired after failing, newest first."""
+    expired_count: int
+    """How many messages have expired in the last hour, whether or not they had failed."""
     outcomes: Mapping[str, Outcomes]
     """The outcomes of the topics and tasks that have failures, but no recent success."""
     dead_letters: Sequence[DeadLetter]

@@ -6,9 +6,14 @@ The only exemption is a `retry_for` that hasn't run out. These are pure function
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import pairwise
 
 from groupqueue.actions.problems.evidence import Evidence
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS
+
+MIN_OCCASIONS = 3
+"""Messages keep expiring if they do so on this many separate occasions within a day."""
+DAY_SECONDS = 24 * 3600
 
 
 def is_topic_failing(evidence: Evidence, name: str) -> bool:
@@ -50,6 +55,13 @@ def measure_expiring_seconds(evidence: Evidence, name: str) -> float:
     # A message is only dropped after its backoff, so its last failure is known that much later.
     max_gap_seconds = 2 * evidence.config.max_lateness + 60  # The times are rounded to minutes.
     expiries = [expiry for expiry in evidence.expiries if expiry.name == name]
+    times = [expiry.last_failed_at for expiry in expiries]
+    ages = [age for age in map(evidence.seconds_since, times) if age < DAY_SECONDS]
+    occasions = 1 + sum(older - newer > max_gap_seconds for newer, older in pairwise(ages))
+    is_recurring = occasions >= MIN_OCCASIONS and ages[0] <= max_gap_seconds
+    if is_recurring and not is_within_retry_for(evidence, name, evidence.config.max_lateness):
+        return ages[-1] - ages[0]
+
     seconds = 0.0
     began_at = evidence.snapshot.taken_at
     for expiry in expiries:

@@ -18,6 +18,7 @@ PROBLEM_IDS = frozenset(
         "group-behind",
         "group-stalled",
         "long-running",
+        "expired",
         "snoozing",
         "unresponsive-workers",
         "lost-workers",

@@ -154,6 +154,10 @@ def _is_tier_growing(evidence: Evidence, tier: int) -> bool:
     handled_rate = _measure_throughput(
         evidence, groups[0], names if all(names) else evidence.topics
     )
+    if not handled_rate:  # Long calls may not have reached the statistics. Assume they end now.
+        for group in {late.view.group for late in groups}:
+            for seconds in _get_lease_ages(evidence, group):
+                handled_rate += 1 / max(seconds, evidence.config.max_lateness)
     return arrival_rate >= MAX_ARRIVAL_SHARE * handled_rate
 
 

@@ -22,6 +22,7 @@ from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.trends import (
     Minute,
     TopicLoad,
+    count_expired,
     read_counts,
     read_topic_loads,
     read_topic_minutes,
@@ -93,6 +94,7 @@ def read_evidence(queue: PartialQueue, snapshot: Snapshot) -> Evidence:
         topics=topics,
         failing=work.failing,
         expiries=work.expiries,
+        expired_count=_count_expired(queue, snapshot),
         outcomes=outcomes,
         dead_letters=_read_dead_letters(queue, snapshot),
     )
@@ -169,6 +171,12 @@ def _read_late_work(queue: PartialQueue, snapshot: Snapshot) -> LateWork:
     return queue.run(
         read_late_work(queue.shards, config.codec, config.grace_seconds, queue.skipped)
     )
+
+
+def _count_expired(queue: PartialQueue, snapshot: Snapshot) -> int:
+    if not snapshot.counters.get("expired"):
+        return 0
+    return queue.run(count_expired(queue.shards, minutes=60, skipped=queue.skipped))
 
 
 def _read_overdue(queue: PartialQueue, snapshot: Snapshot) -> list[Wait]:

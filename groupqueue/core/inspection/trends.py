@@ -165,6 +165,17 @@ def read_counts(
     return _build_trend(list(pages.values())).minutes
 
 
+def count_expired(shards: Shards, minutes: int, skipped: SkippedShards | None = None) -> Flow[int]:
+    """Count the messages that have expired in the last minutes, with one call per shard."""
+    pages = yield from read_shards(
+        shards,
+        lambda prefix: calls.inspection.trend(prefix, minutes, 0, _decode_page, read_topics=False),
+        skipped,
+    )
+    rows = (row for page in pages.values() for row in page.minutes)
+    return sum(counters.get("expired", 0) for _minute, counters, _topics in rows)
+
+
 def read_topic_minutes(prefix: str, name: str, minutes: int) -> Flow[dict[int, str]]:
     """Read a topic's or task's encoded statistics from shard 0, by minute since the epoch."""
     labels = list(dict.fromkeys(to_label(topic, name) for topic in (name, *TASK_TOPICS)))

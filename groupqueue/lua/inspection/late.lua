@@ -12,8 +12,8 @@
 --   tier            {tier, half of its longest wait in ms, how many groups have arrived in that time}
 --   expiries        {member, score, …}, see worker/_streaks.lua
 -- Invariants: read-only. To bound the cost, a call scans about 20,000 errors and stops after 16 MB of messages. It
--- examines about 100 groups of each kind: timed out, quarantined, largest, leased, paused and failed. It lists about
--- 1,000 failing messages.
+-- examines about 100 groups of each kind: timed out, quarantined, largest, leased, paused, failed, and in each tier
+-- rate-limited. It lists about 1,000 failing messages.
 --
 -- `deep` has the last recorded depth of each large group. A label is a message's topic, followed by its task's name if
 -- it is a task.
@@ -25,6 +25,7 @@
 --@include get_parent_group
 --@include get_snooze_member
 --@include get_tier
+--@include get_next_allowed_us
 --@include is_waiting_for_slot
 --@include each_pair
 --@include count_group_arrivals
@@ -130,6 +131,14 @@ local function examine_timed_out_groups()
   end
 end
 
+-- A group that waits for its own rate limit is neither due nor leased, but is among the next to become due.
+local function examine_rate_limited_groups(tier)
+  local after_now = "(" .. format_score(shard.now)
+  for _, group in ipairs(read_range("ready:" .. tier, after_now, "(+inf", "BYSCORE", "LIMIT", "0", MAX_GROUPS)) do
+    if get_next_allowed_us(shard, group) ~= "" then report_if_old(group) end
+  end
+end
+
 -- Examine the groups on the first page of a hash, and the parents of any subgroups among them.
 local function examine_groups_in(hash)
   local _, entries = unpack(redis.call("HSCAN", prefix .. ":" .. hash, "0", "COUNT", MAX_GROUPS))
@@ -216,4 +225,5 @@ for index = 1, math.min(#failing, MAX_GROUPS) do
   local group = unpack(failing[index])
   report_if_old(group)
 end
+for tier = 0, 4 do examine_rate_limited_groups(tier) end
 return { shard.now_ms, rows, failing, tiers, read_range("expiries", "0", "-1", "WITHSCORES") }

@@ -25,6 +25,7 @@ MIN_INTERRUPTIONS = 2
 def check_delays(evidence: Evidence) -> Iterator[Problem]:
     """Report groups that are blocked, wait for a worker or fall behind."""
     snapshot = evidence.snapshot
+    yield from _check_expired(evidence)
     yield from _check_snoozing(evidence)
     yield from _check_paused(evidence)
     yield from _check_timed_out(evidence)
@@ -35,6 +36,13 @@ def check_delays(evidence: Evidence) -> Iterator[Problem]:
         yield from _check_long_waits(evidence)
         yield from _check_backlogs(evidence)
         yield from _check_stalled(evidence)
+
+
+def _check_expired(evidence: Evidence) -> Iterator[Problem]:
+    if evidence.expired_count:
+        text = _("messages that expired in the last hour: %s")
+        hint = _("If they should have run, raise expires_in or add workers.")
+        yield Problem("expired", "notice", text % format_count(evidence.expired_count), hint)
 
 
 def _check_snoozing(evidence: Evidence) -> Iterator[Problem]:
