@@ -70,6 +70,7 @@ class ImmediateCall:
         result = self.result
         args, kwargs = Arguments(result.args, result.kwargs, self.types).restore()
         context = [TaskContext(task_result=result)] if result.task.takes_context else []
+        exits.watch_rollbacks()
         pid = os.getpid()
         try:
             value = result.task.call(*context, *args, **kwargs)

@@ -73,6 +73,7 @@ _variants: dict[tuple[str, str, str, bool], _Variant] = {}
 @handler(TOPIC, on_error=ON_ERROR)
 def run(delivery: Delivery) -> None:
     """Run a task. Workers use a copy of this handler that has the task's options."""
+    exits.watch_rollbacks()
     variant = _resolve(run, delivery)
     variant(delivery)
     store_result(delivery)
@@ -81,6 +82,7 @@ def run(delivery: Delivery) -> None:
 @handler(ASYNC_TOPIC, on_error=ON_ERROR)
 async def arun(delivery: Delivery) -> None:
     """Run an async task. Workers use a copy of this handler that has the task's options."""
+    exits.watch_rollbacks()
     variant = _resolve(arun, delivery)
     await variant(delivery)
     await _call_sync(partial(store_result, delivery), uses_redis=True, has_receivers=False)

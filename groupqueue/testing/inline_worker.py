@@ -38,7 +38,7 @@ from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
 from groupqueue.worker.dispatch.batching_windows import skip_windows
 from groupqueue.worker.dispatch.planner import Planner
 from groupqueue.worker.dispatch.shard_client import add_leases, report_settlement
-from groupqueue.worker.execution import executor
+from groupqueue.worker.execution import executor, exits
 from groupqueue.worker.execution.context_variables import fresh_context
 from groupqueue.worker.execution.database_connections import watch_query
 from groupqueue.worker.execution.middleware import get_middleware
@@ -361,6 +361,7 @@ def _build_failure(
 
 
 def _handle(call: HandlerCall) -> CallResult:
+    exits.watch_rollbacks()
     with contextlib.ExitStack() as stack:
         for connection in connections.all():
             stack.enter_context(connection.execute_wrapper(watch_query))

@@ -65,6 +65,7 @@ from groupqueue.worker.watchdog import Watchdog
 
 if TYPE_CHECKING:
     from groupqueue.outbox.relay import Relay
+from groupqueue.worker.execution import exits
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -82,6 +83,7 @@ def run(options_json: str, commands: FileIO, *, report_to: int, board_fd: int = 
     options = WorkerOptions.from_json(options_json)
     configure_logging(options.verbosity)
     debugging.install(options.terminal)
+    exits.watch_rollbacks()
     handlers.discover()
     if options.conn_max_age is not None:
         set_conn_max_age(float(options.conn_max_age))

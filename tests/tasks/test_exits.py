@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import sys
 from functools import partial
@@ -73,7 +74,8 @@ def exit_in_atomic_function() -> None:
 
 
 def exit_in_atomic_block() -> None:
-    with transaction.atomic(using="default"):
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(transaction.atomic())
         exit_after_atomic_block()
 
 

@@ -7,19 +7,38 @@ the same call to stop a program halfway, and such work must not count as done. N
 
 from __future__ import annotations
 
-import ast
+import functools
 import inspect
-import linecache
 import signal
-import traceback
 from itertools import pairwise
+from traceback import walk_tb
 from types import FrameType
+from typing import Any
 
 from django.db.transaction import Atomic
 
 from groupqueue.core.exception_chains import get_traceback, walk
 from groupqueue.exceptions import HandlerTimeout, TaskCancelled
 from groupqueue.worker import os_signals
+
+_ROLLED_BACK = "_groupqueue_rolled_back"
+
+
+@functools.cache
+def watch_rollbacks() -> None:
+    """Mark each exit that leaves an `atomic()` block. Django keeps no record of a rollback.
+
+    A process must call this before it runs the code whose exits it passes to `is_return`.
+    """
+    original = Atomic.__exit__
+
+    @functools.wraps(original)
+    def exit_block(self: Atomic, exc_type: Any, exc_value: Any, traceback: Any) -> None:
+        if exc_type is SystemExit and exc_value is not None:
+            setattr(exc_value, _ROLLED_BACK, True)
+        return original(self, exc_type, exc_value, traceback)
+
+    Atomic.__exit__ = exit_block  # type: ignore[assignment, method-assign, unused-ignore]
 
 
 def is_return(error: SystemExit) -> bool:
@@ -29,35 +48,15 @@ def is_return(error: SystemExit) -> bool:
     # The project's signal handler may only have set a flag, which leaves no trace in the exception.
     if os_signals.has_replaced_handlers():
         return False
-    if any(_is_in_atomic(frame, line) for frame, line in traceback.walk_tb(error.__traceback__)):
-        return False
     return not any(map(_is_interruption, walk(error, with_context=True)))
-
-
-def _is_in_atomic(frame: FrameType, line: int) -> bool:
-    """Return whether a line is inside `atomic()`. Django keeps no record of a rollback."""
-    if issubclass(type(frame.f_locals.get("self")), Atomic):  # The wrapper of `@atomic`.
-        return True
-    if "atomic" not in frame.f_code.co_names:
-        return False
-    source = "".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals))
-    try:
-        blocks = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.With)]
-    except SyntaxError:  # The file has changed since it was imported.
-        return True
-    for block in blocks:
-        is_inside = block.lineno <= line <= (block.end_lineno or line)
-        if is_inside and any("atomic(" in ast.unparse(item) for item in block.items):
-            return True
-    return not source  # Without the source, a rollback can't be ruled out.
 
 
 def _is_interruption(error: BaseException) -> bool:
     if not isinstance(error, Exception | SystemExit):  # Such as KeyboardInterrupt.
         return True
-    if isinstance(error, HandlerTimeout | TaskCancelled):
+    if isinstance(error, HandlerTimeout | TaskCancelled) or _ROLLED_BACK in vars(error):
         return True
-    frames = [frame for frame, _line in traceback.walk_tb(get_traceback(error))]
+    frames = [frame for frame, _line in walk_tb(get_traceback(error))]
     return any(_may_handle_signal(frame, caller) for caller, frame in pairwise(frames))
 
 
