@@ -36,7 +36,7 @@ client.force_login(User.objects.create_superuser("admin"))
 assert "Group queues" in client.get("/admin/").content.decode()
 page = client.get("/admin/groupqueue/groupqueue/")
 assert page.status_code == 200
-print("acknowledged" in page.content.decode().lower())
+print("<dt>Succeeded</dt>" in page.content.decode())
 """
 
 POLL_OUTBOX = """

@@ -21,7 +21,7 @@ T = TypeVar("T")
 INSPECTIONS = (
     *("peek", "explain", "message_status", "list_scheduled", "letters", "audit_log", "jobs"),
     *("held", "survey", "inspect", "integrity", "repair", "errors", "trend", "find", "rank"),
-    *("scan_ids", "scan_messages", "lookup", "sample", "running", "late"),
+    *("scan_ids", "scan_messages", "lookup", "sample", "running", "late", "leased", "dead_errors"),
 )
 
 
@@ -59,6 +59,27 @@ class InspectionRules(BaseRules):
             assert 0 <= arrivals < len(group.messages)
             assert get_message_id(tail) == group.messages[-1].id
             assert not head or get_message_id(head) == group.head.id
+
+    def _check_leased(self, name: str, _: int) -> None:
+        [rows] = self.transport.perform(calls.inspection.leased(self.prefix, [name]))
+        actual = [
+            (int(token), to_text(worker), get_message_id(head)) for token, worker, head in rows
+        ]
+        assert sorted(actual) == sorted(
+            (group.lease.token, group.lease.worker, group.head.id)
+            for group in self.model.with_subgroups(name)
+            if group.lease and group.lease.size == 1
+        )
+
+    def _check_dead_errors(self, _: str, page_size: int) -> None:
+        expected = [(letter.entry, letter.error) for letter in reversed(self.model.dead)]
+        call = calls.inspection.dead_errors(self.prefix, "+", "-", page_size)
+        total, rows, has_more = self.transport.perform(call)
+        assert (total, has_more) == (len(expected), len(expected) > page_size)
+        assert expected[:page_size] == [
+            (to_text(entry), to_text(calls.common.pairs_to_dict(fields)["error"]))
+            for entry, fields in rows
+        ]
 
     def _check_peek(self, name: str, page_size: int) -> None:
         model = self.model

@@ -10,6 +10,7 @@
 --@include reset_read_budget
 --@include try_read
 --@include get_subgroups
+--@include get_batch_size
 local count = tonumber(ARGV[1])
 local shard = open_shard(KEYS[1], { "holders", "paused" })
 local prefix = shard.prefix
@@ -22,8 +23,7 @@ end
 local function add_lease(rows, name)
   shard.read_budget = shard.read_budget - 1
   local token = try_read("GET", prefix .. ":lock:" .. name)
-  local is_batch = string.find(try_read("GET", prefix .. ":batch:" .. name) or "", "^%d")
-  if not token or is_batch then return end
+  if not token or get_batch_size(shard, name) > 1 then return end
   local element = try_read("LINDEX", prefix .. ":q:" .. name, "0") or ""
   shard.read_budget_bytes = shard.read_budget_bytes - #element
   table.insert(rows, { token, redis.call("HGET", prefix .. ":holders", name) or "", element })
