@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -81,7 +82,11 @@ GROUPQUEUE: dict[str, dict[str, Any]] = {"default": {"CONNECTION": _CONNECTION}}
 
 # The admin demo enables more features, so that every page has something to show.
 if not IS_REPLAY:
-    INSTALLED_APPS += ["groupqueue.outbox", "demo.airport"]
+    INSTALLED_APPS += ["groupqueue.outbox"]
     GROUPQUEUE["default"] |= {"HISTORY": {"count": 100_000}, "MAX_GROUP_DEPTH": 500, "OUTBOX": True}
     GROUPQUEUE["mail"] = {"CONNECTION": _CONNECTION, "RATE": "2/s"}
+
+# Django 5.2 has no Tasks framework unless the django-tasks extra is installed.
+if not IS_REPLAY and (find_spec("django.tasks") or find_spec("django_tasks")):
+    INSTALLED_APPS += ["demo.airport"]
     TASKS = {"default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend", "QUEUES": []}}

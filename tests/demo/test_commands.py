@@ -72,6 +72,38 @@ with fresh_workers():
         assert get_tables(f"now/?hours={hours}")["trend-0-table"][-1]["Succeeded"].text != "0"
 """
 
+WITHOUT_TASKS_PROGRAM = """
+import runpy, sys
+sys.modules["django.tasks"] = sys.modules["django_tasks"] = None
+runpy.run_path("manage.py", run_name="__main__")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "exit_code", "expected"),
+    [("group_queues --help", 0, "doctor"), ("demo_admin", 1, "django-tasks")],
+)
+def test_commands_without_the_tasks_framework(
+    tmp_path: Path, command: str, exit_code: int, expected: str
+) -> None:
+    process = subprocess.run(
+        [sys.executable, "-c", WITHOUT_TASKS_PROGRAM, *command.split()],
+        capture_output=True,
+        text=True,
+        check=False,
+        cwd=ROOT,
+        env={
+            **os.environ,
+            "DJANGO_SETTINGS_MODULE": "demo.settings",
+            "DEMO_DIRECTORY": str(tmp_path),
+        },
+    )
+
+    assert "Traceback" not in process.stderr
+    assert process.returncode == exit_code, process.stderr
+    assert expected in process.stdout + process.stderr
+
 
 @pytest.mark.long
 def test_admin_demo_has_data_on_every_page(tmp_path: Path) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandParser
+from django.apps import apps
+from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from demo.flights import live_site
 
@@ -19,6 +20,11 @@ class Command(BaseCommand):
         parser.add_argument("--seconds", type=float, help="Stop after this many seconds.")
 
     def handle(self, *, port: int, seconds: float | None, **_: Any) -> None:
+        if not apps.is_installed("demo.airport"):
+            raise CommandError(
+                "The admin demo requires Django's Tasks framework."
+                " Run make demo-admin, or pip install -e '.[embedded,django-tasks]'."
+            )
         try:
             live_site.run(port, seconds)
         except KeyboardInterrupt:
