@@ -18,17 +18,17 @@ from groupqueue import Action, BulkJob, Fault, Queue, conf, exceptions, get_queu
 from groupqueue.common.compat import RENAMES
 from groupqueue.exceptions import ConfigurationError
 from tests.management.conftest import QueueHelper, run_cli
-from tests.markdown import DOCS, PAGES, coded, rows
+from tests.markdown import DOCS, PAGES, coded, rows, section
 
 pytestmark = pytest.mark.filterwarnings("error::DeprecationWarning")
 
-TABLE = DOCS / "reference/renamed.md"
+TABLE = DOCS / "upgrading.md"
 
 
 def test_table_lists_every_old_name():
     table = {
         coded(owner)[0]: dict(re.findall(r"`(\S+)` → `(\S+)`", names))
-        for owner, names in rows(TABLE, "Old and new names")
+        for owner, names in rows(TABLE, "Renamed API")
     }
 
     assert table == RENAMES
@@ -43,9 +43,11 @@ def test_manual_uses_no_old_names_outside_the_table():
             patterns.append(rf"\b{old}[(=]" if is_word else rf"(?<![\w-]){old}\b")
             if owner.startswith("groupqueue"):
                 patterns.append(f"`{old}`")
-    pages = [page for page in PAGES if page != TABLE and page.name != "CHANGELOG.md"]
+    pages = [page for page in PAGES if page.name != "CHANGELOG.md"]
+    table = section(TABLE, "Renamed API")
+    texts = {page: page.read_text().replace(table, "") for page in pages}
 
-    found = {page.name: re.findall("|".join(patterns), page.read_text()) for page in pages}
+    found = {page: re.findall("|".join(patterns), text) for page, text in texts.items()}
 
     assert {name: names for name, names in found.items() if names} == {}
 

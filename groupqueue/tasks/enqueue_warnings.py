@@ -94,7 +94,10 @@ def _check_signature(
 
 @functools.cache
 def _log_commit_hook(path: str, site: str) -> None:
-    """Log the warning. The cache limits it to once for each task and call site."""
+    """Log the warning. The cache limits it to once for each task and call site.
+
+    With `on_commit(partial(task.enqueue))`, the call site is where the transaction ends.
+    """
     log.warning(
         "Task %s was enqueued by an on_commit() callback at %s, so a crash right after the commit"
         " would lose it. Call enqueue() directly in the transaction: it waits for the commit",

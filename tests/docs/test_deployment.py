@@ -29,6 +29,11 @@ def docker() -> tuple[list[str], float]:
     return json.loads(command), float(seconds)
 
 
+def compose() -> tuple[list[str], float]:
+    worker = yaml.safe_load((FILES / "compose.yaml").read_text())["services"]["worker"]
+    return shlex.split(worker["command"]), float(worker["stop_grace_period"].removesuffix("s"))
+
+
 def systemd() -> tuple[list[str], float]:
     values = dict(re.findall(r"^(\w+)=(.+)", UNIT.read_text(), re.MULTILINE))
     return shlex.split(values["ExecStart"]), float(values["TimeoutStopSec"])
@@ -41,7 +46,7 @@ def kubernetes() -> tuple[list[str], float]:
     return container["command"], float(pod["terminationGracePeriodSeconds"])
 
 
-@pytest.mark.parametrize("read", [docker, systemd, kubernetes])
+@pytest.mark.parametrize("read", [docker, compose, systemd, kubernetes])
 def test_deployment_example_has_a_valid_worker_command_and_enough_time_to_shut_down(
     read: Callable[[], tuple[list[str], float]],
 ) -> None:
@@ -55,7 +60,7 @@ def test_deployment_example_has_a_valid_worker_command_and_enough_time_to_shut_d
 
 
 def test_probes_use_worker_port() -> None:
-    for pattern in ("*.yaml", "*.service"):
+    for pattern in ("compose.yaml", "kubernetes.yaml", "*.service"):
         text = "".join(path.read_text() for path in FILES.glob(pattern))
         [worker_port] = re.findall(r"--http[= ](?:127\.0\.0\.1:)?(\d+)\n", text)
         [probe_ports] = re.findall(r"containerPort: (\d+)|http://127\.0\.0\.1:(\d+)/healthz", text)

@@ -105,9 +105,8 @@ def test_transport_example_runs_without_django(default_client: redis.Redis, defa
 def test_publishing_examples_store_the_expected_messages(
     transactional_db: None, default_client: redis.Redis
 ):
-    for page in ("publishing", "delays"):
+    for page in ("publishing", "delays", "concurrency"):
         run_examples(DOCS / f"how-to/{page}.md")
-    run_examples(DOCS / "concepts/concurrent-groups.md")
 
     def topics(group: str) -> list[str]:
         elements = default_client.lrange(f"gq:{{default:0}}:q:{group}", 0, -1)
@@ -138,18 +137,17 @@ def test_signal_example_connects_its_receiver():
 
 
 @pytest.mark.long
-def test_installation_steps_start_a_worker(
+def test_workers_start_with_a_second_queue(
     project: Project, default_client: redis.Redis, default_server: Server
 ):
-    text = (DOCS / "installation.md").read_text()
+    text = (DOCS / "how-to/queues.md").read_text()
     project.environment["REDIS_URL"] = default_server.url
-    _, first_queue, second_queue = blocks(text, "sh")
-    migrate, worker = first_queue.text.splitlines()
+    [second_queue] = blocks(text, "sh")
     project.run("django-admin startproject mysite .")
     project.write(SETTINGS_BLOCK, *blocks(text, "python"))
 
-    project.run(migrate)
-    project.run(worker, "--burst")
+    project.run("python manage.py migrate")
+    project.run("python manage.py run_group_workers --burst")
     project.run(second_queue.text, "--burst")
 
 
