@@ -87,11 +87,12 @@ def test_redrive_affects_only_the_counted_dead_letters(
     assert redrive(sharded, manager, keys) == {"1000-0@0", "2000-0@1", "3000-0@2"}
 
 
-def test_scan_is_bounded_but_redrive_reaches_older_dead_letters(
+def test_scan_is_bounded_and_redrive_leaves_unscanned_kinds(
     sharded: ShardedQueue, manager: Client, calls_made: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dead_letter_errors, "MAX_LISTED_PER_CALL", 2)
     monkeypatch.setattr(dead_letter_errors, "MAX_CALLS", 2 * SHARDS)
+    sharded.dead_letter(0, "7500-0", error="Reject: don't repeat after OSError: down")
     for number in range(9):
         sharded.dead_letter(0, f"8000-{number}", error="OSError: down")
 
@@ -99,10 +100,16 @@ def test_scan_is_bounded_but_redrive_reaches_older_dead_letters(
 
     assert calls_made.count("dead_errors") == SHARDS + 1
     assert get_counts(page)["OSError"] == "4"
-    assert "newest 7 of 16" in page.texts["failures"]
+    assert "newest 7 of 17" in page.texts["failures"]
     assert not run_cli("errors", "--json").document["dead_letters"]["is_complete"]
-    assert len(redrive(sharded, manager, page.controls()[0])) == 9
-    assert "up to 1970-01-01 00:00:08" in get_page(manager, admin_url("jobs")).html
+    counted = {f"8000-{number}@0" for number in range(5, 9)}
+    assert redrive(sharded, manager, page.controls()[0]) == counted
+
+
+def test_job_shows_its_cutoff_as_a_time(sharded: ShardedQueue, manager: Client) -> None:
+    redrive(sharded, manager, get_page(manager, admin_url("errors")).controls()[0])
+
+    assert "up to 1970-01-01 00:00:07" in get_page(manager, admin_url("jobs")).html
 
 
 def test_large_dead_letters_end_a_call_early(

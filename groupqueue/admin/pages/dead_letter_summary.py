@@ -40,6 +40,8 @@ def summary_table(selection: DeadLetterFilter, context: PageContext) -> Table:
     }
     if not summary.is_complete:
         note = _("Scanned the newest %(scanned)s of %(total)s dead letters.") % counts
+        if summary.kinds:
+            note += " " + _("Follow a count to find or redrive older ones too.")
         empty = _("No matches among the scanned dead letters.")
     elif summary.total:
         note = _("Scanned all dead letters (%(total)s).") % counts
@@ -89,12 +91,12 @@ def _row(kind: DeadLetterKind, summary: DeadLetterSummary, context: PageContext)
 def _redrive_button(
     kind: DeadLetterKind, summary: DeadLetterSummary, params: dict[str, str]
 ) -> Button:
-    """Select the dead letters by filter, which reaches beyond the scan, or else by their ids."""
+    """Select the dead letters that the row counts, by filter or else by their ids."""
     count = len(kind.entries)
-    if "error" not in params:
+    # Beyond the scan, the filter's text could also match other kinds.
+    if "error" not in params or not summary.is_complete:
         redrive, _drop = job_buttons({"entry": ",".join(kind.entries)}, count)
         return redrive
-    total = count if summary.is_complete else None
-    redrive, _drop = job_buttons(params | {"upto": summary.cutoff}, total)
+    redrive, _drop = job_buttons(params | {"upto": summary.cutoff}, count)
     description = _("Redrive the dead letters of %(topic)s whose error contains “%(error)s”")
     return replace(redrive, description=printable(description % params))
