@@ -29,7 +29,8 @@ from typing import NamedTuple
 from lupa.lua51 import LuaError, LuaRuntime
 
 PYTEST = "-m pytest -x -q --no-header -p no:randomly -p no:cacheprovider"
-NO_TESTS_SELECTED = 5  # An exit code of pytest. A package may have tests in only one tier.
+NO_TESTS_EXIT_CODE = 5
+NO_TESTS = "No tests were selected"
 NOT_COPIED = shutil.ignore_patterns(".*", "__pycache__", "build", "dist", "*.sqlite3")
 # The timeout for a mutant is a multiple of the baseline duration plus a margin.
 TIMEOUT_FACTOR, TIMEOUT_MARGIN_SECONDS = 5, 60
@@ -221,8 +222,10 @@ def run_tests(
             os.killpg(process.pid, signal.SIGKILL)
             process.communicate()
     failed = re.search(r"^(?:FAILED|ERROR) (.+?)(?: - .*)?$", output, re.MULTILINE)
-    if process.returncode in (0, NO_TESTS_SELECTED):
+    if process.returncode == 0:
         return ""
+    if process.returncode == NO_TESTS_EXIT_CODE:
+        return NO_TESTS
     return failed[1] if failed else output.strip().rpartition("\n")[2] or "no output"
 
 
@@ -254,6 +257,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     root = Path.cwd()
     mutants = survivors = sample(root, options.seed, options.count, options.within)
+    has_tests = False
     with tempfile.TemporaryDirectory() as folder:
         copy = shutil.copytree(root, Path(folder) / "copy", ignore=NOT_COPIED)
         for selection in options.tests or [""]:
@@ -263,13 +267,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 print(f"Testing {len(survivors)} mutants with: {selection}", flush=True)
             command = shlex.split(f"{PYTEST} {selection}")
             started = time.monotonic()
-            if failure := run_tests(copy, command, writes_bytecode=True):
+            failure = run_tests(copy, command, writes_bytecode=True)
+            if failure == NO_TESTS:  # A package may have tests in only one tier.
+                print(NO_TESTS)
+                continue
+            has_tests = True
+            if failure:
                 print(f"The tests fail without any mutant: {failure}")
                 return 1
             seconds = TIMEOUT_MARGIN_SECONDS + TIMEOUT_FACTOR * (time.monotonic() - started)
             survivors = [mutant for mutant in survivors if survives(mutant, copy, command, seconds)]
             print(f"{len(mutants) - len(survivors)} of {len(mutants)} mutants were killed")
-    return 0
+    if not mutants:
+        print("There is nothing to mutate")
+    return 0 if has_tests else 1
 
 
 if __name__ == "__main__":

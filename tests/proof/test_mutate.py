@@ -99,6 +99,20 @@ def test_later_tests_only_get_the_survivors(
     ]
 
 
+def test_selection_without_tests_reports_no_survivors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    (tmp_path / "tiny.py").write_text("A = 1\n")
+    (tmp_path / "exit_with.py").write_text("import sys\nsys.exit(int(sys.argv[1]))\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(mutate, "PYTEST", "exit_with.py")
+    arguments = ["--within=tiny.py", f"--tests={pytest.ExitCode.NO_TESTS_COLLECTED:d}"]
+    assert mutate.main(arguments) == 1
+    assert "SURVIVED" not in capsys.readouterr().out
+    assert mutate.main([*arguments, "--tests=0"]) == 0
+    assert capsys.readouterr().out.count("SURVIVED") == 1
+
+
 def test_timeout_counts_as_failure(tmp_path: Path):
     assert (
         mutate.run_tests(tmp_path, ["-c", "import signal; signal.pause()"], 0.1)
