@@ -68,11 +68,11 @@ test-all: $(DEV) ## Run all tests on every server and transport
 	sh scripts/pgbouncer $(VENV)
 	sh scripts/mysql $(VENV).mysql
 	$(PYTEST) -m 'not long' --cov --cov-report=term
-	GROUPQUEUE_TEST_ALL=1 $(PYTEST) --ignore=tests/model --ignore=tests/fuzz
+	GROUPQUEUE_TEST_ALL=1 $(PYTEST) --ignore=tests/model --ignore=tests/fuzz --ignore=tests/web_servers
 	GROUPQUEUE_TEST_ALL=1 FUZZ_TIMES=$(TIMES) MODEL_EXAMPLES=$(EXAMPLES) \
 		$(PYTEST) --dist=worksteal tests/model tests/fuzz
 	GROUPQUEUE_TEST_ALL=1 $(MAKE) test-browser
-	$(MAKE) matrix-corners soak
+	$(MAKE) web-servers matrix-corners soak
 
 test-long: ## Run the longest tests, including the extended ones that CI leaves out
 	@$(MAKE) --no-print-directory test MARKS=long
