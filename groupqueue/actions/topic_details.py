@@ -15,6 +15,7 @@ from groupqueue.actions.problems.wording import describe_paused, describe_unhand
 from groupqueue.actions.topics import describe_older_workers
 from groupqueue.core.calls import Flow
 from groupqueue.core.display_names import TASK_TOPICS
+from groupqueue.core.generated_groups import CONCURRENCY_PREFIX
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.running_calls import CallReport, read_reports
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
@@ -145,9 +146,9 @@ def read_topic(
     )
     may_have_halted = bool(errors.halted) or not errors.overview.is_complete
     task = find_task(name)
-    own_group = task.limited_group if task else ""
+    groups = _get_limited_groups(task, [report for _worker, report in reports])
     unfinished = yield from read_unfinished(
-        shards, name, codec, max_calls, skipped, has_halted=may_have_halted, own_group=own_group
+        shards, name, codec, max_calls, skipped, has_halted=may_have_halted, known_groups=groups
     )
     # The backlog is counted by topic. Pausing the topic that carries a task also stops the task.
     names = {name, *unfinished.backlog}
@@ -197,6 +198,14 @@ def describe_unfinished(unfinished: Unfinished) -> str:
         backlog = _("about %s") % backlog
     text = _("Messages now: %(delayed)s delayed, and %(backlog)s in the backlog.")
     return text % {"delayed": delayed, "backlog": backlog}
+
+
+def _get_limited_groups(task: TaskDescription | None, reports: list[CallReport]) -> list[str]:
+    """Return the group of a task's concurrency limit, or those of the keys that are running."""
+    if task and task.limited_group:
+        return [task.limited_group]
+    running = {group for report in reports for call in report.calls for group in call.groups}
+    return sorted(group for group in running if group.startswith(CONCURRENCY_PREFIX))
 
 
 def _read_minutes(queue: PartialQueue, name: str) -> Flow[Mapping[int, str]]:

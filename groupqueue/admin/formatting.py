@@ -134,8 +134,12 @@ def group(name: str, *, link: str = "") -> Cell:
 
 def action_text(text: str) -> Cell:
     """Return a cell for the description of an action, with labels for generated groups."""
-    short = _GENERATED_GROUP.sub(lambda match: group(match.group()).text, text)
-    return replace(long_text(short), title=escape_lines(text))
+    return replace(long_text(abbreviate_groups(text)), title=escape_lines(text))
+
+
+def abbreviate_groups(text: str) -> str:
+    """Replace the names of generated groups in a sentence with their labels."""
+    return _GENERATED_GROUP.sub(lambda match: group(match.group()).text, text)
 
 
 def reason(code: str) -> Cell:

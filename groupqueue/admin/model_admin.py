@@ -48,6 +48,7 @@ from groupqueue.admin.action_forms import (
 )
 from groupqueue.admin.downloads import stream_lines
 from groupqueue.admin.error_redaction import RedactingQueue, reject_error_filters, should_redact
+from groupqueue.admin.formatting import abbreviate_groups
 from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES
 from groupqueue.admin.request_state import PageContext, Permissions
 from groupqueue.admin.template_context import get_layout_context, get_live_context
@@ -302,7 +303,7 @@ class GroupQueueAdmin(_ModelAdmin):
             self.message_user(request, printable(str(error)), messages.ERROR)
             return None
         level = messages.SUCCESS if result.succeeded else messages.WARNING
-        text = result.text
+        text = abbreviate_groups(result.text)
         if action.links_message:
             message_id = result.data.get("id") or form.message_id
             text = self._link_message_id(text, context.queue.name, message_id)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from datetime import timedelta
 from decimal import Decimal
 from html import unescape
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 import pytest
 from django.contrib.auth.models import Permission, User
 from django.test import Client
+from django.utils import timezone
 from django.utils.html import strip_tags
 
 from groupqueue import get_queue
@@ -64,7 +66,12 @@ def start_calls(count: int, *, seconds: float = 0, reporter: str = "w") -> None:
     call = RunningCall(
         topic="django.tasks", name=SEND, groups=(SEND_GROUP,), group_count=1, seconds=seconds
     )
-    report = (count, encode_report([call] * count))
+    report_calls([call] * count, reporter)
+
+
+def report_calls(running: list[RunningCall], reporter: str = "w") -> None:
+    transport = get_transport()
+    report = (len(running), encode_report(running))
     transport.perform(
         calls.worker.heartbeat(
             transport.prefix, reporter, {"pid": 1}, retention_ms=600_000, report=report
@@ -173,6 +180,47 @@ def test_next_calls_of_a_long_keyed_group_are_listed(
     assert page.counters["Concurrency key"] == "imports:{tenant}"
 
 
+def test_running_keys_are_listed_even_if_the_scan_misses_them(
+    jobs: Any, admin_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(topic_messages, "MAX_LISTED_PER_CALL", 1)
+    monkeypatch.setattr("groupqueue.admin.pages.topic_detail.MAX_CALLS", 1)  # 20 messages.
+    name = "tests.jobs.load"
+    running = []
+    for tenant in "ab":
+        group = f"{CONCURRENCY_PREFIX}imports:{tenant}"
+        running.append(
+            RunningCall(topic="django.tasks", name=name, groups=(group,), group_count=1, seconds=0)
+        )
+    for tenant in "ab" * 25:
+        jobs.load.enqueue(tenant)
+    report_calls(running)
+
+    page = get_page(admin_client, admin_url("topic"), topic=name)
+
+    assert column(page.tables["limits"], "Group") == ["imports:a", "imports:b"]
+
+
+def test_scheduled_calls_do_not_displace_the_next_ones(jobs: Any, admin_client: Client) -> None:
+    tomorrow = jobs.send.using(run_after=timezone.now() + timedelta(days=1))
+    for _ in range(topic_messages.MAX_ROWS):
+        tomorrow.enqueue(0)
+    jobs.send.enqueue(1)
+
+    page = get_page(admin_client, admin_url("topic"), topic=SEND)
+
+    assert "send(1)" in column(page.tables["waiting"], "Call")
+
+
+def test_filtering_by_a_label_points_to_the_full_name(jobs: Any, admin_client: Client) -> None:
+    jobs.send.enqueue(-1)
+    run_until_empty(raise_errors=False)
+    hint = "Name for commands"
+
+    assert hint in get_page(admin_client, admin_url("dead"), group="send (limited)").html
+    assert hint not in get_page(admin_client, admin_url("dead"), group=SEND_GROUP).html
+
+
 @pytest.mark.parametrize("report", [{"seconds": 3600}, {"reporter": "another"}])
 def test_ended_call_does_not_get_the_arguments_of_another(
     jobs: Any, admin_client: Client, report: dict[str, Any]
@@ -191,6 +239,7 @@ def test_rate_of_an_idle_task_can_be_set(jobs: Any, admin_client: Client) -> Non
     page = Page(admin_client.post(form.action, form.fields | {"rate": "1/h"}, follow=True))
 
     assert column(page.tables["limits"], "Rate") == ["1/h"]
+    assert CONCURRENCY_PREFIX not in strip_tags(page.html)
     for number in range(3):
         jobs.send.enqueue(number)
     assert get_transport().claim("w", visibility=300)

@@ -128,6 +128,9 @@ def _page_table(scan: DeadLetterScan, count: int | None, context: PageContext) -
         table = replace(table, note=note)
 
     params = get_filter_params(context.params)
+    if "group" in params and not shown:
+        hint = _("For a limited or coalesced task, use “Name for commands” from the group's page.")
+        table = replace(table, note=f"{table.note} {hint}")
     if context.params.get("cursor"):
         url = context.url("dead", **params)
         table = replace(table, previous_link=Cell(_("First page"), link=url))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ from groupqueue.core.shard_router import Shards
 
 MAX_ROWS = 20
 FRONT_SIZE = 50
+MAX_KNOWN_GROUPS = 5
 
 
 class WaitingMessage(NamedTuple):
@@ -58,11 +60,11 @@ def read_unfinished(
     skipped: SkippedShards,
     *,
     has_halted: bool,
-    own_group: str = "",
+    known_groups: Sequence[str] = (),
 ) -> Flow[Unfinished]:
     """Count the unfinished messages of a topic or task, and list the oldest that are found.
 
-    `own_group` is a group that is known to hold its messages, in case the scan doesn't reach it.
+    `known_groups` are likely to hold its messages, and are read if the scan is incomplete.
     """
     found: dict[str, WaitingMessage] = {}  # Pages may overlap.
 
@@ -87,8 +89,9 @@ def read_unfinished(
         if source == "queued":
             # Groups are scanned from the back, so the last one's next messages are still unread.
             unread = {get_group_name(position.name)} if position.unread else set()
-            if own_group and shards.layout.shard_of(own_group) == shards.number(prefix):
-                unread.add(own_group)
+            for group in known_groups[:MAX_KNOWN_GROUPS]:
+                if shards.layout.shard_of(group) == shards.number(prefix):
+                    unread.add(group)
             for group in unread:
                 yield from read_front(prefix, group)
         return False
@@ -106,7 +109,9 @@ def read_unfinished(
     if not is_backlog_exact:
         # Keep the larger count, because a sample can miss messages that the scan has found.
         backlog |= yield from _estimate_backlog(shards, name, codec, skipped)
-    oldest = [found[message_id] for message_id in sorted(found)[:MAX_ROWS]]
+    # Messages that were scheduled long ago must not displace those that run next.
+    ranked = sorted(found.values(), key=lambda item: (item.source == "scheduled", item.message.id))
+    oldest = sorted(ranked[:MAX_ROWS], key=lambda item: item.message.id)
     queued = [(item.group, item.message.id) for item in oldest if item.source == "queued"]
     activity = yield from read_activity(shards, queued)
     oldest = [item._replace(status=activity.get(item.message.id, item.source)) for item in oldest]
