@@ -8,7 +8,9 @@ ENV PYTHONUNBUFFERED=1
 WORKDIR /srv/mysite
 
 # groupqueue isn't on PyPI yet. Run `pip wheel --no-deps --wheel-dir wheels ../groupqueue`, and
-# add the wheel to requirements.txt: ./wheels/groupqueue-0.3.0-py3-none-any.whl[speed]
+# add the wheel to requirements.txt:
+#
+#   ./wheels/groupqueue-0.3.0-py3-none-any.whl[django-tasks,cron,speed]
 COPY wheels/ wheels/
 COPY requirements.txt .
 RUN pip install --no-cache-dir --requirement requirements.txt
