@@ -27,6 +27,12 @@ def pause(delivery):
     breakpoint()
     traces.record("ended", delivery, read=sys.stdin.read())
 
+# It doesn't read standard input, which is the terminal while another thread is at its prompt.
+@handler("shared")
+def shared_pause(delivery):
+    breakpoint()
+    traces.record("ended", delivery)
+
 @handler("async")
 async def apause(delivery):
     number = 1234
@@ -126,8 +132,8 @@ def test_prompt_outlasts_the_timeout_and_a_code_change(harness, app, terminal, t
 @pytest.mark.usefixtures("app")
 @pytest.mark.parametrize("option", ["--concurrency", "--processes"])
 def test_prompts_take_turns(harness, terminal, option):
-    harness.publish("sync", "a")
-    harness.publish("sync", "b")
+    harness.publish("shared", "a")
+    harness.publish("shared", "b")
     harness.start_worker(option, 2, launcher=terminal.get_launcher())
     terminal.wait_for("pause()", times=2)
 
@@ -139,10 +145,10 @@ def test_prompts_take_turns(harness, terminal, option):
 
 @pytest.mark.usefixtures("app")
 def test_each_prompt_shows_its_own_variables(harness, terminal):
-    harness.publish("sync", "first")
+    harness.publish("shared", "first")
     harness.start_worker("--concurrency", 2, launcher=terminal.get_launcher())
     terminal.wait_for("(Pdb)")
-    harness.publish("sync", "second")
+    harness.publish("shared", "second")
     # From Python 3.13, a waiting thread prints nothing, so ask the prompt to wait for it.
     terminal.type("from groupqueue.worker.debugging import _prompting_threads as threads\n")
     terminal.wait_for("(Pdb)", times=2)
