@@ -70,7 +70,7 @@ class Terminal:
     def __init__(self) -> None:
         self.fd, self.device_fd = os.openpty()
         os.set_blocking(self.fd, False)
-        self._screen = b""
+        self.screen = b""
 
     def get_launcher(self, place: str = "foreground") -> list[str]:
         return [sys.executable, "-c", LAUNCHER, os.ttyname(self.device_fd), place]
@@ -81,8 +81,8 @@ class Terminal:
     def wait_for(self, text: str, *, times: int = 1) -> None:
         def is_shown() -> bool:
             with contextlib.suppress(BlockingIOError):
-                self._screen += os.read(self.fd, 65536)
-            return self._screen.count(text.encode()) >= times
+                self.screen += os.read(self.fd, 65536)
+            return self.screen.count(text.encode()) >= times
 
         wait_until(is_shown, f"{text!r} on the terminal")
 
@@ -91,6 +91,7 @@ class Terminal:
 def terminal():
     terminal = Terminal()
     yield terminal
+    print(f"--- the terminal showed\n{terminal.screen!r}")
     os.close(terminal.fd)
     os.close(terminal.device_fd)
 
@@ -133,9 +134,11 @@ def test_prompt_outlasts_the_timeout_and_a_code_change(harness, app, terminal, t
 @pytest.mark.parametrize("option", ["--concurrency", "--processes"])
 def test_prompts_take_turns(harness, terminal, option):
     harness.publish("shared", "a")
-    harness.publish("shared", "b")
     harness.start_worker(option, 2, launcher=terminal.get_launcher())
-    terminal.wait_for("pause()", times=2)
+    terminal.wait_for("(Pdb)")  # Otherwise, the second call's output could split this prompt.
+    harness.publish("shared", "b")
+    if sys.version_info < (3, 13):  # In later versions, a waiting call prints nothing.
+        terminal.wait_for("pause()", times=2)
 
     for count in (1, 2):
         terminal.wait_for("(Pdb)", times=count)
@@ -148,10 +151,10 @@ def test_each_prompt_shows_its_own_variables(harness, terminal):
     harness.publish("shared", "first")
     harness.start_worker("--concurrency", 2, launcher=terminal.get_launcher())
     terminal.wait_for("(Pdb)")
-    harness.publish("shared", "second")
-    # From Python 3.13, a waiting thread prints nothing, so ask the prompt to wait for it.
     terminal.type("from groupqueue.worker.debugging import _prompting_threads as threads\n")
     terminal.wait_for("(Pdb)", times=2)
+    # The second thread's output could split a prompt, so delay the next one until it waits.
+    harness.publish("shared", "second")
     terminal.type("exec('while len(threads) < 2: pass')\n")
     terminal.wait_for("(Pdb)", times=3)
 
