@@ -11,8 +11,9 @@ from django.db import OperationalError, connection, transaction
 from groupqueue import Delivery, get_queue, handler, publish
 from groupqueue.core import calls
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
+from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import queries
-from groupqueue.outbox.durable import controls
+from groupqueue.outbox.durable import controls, journal
 from groupqueue.outbox.models import QueueState
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
@@ -332,7 +333,7 @@ def test_actions_in_a_transaction_that_commits_survive_a_loss(
     before = snapshots.save()
 
     def refuse(*_: object) -> None:
-        raise calls.durable.ServerUnavailable("connection refused")
+        raise ServerUnavailable("connection refused")
 
     with monkeypatch.context() as patch, transaction.atomic():
         assert queue.cancel(cancelled)
@@ -345,6 +346,38 @@ def test_actions_in_a_transaction_that_commits_survive_a_loss(
 
     assert [(item.message.id, item.due_at) for item in queue.scheduled().messages] == [(moved, eta)]
     assert (payloads("purged"), count_rows()) == ([], (0, 1))
+
+
+@pytest.mark.parametrize("action", ["cancel", "reschedule", "skip", "purge"])
+@pytest.mark.parametrize("redis_state", ["empty", "down"])
+def test_action_in_a_transaction_fails_if_its_journal_is_lost_at_once(
+    snapshots, monkeypatch, action, redis_state
+) -> None:
+    queue = get_queue()
+    [queued] = publish_range(1)
+    [scheduled] = publish_range(1, delay=3600)
+    relay()
+    actions = {
+        "cancel": lambda: queue.cancel(scheduled),
+        "reschedule": lambda: queue.reschedule(scheduled, delay=7200),
+        "skip": lambda: queue.skip("group", queued),
+        "purge": lambda: queue.purge("group"),
+    }
+    read_journal = journal.read_journal
+
+    def lose_and_read(*arguments: Any) -> Any:
+        snapshots.flush()
+        if redis_state == "down":
+            raise ServerUnavailable("connection refused")
+        return read_journal(*arguments)
+
+    monkeypatch.setattr(journal, "read_journal", lose_and_read)
+    with transaction.atomic(), pytest.raises(ServerUnavailable, match="may be undone"):
+        actions[action]()
+    monkeypatch.setattr(journal, "read_journal", read_journal)
+    relay()
+
+    assert (payloads(), queue.scheduled().total) == ([0], 1)
 
 
 def test_cancel_in_a_transaction_is_found_behind_a_long_journal(snapshots) -> None:

@@ -418,5 +418,7 @@ def test_short_run_passes_with_full_coverage(options):
     pytest.importorskip("psycopg")
     command = [sys.executable, "-m", "proof.commits", "--seed=1", "--quick", *options]
     result = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
-    assert result.returncode == 0, result.stdout + result.stderr
+    # The report is long, so start with the part that says what failed.
+    counts, heading, verdict = result.stdout.partition('"never_exercised"')
+    assert result.returncode == 0, heading + verdict + result.stderr + counts
     assert json.loads(result.stdout)["committed"] > 0

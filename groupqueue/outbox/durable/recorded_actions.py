@@ -153,11 +153,11 @@ class _Action:
         Applying the journal makes Redis forget the ids of the deleted rows. If a rollback brought
         those rows back, their messages would look lost, and be restored.
         """
-        journal_copy: list[Change] = []
-        # The script has run, so don't fail the caller. The copy is only a fallback.
-        with contextlib.suppress(GroupQueueError), _translate_database_errors(rows, _UNRECORDED):
+        # Redis may lose the journal before the commit, so only report success with a full copy.
+        with _translate_recording_errors(rows):
             self._complete_journal(rows, result)
             journal_copy = self._run_flow(journal.read_journal(rows, self._prefix))
+            self._run_flow(self._verify_nothing_lost())
 
         def record() -> None:
             self._record_after_commit(rows, journal_copy)
