@@ -183,15 +183,17 @@ def test_rows_show_calls_subject_to_redaction(
     jobs: Any, admin_client: Client, settings: Any, show: Any, expected: str
 ) -> None:
     configure(settings, SHOW_PAYLOADS=show)
-    jobs.sendMail.using(group="g").enqueue(17, to="secret")
+    message_id = jobs.sendMail.using(group="g").enqueue(17, to="secret").id
     publish("note", {"task": "a.b", "args": [], "kwargs": {}}, group="g")
 
     page = get_page(admin_client, admin_url("group"), group="g")
+    search = get_page(admin_client, admin_url("find"), text=message_id[-8:])
 
     call, other = column(page.tables["messages"], "Call")
+    assert column(search.tables["messages-default"], "Call") == [call]
     assert call.startswith(expected)
     assert "b(" not in other
-    assert ("secret" in page.html) == (show is True)
+    assert ("secret" in page.html + search.html) == (show is True)
     assert 'sendMail(17, to="secret")' in run_cli("peek", "g", "--payloads").stdout
 
 

@@ -52,7 +52,7 @@ def _list_blocks(context: PageContext) -> Iterator[Block]:
         start = get_start(context, param=state)  # Each state's table has its own offset.
         page = list_rows(context.queue_name, state=state, group=group, start=start, limit=PAGE_SIZE)
         rows = redact(context, page.rows)
-        table = _table(state, rows, _read_contents(rows, context), context)
+        table = _table(state, rows, read_row_contents(rows, context), context)
         if page.total:
             note = _("Total messages: %(count)s.") % {"count": formatting.format_number(page.total)}
             table = replace(table, note=note)
@@ -61,7 +61,7 @@ def _list_blocks(context: PageContext) -> Iterator[Block]:
             yield Controls(buttons=list(row_buttons(page.rows, context)))
 
 
-def _read_contents(rows: Sequence[OutboxRow], context: PageContext) -> dict[OutboxRow, Content]:
+def read_row_contents(rows: Sequence[OutboxRow], context: PageContext) -> dict[OutboxRow, Content]:
     """Return the rows' contents, or placeholders if the user only needs their topics."""
     # A task's name is in its payload.
     needed = [row for row in rows if context.permissions.see_payloads or row.topic in TASK_TOPICS]

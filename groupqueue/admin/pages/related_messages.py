@@ -11,11 +11,13 @@ from groupqueue.admin import formatting
 from groupqueue.admin.components import Column, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.pages.dead_letters import dead_letters_table
+from groupqueue.admin.pages.outbox import read_row_contents
 from groupqueue.admin.pages.scheduled import scheduled_table
-from groupqueue.admin.payload_display import bare_call_cell
+from groupqueue.admin.payload_display import bare_call_cell, call_cell
 from groupqueue.admin.request_state import PageContext
+from groupqueue.core.codec import Content
 from groupqueue.core.message_history import History, HistoryEntry
-from groupqueue.outbox.listing import OutboxRow
+from groupqueue.outbox.listing import OutboxRow, OutboxUnavailable
 
 
 def related_tables(related: RelatedMessages, context: PageContext) -> Iterator[Table]:
@@ -47,26 +49,32 @@ def incomplete_notice(related: RelatedMessages, context: PageContext) -> Iterato
 
 
 def _outbox_table(rows: Sequence[OutboxRow], context: PageContext) -> Table:
-    labels = (_("Published"), _("Message"), _("Task or topic"), _("Group"), _("Status"))
+    try:
+        contents = read_row_contents(rows, context)
+    except OutboxUnavailable:  # The rest of the page doesn't need this database.
+        contents = {}
+    labels = (_("Call"), _("Message"), _("Group"), _("Published"), _("Status"))
     return Table(
         id="outbox",
         caption=_("Messages in the outbox"),
         columns=list(map(Column, labels)),
-        rows=[
-            Row(
-                formatting.timestamp(row.published_at),
-                (
-                    context.message_cell(row.id, row.group),
-                    context.topic_cell(row.topic),
-                    context.group_cell(row.group, row.id),
-                    formatting.long_text(
-                        _("rejected: %s") % row.rejection if row.rejection else _("waiting")
-                    ),
-                ),
-            )
-            for row in rows
-        ],
+        rows=[_outbox_row(row, contents.get(row), context) for row in rows],
     )
+
+
+def _outbox_row(row: OutboxRow, content: Content | None, context: PageContext) -> Row:
+    message_id = context.message_cell(row.id, row.group)
+    if content and content.topic:
+        call = call_cell(content, context, link=message_id.link)
+    else:  # For example, the row has just been sent.
+        call = bare_call_cell(row.topic, row.topic, context, link=message_id.link)
+    cells = (
+        message_id,
+        context.group_cell(row.group, row.id),
+        formatting.timestamp(row.published_at),
+        formatting.long_text(_("rejected: %s") % row.rejection if row.rejection else _("waiting")),
+    )
+    return Row(call, cells)
 
 
 def history_table(history: History, context: PageContext) -> Table:

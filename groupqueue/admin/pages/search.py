@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from django.utils.translation import gettext as _
@@ -23,7 +24,7 @@ from groupqueue.admin.pages.related_messages import incomplete_notice, related_t
 from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.inactive_message_search import Query
-from groupqueue.core.inspection.search import MessageLocation, SearchResult
+from groupqueue.core.inspection.search import MessageLocation, SearchResult, find_in_group
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 
@@ -80,6 +81,7 @@ def _search_queue(text: str, context: PageContext, max_calls: int) -> _QueueResu
         is_id_listed = text in related.ids or any(item.id == text for item in result.messages)
         # A direct lookup may still find a message that these scans missed.
         details = None if is_id_listed else find_by_id(queue, text)
+        matches = _tables(result, context)
         can_search_payloads = includes_payloads(context) and conf.get_config(name).show_payloads
         payloads = result_tables(text, context) if can_search_payloads else []
     except GroupQueueError as error:
@@ -87,7 +89,7 @@ def _search_queue(text: str, context: PageContext, max_calls: int) -> _QueueResu
         return _QueueResults([notice], is_complete=False, has_exact_id=False)
 
     topics = find_topics(name, text)
-    blocks: list[Block] = [*_name_tables(details, topics, context), *_tables(result, context)]
+    blocks: list[Block] = [*_name_tables(details, topics, context), *matches]
     tables = list(related_tables(related, context))
     if topics or payloads:  # An empty history would suggest that the matching tasks never ran.
         tables = [table for table in tables if table.rows]
@@ -163,6 +165,7 @@ def _tables(result: SearchResult, context: PageContext) -> list[Block]:
                 id=f"messages-{context.queue_name}",
                 caption=caption,
                 columns=(
+                    Column(_("Call")),
                     Column(_("Message")),
                     Column(_("Group")),
                     Column(_("Status")),
@@ -211,9 +214,21 @@ def _message_row(location: MessageLocation, context: PageContext) -> Row:
         "scheduled": _("scheduled"),
         "dead": _("dead-lettered"),
     }
+    message_id = context.message_cell(location.id, location.group, location.entry)
     cells = (
+        message_id,
         context.group_cell(location.group, location.id),
         Cell(labels[location.kind]),
         formatting.count(location.ahead),
     )
-    return Row(context.message_cell(location.id, location.group, location.entry), cells)
+    return Row(_read_call(location, context, link=message_id.link), cells)
+
+
+def _read_call(location: MessageLocation, context: PageContext, *, link: str) -> Cell:
+    queue = context.queue
+    codec = conf.get_config(queue.name).codec
+    read = partial(find_in_group, codec=codec, group=location.group, message_id=location.id)
+    message = queue.run(queue.shards.run_for_group(location.group, read)).message
+    if message is None:  # It has just finished, or is too deep in its group for one call.
+        return Cell(_("Show the call"), link=link)
+    return call_cell(message, context, link=link)
