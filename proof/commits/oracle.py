@@ -366,7 +366,7 @@ def _find_partial(history: History) -> Iterator[str]:
 
 def _find_early(history: History) -> Iterator[str]:
     for message, effects in history.handled.items():
-        is_held = message.kind in ("hold", "postponed_held")
+        is_held = message.order == "fifo"  # Only `hold` lets a delayed message keep its place.
         if is_held and message.message_id in history.deliberately_dead:
             continue  # A held message can be skipped, and is due at once when it is redriven.
         seconds = message.due_at - min(effect.at for effect in effects)

@@ -189,7 +189,10 @@ VIOLATIONS = {
     "uncommitted": History(ONE, effects(1, 2)),
     "partial": History(ONE, [Effect(1, 100, is_complete=False)]),
     "early": History([message(1, **DELAY)], [Effect(1, 5.99)]),
-    "early despite a hold": History([message(1, kind="hold", delay=5, due_at=6)], [Effect(1, 5)]),
+    "early although skipped": History(
+        [message(1, **DELAY)], [Effect(1, 5)], dead_lettered={"id-1"}
+    ),
+    "early despite a hold": History([message(1, delay=5, due_at=6)], [Effect(1, 5)]),
     "reordered": swapped({}, {}),
     "reordered without once": swapped(PLAIN, PLAIN),
     "reordered by a dead letter": swapped({}, {}, dead_lettered={"id-2"}),
@@ -287,7 +290,7 @@ VALID = {
     "repeated without once": History([message(1, **PLAIN), message(2)], effects(1, 2, 1)),
     "repeated beyond the retention": History(ONE, effects(1, 1), unprotected=[(99, 101)]),
     "held message skipped and redriven": History(
-        [message(1, kind="hold", delay=5, due_at=6)], [Effect(1, 5)], dead_lettered={"id-1"}
+        [message(1, delay=5, due_at=6)], [Effect(1, 5)], dead_lettered={"id-1"}
     ),
     "superseded": History(EDITS, effects(3)),
     "superseded after a redrive": History(SEPARATED_EDITS, effects(2, 3), dead_lettered={"id-1"}),

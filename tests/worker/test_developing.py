@@ -91,7 +91,7 @@ class Terminal:
 def terminal():
     terminal = Terminal()
     yield terminal
-    print(f"--- the terminal showed\n{terminal.screen!r}")
+    sys.stdout.write(f"--- the terminal showed\n{terminal.screen!r}\n")
     os.close(terminal.fd)
     os.close(terminal.device_fd)
 
