@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import random
 import time
 
@@ -32,12 +33,24 @@ MAX_CALM_OVERTIME_SECONDS = 60.0
 MODES = ("autocommit", "autocommit", "committed", "committed", "rolled_back")
 
 
+class HookErrors(logging.Handler):
+    """Counts the errors that Django logs for robust `on_commit()` functions."""
+
+    count = 0
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if "on_commit" in record.getMessage():
+            self.count += 1
+
+
 class Canceller:
     """Publishes and cancels one message at a time, as fast as possible until the faults start."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._modes = shuffle_forever(MODES, rng)
+        self._hook_errors = HookErrors(logging.ERROR)
+        logging.getLogger("django.db.backends.base").addHandler(self._hook_errors)
 
     def run(self, stop_signal: StopSignal) -> None:
         """Cancel messages until SIGTERM is received."""
@@ -54,6 +67,7 @@ class Canceller:
             message_id = CONTESTED.publish(GROUP, delay=DELAY_SECONDS, defect=WITHDRAWN)
         time.sleep(self._rng.uniform(0, CALM_PAUSE_SECONDS))
         started = time.time()
+        earlier_errors = self._hook_errors.count
         with contextlib.nullcontext() if mode == "autocommit" else transaction.atomic():
             try:
                 outcome = str(get_queue().cancel(message_id))
@@ -65,7 +79,9 @@ class Canceller:
                 transaction.set_rollback(mode == "rolled_back" or outcome != "True")
         if outcome == "True":
             record(f"cancels.{mode}")
-            if mode != "rolled_back":
+            # See "Operator actions" in docs/how-to/durable.md for when a loss can undo it.
+            is_saved_in_time = self._hook_errors.count == earlier_errors and time.time() < due_at
+            if mode == "autocommit" or (mode == "committed" and is_saved_in_time):
                 record("withdrawn", message_id=message_id, start=started, end=time.time())
 
     def _choose_seconds(self, limit: float) -> float:
