@@ -15,7 +15,7 @@ from groupqueue.core.messages import Envelope, from_epoch_ms
 from groupqueue.core.validators import validate_choice
 from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.database.query_timeouts import query_timeout
-from groupqueue.exceptions import GroupQueueError
+from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.outbox.backlog import get_outbox_databases
 
 if TYPE_CHECKING:
@@ -106,16 +106,16 @@ def count_rows(queue: str, limit: int) -> int:
 
 
 @contextlib.contextmanager
-def translate_errors(using: str) -> Iterator[None]:
-    """Translate database errors raised in the block into OutboxUnavailable."""
+def translate_errors(
+    using: str, error_class: type[GroupQueueError] = OutboxUnavailable
+) -> Iterator[None]:
+    """Translate database errors raised in the block into `error_class`."""
     try:
         yield
     except Error as error:
         if connections[using].autocommit:
             discard_if_broken(using, error)
-        raise OutboxUnavailable(
-            f"could not query the outbox in database {using!r}: {error}"
-        ) from error
+        raise error_class(f"could not query the outbox in database {using!r}: {error}") from error
 
 
 def find_waiting(queue: str, messages: list[tuple[str, str]]) -> set[tuple[str, str]]:
@@ -127,7 +127,7 @@ def find_waiting(queue: str, messages: list[tuple[str, str]]) -> set[tuple[str, 
     found: set[tuple[str, str]] = set()
     for using in get_outbox_databases(queue):
         rows = queries.get_queue_rows(using, queue).filter(message_id__in=ids, refused="")
-        with translate_errors(using):
+        with translate_errors(using, ServerUnavailable):
             waiting, _ = waiting_rows.exclude_sent(rows, queue)
             with query_timeout(connections[using]):
                 found.update(waiting.values_list("group_key", "message_id"))

@@ -27,6 +27,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from groupqueue import apublish, get_queue, handlers, publish
 from groupqueue.common import key_prefix_for_tests
+from groupqueue.exceptions import ServerUnavailable
 from groupqueue.integrations.opentelemetry import OpenTelemetryMiddleware
 from groupqueue.outbox import listing, pending_rows, queries, web_process
 from groupqueue.outbox.models import OutgoingMessage
@@ -521,3 +522,18 @@ def test_thread_that_freezes_in_a_transaction_loses_its_locks(monkeypatch: Any):
     background.flush()
 
     assert payloads() == [0, 1]
+
+
+@ON_POSTGRESQL
+def test_database_outage_raises_the_public_error():
+    def refuse(*_: object) -> None:
+        raise OperationalError("the server closed the connection")
+
+    queue, message_id = get_queue(), "0" * 32
+    for call in (
+        partial(queue.cancel, message_id),
+        partial(queue.reschedule, message_id, delay=1),
+        partial(queue.message_status, "group", message_id),
+    ):
+        with connection.execute_wrapper(refuse), pytest.raises(ServerUnavailable, match="outbox"):
+            call()

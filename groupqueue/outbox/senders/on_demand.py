@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from django.db import connections
 
 from groupqueue import conf
+from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import own_connections, queries
 from groupqueue.outbox.listing import translate_errors
 from groupqueue.outbox.senders.commit import CommitSender
@@ -24,7 +25,7 @@ def send(queue: str, message_ids: Sequence[str]) -> None:
     for using in conf.get_config(queue).outbox:
         if not own_connections.are_supported(using):  # Its publishers send inline.
             continue
-        with translate_errors(using):
+        with translate_errors(using, ServerUnavailable):
             group_keys = {key for (key,) in queries.find(using, ids, "group_key")}
         if not group_keys:
             continue
