@@ -197,6 +197,19 @@ def test_rows_show_calls_subject_to_redaction(
     assert 'sendMail(17, to="secret")' in run_cli("peek", "g", "--payloads").stdout
 
 
+@pytest.mark.parametrize("shards", [1, 3])
+def test_search_shows_the_call_of_a_dead_letter(
+    jobs: Any, admin_client: Client, settings: Any, shards: int
+) -> None:
+    configure(settings, SHARDS=shards)
+    message_id = jobs.sendMail.enqueue(0).id
+    run_until_empty(raise_errors=False)
+
+    page = get_page(admin_client, admin_url("find"), text=message_id)
+
+    assert column(page.tables["messages-default"], "Call") == ["sendMail(0)"]
+
+
 def test_run_now_banner_links_to_the_message(jobs: Any, admin_client: Client) -> None:
     data = {"queue": "slow", "topic": "tests.jobs.archive_mail", "back": "periodic"}
 

@@ -23,8 +23,10 @@ from groupqueue.admin.pages.payload_search import result_tables, search_links
 from groupqueue.admin.pages.related_messages import incomplete_notice, related_tables
 from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.search import MessageLocation, SearchResult, find_in_group
+from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 
@@ -81,7 +83,8 @@ def _search_queue(text: str, context: PageContext, max_calls: int) -> _QueueResu
         is_id_listed = text in related.ids or any(item.id == text for item in result.messages)
         # A direct lookup may still find a message that these scans missed.
         details = None if is_id_listed else find_by_id(queue, text)
-        matches = _tables(result, context)
+        with queue._share_connection():
+            matches = _tables(result, context)
         can_search_payloads = includes_payloads(context) and conf.get_config(name).show_payloads
         payloads = result_tables(text, context) if can_search_payloads else []
     except GroupQueueError as error:
@@ -221,14 +224,18 @@ def _message_row(location: MessageLocation, context: PageContext) -> Row:
         Cell(labels[location.kind]),
         formatting.count(location.ahead),
     )
-    return Row(_read_call(location, context, link=message_id.link), cells)
+    call = Cell(_("Show the call"), link=message_id.link)
+    if message := _read_message(location, context):
+        call = call_cell(message, context, link=message_id.link)
+    return Row(call, cells)
 
 
-def _read_call(location: MessageLocation, context: PageContext, *, link: str) -> Cell:
+def _read_message(location: MessageLocation, context: PageContext) -> StoredMessage | None:
+    """Return None if the message has just finished, or is too deep in its group for one call."""
     queue = context.queue
+    if location.kind == "dead":
+        page = queue.dead_letters(DeadLetterFilter(entries=[location.entry]), limit=1)
+        return page.letters[0].message if page.letters else None
     codec = conf.get_config(queue.name).codec
     read = partial(find_in_group, codec=codec, group=location.group, message_id=location.id)
-    message = queue.run(queue.shards.run_for_group(location.group, read)).message
-    if message is None:  # It has just finished, or is too deep in its group for one call.
-        return Cell(_("Show the call"), link=link)
-    return call_cell(message, context, link=link)
+    return queue.run(queue.shards.run_for_group(location.group, read)).message
