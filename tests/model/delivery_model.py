@@ -47,7 +47,7 @@ class DeliveryModel(State):
         for index, message in enumerate(messages):
             if message.dedup_key:
                 record = (message.id, message.digest)
-                if dedup.get(message.dedup_key, ("",))[0] in self.cancelled_tasks:
+                if dedup.get(message.dedup_key, ("",))[0] in self.prevented_tasks:
                     del dedup[message.dedup_key]
                 original = dedup.setdefault(message.dedup_key, record)
                 if original[1] != message.digest and not message.by_key:
@@ -179,6 +179,8 @@ class DeliveryModel(State):
         if outcome in ("retry", "crash", "release") and (
             settlement.is_cancel or group.messages[done].id in self.cancelled_tasks
         ):
+            if settlement.is_cancel and group.messages[done].id in self.cancelled_tasks:
+                self.prevented_tasks.add(group.messages[done].id)
             self._settle_cancelled(group, settlement)
             return
         self._count_settlement(settlement)

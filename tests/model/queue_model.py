@@ -111,6 +111,7 @@ class QueueModel(DeliveryModel):
         self.counts["cancelled"] += 1
         if is_task:
             self.cancelled_tasks.add(message.id)
+            self.prevented_tasks.add(message.id)
         return "ok"
 
     def set_tier(self, name: str, tier: int) -> bool:

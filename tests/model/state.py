@@ -211,6 +211,8 @@ class State:
     removed_ids: set[str] = field(default_factory=set)
     cancelled_tasks: set[str] = field(default_factory=set)
     """The tasks that `cancel_message` has removed or asked to stop. None is ever claimed again."""
+    prevented_tasks: set[str] = field(default_factory=set)
+    """The cancelled tasks that were removed or stopped on request, which frees their dedup keys."""
     published: dict[str, int] = field(default_factory=dict)
     """Publish times, read from the server."""
     start_ms: float = 0
