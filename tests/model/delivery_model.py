@@ -179,8 +179,6 @@ class DeliveryModel(State):
         if outcome in ("retry", "crash", "release") and (
             settlement.is_cancel or group.messages[done].id in self.cancelled_tasks
         ):
-            if settlement.is_cancel and group.messages[done].id in self.cancelled_tasks:
-                self.prevented_tasks.add(group.messages[done].id)
             self._settle_cancelled(group, settlement)
             return
         self._count_settlement(settlement)
@@ -219,6 +217,9 @@ class DeliveryModel(State):
             group.due_step = claimed_step
 
     def _settle_cancelled(self, group: Group, settlement: Settlement) -> None:
+        task_id = group.messages[settlement.done].id
+        if settlement.is_cancel and task_id in self.cancelled_tasks:
+            self.prevented_tasks.add(task_id)
         self._count_settlement(settlement)
         self.counts[COUNTERS[settlement.outcome]] -= 1
         self.counts["cancelled"] += 1
