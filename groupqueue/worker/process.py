@@ -35,7 +35,7 @@ from groupqueue.worker.background_threads import PeriodicThread
 from groupqueue.worker.board import NO_FILE, Board
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.shard_client import ShardClient
-from groupqueue.worker.execution import context_variables
+from groupqueue.worker.execution import context_variables, exits
 from groupqueue.worker.execution.database_connections import (
     check_pooled_connections,
     watch_connections,
@@ -65,7 +65,6 @@ from groupqueue.worker.watchdog import Watchdog
 
 if TYPE_CHECKING:
     from groupqueue.outbox.relay import Relay
-from groupqueue.worker.execution import exits
 
 log = logging.getLogger("groupqueue.worker")
 
