@@ -372,6 +372,10 @@ class BaseRules(RuleBasedStateMachine):
                 # A score from before the first step gives OVERDUE.
                 due_step = bisect.bisect(self.step_times_ms, score) - 1
                 group.due_step = FRONT if score < DAY_MS else due_step
+            elif self.model.is_waiting(group) and group.name in self.model.rate_usage:
+                # A fetch in this step may have throttled the group.
+                score = self.redis.zscore(self._key(f"ready:{group.tier}"), self._member(group))
+                group.is_parked = group.is_throttled = score > now_ms
 
     def _now_ms(self) -> float:
         seconds, microseconds = self.redis.time()

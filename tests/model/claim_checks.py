@@ -124,11 +124,13 @@ def is_claimable(model: QueueModel, request: FetchRequest, group: Group) -> bool
 
 def _apply_lease(model: QueueModel, request: FetchRequest, lease: Lease, allowance: int) -> None:
     """Validate a lease and record it in the model."""
-    group = model.groups.get(get_lease_key(lease)) or _create_subgroup(model, request, lease)
+    existing = model.groups.get(get_lease_key(lease))
+    group = existing or _create_subgroup(model, request, lease)
     assert is_claimable(model, request, group), f"{group} was not claimable"
     assert lease.token > model.last_token, "fencing tokens must increase"
     limit = min(request.batch, model.get_allowance(group.name, request.group_burst), allowance)
-    is_alone = limit > 1 and group.key in model.batches
+    # A new subgroup ignores a batch record from before its message was redriven.
+    is_alone = existing is not None and limit > 1 and group.key in model.batches
     expected = _get_expected_batch(model, group, 1 if is_alone else limit)
     head, *rest = expected
     assert head.id not in model.cancelled_tasks, "a cancelled task was delivered"

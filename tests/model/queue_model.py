@@ -156,12 +156,13 @@ class QueueModel(DeliveryModel):
             waiting = [
                 other.due_step
                 for other in self.groups.values()
-                if other.tier == group.tier and self._is_waiting(other)
+                if other.tier == group.tier and self.is_waiting(other)
             ]
             group.due_step = min([lease.claim_step, *waiting])
         return len(lost)
 
-    def _is_waiting(self, group: Group) -> bool:
+    def is_waiting(self, group: Group) -> bool:
+        """Return whether a group has a place in line."""
         is_blocked = group.key in self.suspensions or self.is_blocked_by_head(group)
         is_parked = group.is_parked and group.name not in self.widths  # See `is_due`.
         return not (group.lease or is_parked or is_blocked)

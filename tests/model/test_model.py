@@ -244,7 +244,7 @@ def test_group_becomes_concurrent_and_time_passes(
     machine.teardown()
 
 
-@pytest.mark.parametrize("case", ["concurrent group", "clock set back", "two leases"])
+@pytest.mark.parametrize("case", ["concurrent group", "clock set back", "two leases", "rate"])
 def test_recovered_group_does_not_overtake_an_earlier_group_of_another_tier(
     machine_class: Callable[[], QueueMachine], case: str
 ):
@@ -254,8 +254,8 @@ def test_recovered_group_does_not_overtake_an_earlier_group_of_another_tier(
     def publish(group: str, tier: int, count: int = 1, **options: int) -> None:
         machine._publish([machine._make_message(group, tier=tier, **options) for _ in range(count)])
 
-    def claim(min_tier: int = 0) -> None:
-        options = {"selection": [], "batch": 1, "visibility_days": 1, "network": "ok"}
+    def claim(min_tier: int = 0, network: str = "ok") -> None:
+        options = {"selection": [], "batch": 1, "visibility_days": 1, "network": network}
         machine.fetch(worker=WORKERS[0], max_groups=1, preference=Preference(min_tier), **options)
 
     def recover(count: int = 1) -> None:
@@ -277,12 +277,47 @@ def test_recovered_group_does_not_overtake_an_earlier_group_of_another_tier(
             *(partial(publish, other, 2), claim, publish_earlier),
             *(*lease, partial(recover, 2), claim),
         ],
+        # The lost fetch throttles the group that was at the front of the tier.
+        "rate": [
+            *(partial(publish, other, 2, 2), partial(machine._set_rate, other, 1), claim, ack),
+            *(publish_earlier, lease[0], partial(claim, 2, "lost")),
+        ],
     }
     for step in (*steps[case], claim):
         step()
         machine.check_state()
 
     assert machine.leases[-1].group == earlier
+    machine.teardown()
+
+
+def test_redriven_message_of_a_concurrent_group_is_no_longer_isolated(
+    machine_class: Callable[[], QueueMachine],
+):
+    machine = machine_class()
+    machine.features = frozenset(FEATURES)
+    machine._publish([machine._make_message(CONCURRENT_GROUPS[0], width=2) for _ in range(2)])
+    options = {"selection": [], "preference": Preference(), "visibility_days": 1, "network": "ok"}
+    claim = partial(machine.fetch, worker=WORKERS[0], max_groups=1, batch=2, **options)
+
+    def skip() -> None:
+        lease = machine.leases[0]
+        machine.transport.perform(calls.dead_letters.skip(machine.prefix, lease.group, lease.id))
+        machine.model.skip(lease.group, lease.id)
+
+    steps: list[Callable[[], None]] = [
+        claim,
+        partial(machine.settle, selection=(1, "split", 0, 0, ""), mode="settle", lose_reply=False),
+        skip,
+        lambda: machine._redrive(machine.model.dead, 0, lose_reply=False),
+        claim,
+    ]
+    for step in steps:
+        step()
+        machine.check_state()
+
+    first, second = machine.leases
+    assert (second.id, second.is_alone) == (first.id, False)
     machine.teardown()
 
 
