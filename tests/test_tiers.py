@@ -45,6 +45,7 @@ def test_selection(tmp_path: Path, arguments: list[str], expected: list[str]) ->
     (tmp_path / "test_examples.py").write_text(EXAMPLES)
     environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     environment.pop("GROUPQUEUE_TEST_ALL", None)
+    environment.pop("PYTEST_ADDOPTS", None)
     command = ["-m", "pytest", "-p", "tests.tiers", "--collect-only", "-q", *arguments]
 
     result = run_python(*command, cwd=tmp_path, env=environment)
