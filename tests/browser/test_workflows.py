@@ -13,7 +13,9 @@ from tests.browser.site import Site
 
 pytestmark = pytest.mark.browser
 
-JOB_TIMEOUT_MS = 60_000
+# On the large site, the resumed groups take a minute, because they share three threads with a
+# backlog. A job that old checks its messages only every 30 seconds.
+JOB_TIMEOUT_MS = 200_000
 DEAD_LETTER_COUNT = int(500 * SCALE)
 
 
