@@ -46,6 +46,9 @@ FIND_CLIPPED = """() => [document.documentElement, ...document.querySelectorAll(
 # The width of a duration depends on how long the site has been running.
 WIDEN_DURATIONS = r"""cells => cells.filter(cell => /^[\d.]+ (s|min|h|d)\b/.test(cell.textContent))
     .forEach(cell => cell.textContent = "58 min 58 s")"""
+# A graph's table contains only zeros until the site's first minute has ended.
+WIDEN_COUNTS = r"""cells => cells.filter(cell => /^[\d,]+$/.test(cell.textContent))
+    .forEach(cell => cell.textContent = "888,888")"""
 SET_OPEN = "(elements, open) => elements.forEach(element => element.open = open)"
 
 
@@ -68,6 +71,7 @@ def test_no_page_has_clipped_content(sign_in: SignIn) -> None:
             expect(page.locator(selector).first).to_be_visible()
         expect(page.locator("#nav-sidebar")).to_be_in_viewport()
         page.locator("td.number > :is(a, bdi)").evaluate_all(WIDEN_DURATIONS)
+        page.locator(".graph-data td.number > bdi").evaluate_all(WIDEN_COUNTS)
         for width in (390, 1280):
             page.set_viewport_size({"width": width, "height": 844})
             for is_open in (False, True):
