@@ -30,8 +30,9 @@ local function get_mirror_token_suffix(shard)
 end
 
 --@define record_control
--- Record that an operator has set or removed the control `name`, such as "P<group>", so that a removal isn't taken for
--- a loss after resharding.
+-- Record that an operator has set or removed the control `name`, such as "P<group>", so that a removed control isn't
+-- restored after resharding or a loss. The record is the time of the removal.
+--@include format_int
 --@include try_read
 --@lazy mark_for_migration
 local function record_control(shard, name, is_removed)
@@ -46,9 +47,10 @@ local function record_control(shard, name, is_removed)
     local is_mirrored = fields and fields[1]
     if not is_mirrored then return end
   end
-  redis.call("SET", shard.prefix .. ":" .. key, "", "EX", WEEK_SECONDS)
+  redis.call("SET", shard.prefix .. ":" .. key, format_int(shard.now_ms), "EX", WEEK_SECONDS)
   local group = string.sub(name, 2)
-  if shard.move then mark_for_migration(shard, group, "key " .. key) end
+  local names_topic = string.sub(name, 1, 1) == CONTROL_TOPIC_PAUSE and group ~= "" -- Each shard has its own record.
+  if shard.move and not names_topic then mark_for_migration(shard, group, "key " .. key) end
 end
 
 --@define delete_pause
@@ -73,11 +75,13 @@ end
 -- Restore controls unless the shard has them. `text` is "<database> <mirror token> <ms when mirrored> ", followed
 -- by "<length> <name><length> <value>" for each. The caller must first type-check `prio`, `paused`, `rates`, `meta`
 -- and the ready sets.
--- Invariants: a control that an operator has set since the loss isn't replaced. Each control is restored once per
--- loss, so an operator can remove it afterwards, even while others are still missing.
+-- Invariants: a control that an operator has set since the loss isn't replaced, and one that was removed after it
+-- was mirrored isn't restored. Each control is restored once per loss, so an operator can remove it afterwards, even
+-- while others are still missing.
 --@include has_controls
 --@include get_mirror_token_suffix
 --@include read
+--@include try_read
 --@include get_tier
 --@include has_flag
 --@include set_flag
@@ -134,6 +138,21 @@ local function parse_controls(text, offset)
   return parsed
 end
 
+local function is_removed_since(shard, name, since_ms)
+  -- Older releases store an empty string instead of a time.
+  local removed_ms = tonumber(try_read("GET", shard.prefix .. ":removed:" .. name) or "") or 0
+  return removed_ms > since_ms
+end
+
+-- Return the lines of the paused topics that haven't been resumed since; see read_topic_pauses.
+local function omit_resumed_topics(shard, lines, since_ms)
+  local remaining = {}
+  for line, topic in string.gmatch(lines, "(\n([^\t]*)[^\n]*)") do
+    if not is_removed_since(shard, CONTROL_TOPIC_PAUSE .. topic, since_ms) then remaining[#remaining + 1] = line end
+  end
+  return table.concat(remaining)
+end
+
 -- The shard has lost data, so any control may be missing. The hash `restored` has those that are already back.
 local function restore_after_loss(shard, mirrored, mirrored_ms, restored)
   -- A snapshot may have brought back an outdated rate limit. Replace it, unless an operator has changed the shard's
@@ -142,7 +161,13 @@ local function restore_after_loss(shard, mirrored, mirrored_ms, restored)
   local keeps_current_rates = rates_changed_ms > mirrored_ms
   for _, control in ipairs(mirrored) do
     local is_first_restore = redis.call("HSETNX", restored, control.name, "") == 1
-    if is_first_restore then restore_control(shard, control, keeps_current_rates) end
+    local is_removed = false
+    if control.kind == CONTROL_TOPIC_PAUSE then
+      control.value = omit_resumed_topics(shard, control.value, mirrored_ms)
+    else
+      is_removed = is_removed_since(shard, control.name, mirrored_ms)
+    end
+    if is_first_restore and not is_removed then restore_control(shard, control, keeps_current_rates) end
   end
 end
 

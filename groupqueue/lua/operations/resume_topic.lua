@@ -29,6 +29,7 @@ write_topic_pauses(shard, lines_before .. lines_after)
 -- Record the removal, so that a durable queue doesn't take the pause for lost and restore it.
 local is_removed = true
 record_control(shard, CONTROL_TOPIC_PAUSE, is_removed)
+record_control(shard, CONTROL_TOPIC_PAUSE .. topic, is_removed)
 record_resume(shard, CONTROL_TOPIC_PAUSE .. topic) -- Restart the retry time limits of failing messages.
 record_call(shard, operation, ONLY_CALL)
 return { "ok" }
