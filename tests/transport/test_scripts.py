@@ -137,7 +137,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "reschedule": (
         calls.scheduling.reschedule("prefix", "an id", "+60000"),
-        {"id": "an id", "due": "+60000"},
+        {"id": "an id", "due": "+60000", "replaces": ""},
         [],
     ),
     "list_scheduled": (

@@ -146,7 +146,25 @@ def cancel(prefix: str, message_id: str, *, operation: str = "") -> ScriptCall[s
 def reschedule(prefix: str, message_id: str, due: str) -> ScriptCall[bool]:
     """Change a message's due time. The result is False if the message isn't scheduled."""
     validate_string("message_id", message_id)
-    arguments, action = (encode_name(message_id), due), OperatorAction(rescheduled_id=message_id)
+    arguments = (encode_name(message_id), due, "")
+    action = OperatorAction(rescheduled_id=message_id)
     return ScriptCall(
         "reschedule", prefix, arguments, decode_success, repeatable=True, action=action
     )
+
+
+def correct_due_time(
+    prefix: str, message_id: str, due_ms: int, replaces_ms: int | None
+) -> ScriptCall[int | None]:
+    """Give a message the due time of its kept row, but only if it is due at `replaces_ms`.
+
+    The result is the message's due time after the call, or None if the message isn't scheduled.
+    """
+
+    def decode(reply: Reply) -> int | None:
+        return int(reply[1]) if reply[0] == b"due" else None
+
+    # No message is due at -1, so such a call only reads.
+    arguments = (encode_name(message_id), due_ms, -1 if replaces_ms is None else replaces_ms)
+    action = OperatorAction(rescheduled_id=message_id)
+    return ScriptCall("reschedule", prefix, arguments, decode, repeatable=True, action=action)

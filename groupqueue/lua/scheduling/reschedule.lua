@@ -1,10 +1,12 @@
 -- reschedule: change when a scheduled message is due.
 -- FLAGS allow-oom
--- KEYS[1] prefix  routing key of the shard
--- ARGV[1] id      string  the message's id
--- ARGV[2] due     +delay_ms | epoch_ms
--- Reply {"ok"} | {"not scheduled"}
+-- KEYS[1] prefix    routing key of the shard
+-- ARGV[1] id        string  the message's id
+-- ARGV[2] due       +delay_ms | epoch_ms
+-- ARGV[3] replaces  epoch_ms or ""  for a correction, which only changes a message that is due at this time
+-- Reply {"ok"} | {"due", epoch_ms after the call} for a correction | {"not scheduled"}
 -- Invariants: a holding message keeps its position. Leased and paused groups keep their scores.
+-- A correction copies the due time from a durable queue's row. It isn't journalled, or it would outrank newer changes.
 -- A holding message (published with `hold`) waits inside its group, and blocks the messages behind it until it is due.
 --@include open_shard
 --@lazy check_id_route
@@ -19,6 +21,7 @@
 --@include record_changes
 local id = ARGV[1]
 local requested_due = ARGV[2]
+local replaces_ms = tonumber(ARGV[3])
 local shard = open_shard(KEYS[1], { "prio", "paused", "scheduled", "scheduled:data",
   "scheduled:held", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
@@ -28,7 +31,8 @@ local due = format_int(due_ms)
 
 local function store_due_time()
   redis.call("ZADD", prefix .. ":scheduled", due, id)
-  record_changes(shard, CHANGE_RESCHEDULED, { id }, due) -- Makes a durable queue update the message's row.
+  -- Make a durable queue update the message's row.
+  if not replaces_ms then record_changes(shard, CHANGE_RESCHEDULED, { id }, due) end
 end
 
 -- Return whether the message is blocking its group, whose score is then the message's due time.
@@ -45,10 +49,13 @@ local previous_due = redis.call("ZSCORE", prefix .. ":scheduled", id)
 local exists = holding_group or redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1
 if not previous_due or not exists then return { "not scheduled" } end
 
+local previous_ms = math.floor(tonumber(previous_due))
+local depth = holding_group and read("LLEN", prefix .. ":q:" .. holding_group)
+-- A holding message is no longer scheduled once its group has been purged or it is due.
+if holding_group and (depth == 0 or previous_ms <= shard.now_ms) then return { "not scheduled" } end
+if replaces_ms and replaces_ms ~= previous_ms then return { "due", previous_ms } end
+
 if holding_group then
-  local depth = read("LLEN", prefix .. ":q:" .. holding_group)
-  -- A holding message is no longer scheduled once its group has been purged or it is due.
-  if depth == 0 or tonumber(previous_due) <= shard.now_ms then return { "not scheduled" } end
   store_due_time()
   if is_unleased_head(holding_group) then
     local tier = get_tier(shard, holding_group)
@@ -64,4 +71,5 @@ else
   end
 end
 wake_worker(shard)
+if replaces_ms then return { "due", due_ms } end
 return { "ok" }

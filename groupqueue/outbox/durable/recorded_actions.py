@@ -35,6 +35,7 @@ from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnav
 from groupqueue.outbox import commit_times, pending_rows, queries
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.durable import journal, origins
+from groupqueue.outbox.durable.journal_copies import JournalCopy, get_journal_copy
 from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.durable.sweeping import sweep_ids
@@ -66,7 +67,7 @@ def perform_and_record(queue: str, call: ScriptCall[T], perform: Perform) -> T:
     elif details.cancelled_id:
         action = _Cancellation(queue, call, perform, details.cancelled_id)
     elif details.rescheduled_id:
-        action = _MessageAction(queue, call, perform, details.rescheduled_id)
+        action = _Rescheduling(queue, call, perform, details.rescheduled_id)
     else:
         action = _Action(queue, call, perform)
     return cast(T, action.run())
@@ -156,29 +157,36 @@ class _Action:
         # Redis may lose the journal before the commit, so only report success with a full copy.
         with _translate_recording_errors(rows):
             self._complete_journal(rows, result)
-            journal_copy = self._run_flow(journal.read_journal(rows, self._prefix))
+            changes = self._run_flow(journal.read_journal(rows, self._prefix))
             self._run_flow(self._verify_nothing_lost())
+        journal_copy = get_journal_copy(rows, self._prefix)
+        journal_copy.add(changes)
+        is_repeatable = self._is_repeatable(result, changes)
 
         def record() -> None:
-            self._record_after_commit(rows, journal_copy)
+            self._record_after_commit(rows, journal_copy, is_repeatable=is_repeatable)
 
         transaction.on_commit(record, rows.using, robust=True)
 
-    def _record_after_commit(self, rows: KeptRows, journal_copy: Sequence[Change]) -> None:
-        """Apply the journal or, if Redis has lost it during the transaction, the copy."""
+    def _record_after_commit(
+        self, rows: KeptRows, journal_copy: JournalCopy, *, is_repeatable: bool
+    ) -> None:
+        """Apply the journal and, if Redis may have lost it during the transaction, the copy."""
         # The caller's transport may have been closed since the script ran.
         self._perform = get_transport(self._queue).perform
         with _translate_recording_errors(rows):
-            try:
+            with contextlib.suppress(GroupQueueError):
                 self._run_flow(self._apply_journal(rows))
-            except GroupQueueError:
-                # Redis has lost the journal, or can't be reached.
-                unapplied_ids: set[str] = set()
-                for chunk in calls.common.chunked(journal_copy, queries.MAX_BATCH_ROWS):
-                    unapplied_ids |= journal.apply_changes(rows, chunk)
-                self._repeat_in_redis(rows, journal_copy)
-                if unapplied_ids:  # The copy couldn't record the whole action either.
-                    raise
+                return
+            # Redis has lost the journal or can't be reached, or the marker has merely expired. The
+            # journal may have newer changes, and the rows must show them before the copy is used.
+            with contextlib.suppress(GroupQueueError):
+                self._run_flow(journal.apply_journal(rows, self._prefix))
+            unrecorded_ids = journal_copy.apply()
+            if is_repeatable:
+                self._repeat_in_redis(rows)
+            if self._may_have_changed(unrecorded_ids):
+                raise ServerUnavailable("a changed message's row is in the outbox")
 
     def _apply_journal(self, rows: KeptRows) -> Flow[None]:
         """Apply the journal, and verify that it has had the action's changes all along."""
@@ -219,8 +227,12 @@ class _Action:
         """Return whether the action may have changed any of these messages."""
         return bool(message_ids)  # The journal doesn't say who made a change.
 
-    def _repeat_in_redis(self, rows: KeptRows, changes: Sequence[Change]) -> None:
-        """Redo the action, if that is safe, in case a restore has undone it before the commit."""
+    def _is_repeatable(self, result: Any, changes: Sequence[Change]) -> bool:
+        """Return whether `_repeat_in_redis` applies, given the script's result and the journal."""
+        return False
+
+    def _repeat_in_redis(self, rows: KeptRows) -> None:
+        """Redo the action if a restore has undone it, unless its row has a newer change."""
 
     # Helpers --------------------------------------------------------------------------------
 
@@ -242,19 +254,13 @@ class _Action:
 
 
 class _MessageAction(_Action):
-    """An action on one message whose id is known, such as rescheduling it."""
+    """An action on one message whose id is known."""
 
     def __init__(
         self, queue: str, call: ScriptCall[Any], perform: Perform, message_id: str
     ) -> None:
         super().__init__(queue, call, perform)
         self._message_id = message_id
-
-    def _find_lost_groups(self, rows: KeptRows) -> set[str]:
-        group = self._find_group(rows)
-        if group is None:
-            return set()
-        return self._find_groups_with_lost_tails(rows, [group])
 
     def _find_group(self, rows: KeptRows) -> str | None:
         """Return the message's group, if the message is kept and belongs on this shard.
@@ -271,18 +277,43 @@ class _MessageAction(_Action):
     def _may_have_changed(self, message_ids: set[str]) -> bool:
         return self._message_id in message_ids
 
-    def _repeat_in_redis(self, rows: KeptRows, changes: Sequence[Change]) -> None:
-        own_changes = [change for change in changes if change.message_id == self._message_id]
-        if own_changes:
-            self._repeat_change(rows, own_changes[-1])
+    def _has_change(self, changes: Sequence[Change], kind: bytes) -> bool:
+        return any(
+            change.message_id == self._message_id and change.kind == kind for change in changes
+        )
 
-    def _repeat_change(self, rows: KeptRows, change: Change) -> None:
-        """Reschedule the message again, since it may have been restored with its old due time."""
-        if change.kind != journal.RESCHEDULED:
-            return
 
-        def reschedule(prefix: str) -> ScriptCall[Any]:
-            return calls.scheduling.reschedule(prefix, self._message_id, due=change.detail.decode())
+class _Rescheduling(_MessageAction):
+    """Changes when one message is due."""
+
+    def _find_lost_groups(self, rows: KeptRows) -> set[str]:
+        group = self._find_group(rows)
+        if group is None:
+            return set()
+        return self._find_groups_with_lost_tails(rows, [group])
+
+    def _is_repeatable(self, result: Any, changes: Sequence[Change]) -> bool:
+        return result is True and self._has_change(changes, journal.RESCHEDULED)
+
+    def _repeat_in_redis(self, rows: KeptRows) -> None:
+        """Give the message its row's due time, which is that of the newest action.
+
+        Each call reads the due time in Redis, and then applies the journal. The row therefore
+        reflects whichever action has set that time. The next call only replaces that same time.
+        """
+        seen_ms = None
+        for _ in range(MAX_TRIES):
+            due_ms = rows.find_due_ms(self._message_id)
+            if due_ms is None:
+                return
+            seen_ms = self._correct_due_time(due_ms, replaces_ms=seen_ms)
+            if seen_ms is None or seen_ms == due_ms:
+                return
+        raise ServerUnavailable("the message's due time keeps changing")
+
+    def _correct_due_time(self, due_ms: int, replaces_ms: int | None) -> int | None:
+        def correct(prefix: str) -> ScriptCall[int | None]:
+            return calls.scheduling.correct_due_time(prefix, self._message_id, due_ms, replaces_ms)
 
         def perform(call: ScriptCall[Any]) -> Any:
             # The new call is an action of its own. The flow's other calls read the shard layout.
@@ -290,8 +321,10 @@ class _MessageAction(_Action):
                 return perform_and_record(self._queue, call, self._perform)
             return self._perform(call)
 
-        flow = self._shards.run_for_message(self._message_id, reschedule, is_found=bool)
-        perform_flow(flow, perform)
+        flow = self._shards.run_for_message(
+            self._message_id, correct, is_found=lambda seen_ms: seen_ms is not None
+        )
+        return perform_flow(flow, perform)
 
 
 class _Cancellation(_MessageAction):
@@ -309,10 +342,12 @@ class _Cancellation(_MessageAction):
             return set()
         return set(rows.confirm_lost(ids).values())
 
-    def _repeat_change(self, rows: KeptRows, change: Change) -> None:
+    def _is_repeatable(self, result: Any, changes: Sequence[Change]) -> bool:
+        return self._has_change(changes, journal.FINISHED)
+
+    def _repeat_in_redis(self, rows: KeptRows) -> None:
         """Cancel the message again, since it may have been restored before its row was deleted."""
-        if change.kind == journal.RESCHEDULED:  # The script didn't remove the message.
-            super()._repeat_change(rows, change)
+        if rows.find_groups([self._message_id]):  # A newer change has kept the row from deletion.
             return
         # Stop a restore that has read the row, but hasn't sent it yet.
         self._perform(calls.durable.forget_lost(self._prefix, rows.database, [self._message_id]))

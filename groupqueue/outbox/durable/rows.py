@@ -295,6 +295,13 @@ class KeptRows:
         rows = self.find(message_ids, "message_id, group_name")
         return {message_id: _decode(name) for message_id, name in rows}
 
+    def find_due_ms(self, message_id: str) -> int | None:
+        """Return a kept message's due time, unless it has none or is a dead letter."""
+        for due_ms, is_live in self.find([message_id], "due_ms, dead IS NULL"):
+            if due_ms and is_live:
+                return int(due_ms)
+        return None
+
     def find(self, message_ids: Collection[str], columns: str) -> list[Any]:
         """Read rows by the ids of their messages, whatever their queue."""
         condition, values = sql.is_in(self.using, "message_id", message_ids)
