@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from groupqueue.common.signatures import get_cached_signature
+from groupqueue.core.codec import to_json_types
 from groupqueue.payloads.argument_types import Arguments, find_call_types, to_strings
 from groupqueue.tasks.compat import Task, normalize_json
 
@@ -58,6 +60,32 @@ def convert_arguments(
         {name: encode(name, value) for name, value in kwargs.items()},
         find_call_types(args, kwargs) or None,
     )
+
+
+def to_received(value: Any) -> Any:
+    """Return a value as a worker passes it to the task, or unchanged if it can't be stored."""
+    if type(value) in _JSON_SCALARS:
+        return value
+    try:
+        stored = to_plain_json(value)
+        types = to_plain_json(find_call_types([value], {}))
+    except (TypeError, ValueError):  # A parameter's default can be any object.
+        return value
+    [received], _kwargs = Arguments([stored], {}, types).restore()
+    return received
+
+
+def to_plain_json(value: Any) -> Any:
+    """Return a value's stored form, in which keys are strings and no subclass remains."""
+    try:
+        value = normalize_json(value)
+    except TypeError:
+        value = normalize_json(to_strings(value))
+    try:
+        text = json.dumps(value)
+    except TypeError:  # It has a lazy object, which the codec unwraps.
+        text = json.dumps(to_json_types(value, "the value"))
+    return json.loads(text)
 
 
 def describe_argument(task: Task[..., Any], key: int | str) -> str:

@@ -17,8 +17,9 @@ from groupqueue.core import validators
 from groupqueue.core.display_names import TASK_TOPICS, get_name, to_label
 from groupqueue.core.generated_groups import COALESCE_PREFIX, generate_group
 from groupqueue.exceptions import ConfigurationError
-from groupqueue.payloads.argument_types import Arguments, find_types, to_strings
-from groupqueue.tasks.compat import InvalidTask, Task, normalize_json
+from groupqueue.payloads.argument_types import Arguments, find_types
+from groupqueue.tasks.arguments import to_plain_json, to_received
+from groupqueue.tasks.compat import InvalidTask, Task
 from groupqueue.tasks.concurrency import CONCURRENCY_OPTIONS
 from groupqueue.worker.dispatch.batching_windows import declare_task_window
 
@@ -164,22 +165,20 @@ def _is_default(value: Any, parameter: Parameter) -> bool:
         has_equal_json = _to_canonical_json(value) == _to_canonical_json(parameter.default)
     except (TypeError, ValueError):  # The default can't be stored, so no argument equals it.
         return False
-    return has_equal_json and find_types(value) == find_types(parameter.default)
+    if not has_equal_json:
+        return False
+    return bool(find_types(to_received(value)) == find_types(to_received(parameter.default)))
 
 
 def _to_canonical_json(value: Any) -> str:
     """Return a value's JSON without its types, so a UUID and its string have the same group."""
-    try:
-        value = normalize_json(value)
-    except TypeError:
-        value = normalize_json(to_strings(value))
-    return json.dumps(_canonicalize(value), sort_keys=True)
+    return json.dumps(_canonicalize(to_plain_json(value)), sort_keys=True)
 
 
 def _canonicalize(value: Any) -> Any:
-    """Make equivalent JSON values identical: 1.0 becomes 1, and dict keys become strings."""
+    """Make equivalent JSON values identical: 1.0 becomes 1."""
     if isinstance(value, dict):
-        return {str(key): _canonicalize(item) for key, item in value.items()}
+        return {key: _canonicalize(item) for key, item in value.items()}
     if isinstance(value, list):
         return [_canonicalize(item) for item in value]
     if isinstance(value, float) and value.is_integer():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import re
 import string
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from typing import Any, NamedTuple
 
 from groupqueue.common.signatures import get_cached_signature
 from groupqueue.tasks.compat import InvalidTask, Task
+from groupqueue.tasks.name_templates import ExtraArguments, fill_template, get_parameter_name
 
 RULE_OPTIONS = ("group", "dedup_key", "concurrency_key")
 """The options whose value is a `Rule`."""
@@ -50,7 +50,7 @@ def apply_rule(
         return rule.name
     if callable(rule):
         return rule(*args, **kwargs)
-    return rule.format_map(_get_template_values(task, args, kwargs))
+    return fill_template(rule, _get_template_values(task, args, kwargs))
 
 
 def validate_rules(options: Mapping[str, Any], task: Task[..., Any] | None = None) -> None:
@@ -94,7 +94,11 @@ def _get_template_values(
         raise TypeError(f"the task {task.module_path} takes different arguments: {error}") from None
     bound.apply_defaults()
     # `bound.arguments` nests the extra keywords under "kwargs". `bound.kwargs` has them by name.
-    return bound.kwargs | bound.arguments
+    values = bound.kwargs | bound.arguments
+    for name, parameter in bound.signature.parameters.items():
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            values[name] = ExtraArguments(values[name])
+    return values
 
 
 @functools.lru_cache(maxsize=1024)
@@ -117,7 +121,7 @@ def _validate_template(option: str, template: str, task: Task[..., Any] | None) 
     for _literal, field, _format_spec, _conversion in parts:
         if field is None:
             continue
-        name = re.split(r"[.\[]", field)[0]  # "order" in "{order.id}" or "{order[id]}"
+        name = get_parameter_name(field)
         is_accepted = has_var_kwargs or name in parameters
         if not name.isidentifier() or not is_accepted:  # "{}" and "{0}" name no parameter.
             raise InvalidTask(

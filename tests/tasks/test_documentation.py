@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 import ast
+import enum
+import shlex
+from datetime import timedelta
 from typing import Any
 from unittest import mock
 
 import pytest
+from django.db import transaction
+from django.http import QueryDict
+from django.utils import timezone
+from django.utils.safestring import mark_safe
 
-from groupqueue import Retry
+from groupqueue import Retry, get_queue
 from groupqueue.conf.schema import TASK_KEYS
 from groupqueue.testing import run_until_empty
+from tests.management.conftest import run_cli
 from tests.markdown import DOCS, blocks, coded, rows
 from tests.tasks.conftest import Define
+from tests.tasks.test_concurrency import claim_all, configure_queue
 
 PAGE = DOCS / "how-to/tasks.md"
+Source = enum.Enum("Source", {"SHOP": "shop"}, type=str)
 
 
 def test_options_table_matches_defaults() -> None:
@@ -60,3 +70,61 @@ def test_celery_guide_finds_the_last_attempt_despite_snoozes(define: Define) -> 
 
     result.refresh()
     assert (result.return_value, bank.is_paid.call_count, result.attempts) == ("unpaid", 4, 12)
+
+
+@pytest.mark.usefixtures("default_client")
+def test_table_of_conversions_shows_what_arrives(define: Define) -> None:
+    jobs = define("@task\ndef job(value): calls.append(value)")
+    names = {"QueryDict": QueryDict, "mark_safe": mark_safe, "Source": Source}
+    table = rows(PAGE, "Task arguments")
+    assert len(table) == 6
+
+    for passed, received, _advice in table:
+        jobs.job.enqueue(eval(coded(passed)[-1], names))
+        run_until_empty()
+
+        value, expected = jobs.calls.pop(), ast.literal_eval(coded(received)[0])
+        assert (type(value), value) == (type(expected), expected)
+
+
+@pytest.mark.usefixtures("default_client")
+def test_split_limit_for_urgent_calls_adds_up(define: Define) -> None:
+    table = rows(DOCS / "how-to/concurrency.md", "With other features")
+    [advice] = [effect for feature, effect in table if feature == "`priority`"]
+    declared, using = coded(advice)
+    job = define(f"@task({declared})\ndef job(): ...").job
+
+    for variant in [job, eval(f"job{using}")] * 4:
+        variant.enqueue()
+
+    assert len(claim_all()) == 3
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.usefixtures("default_client")
+def test_upgrade_guide_finds_the_renamed_groups(define: Define, settings: Any) -> None:
+    configure_queue(settings, OUTBOX=True)
+    old_form = "{state}:Source.{source.name}"  # What "{state}:{source}" gave in 0.3.0.
+    source = """
+        @task(group=old_form)
+        def ordered(state, source): ...
+
+        @task(concurrency=2, concurrency_key=old_form)
+        def limited(state, source): ...
+        """
+    jobs = define(source, old_form=old_form)
+    failed = jobs.ordered.enqueue("dead", Source.SHOP)
+    get_queue().skip(failed.task.group, failed.id)
+    jobs.ordered.enqueue("queued", Source.SHOP)
+    jobs.limited.enqueue("limited", Source.SHOP)
+    jobs.ordered.using(run_after=timezone.now() + timedelta(days=1)).enqueue("later", Source.SHOP)
+    with transaction.atomic():
+        jobs.ordered.enqueue("unsent", Source.SHOP)
+        transaction.get_connection().run_on_commit.clear()  # As if the process had died.
+
+    guide = (DOCS / "upgrading.md").read_text().splitlines()
+    commands = [line for line in guide if "group_queues" in line and line.endswith(" Source.")]
+    output = "".join(run_cli(*shlex.split(line.split("|")[0])[3:]).stdout for line in commands)
+
+    for state in ("dead", "queued", "limited", "later", "unsent"):
+        assert f"{state}:Source.SHOP" in output

@@ -1,0 +1,86 @@
+"""Fill in a template, such as `order:{source}`, with the values that the task will receive.
+
+A task that passes its arguments on to another call must get the same name for that call.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import string
+from collections.abc import Mapping, Sequence
+from inspect import isbuiltin
+from typing import Any
+
+from groupqueue.tasks.arguments import to_received
+
+
+class ExtraArguments(tuple[Any, ...]):
+    """The value of a `*args` parameter, which the task receives as a tuple rather than a list."""
+
+    __slots__ = ()
+
+
+def fill_template(template: str, values: Mapping[str, Any]) -> str:
+    """Return the name that a template gives, for a call's arguments by parameter name."""
+    return _FORMATTER.vformat(template, (), values)
+
+
+def get_parameter_name(field: str) -> str:
+    """Return "order" for the field "order.id" or "order[id]"."""
+    return re.split(r"[.\[]", field)[0]
+
+
+class _ReceivedDict(dict[str, Any]):
+    """`{prices[7]}` looks up the integer 7, but the task receives that key as "7"."""
+
+    def __missing__(self, key: object) -> Any:
+        if isinstance(key, int):
+            return self[str(key)]
+        raise KeyError(key)
+
+
+class _Formatter(string.Formatter):
+    def get_field(
+        self,
+        field_name: str,
+        args: Sequence[Any],  # noqa: ARG002 - templates have no positional fields
+        kwargs: Mapping[str, Any],
+    ) -> tuple[Any, str]:
+        if field_name.isidentifier():  # The common case has no attribute or index.
+            return _convert(kwargs[field_name]), field_name
+        name = get_parameter_name(field_name)
+        with contextlib.suppress(AttributeError):
+            return self._look_up(field_name, {name: _convert(kwargs[name])}), name
+        # Only the caller's object can have this attribute, as with an enum member's `name`.
+        try:
+            return _convert(self._look_up(field_name, kwargs)), name
+        except AttributeError as error:
+            error.add_note(
+                f"Raised for the template field {{{field_name}}}. If {name} is an enum's value, as"
+                " a task receives it, convert it back to the member before you pass it on."
+            )
+            raise
+
+    def _look_up(self, field: str, values: Mapping[str, Any]) -> Any:
+        value, _name = super().get_field(field, (), values)
+        if isbuiltin(value):  # Such as `str.title`, whose text has a memory address.
+            raise AttributeError(f"{field} is a method, not a value")
+        return value
+
+
+_FORMATTER = _Formatter()
+
+
+def _convert(value: Any) -> Any:
+    if type(value) is ExtraArguments:
+        return tuple(map(_convert, value))
+    return _allow_integer_keys(to_received(value))
+
+
+def _allow_integer_keys(value: Any) -> Any:
+    if type(value) is dict:
+        return _ReceivedDict({key: _allow_integer_keys(item) for key, item in value.items()})
+    if type(value) is list:
+        return [_allow_integer_keys(item) for item in value]
+    return value
