@@ -29,9 +29,9 @@ from groupqueue.core.inspection.stored_messages import decode_body
 from groupqueue.core.message_validation import validate_group
 from groupqueue.core.messages import Envelope
 from groupqueue.core.operations import cancellation
-from groupqueue.exceptions import InvalidArgument
+from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from groupqueue.outbox.backlog import find_unfinished, get_outbox_databases
-from groupqueue.outbox.listing import translate_errors
+from groupqueue.outbox.listing import find_absent, translate_errors
 from groupqueue.publishing import sending, transactions
 from groupqueue.queues import Queue
 
@@ -125,11 +125,19 @@ def cancel_message(
         may_be_merged=request.may_be_merged and not unsent,
     )
 
-    if request.may_be_merged:  # The script can't tell an unsent call from a merged, lost one.
+    # The script can't tell an unsent call from a merged, lost one, so try to send it first.
+    is_absent = False
+    if request.keeps_merged and request.may_be_merged and row and row.outbox_key is not None:
         sending.send_committed(queue.name, [message_id])
+        is_absent = find_absent(queue.name, message_id) is not None
     flow = partial(cancellation.cancel, request=request)
     reply, _cursor = queue.run(queue.shards.run_for_group(request.group, flow))
     status = CancelStatus(reply)
+    if status is CancelStatus.MERGED and is_absent:
+        raise ServerUnavailable(
+            f"nothing was changed, because task {message_id} coalesces, and could not be sent from"
+            " the outbox to Redis yet; try again"
+        )
     if status is CancelStatus.LEASED and request.may_stop and _targets_task(request):
         return CancelStatus.ASKED
     if status.is_cancelled:

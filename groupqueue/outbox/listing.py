@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.db import Error, connections
 
+from groupqueue import conf
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.messages import Envelope, from_epoch_ms
 from groupqueue.core.validators import validate_choice
 from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
-from groupqueue.outbox.backlog import get_outbox_databases
+from groupqueue.outbox.backlog import find_row, get_outbox_databases
 
 if TYPE_CHECKING:
     from groupqueue.outbox.waiting_rows import Rows
@@ -136,6 +137,24 @@ def find_waiting(queue: str, messages: list[tuple[str, str]]) -> set[tuple[str, 
         for group, message_id in messages
         if (queries.get_group_key(group), message_id) in found
     }
+
+
+def find_absent(queue: str, message_id: str) -> Envelope | None:
+    """Return a waiting message that has a row, but is unsent or has been lost by Redis."""
+    for using in get_outbox_databases(queue):
+        from groupqueue.outbox import waiting_rows  # noqa: PLC0415 - imports models
+
+        with translate_errors(using, ServerUnavailable):
+            row = find_row(queue, message_id, [using])
+            if row is None or not row.is_waiting:
+                continue
+            if not conf.get_config(queue).durable:
+                return row.envelope
+            is_missing = waiting_rows.find_missing(queue, using, [message_id], unavailable=set())
+            # A missing message may just have finished, in which case its row is gone too.
+            if is_missing and find_row(queue, message_id, [using]):
+                return row.envelope
+    return None
 
 
 def search_outbox(queue: str, query: Query) -> OutboxMatches:

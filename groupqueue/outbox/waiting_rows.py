@@ -47,7 +47,7 @@ def exclude_sent(rows: Rows, queue: str) -> tuple[Rows, int]:
         with query_timeout(connections[using]):
             page = list(pending.filter(pk__gt=last_key)[:page_size])
         keys_by_id = dict(page)  # A repeated insert leaves two rows with the same id.
-        waiting_ids = _find_missing(queue, using, keys_by_id, unavailable)
+        waiting_ids = find_missing(queue, using, keys_by_id, unavailable)
         waiting_keys.extend(keys_by_id[message_id] for message_id in waiting_ids)
         sent_count += len(keys_by_id) - len(waiting_ids)
         if len(page) < page_size:
@@ -58,7 +58,7 @@ def exclude_sent(rows: Rows, queue: str) -> tuple[Rows, int]:
     return rows.filter(Q(pk__in=waiting_keys) | is_rejected | is_unchecked), sent_count
 
 
-def _find_missing(queue: str, using: str, ids: Collection[str], unavailable: set[str]) -> set[str]:
+def find_missing(queue: str, using: str, ids: Collection[str], unavailable: set[str]) -> set[str]:
     """Return the message ids that no shard has.
 
     The shards whose prefixes are in `unavailable` are skipped, and a shard that fails is added.

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from groupqueue import conf
 from groupqueue.common.durations import Duration
@@ -17,11 +18,12 @@ from groupqueue.core.inspection.stored_messages import MessagePage, ScheduledPag
 from groupqueue.core.message_history import History
 from groupqueue.core.message_options import encode_due_time
 from groupqueue.core.message_validation import validate_group
-from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.outbox import listing
+from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.publishing.sending import send_committed
 from groupqueue.queues.base import BaseQueue, validate_page_size, validate_total
+from groupqueue.queues.unsent_messages import retry_if_unsent
 
 
 class MessagesMixin(BaseQueue):
@@ -77,16 +79,14 @@ class MessagesMixin(BaseQueue):
 
         Raises:
             InvalidArgument: If the message was published with `hold` and more than 1,000 messages
-                are ahead of it in its group.
+                are ahead of it in its group, or if the caller's transaction has yet to commit it.
+            ServerUnavailable: If the message is in the outbox and can't be sent. Call it again.
         """
-        self._send_committed(message_id)
-        return self.run(self._cancel(message_id))
+        return self._change_scheduled(message_id, partial(self._cancel, message_id))
 
     async def acancel(self, message_id: str) -> bool:
         """Async version of `cancel`."""
-        if self._sends_in_background:
-            await call_sync(self._send_committed, message_id)
-        return await self.arun(self._cancel(message_id))
+        return await self._achange_scheduled(message_id, partial(self._cancel, message_id))
 
     def reschedule(
         self,
@@ -107,9 +107,10 @@ class MessagesMixin(BaseQueue):
 
         Raises:
             InvalidMessage: If `delay` or `eta` is invalid, or if both or neither are given.
+            InvalidArgument: If the caller's transaction has yet to commit the message.
+            ServerUnavailable: If the message is in the outbox and can't be sent. Call it again.
         """
-        self._send_committed(message_id)
-        return self.run(self._reschedule(message_id, delay, eta))
+        return self._change_scheduled(message_id, partial(self._reschedule, message_id, delay, eta))
 
     async def areschedule(
         self,
@@ -119,9 +120,8 @@ class MessagesMixin(BaseQueue):
         eta: datetime.datetime | None = None,
     ) -> bool:
         """Async version of `reschedule`."""
-        if self._sends_in_background:
-            await call_sync(self._send_committed, message_id)
-        return await self.arun(self._reschedule(message_id, delay, eta))
+        change = partial(self._reschedule, message_id, delay, eta)
+        return await self._achange_scheduled(message_id, change)
 
     def history(self, group: str, *, limit: int = 20) -> History:
         """List a group's finished messages. The result is empty unless HISTORY is set.
@@ -176,7 +176,7 @@ class MessagesMixin(BaseQueue):
             The statuses, in the same order.
         """
         statuses = self.run(self._read_statuses(messages))
-        if self._sends_in_background:
+        if get_outbox_databases(self.name):
             statuses = self._check_outbox(messages, statuses)
         return tuple(statuses)
 
@@ -185,18 +185,19 @@ class MessagesMixin(BaseQueue):
     ) -> tuple[MessageStatus, ...]:
         """Async version of `message_statuses`."""
         statuses = await self.arun(self._read_statuses(messages))
-        if self._sends_in_background:
+        if get_outbox_databases(self.name):
             statuses = await call_sync(self._check_outbox, messages, statuses)
         return tuple(statuses)
 
-    @property
-    def _sends_in_background(self) -> bool:
-        config = conf.get_config(self.name)
-        return config.background_send and bool(config.outbox)
+    def _change_scheduled(self, message_id: str, change: Callable[[], Flow[bool]]) -> bool:
+        if self.run(change()):
+            return True
+        return retry_if_unsent(self.name, message_id, lambda: self.run(change()))
 
-    def _send_committed(self, message_id: str) -> None:
-        validate_string("message_id", message_id)
-        send_committed(self.name, [message_id])
+    async def _achange_scheduled(self, message_id: str, change: Callable[[], Flow[bool]]) -> bool:
+        if await self.arun(change()):
+            return True
+        return await call_sync(retry_if_unsent, self.name, message_id, lambda: self.run(change()))
 
     def _check_outbox(
         self, messages: Sequence[tuple[str, str]], statuses: list[MessageStatus]
@@ -208,7 +209,8 @@ class MessagesMixin(BaseQueue):
         if not gone:
             return statuses
         waiting = listing.find_waiting(self.name, gone)
-        if waiting:  # Redis only records the outcome of a message that a lookup has found there.
+        # Redis only records the outcome of a message that a lookup has found there.
+        if waiting and conf.get_config(self.name).background_send:
             send_committed(self.name, [message_id for _, message_id in waiting])
         # Read the others again too. They may have been sent since Redis was read.
         for pair, status in zip(gone, self.run(self._read_statuses(gone)), strict=True):

@@ -525,7 +525,10 @@ def test_thread_that_freezes_in_a_transaction_loses_its_locks(monkeypatch: Any):
 
 
 @ON_POSTGRESQL
-def test_database_outage_raises_the_public_error():
+@pytest.mark.parametrize("is_durable", [True, False])
+def test_database_outage_raises_the_public_error(configure: Configure, *, is_durable: bool):
+    configure(BACKGROUND_SEND=True, DURABLE=is_durable)
+
     def refuse(*_: object) -> None:
         raise OperationalError("the server closed the connection")
 
@@ -535,5 +538,5 @@ def test_database_outage_raises_the_public_error():
         partial(queue.reschedule, message_id, delay=1),
         partial(queue.message_status, "group", message_id),
     ):
-        with connection.execute_wrapper(refuse), pytest.raises(ServerUnavailable, match="outbox"):
+        with connection.execute_wrapper(refuse), pytest.raises(ServerUnavailable, match="database"):
             call()

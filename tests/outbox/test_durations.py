@@ -255,13 +255,13 @@ def test_earliest_due_rows_are_sent_first_when_group_depth_is_limited(configure:
     assert payloads() == [1, 2]
 
 
-def test_message_cannot_be_cancelled_while_it_is_still_in_the_outbox() -> None:
+def test_message_can_be_cancelled_while_it_is_still_in_the_outbox() -> None:
     with unsent():
         message_id = publish("t", 1, group="group", delay=HOUR)
 
-    assert not get_queue().cancel(message_id)
-    relay()
     assert get_queue().cancel(message_id)
+    relay()
+    assert get_queue().scheduled().total == 0
 
 
 @pytest.mark.parametrize("skew_hours", [-2, 0, 2])

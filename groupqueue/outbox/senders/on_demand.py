@@ -1,6 +1,6 @@
 """Send committed messages that a caller needs in Redis now, for example to reschedule them.
 
-With BACKGROUND_SEND, they may still be waiting for the sender thread of any process.
+They may still be waiting for the relay or, with BACKGROUND_SEND, for any process's sender thread.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from collections.abc import Sequence
 
 from django.db import connections
 
-from groupqueue import conf
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import own_connections, queries
+from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.listing import translate_errors
 from groupqueue.outbox.senders.commit import CommitSender
 from groupqueue.transport.connections import get_transport
@@ -19,12 +19,13 @@ from groupqueue.transport.deadlines import shared_waits
 
 
 def send(queue: str, message_ids: Sequence[str]) -> None:
-    """Send the groups in which these messages are pending, within a publisher's usual limits."""
+    """Send the groups in which these messages are pending, within a publisher's usual limits.
+
+    A row that can't be sent stays pending, and causes no error.
+    """
     # No id has other characters, and databases reject some of them.
     ids = [text for text in message_ids if text.isascii() and text.isalnum()]
-    for using in conf.get_config(queue).outbox:
-        if not own_connections.are_supported(using):  # Its publishers send inline.
-            continue
+    for using in get_outbox_databases(queue):
         with translate_errors(using, ServerUnavailable):
             group_keys = {key for (key,) in queries.find(using, ids, "group_key")}
         if not group_keys:
@@ -33,7 +34,8 @@ def send(queue: str, message_ids: Sequence[str]) -> None:
         # In the caller's transaction, a sender would also send rows that may yet be rolled back.
         has_manual_commits = own_connections.has_manual_commits(using)
         if has_manual_commits or own_connections.can_bypass_transactions([using]):
-            own_connections.run(sender.send_groups, [using])
+            if own_connections.are_supported(using):
+                own_connections.run(sender.send_groups, [using])
         elif not connections[using].in_atomic_block:
             sender.send_groups()
 
