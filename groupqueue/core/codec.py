@@ -279,6 +279,12 @@ def to_json_types(value: Any, *path: object) -> Any:
     ]
 
 
+def get_base_class_names(value: object) -> Iterable[tuple[str, str]]:
+    """Return the module and name of a value's class and of each base, most specific first."""
+    # Use __class__ rather than type() to see through lazy objects such as request.user.
+    return ((base.__module__, base.__name__) for base in value.__class__.__mro__)
+
+
 def _to_string(value: object) -> str | None:
     """Return the string form of a supported type, or None for any other type."""
     if isinstance(value, _DATE_TYPES):
@@ -287,11 +293,16 @@ def _to_string(value: object) -> str | None:
         return _iso_duration(value)
     if isinstance(value, uuid.UUID) or (isinstance(value, Decimal) and value.is_finite()):
         return str(value)
-    return str(value) if _LAZY_STRING in _base_class_names(value) else None
+    return str(value) if _LAZY_STRING in get_base_class_names(value) else None
 
 
 def _iso_duration(value: datetime.timedelta) -> str:
     """Return an ISO 8601 duration in Django's format, which msgspec and pydantic can parse."""
+    # A subclass may redefine the fields: pendulum's `seconds` can be negative. The base class's
+    # fields aren't always right either, since pandas leaves them at 0 for some resolutions.
+    plain = datetime.timedelta.__pos__(value)
+    if value == plain:
+        value = plain
     sign = ""
     if value.days < 0:
         sign = "-"
@@ -331,14 +342,9 @@ def _type_error_prefix(value: object) -> str:
 def _describe_value(value: object) -> str:
     """Describe a value for an error message, avoiding any repr() that may query the database."""
     for class_name, hint in _SERIALIZATION_HINTS.items():
-        if class_name in _base_class_names(value):
+        if class_name in get_base_class_names(value):
             return f"an instance of {value.__class__.__name__}: {hint}"
     return reprlib.repr(value)
-
-
-def _base_class_names(value: object) -> Iterable[tuple[str, str]]:
-    # Use __class__ rather than type() to see through lazy objects such as request.user.
-    return ((base.__module__, base.__name__) for base in value.__class__.__mro__)
 
 
 def _format_path(path: tuple[object, ...]) -> str:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import datetime
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
 from uuid import UUID
 
 from django.utils.dateparse import parse_duration
@@ -64,12 +64,21 @@ class Arguments(NamedTuple):
 
 
 def to_strings(value: Any) -> Any:
-    """Replace the UUIDs, dates and so on in a value with strings, and keep everything else."""
+    """Replace the UUIDs, dates and so on in a value with strings, and keep everything else.
+
+    Raise TypeError for an instance of a subclass that its string doesn't describe exactly.
+    """
     if isinstance(value, Mapping):
         return {key: to_strings(item) for key, item in value.items()}
-    if _is_list(value):
+    if is_list(value):
         return [to_strings(item) for item in value]
-    return to_json_types(value, "the value") if _get_type_name(value) else value
+    name = get_type_name(value)
+    if name is None:
+        return value
+    text = to_json_types(value, "the value")
+    if type(value) is not _TYPES[name].value_class and not _is_restored_equal(value, text, name):
+        raise TypeError(f"this {type(value).__name__} cannot be stored as a {name}")
+    return text
 
 
 def find_call_types(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
@@ -84,8 +93,8 @@ def find_types(value: Any) -> Any:
         # Convert a key as Django does. The codec then treats it like the key in the arguments.
         keys = [key.decode() if isinstance(key, bytes) else key for key in value]
         return _find_item_types(zip(keys, value.values(), strict=True)) or None
-    if not _is_list(value):
-        return _get_type_name(value)
+    if not is_list(value):
+        return get_type_name(value)
     types = _find_item_types((str(index), item) for index, item in enumerate(value))
     if not types:
         return None
@@ -93,20 +102,34 @@ def find_types(value: Any) -> Any:
     return {_EVERY_ITEM: types["0"]} if is_uniform else types
 
 
+def is_list(value: object) -> TypeGuard[Sequence[Any]]:
+    """Return whether a value is stored as a list."""
+    return isinstance(value, Sequence) and not isinstance(value, str | bytes)
+
+
+def get_type_name(value: object) -> str | None:
+    """Return the stored name of a value's type, if it is a UUID, a date and so on."""
+    for name, supported in _TYPES.items():
+        if isinstance(value, supported.value_class):
+            return name
+    return None
+
+
 def _find_item_types(items: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
     found = {key: find_types(item) for key, item in items}
     return {key: types for key, types in found.items() if types}
 
 
-def _is_list(value: object) -> bool:
-    return isinstance(value, Sequence) and not isinstance(value, str | bytes)
-
-
-def _get_type_name(value: object) -> str | None:
-    for name, supported in _TYPES.items():
-        if isinstance(value, supported.value_class):
-            return name
-    return None
+def _is_restored_equal(value: Any, text: object, name: str) -> bool:
+    try:
+        restored = _parse(text, name, path=())
+    except UnknownTask:
+        return False
+    if value == restored:
+        return True
+    # When the clocks change, a datetime is unequal to the same instant in any other time zone.
+    is_aware = name == "datetime" and restored.tzinfo is not None
+    return is_aware and bool(value.astimezone(datetime.UTC) == restored)
 
 
 def _restore(value: Any, types: Any, path: tuple[Any, ...]) -> Any:

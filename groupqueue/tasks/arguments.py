@@ -10,21 +10,13 @@ from typing import Any
 from groupqueue.common.signatures import get_cached_signature
 from groupqueue.core.codec import to_json_types
 from groupqueue.payloads.argument_types import Arguments, find_call_types, to_strings
+from groupqueue.tasks.argument_errors import describe_rejection
 from groupqueue.tasks.compat import Task, normalize_json
 
 _JSON_SCALARS = {str, int, float, bool, type(None)}
 _TYPED_PATH = "_groupqueue_typed_path"
 """The attribute of a task's function that `allow_types` sets. It holds the task's path, because
 `functools.wraps` copies it to other functions."""
-
-_HINT = (
-    "pass the primary key of a model instance, a list instead of a set or queryset, str() of a lazy"
-    " string or of a dict's key, or bytes as base64"
-)
-_DECORATOR_HINT = (
-    "To pass a UUID, Decimal, datetime, date, time or timedelta, declare the task with"
-    " groupqueue.tasks.task and one of groupqueue's backends"
-)
 
 
 def allow_types(task: Task[..., Any]) -> None:
@@ -104,8 +96,8 @@ def _encode(task: Task[..., Any], key: int | str, value: Any, *, allows_types: b
     except (TypeError, ValueError) as error:
         # Not type(error), since a subclass such as UnicodeDecodeError takes other arguments.
         error_class = TypeError if isinstance(error, TypeError) else ValueError
-        hint = _HINT if allows_types else f"{_HINT}. {_DECORATOR_HINT}"
-        text = f"{describe_argument(task, key)} is not JSON ({error}): {hint}"
+        reason = describe_rejection(value, allows_types=allows_types)
+        text = f"{describe_argument(task, key)} is not JSON: {reason}"
         raise error_class(text) from error
 
 

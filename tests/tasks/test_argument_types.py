@@ -1,16 +1,23 @@
 """Tests that UUIDs, decimals, dates and times reach a task with their types."""
 
+import enum
 import json
+from dataclasses import make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from pathlib import Path
 from unittest import mock
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
 from django.contrib.auth.models import User
+from django.db.models import QuerySet
+from django.utils.functional import SimpleLazyObject
+from django.utils.translation import gettext_lazy
 
 from groupqueue import get_queue, publish
+from groupqueue.core.codec import to_json_types
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.exceptions import UnknownTask
 from groupqueue.payloads.export import export_dead_letters
@@ -47,6 +54,43 @@ VALUES = [
     {"types": {"args": {"0": "uuid"}}, "args": [str(ID)]},
     str(ID),
 ]
+
+
+NumPyScalar = type("generic", (), {"__module__": "numpy"})
+
+
+class NaTType(datetime):
+    __module__ = "pandas.api.typing"
+
+    def isoformat(self):
+        return "NaT"
+
+
+class RoundedTime(time):
+    def isoformat(self):
+        return super().isoformat("minutes")
+
+
+class Money(Decimal):
+    def __str__(self):
+        return f"${self:.2f}"
+
+
+class SignedInterval(timedelta):
+    """Like pendulum's intervals, whose fields all have the interval's sign."""
+
+    days = property(lambda self: int(self.total_seconds() / 86400))
+    seconds = property(lambda self: int(self.total_seconds()) - self.days * 86400)
+
+
+class CoarseInterval(timedelta):
+    """Like a pandas Timedelta in seconds, which leaves the base class's fields at 0."""
+
+    seconds = 5
+    __hash__ = None
+
+    def __eq__(self, other):
+        return other == timedelta(seconds=self.seconds)
 
 
 def define_job(define, **options):
@@ -127,9 +171,53 @@ def test_other_values_are_rejected_with_the_fix(define):
         ({ID: 1}, TypeError, "dict's key"),
         ({ID}, TypeError, "list instead of a set"),
         (Decimal("NaN"), ValueError, "NaN"),
+        ({(1, 2): 3}, TypeError, "dict's key.*tuple"),
+        (SimpleLazyObject(User), TypeError, "User; pass its primary key"),
+        (User.objects.all(), TypeError, "QuerySet; pass a list"),
+        ({"a": enum.Enum("Plain", ["A"]).A}, TypeError, r"Plain; pass its \.value"),
+        (Path("a"), TypeError, r"Path; pass str\(\)"),
+        (gettext_lazy("a"), TypeError, "lazy string"),
+        (b"\xff", ValueError, "base64"),
+        (iter([]), TypeError, r"list\(\)"),
+        (make_dataclass("Line", [])(), TypeError, "Line; .*asdict"),
+        (type("int64", (NumPyScalar,), {})(), TypeError, r"int64; pass its \.item"),
+        (object(), TypeError, "object; convert it"),
     ]:
-        with row(text), pytest.raises(error_class, match=f"argument 'due'.*{text}"):
-            job.enqueue(ID, [value])
+        with row(text):
+            with pytest.raises(error_class, match=f"argument 'due'.*{text}") as raised:
+                job.enqueue(ID, [DAY, value])
+            assert ("primary key" in str(raised.value)) == isinstance(value, User | QuerySet)
+
+
+@pytest.mark.parametrize("backend", ["GroupQueueBackend", "ImmediateBackend", "DummyBackend"])
+def test_subclass_that_would_not_arrive_equal_is_rejected_by_name(define, settings, backend):
+    settings.TASKS = {"default": {"BACKEND": f"groupqueue.tasks.{backend}"}}
+    job = define_job(define).job
+    for value, text in [
+        (NaTType(1, 1, 1), "NaTType; pass None"),
+        (RoundedTime(1, 2, 3), "RoundedTime; .*plain time"),
+        (Money("9.90"), "Money; .*plain decimal"),
+    ]:
+        with row(text), pytest.raises(TypeError, match=f"argument 'due'.*{text}"):
+            job.enqueue(ID, {"a": [value]})
+
+
+def test_other_subclasses_arrive_equal(define):
+    jobs = define_job(define)
+    moment = type("Moment", (datetime,), {})
+    repeated_hour = moment(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+    values = [SignedInterval(hours=-1), CoarseInterval(), moment(2030, 1, 1)]
+
+    jobs.job.enqueue(values, repeated_hour)
+    run_until_empty()
+
+    [(key, due)] = jobs.calls
+    assert key == [timedelta(hours=-1), timedelta(seconds=5), datetime.fromisoformat("2030-01-01")]
+    assert due == datetime(2030, 10, 27, 1, 30, tzinfo=UTC)
+
+
+def test_payload_has_the_value_of_a_timedelta_subclass():
+    assert to_json_types(SignedInterval(hours=-1), "payload") == "-P0DT01H00M00S"
 
 
 @pytest.mark.parametrize("backend", ["GroupQueueBackend", "ImmediateBackend", "DummyBackend"])

@@ -62,7 +62,7 @@ def test_argument_that_is_not_json_is_named(
         ([1], {"text": [{"key": secret}]}, TypeError, "'text'"),
         ([b"\xff"], {}, ValueError, "'to'"),
     ):
-        with pytest.raises(error_class, match=rf"argument {name} .*jobs.job.*str\(\)") as raised:
+        with pytest.raises(error_class, match=rf"argument {name} .*jobs.job.*; pass ") as raised:
             job.enqueue(*args, **kwargs)
         assert "a secret" not in str(raised.value)
 
