@@ -4,6 +4,9 @@ A row is inserted before its commit time is known, so it initially holds the tim
 call, and is called *provisional*. The publisher knows the commit time, but writes it to the row
 only if another process is likely to need it: after a long transaction, or when it cannot send the
 row itself.
+
+Another sender that finds an old provisional row waits for its commit time. A sender always records
+its own commit times before it waits, so that two senders never wait for each other.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import logging
 import math
 import time
 import weakref
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
 from django.db import Error
@@ -61,7 +64,7 @@ class Commit:
         self.time_ms = queries.commit_time_ms()
         first_published_ms = get_timestamp_ms(self.message_ids[0])
         if self.time_ms - first_published_ms > TOLERANCE_MS:
-            record(self._using, self.message_ids, self.time_ms, self._waits)
+            record(self._using, dict.fromkeys(self.message_ids, self.time_ms), self._waits)
 
 
 class ClockReading(NamedTuple):
@@ -159,14 +162,14 @@ def limit_after_commit(waits: SharedWaits, share: float = 1) -> Iterator[None]:
         waits.outbox_seconds += time.monotonic() - started_at
 
 
-def record(using: str, message_ids: Collection[str], time_ms: int, waits: SharedWaits) -> None:
-    """Write a commit time to outbox rows.
+def record(using: str, times_ms: Mapping[str, int], waits: SharedWaits) -> None:
+    """Write commit times, given by message id, to outbox rows.
 
     Errors are logged rather than raised, because the commit has already succeeded.
     """
     try:
         with limit_after_commit(waits):
-            queries.set_commit_time(using, message_ids, time_ms)
+            queries.set_commit_times(using, times_ms)
         _failing_databases.discard(using)
     except Error as error:
         with limit_after_commit(waits):
@@ -178,14 +181,14 @@ def record(using: str, message_ids: Collection[str], time_ms: int, waits: Shared
         log.warning("Could not record the commit time of outbox rows: %s", error, extra=fields)
 
 
-def resolve(using: str, rows: Sequence[Row], own_times: dict[str, int]) -> list[Row]:
-    """Return the rows, with their commit times filled in.
+def resolve(rows: Sequence[Row], own_times: Mapping[str, int]) -> tuple[list[Row], list[Row]]:
+    """Return the rows with the commit times that this process knows, and the *uncertain* rows.
 
-    `own_times` maps the ids of the caller's messages to their commit times. For other rows, wait
-    briefly for their publishers to record the commit time.
+    A row is uncertain if it is provisional, and too old for its publish time to be accurate enough.
+    `own_times` maps the ids of the caller's messages to their commit times.
     """
     times: dict[int, int] = {}
-    provisional_times: dict[int, int] = {}
+    uncertain = []
     for row in rows:
         if not is_timed(row.envelope):
             continue
@@ -196,10 +199,25 @@ def resolve(using: str, rows: Sequence[Row], own_times: dict[str, int]) -> list[
             # The row is visible, so it was committed between its publish time and now.
             max_error_ms = queries.now_ms() - row.committed_ms
             if max_error_ms > TOLERANCE_MS:
-                provisional_times[row.key] = row.committed_ms
-    if provisional_times:
-        times |= _wait_for_publishers(using, provisional_times)
-    return [row._replace(committed_ms=times[row.key]) if row.key in times else row for row in rows]
+                uncertain.append(row)
+    return _replace_times(rows, times), uncertain
+
+
+def wait_for_publishers(using: str, rows: Sequence[Row], uncertain: Sequence[Row]) -> list[Row]:
+    """Wait briefly for the uncertain rows' commit times, and return `rows` with those times."""
+    provisional_times = {row.key: row.committed_ms for row in uncertain}
+    times: dict[int, int] = {}
+    unchanged = list(provisional_times)
+    deadline = time.monotonic() + PUBLISHER_TIMEOUT_SECONDS
+    while unchanged and time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)
+        stored = queries.stored_times(using, unchanged)
+        times |= stored
+        # A row that is missing from `stored` is no longer pending, so stop waiting for it too.
+        unchanged = [key for key in unchanged if stored.get(key) == provisional_times[key]]
+    # These rows' publishers are presumed dead. Update the rows, so that no other sender waits too.
+    queries.keep_publish_time(using, unchanged)
+    return _replace_times(rows, times)
 
 
 def due_ms(row: Row) -> int | None:
@@ -311,6 +329,10 @@ def _rank_originals_first(
     return ranks
 
 
+def _replace_times(rows: Sequence[Row], times: Mapping[int, int]) -> list[Row]:
+    return [row._replace(committed_ms=times[row.key]) if row.key in times else row for row in rows]
+
+
 def _get_or_add_commit(connection: BaseDatabaseWrapper, waits: SharedWaits) -> Commit:
     """Return the current transaction's `Commit`, whose method is the first commit hook."""
     hooks = cast(list[Any], connection.run_on_commit)
@@ -326,19 +348,3 @@ def _get_or_add_commit(connection: BaseDatabaseWrapper, waits: SharedWaits) -> C
         # set of savepoints is empty, so that rolling back a savepoint doesn't discard it.
         hooks.insert(0, (set(), commit.on_commit, False))
     return commit
-
-
-def _wait_for_publishers(using: str, provisional_times: dict[int, int]) -> dict[int, int]:
-    """Wait briefly for rows to get their commit times. Return their latest times, by key."""
-    times: dict[int, int] = {}
-    unchanged = list(provisional_times)
-    deadline = time.monotonic() + PUBLISHER_TIMEOUT_SECONDS
-    while unchanged and time.monotonic() < deadline:
-        time.sleep(POLL_SECONDS)
-        stored = queries.stored_times(using, unchanged)
-        times |= stored
-        # A row that is missing from `stored` is no longer pending, so stop waiting for it too.
-        unchanged = [key for key in unchanged if stored.get(key) == provisional_times[key]]
-    # These rows' publishers are presumed dead. Update the rows, so that no other sender waits too.
-    queries.keep_publish_time(using, unchanged)
-    return times

@@ -216,11 +216,15 @@ def stored_times(using: str, keys: Iterable[int]) -> dict[int, int]:
     return dict(_select_pending(using, "id, published_ms", keys))
 
 
-def set_commit_time(using: str, message_ids: Collection[str], time_ms: int) -> None:
-    """Replace the rows' publish time with the commit time."""
-    for chunk in chunked(list(message_ids), MAX_BATCH_ROWS):
-        keys = [key for key, stored in find(using, chunk, "id, published_ms") if stored != time_ms]
-        _update_pending(using, keys, "published_ms = %s", [time_ms])
+def set_commit_times(using: str, times_ms: Mapping[str, int]) -> None:
+    """Replace the rows' publish times with their commit times, which are given by message id."""
+    for chunk in chunked(list(times_ms), MAX_BATCH_ROWS):
+        keys_by_time: dict[int, list[int]] = {}
+        for key, message_id, stored_ms in find(using, chunk, "id, message_id, published_ms"):
+            if stored_ms != times_ms[message_id]:
+                keys_by_time.setdefault(times_ms[message_id], []).append(key)
+        for time_ms, keys in keys_by_time.items():
+            _update_pending(using, keys, "published_ms = %s", [time_ms])
 
 
 def keep_publish_time(using: str, keys: Iterable[int]) -> None:

@@ -244,7 +244,7 @@ def test_overflow_is_left_to_the_relay_and_logged_once(
 def test_failure_is_logged_once(sender: Sender, caplog: Any, error: type[Exception]):
     with (
         mock.patch.object(pending_rows, "list_groups", side_effect=error),
-        mock.patch.object(queries, "set_commit_time", side_effect=error),
+        mock.patch.object(queries, "set_commit_times", side_effect=error),
     ):
         for number in range(2):
             publish("t", number, group="group", expires_in="1h")

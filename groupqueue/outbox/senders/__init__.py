@@ -6,6 +6,6 @@ so it is safe for several processes to send the same row, or to crash at any poi
 
 commit.py and backlog.py choose the rows to send, and base.py sends them. A *disposal* decides what
 then happens to a row: it is deleted (disposal.py), deleted once the replicas have its message
-(confirming.py), or kept (keeping.py). background.py runs commit.py outside the request,
-and on_demand.py runs it for a caller that can't wait for that.
+(confirming.py), or kept (keeping.py). background.py runs batch.py, a variant of commit.py,
+outside the request, and on_demand.py runs commit.py for a caller that can't wait for that.
 """
