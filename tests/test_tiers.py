@@ -59,3 +59,14 @@ def test_workflow_has_a_job_for_each_step() -> None:
     steps = re.findall(r"(?m)^step_(\w+)\(\)", (ROOT / ".ci/run").read_text())
 
     assert workflow["jobs"]["checks"]["strategy"]["matrix"]["step"] == steps
+
+
+@pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="this isn't a complete checkout")
+def test_actions_run_on_node_24() -> None:
+    first_versions = {"actions/checkout": 5, "mamba-org/setup-micromamba": 3}
+    text = "".join(path.read_text() for path in (ROOT / ".github").rglob("*.yml"))
+    used = re.findall(r"uses: (\S+)@v(\d+)", text)
+
+    assert {action for action, _version in used} == first_versions.keys()
+    for action, version in used:
+        assert int(version) >= first_versions[action], action

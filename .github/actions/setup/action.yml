@@ -16,6 +16,6 @@ runs:
         apt-get install --yes --no-install-recommends \
           mariadb-server postgresql procps redis-server systemd
     - name: Install micromamba, which provides MySQL and the newest Python and Redis
-      uses: mamba-org/setup-micromamba@v2
+      uses: mamba-org/setup-micromamba@v3
       with:
         init-shell: none
