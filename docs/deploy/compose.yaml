@@ -16,7 +16,8 @@ x-django: &django
 services:
   site:
     <<: *django
-    command: gunicorn mysite.wsgi --bind 0.0.0.0:8000 --workers 2
+    # The image's user has no home directory, where gunicorn would create its control socket.
+    command: gunicorn mysite.wsgi --bind 0.0.0.0:8000 --workers 2 --no-control-socket
     ports: ["127.0.0.1:8000:8000"]
 
   worker:

@@ -59,6 +59,12 @@ def test_deployment_example_has_a_valid_worker_command_and_enough_time_to_shut_d
     assert grace_seconds > options.shutdown_timeout + EXIT_GRACE_SECONDS
 
 
+def test_site_needs_no_home_directory() -> None:
+    site = yaml.safe_load((FILES / "compose.yaml").read_text())["services"]["site"]
+
+    assert "--no-control-socket" in shlex.split(site["command"])
+
+
 def test_probes_use_worker_port() -> None:
     for pattern in ("compose.yaml", "kubernetes.yaml", "*.service"):
         text = "".join(path.read_text() for path in FILES.glob(pattern))
