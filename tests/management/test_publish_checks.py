@@ -9,6 +9,7 @@ import tracemalloc
 import zipfile
 from dataclasses import dataclass
 
+import pydantic
 import pytest
 
 import groupqueue
@@ -26,6 +27,52 @@ from tests.table_rows import row
 class Order:
     number: str
     customer: str
+
+
+@dataclass
+class Payment:
+    number: str
+    cents: int
+    tags: list[str]
+    is_paid: bool | None = None
+
+
+class StrictPayment(pydantic.BaseModel, strict=True):
+    number: str
+    cents: int
+    tags: list[str]
+    is_paid: bool | None = None
+
+
+@pytest.mark.parametrize("payload_type", [Payment, StrictPayment])
+def test_rejected_csv_names_the_columns_that_need_as_json(
+    helper, tmp_path, monkeypatch, payload_type
+):
+    monkeypatch.setattr(handlers.registry, "_handlers", {})
+
+    def handle(delivery): ...
+
+    handle.__annotations__ = {"delivery": Delivery[payload_type]}
+    handler("orders")(handle)
+    path = tmp_path / "orders.csv"
+    path.write_text("number,Cents,tags,is_paid\n17,250,[],\n")
+    needed = ["--as-json", "cents", "--as-json", "tags", "--as-json", "is_paid"]
+
+    for options in ([], ["--dry-run"], ["--skip-refused"], ["--json"]):
+        with row(options):
+            assert f"Add {' '.join(needed)}" in publish(path, *options).error
+    assert f"Add {' '.join(needed[2:])}" in publish(path, *needed[:2]).error
+    assert publish(path, *needed).code == 0
+
+    for name, content in [
+        ("a.csv", "number,total\n17,1"),
+        ("a.json", '{"number":"1","cents":"2"}'),
+    ]:
+        with row(content):
+            (tmp_path / name).write_text(content)
+            error = publish(tmp_path / name).error
+            assert "not a valid" in error
+            assert "--as-json" not in error
 
 
 def test_json_may_be_in_a_code_fence(helper, tmp_path):

@@ -38,6 +38,7 @@ from groupqueue.management.base import (
     audited,
 )
 from groupqueue.management.output import StreamedList, excerpt, pluralize
+from groupqueue.management.subcommands.publish.column_hints import suggest_as_json
 from groupqueue.management.subcommands.publish.deduplication import Run, chunked, get_run_name
 from groupqueue.management.subcommands.publish.incremental_readers import get_max_record_length
 from groupqueue.management.subcommands.publish.readers import (
@@ -124,10 +125,12 @@ def _publish_file(queue: Queue, options: Options, file: BinaryIO) -> Output:
     if input_format.delimiter:
         input_format = _match_payload_type(queue, options, file, input_format, required_columns)
     summary = _validate_records(queue, options, _read(queue, file, input_format, options))
+    hints = _get_hints(queue, options, file, input_format) if summary.rejected else []
     if summary.rejected and not options["skip_refused"]:
-        return _rejected_output(summary, input_format)
+        return _rejected_output(summary, input_format, hints)
     if not summary.messages:
-        text = printable(f"nothing to publish (the file was read as {input_format})")
+        reason = printable(f"nothing to publish (the file was read as {input_format})")
+        text = "\n".join([reason, *hints])
         return Output(
             document=_document("empty", summary, 0), text="", error=text, exit_code=EXIT_NOT_DONE
         )
@@ -176,6 +179,21 @@ def _match_payload_type(
 
     # The payload type may already accept the original column names through aliases.
     return max(input_format, input_format._replace(columns=columns), key=count_valid)
+
+
+def _get_hints(
+    queue: Queue, options: Options, file: BinaryIO, input_format: InputFormat
+) -> list[str]:
+    handler = get_handler(options["topic"])
+    if not (input_format.delimiter and handler and handler.read_payload):
+        return []
+    # If no row is valid with either spelling, `_match_payload_type` has kept the file's own.
+    matched = match_columns(input_format.columns, get_field_names(handler.function))
+    for columns in (matched, input_format.columns):
+        records = _read(queue, file, input_format._replace(columns=columns), options)
+        if hints := suggest_as_json(records, handler.read_payload, options["as_json"] or ()):
+            return hints
+    return []
 
 
 def _send_or_preview(
@@ -370,7 +388,7 @@ def _document(
     }
 
 
-def _rejected_output(summary: FileSummary, input_format: InputFormat) -> Output:
+def _rejected_output(summary: FileSummary, input_format: InputFormat, hints: list[str]) -> Output:
     shown = itertools.islice(summary.rejected.items(), MAX_ERRORS_SHOWN)
     lines = [f"{input_format.unit} {line}: {excerpt(error, 200)}" for line, error in shown]
     if omitted := len(summary.rejected) - len(lines):
@@ -379,7 +397,11 @@ def _rejected_output(summary: FileSummary, input_format: InputFormat) -> Output:
         document=_document("refused", summary, 0),
         text="",
         error="\n".join(
-            [*lines, "Nothing was published. Use --skip-refused to publish the valid lines."]
+            [
+                *lines,
+                *hints,
+                "Nothing was published. Use --skip-refused to publish the valid lines.",
+            ]
         ),
         exit_code=EXIT_NOT_DONE,
     )
