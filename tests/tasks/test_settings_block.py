@@ -159,6 +159,22 @@ def test_ticks_do_not_pile_up_behind_a_retry(
     assert (status.overlap, status.backlog) == expected
 
 
+def test_empty_url_counts_as_unset(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("REDIS_URL", "")
+
+    names = SETTINGS_BLOCK.run(INSTALLED_APPS=[], BASE_DIR="/site", DATABASES={"default": {}})
+
+    assert names["GROUPQUEUE"]["default"]["CONNECTION"] == "embedded:///site/.groupqueue"
+
+
+@pytest.mark.parametrize("ending", [" ", '"'])
+def test_stray_end_of_url_is_named(settings: Settings, ending: str) -> None:
+    configure(settings, CONNECTION=f"redis://127.0.0.1:1/0{ending}")
+
+    with pytest.raises(ConfigurationError, match="ends with a space or a quotation mark"):
+        connections.location("default")
+
+
 def test_embedded_server_requires_debug_or_a_test_run(
     settings: Settings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -95,6 +95,8 @@ def validate_url(url: str, path: str) -> None:
             reason = "# must be escaped as %23"
         elif parts.query and not all("=" in option for option in parts.query.split("&")):
             reason = "query parameters must have the form name=value"
+    if reason and url.endswith((" ", '"', "'")):
+        reason = "it ends with a space or a quotation mark"
     if reason:
         raise ConfigurationError(f"{path} is not a valid Redis URL: {reason}") from None
 
