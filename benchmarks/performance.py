@@ -54,6 +54,7 @@ PARTS = {
     "durable": ("workloads.durable",),
     "requests": ("workloads.requests",),
     "flood": ("workloads.flood",),
+    "neighbours": ("workloads.neighbours",),
     "pages": ("pages",),
     "scale": ("scale", "--no-drain"),
 }

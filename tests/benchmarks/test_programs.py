@@ -278,3 +278,16 @@ def test_flood_benchmark_measures_a_limited_task(tmp_path: Path) -> None:
     [figures] = report["rounds"]
     assert figures["rate_ratio"] > 0
     assert_page_has_markers(report, tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not find_program("initdb"), reason="needs initdb")
+@pytest.mark.extended
+def test_neighbours_benchmark_measures_each_option(tmp_path: Path) -> None:
+    options = ("--scale=0.01", "--rounds=1")
+    report = run_benchmark("workloads.neighbours", tmp_path / "report.json", *options)
+
+    for by_count in report["starts_ms"].values():
+        assert list(by_count) == ["1", "8"]
+        assert all(start_ms > 0 for [start_ms] in by_count.values())
+    assert_page_has_markers(report, tmp_path)
