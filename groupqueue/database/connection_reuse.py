@@ -12,6 +12,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.dispatch import Signal
 
+from groupqueue.database.pools import is_pooled
+
 REPORT_AFTER_CONNECTIONS = 3
 # Other threads, such as the outbox relay's, connect on a timer rather than for each message.
 _HANDLER_THREADS = ("MainThread", "groupqueue-handler", "groupqueue-sync")
@@ -65,7 +67,7 @@ class ReconnectDetector:
             )
 
     def _count(self, connection: BaseDatabaseWrapper, fix: str) -> None:
-        is_cheap = connection.vendor == "sqlite" or connection.settings_dict["OPTIONS"].get("pool")
+        is_cheap = connection.vendor == "sqlite" or is_pooled(connection)
         if is_cheap or not threading.current_thread().name.startswith(_HANDLER_THREADS):
             return
         key = connection.alias, fix

@@ -103,8 +103,8 @@ class Sender(background._BackgroundSender):
         self._is_stopping = False
         self.submissions.clear()
 
-    def _wait_for_work(self, seconds: float | None) -> bool:
-        has_work = super()._wait_for_work(seconds)
+    def _wait_for_work(self) -> bool:
+        has_work = super()._wait_for_work()
         self._may_send.wait()
         return has_work and not self._is_stopping
 

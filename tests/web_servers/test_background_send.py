@@ -120,6 +120,29 @@ def test_pool_of_one_connection(site: Site):
     check_restarts(site, server)
 
 
+@pytest.mark.parametrize(
+    ("engine", "command"),
+    [
+        pytest.param("dj_db_conn_pool.backends.postgresql", GTHREAD, id="sqlalchemy"),
+        pytest.param("django_db_geventpool.backends.postgresql_psycopg3", GEVENT, id="gevent"),
+    ],
+)
+def test_third_party_pool_of_one_connection_sends_inline(site: Site, engine: str, command: str):
+    plain = site.database
+    site.database = plain | {"ENGINE": engine}
+    if "geventpool" in engine:
+        site.database["OPTIONS"] = plain["OPTIONS"] | {"MAX_CONNS": 1}
+    else:
+        site.database["POOL_OPTIONS"] = {"POOL_SIZE": 1, "MAX_OVERFLOW": 0}
+    server = site.serve(f"{command} {RESTARTS}")
+    site.database = plain  # The worker needs more.
+
+    for _ in range(4):  # A connection that a monitoring thread kept would block the next request.
+        server.get("/enqueue/a")
+        server.get("/monitor")
+    check_restarts(site, server, has_thread=False)
+
+
 def test_tenants(site: Site):
     site.database["ENGINE"] = "django_tenants.postgresql_backend"
 

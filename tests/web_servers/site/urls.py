@@ -4,12 +4,14 @@ import atexit
 import os
 import signal
 import threading
+from types import SimpleNamespace
 from typing import Any
 
 from django.db import connection, transaction
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 
+from groupqueue import monitoring
 from groupqueue.outbox.senders.commit import CommitSender
 from tests.web_servers.site.tasks import record
 
@@ -50,4 +52,15 @@ def hold(request: HttpRequest, until: str) -> JsonResponse:
     return response
 
 
-urlpatterns = [path("enqueue/<group>", enqueue), path("hold/<until>", hold)]
+def monitor(request: HttpRequest) -> JsonResponse:
+    """Call the monitoring views, which query the database in threads of their own."""
+    request.user = SimpleNamespace(has_perm=lambda _: True)
+    assert monitoring.metrics(request).status_code == 200
+    return monitoring.stats(request)
+
+
+urlpatterns = [
+    path("enqueue/<group>", enqueue),
+    path("hold/<until>", hold),
+    path("monitor", monitor),
+]
