@@ -20,6 +20,7 @@ from groupqueue.core.operations.bulk_runner import run_job
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import SignIn, act_url, control_url
 from tests.durable.conftest import dead_payloads, payloads, relay, unavailable
+from tests.outbox.test_durations import unsent
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -117,3 +118,15 @@ def test_rescheduling_and_cancelling_survive_a_loss(
 
     [message] = get_queue().scheduled().messages
     assert (message.id, message.due_at.year) == (kept, 2099)
+
+
+def test_unsent_message_is_not_reported_as_unscheduled(post: Post, admin_client: Client) -> None:
+    with unsent():
+        fields = {"queue": "default", "id": publish("t", 0, group="later", delay="1h")}
+        response = admin_client.post(control_url("reschedule"), fields | {"delay": "2h"})
+        [message] = get_messages(response.wsgi_request)
+        admin_client.post(control_url("cancel"), fields)
+    relay()
+
+    assert (message.level_tag, "could not be sent" in message.message) == ("error", True)
+    assert get_queue().scheduled().total == 0
