@@ -13,7 +13,7 @@ from groupqueue.payloads.argument_types import Arguments, find_call_types, to_st
 from groupqueue.tasks.argument_errors import describe_rejection
 from groupqueue.tasks.compat import Task, normalize_json
 
-_JSON_SCALARS = {str, int, float, bool, type(None)}
+JSON_SCALARS = {str, int, float, bool, type(None)}
 _TYPED_PATH = "_groupqueue_typed_path"
 """The attribute of a task's function that `allow_types` sets. It holds the task's path, because
 `functools.wraps` copies it to other functions."""
@@ -29,7 +29,7 @@ def encode_arguments(
 ) -> Arguments:
     """Convert the arguments to JSON types. An error names the argument that can't be converted."""
     argument_types = map(type, (*args, *kwargs.values()))
-    if _JSON_SCALARS.issuperset(argument_types):  # The common case needs no conversion.
+    if JSON_SCALARS.issuperset(argument_types):  # The common case needs no conversion.
         return Arguments(list(args), dict(kwargs))
     try:
         return Arguments(
@@ -56,7 +56,7 @@ def convert_arguments(
 
 def to_received(value: Any) -> Any:
     """Return a value as a worker passes it to the task, or unchanged if it can't be stored."""
-    if type(value) in _JSON_SCALARS:
+    if type(value) in JSON_SCALARS:
         return value
     try:
         stored = to_plain_json(value)

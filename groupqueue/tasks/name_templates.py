@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from inspect import isbuiltin
 from typing import Any
 
-from groupqueue.tasks.arguments import to_received
+from groupqueue.tasks.arguments import JSON_SCALARS, to_received
 
 
 class ExtraArguments(tuple[Any, ...]):
@@ -23,6 +23,9 @@ class ExtraArguments(tuple[Any, ...]):
 
 def fill_template(template: str, values: Mapping[str, Any]) -> str:
     """Return the name that a template gives, for a call's arguments by parameter name."""
+    has_no_attributes = "." not in template
+    if has_no_attributes and JSON_SCALARS.issuperset(map(type, values.values())):
+        return template.format_map(values)  # The common case needs no conversion.
     return _FORMATTER.vformat(template, (), values)
 
 
@@ -47,8 +50,6 @@ class _Formatter(string.Formatter):
         args: Sequence[Any],  # noqa: ARG002 - templates have no positional fields
         kwargs: Mapping[str, Any],
     ) -> tuple[Any, str]:
-        if field_name.isidentifier():  # The common case has no attribute or index.
-            return _convert(kwargs[field_name]), field_name
         name = get_parameter_name(field_name)
         with contextlib.suppress(AttributeError):
             return self._look_up(field_name, {name: _convert(kwargs[name])}), name
