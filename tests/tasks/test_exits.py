@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import signal
 import sys
 from functools import partial
@@ -11,12 +12,13 @@ from typing import Any
 import pytest
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
-from django.db import transaction
+from django.db import IntegrityError, transaction
 
 from groupqueue import get_queue, handler, handlers, publish
 from groupqueue.tasks.compat import task_started
 from groupqueue.testing import run_until_empty
 from groupqueue.worker import os_signals
+from groupqueue.worker.execution import exits
 from tests.tasks.test_concurrency import configure_queue
 
 
@@ -95,6 +97,133 @@ def test_exit_that_rolls_back_a_transaction_is_a_failure(define, work, once) -> 
     is_finished = run_and_count_unfinished() == 0
 
     assert is_finished == Group.objects.exists() == (work is exit_after_atomic_block)
+
+
+@dataclasses.dataclass(frozen=True)
+class Done(Exception):
+    """A project's own way to end a command. It rejects new attributes."""
+
+
+class Exit(RuntimeError):
+    """Like the exception of click and Typer."""
+
+    __slots__ = ("exit_code",)
+
+    def __init__(self) -> None:
+        self.exit_code = 0
+
+
+def write_and_raise(error: Exception, *, is_rolled_back: bool) -> None:
+    with transaction.atomic():
+        Group.objects.create(name="written")
+        if is_rolled_back:
+            raise error
+    raise error
+
+
+def run_command(*, is_rolled_back: bool) -> None:
+    """Exit while handling the exception, as Typer and older versions of click do."""
+    try:
+        write_and_raise(Done(), is_rolled_back=is_rolled_back)
+    except Done:
+        sys.exit(0)
+
+
+def run_click_command(*, is_rolled_back: bool) -> None:
+    """Exit after handling the exception, as click 8.5 does."""
+    with contextlib.suppress(Exit):
+        write_and_raise(Exit(), is_rolled_back=is_rolled_back)
+    sys.exit(0)
+
+
+COMMAND_TASKS = {
+    "sync": "def job(): command()",
+    "async": "async def job(): await acommand()",
+    "async, in an except block": (
+        "async def job():\n    try: raise KeyError\n    except KeyError: await acommand()"
+    ),
+}
+
+
+def use_eager_backend(settings: Any) -> None:
+    settings.TASKS = {"default": {"BACKEND": "groupqueue.tasks.ImmediateBackend"}}
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+@pytest.mark.parametrize("mode", ["queued", "once", "eager"])
+@pytest.mark.parametrize("kind", COMMAND_TASKS)
+@pytest.mark.parametrize("run", [run_command, run_click_command])
+def test_exception_that_becomes_an_exit_fails_after_a_rollback(  # noqa: PLR0917
+    define, settings, run, kind, mode, is_rolled_back
+) -> None:
+    if mode == "eager":
+        use_eager_backend(settings)
+    command = partial(run, is_rolled_back=is_rolled_back)
+    source = f"@task(max_attempts=1, once={mode == 'once'})\n{COMMAND_TASKS[kind]}"
+    result = define(source, command=command, acommand=sync_to_async(command)).job.enqueue()
+
+    if mode != "eager":
+        run_until_empty(raise_errors=False)
+        result.refresh()
+
+    assert result.status == ("FAILED" if is_rolled_back else "SUCCESSFUL")
+    assert Group.objects.exists() is not is_rolled_back
+
+
+def test_rollback_by_click_does_not_affect_the_exit_of_a_later_call(define) -> None:
+    def work(is_first: bool) -> None:  # noqa: FBT001
+        if not is_first:
+            sys.exit(0)
+        with contextlib.suppress(Exit):  # As with standalone_mode=False.
+            write_and_raise(Exit(), is_rolled_back=True)
+
+    job = define("@task(group='g')\ndef job(is_first): work(is_first)", work=work).job
+    job.enqueue(is_first=True)
+    job.enqueue(is_first=False)
+
+    assert run_and_count_unfinished() == 0
+
+
+def exit_after_handled_rollback() -> None:
+    with contextlib.suppress(ValueError), transaction.atomic():
+        raise ValueError
+    sys.exit(0)
+
+
+def exit_if_already_done() -> None:
+    try:
+        with transaction.atomic():
+            Group.objects.bulk_create([Group(name="same"), Group(name="same")])
+    except IntegrityError:
+        sys.exit(0)
+    raise AssertionError
+
+
+@pytest.mark.parametrize("work", [exit_after_handled_rollback, exit_if_already_done])
+def test_rollback_before_the_exit_is_no_failure(define, work) -> None:
+    define("@task(group='g')\ndef job(): work()", work=work).job.enqueue()
+
+    assert run_and_count_unfinished() == 0
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+@pytest.mark.parametrize("kind", ["sync", "async"])
+def test_rollback_of_the_caller_does_not_affect_an_eager_task(
+    define, settings, kind, is_rolled_back
+) -> None:
+    use_eager_backend(settings)
+    command = partial(run_command, is_rolled_back=is_rolled_back)
+    source = f"@task\n{COMMAND_TASKS[kind]}"
+    job = define(source, command=command, acommand=sync_to_async(command)).job
+    exits.watch_rollbacks()
+
+    try:
+        with transaction.atomic():
+            raise ValueError
+    except ValueError:
+        result = job.enqueue()
+
+    assert result.status == ("FAILED" if is_rolled_back else "SUCCESSFUL")
 
 
 def exit_without_arguments(signum: int, frame: Any) -> None:
