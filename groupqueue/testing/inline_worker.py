@@ -114,7 +114,11 @@ class NotEmpty(AssertionError):
         self.result = result
 
 
-@async_unsafe("run_until_empty() would block the event loop: use await arun_until_empty() instead")
+@async_unsafe(
+    "run_until_empty() would block this thread's event loop. If a block such as"
+    " `with sync_playwright()` runs the loop, call it after the block. In async code, use"
+    " await arun_until_empty()"
+)
 def run_until_empty(
     queue: str = "default",
     *,

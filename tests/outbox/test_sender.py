@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from typing import Any
 
@@ -145,3 +146,17 @@ def test_unknown_database_is_rejected() -> None:
 async def test_publish_in_async_code_suggests_apublish() -> None:
     with pytest.raises(SynchronousOnlyOperation, match="apublish"):
         publish("t", 1, group="group")
+
+
+@pytest.mark.usefixtures("configure")
+def test_publish_under_the_loop_of_a_sync_library_suggests_waiting_for_its_end() -> None:
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        asyncio._set_running_loop(loop)  # As inside `with sync_playwright()`.
+        try:
+            with pytest.raises(SynchronousOnlyOperation, match="after the block"):
+                publish("t", 1, group="group")
+        finally:
+            asyncio._set_running_loop(None)
+
+    publish("t", 2, group="group")
+    assert payloads() == [2]

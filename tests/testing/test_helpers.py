@@ -1135,7 +1135,7 @@ async def test_arun_until_empty_forwards_options_and_errors() -> None:
 
 
 async def test_run_until_empty_fails_in_an_event_loop() -> None:
-    with pytest.raises(SynchronousOnlyOperation, match="await arun_until_empty"):
+    with pytest.raises(SynchronousOnlyOperation, match=r"after the block.*await arun_until_empty"):
         run_until_empty()
 
 
