@@ -21,6 +21,8 @@ class Memory(NamedTuple):
     """What counts towards the limit, which excludes the buffers for replicas and the AOF."""
     limit_bytes: int
     """The server's maxmemory, or 0 for no limit."""
+    has_eviction_policy: bool = False
+    """Whether the server makes room by evicting keys. An unknown policy counts as noeviction."""
 
     @property
     def ratio(self) -> float:
@@ -29,8 +31,11 @@ class Memory(NamedTuple):
 
     @property
     def is_nearly_full(self) -> bool:
-        """Whether results should be evicted."""
-        return self.ratio > NEARLY_FULL_RATIO
+        """Whether results should be evicted.
+
+        A cache keeps a server with an eviction policy full, and would take any room that is freed.
+        """
+        return self.ratio > NEARLY_FULL_RATIO and not self.has_eviction_policy
 
     @property
     def needs_warning(self) -> bool:
@@ -51,7 +56,10 @@ class Memory(NamedTuple):
 
 def decode_memory(reply: Sequence[int]) -> Memory | None:
     """Decode the value of `read_memory`. Return None if the server doesn't report its memory."""
-    return Memory(*reply) if reply else None
+    if not reply:
+        return None
+    used_bytes, limit_bytes, has_eviction_policy = reply
+    return Memory(used_bytes, limit_bytes, bool(has_eviction_policy))
 
 
 def parse_memory(info: Mapping[str, Any]) -> Memory | None:
@@ -59,4 +67,8 @@ def parse_memory(info: Mapping[str, Any]) -> Memory | None:
     if "used_memory" not in info or "maxmemory" not in info:
         return None
     exempt_bytes = int(info.get("mem_not_counted_for_evict", 0))
-    return Memory(int(info["used_memory"]) - exempt_bytes, int(info["maxmemory"]))
+    return Memory(
+        used_bytes=int(info["used_memory"]) - exempt_bytes,
+        limit_bytes=int(info["maxmemory"]),
+        has_eviction_policy=info.get("maxmemory_policy", "noeviction") != "noeviction",
+    )

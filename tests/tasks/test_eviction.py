@@ -22,7 +22,7 @@ from groupqueue import get_queue
 from groupqueue.actions.problems import find_problems
 from groupqueue.core import calls
 from groupqueue.core.identifiers import derive_id, new_id
-from groupqueue.core.server_memory import Memory
+from groupqueue.core.server_memory import Memory, parse_memory
 from groupqueue.exceptions import ServerOutOfMemory
 from groupqueue.outbox.backlog import get_backlog
 from groupqueue.tasks import cancel, get_progress, report_progress
@@ -30,7 +30,7 @@ from groupqueue.tasks.compat import TaskResultDoesNotExist
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.base import raw_envelope
 from groupqueue.transport.connections import get_transport
-from groupqueue.transport.diagnostics import result_sizes
+from groupqueue.transport.diagnostics import doctor, result_sizes
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.transport.scripts import Script
 from groupqueue.worker.services import eviction
@@ -422,6 +422,63 @@ def test_eviction_starts_in_time_without_info_in_scripts(
     assert new_eviction().hold_role().memory is None
 
     evict_until(client, None, max_keys=950)
+
+
+@pytest.mark.parametrize("has_info_in_scripts", [True, False])
+@pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-ttl"])
+def test_eviction_is_left_to_a_server_with_its_own_policy(
+    client: Any, monkeypatch: pytest.MonkeyPatch, policy: str, *, has_info_in_scripts: bool
+) -> None:
+    client.setrange("cache", 40 * MB, "x")
+    client.expire("cache", 600)
+    keys = store_results(client, 10)
+    client.config_set("maxmemory-policy", policy)
+    fill_to(client, 0.95)
+    if not has_info_in_scripts:
+        edit_scripts(monkeypatch, '"INFO"', '"FORBIDDEN"')
+    queue = get_queue()
+    server = new_eviction()
+    shard = Shard("default", queue.prefix, get_transport())
+
+    assert not eviction.needs_room(shard, server.hold_role().memory)
+    assert server.make_room()
+
+    assert client.exists(*keys) == 10
+    problems = find_problems(queue, queue.snapshot(), get_backlog("default"))
+    [problem] = [problem for problem in problems if problem.id == "memory"]
+    finding = doctor._check_memory(get_transport(), [queue.prefix])
+    assert finding is not None
+    assert "Redis evicts keys" in problem.text
+    assert "Redis evicts keys" in finding.text
+
+    client.config_set("maxmemory-policy", "noeviction")
+    server.make_room()
+    assert client.exists(*keys) == 0
+
+
+def test_results_are_evicted_if_the_policy_of_a_full_server_cannot_make_room(client: Any) -> None:
+    keys = store_results(client, 500)
+    for key in keys:
+        client.persist(key)
+    client.config_set("maxmemory-policy", "volatile-lru")
+    fill_to(client, 1.1)
+
+    evict_until(client, None, max_keys=400)
+
+    get_transport().publish("group", b"")
+    assert client.exists(*keys[-100:]) == 100
+
+
+@pytest.mark.parametrize(
+    ("policy", "is_nearly_full"), [(None, True), ("noeviction", True), ("of-a-provider", False)]
+)
+def test_only_a_reported_policy_is_trusted(policy: str | None, *, is_nearly_full: bool) -> None:
+    info = {"used_memory": 9, "maxmemory": 10} | ({"maxmemory_policy": policy} if policy else {})
+
+    memory = parse_memory(info)
+
+    assert memory is not None
+    assert memory.is_nearly_full is is_nearly_full
 
 
 def test_recent_results_are_evicted_only_if_memory_is_critical(client: Any) -> None:

@@ -1,7 +1,8 @@
 -- Read the server's memory use, and the record of evicted results.
 
 --@define read_memory
--- Return {bytes that count towards maxmemory, maxmemory}, or {} if the server doesn't report them.
+-- Return {bytes that count towards maxmemory, maxmemory, 1 if the server's policy evicts keys or else 0}, or {} if the
+-- server doesn't report its memory use.
 local function read_memory()
   local info = redis.pcall("INFO", "memory")
   if type(info) ~= "string" then return {} end
@@ -9,7 +10,8 @@ local function read_memory()
   local limit = tonumber(string.match(info, "\nmaxmemory:(%d+)"))
   if not used or not limit then return {} end
   local exempt = tonumber(string.match(info, "\nmem_not_counted_for_evict:(%d+)")) or 0
-  return { used - exempt, limit }
+  local policy = string.match(info, "\nmaxmemory_policy:(%S+)") or "noeviction"
+  return { used - exempt, limit, policy == "noeviction" and 0 or 1 }
 end
 
 --@define read_eviction

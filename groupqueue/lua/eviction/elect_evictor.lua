@@ -4,7 +4,7 @@
 -- ARGV[1] worker  string   id of the candidate worker
 -- ARGV[2] ttl_ms  integer  how long other workers can't be elected
 -- Reply {is_elected (0 or 1), now_ms, memory}
---   memory  {bytes used, maxmemory}, or {} if the worker wasn't elected or the server doesn't report them
+--   memory  see read_memory; {} if the worker wasn't elected
 -- Invariants: a second evictor would only duplicate work.
 --@include init_shard
 --@include try_read

@@ -23,7 +23,7 @@
 --   unclaimed_jobs  {id, …} of the unfinished bulk jobs that no live worker is running
 --   next_evidence   the `evidence` for the next heartbeat; see worker/_data_loss.lua
 --   lost_ms         when a loss of writes was detected, or 0 if there was none since `evidence`
---   memory          {used bytes, maxmemory}, or {} if it wasn't requested or is unknown
+--   memory          see read_memory; {} if it wasn't requested
 --   other_tasks     the other workers' lists of tasks that differ from `tasks`, or 0 if they can't be read
 --   peers           optional; the approximate number of live workers with the same `peer`, including this worker
 --   behind          optional; {shard number, …} of the shards on which other workers report a backlog

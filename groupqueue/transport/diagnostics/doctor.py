@@ -92,7 +92,10 @@ def _check_memory(transport: RedisTransport, prefixes: Sequence[str]) -> Finding
     memory = parse_memory(info)
     if memory is None or not memory.needs_warning:
         return None
-    text = f"{memory.ratio:.0%} of maxmemory is used; publishing will fail at 100%"
+    consequence = "publishing will fail at 100%"
+    if memory.has_eviction_policy:
+        consequence = "at 100%, Redis evicts keys, including the queue's"
+    text = f"{memory.ratio:.0%} of maxmemory is used; {consequence}"
     hint = (
         "Increase maxmemory, or check which groups, dead letters or other keys are using the"
         " memory."
@@ -108,8 +111,8 @@ def _check_memory(transport: RedisTransport, prefixes: Sequence[str]) -> Finding
         hint += (
             " To delete the results of finished tasks now, run `group_queues drop-results"
             f" --older-than 1h --queue {queue}`, with a lower age if necessary. With the queue's"
-            " EVICT_RESULTS setting, workers do so whenever Redis is nearly full. Smaller arguments"
-            " and a lower RESULT_RETENTION only affect new results."
+            " EVICT_RESULTS setting and the noeviction policy, workers do so whenever Redis is"
+            " nearly full. Smaller arguments and a lower RESULT_RETENTION only affect new results."
         )
     return Finding("memory", "warning", text, hint)
 

@@ -105,7 +105,8 @@ class ServerEviction:
             memory = self._read_memory()
         if not memory.is_critical:
             self._critical_since = math.inf
-            if is_rejecting_writes(self._first):  # The provider has a limit that INFO doesn't show.
+            # The provider has a limit that INFO doesn't show, or the policy has nothing to evict.
+            if is_rejecting_writes(self._first):
                 return self._make_room_for_provider(election.now_ms)
             self._provider_round_at = -math.inf
             return not memory.is_nearly_full

@@ -9,6 +9,7 @@ from django.utils.translation import gettext as _
 from groupqueue.actions.problems.base import Problem
 from groupqueue.actions.problems.evidence import Evidence
 from groupqueue.actions.problems.wording import describe_clock_rollback, describe_data_loss
+from groupqueue.core.server_memory import Memory
 from groupqueue.core.shard_router import Shards
 
 
@@ -35,18 +36,26 @@ def check_server(evidence: Evidence, *, is_restored: bool) -> Iterator[Problem]:
     if snapshot.data_lost_at:
         yield _report_data_loss(evidence, is_restored=is_restored)
     if evidence.memory and evidence.memory.needs_warning:
-        text = _("%s of maxmemory is used; publishing will fail at 100%%")
-        hint = _(
-            "Increase maxmemory, or run `group_queues doctor` to see whether task results are using"
-            " the memory."
-        )
-        yield Problem("memory", "warning", text % f"{evidence.memory.ratio:.0%}", hint)
+        yield _report_memory(evidence.memory)
     if snapshot.clock_back_seconds:
         hint = _(
             "Messages that were already due will still be delivered. Scheduled messages will become"
             " due according to the server's new time."
         )
         yield Problem("clock-back", "warning", describe_clock_rollback(snapshot), hint)
+
+
+def _report_memory(memory: Memory) -> Problem:
+    if memory.has_eviction_policy:
+        text = _("%s of maxmemory is used; at 100%%, Redis evicts keys, including the queue's")
+        hint = _("Increase maxmemory, or give the queue its own server with the noeviction policy.")
+    else:
+        text = _("%s of maxmemory is used; publishing will fail at 100%%")
+        hint = _(
+            "Increase maxmemory, or run `group_queues doctor` to see whether task results are using"
+            " the memory."
+        )
+    return Problem("memory", "warning", text % f"{memory.ratio:.0%}", hint)
 
 
 def _report_data_loss(evidence: Evidence, *, is_restored: bool) -> Problem:
