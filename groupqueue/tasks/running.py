@@ -51,7 +51,8 @@ from groupqueue.tasks.progress import current_delivery, redis_threads
 from groupqueue.tasks.rerunning import enqueue_again
 from groupqueue.tasks.schedules import find_schedules
 from groupqueue.tasks.serialization import ASYNC_TOPIC, TOPIC
-from groupqueue.worker.execution import exits
+from groupqueue.worker.execution import exits, stray_loops
+from groupqueue.worker.execution.sync_to_async_threads import detach_stray_loop
 
 # During a deploy, an old worker may receive a task or an argument that only the new code defines.
 # Retry for about an hour.
@@ -173,6 +174,7 @@ def _run(
         args, kwargs = attempt.get_arguments()
         token = current_delivery.set(delivery)  # For report_progress() and raise_if_cancelled().
         pid = os.getpid()
+        outer_loop = stray_loops.get_loop()
         try:
             value = task.call(*args, **kwargs)
         except SystemExit as error:
@@ -184,6 +186,7 @@ def _run(
             translate_error(task, args, kwargs, error)
             raise
         finally:
+            stray_loops.detach(task.module_path, keep=outer_loop)  # Receivers may query next.
             current_delivery.reset(token)
             if delivery.reporter:
                 delivery.reporter.close()
@@ -233,6 +236,7 @@ async def _arun(
             translate_error(task, args, kwargs, error)
             raise
         finally:
+            detach_stray_loop()
             current_delivery.set(None)  # reset() fails if the coroutine is garbage collected.
             if delivery.reporter:
                 await _call_sync(delivery.reporter.close, uses_redis=True, has_receivers=False)

@@ -10,7 +10,7 @@ EXIT_INTERNAL_ERROR = 70
 """An internal error stopped message handling. The process is restarted (EX_SOFTWARE)."""
 
 RECYCLING = "recycling"
-"""The stop reason of a process that is replaced after reaching a per-process limit."""
+"""The stop reason of a process that is replaced routinely, as after reaching a limit."""
 
 FINAL_STOP_REASONS = frozenset({"burst", "max_messages", "max_seconds", "quarantine empty"})
 """Stop reasons after which a process isn't restarted. Exit code 0 isn't enough to decide, because a

@@ -35,7 +35,7 @@ from groupqueue.worker.background_threads import PeriodicThread
 from groupqueue.worker.board import NO_FILE, Board
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.shard_client import ShardClient
-from groupqueue.worker.execution import context_variables, exits
+from groupqueue.worker.execution import context_variables, exits, stray_loops
 from groupqueue.worker.execution.database_connections import (
     check_pooled_connections,
     watch_connections,
@@ -276,6 +276,7 @@ class WorkerProcess:
 
     def _prepare_for_handlers(self) -> None:
         """Install the database hooks, and capture the context in which handlers start."""
+        stray_loops.watch(self._recycle)
         watch_connections(self._table.board)
         watch_shared_thread()
         check_pooled_connections()
@@ -369,6 +370,12 @@ class WorkerProcess:
             "event loop ended",
             has_crashed=lambda owned: bool(owned.handler and owned.handler.is_async),
         )
+
+    def _recycle(self, reason: str) -> None:
+        """Ask to be replaced. Unlike at a limit, start no further call while waiting for that."""
+        if not self._dispatcher.stop_reason:
+            self._report({"recycle": reason})
+            self._shutdown.drain(RECYCLING)
 
     def _reserve(self, seconds: float) -> float:
         """Ask the supervisor to run no other process for `seconds`, and wait until none is running.

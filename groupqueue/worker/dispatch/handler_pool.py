@@ -17,7 +17,7 @@ from queue import Empty, SimpleQueue
 
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.dispatch.prefetch import Prefetch
-from groupqueue.worker.execution import executor
+from groupqueue.worker.execution import executor, stray_loops
 from groupqueue.worker.execution.context_variables import fresh_context, run_in_startup_context
 from groupqueue.worker.execution.database_connections import clean_connections
 from groupqueue.worker.execution.event_loop import EventLoop
@@ -145,10 +145,12 @@ class HandlerPool:
         result = None
         try:
             self._table.begin(call)
+            stray_loops.detach()  # This thread may have imported or validated the call.
             # With --batch, the lease's previous call has just cleaned the connections.
             if not call.leases[0].done:
                 clean_connections()
             result = fresh_context().run(executor.run, call)
+            stray_loops.detach(call.handler.label)
             restore_signal_handlers()
             clean_connections()
         except BaseException as error:

@@ -32,6 +32,7 @@ from groupqueue.database.uncommitted_work import TransactionTracker
 from groupqueue.handlers.call import check_scope
 from groupqueue.middleware import Call
 from groupqueue.worker.board import Board
+from groupqueue.worker.execution import stray_loops
 from groupqueue.worker.execution.database_sessions import SessionRecorder
 from groupqueue.worker.execution.forks import detach_transactions
 from groupqueue.worker.execution.health_checks import (
@@ -120,6 +121,7 @@ def clean_used_connections() -> None:
 
     That is enough, because a cleaned connection is checked before its next use.
     """
+    stray_loops.detach()  # It would hide the connections, and prevent further queries.
     if _thread.has_queried or failover.has_failed_over():
         clean_connections()
 

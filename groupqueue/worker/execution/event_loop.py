@@ -211,7 +211,7 @@ class EventLoop:
     def _start_call(self, call: HandlerCall) -> None:
         try:
             context = fresh_context(self._context)
-            executor = CallExecutor(self._sync_threads, context)
+            executor = CallExecutor(self._sync_threads, context, call.handler.label)
             task = self._loop.create_task(self._run(call, executor), context=context)
         except Exception as error:  # For example, from a task factory that a handler installed.
             self._loop.call_soon(self._on_result, call, get_internal_error_result(call, error))

@@ -38,7 +38,7 @@ from groupqueue.core.settlements import Settlement
 from groupqueue.database import pending_migrations
 from groupqueue.handlers.call import Scope, current_scope
 from groupqueue.worker.call import CallResult, HandlerCall
-from groupqueue.worker.execution import exits
+from groupqueue.worker.execution import exits, stray_loops
 from groupqueue.worker.execution.database_connections import (
     check_transactions,
     has_manual_commits,
@@ -46,6 +46,7 @@ from groupqueue.worker.execution.database_connections import (
 from groupqueue.worker.execution.failures import get_failure_result, get_failure_signal
 from groupqueue.worker.execution.forks import exit_fork
 from groupqueue.worker.execution.middleware import CallMiddleware, get_middleware
+from groupqueue.worker.execution.sync_to_async_threads import detach_stray_loop
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -71,7 +72,9 @@ def run(call: HandlerCall) -> CallResult:
     if middleware is None:  # Avoid nullcontext(), which costs as much as a fast handler.
         return invoke(call, None, check_transactions)
     with middleware:
+        outer_loop = stray_loops.get_loop()
         middleware.record(invoke(call, middleware, check_transactions))
+        stray_loops.detach(call.handler.label, keep=outer_loop)  # A receiver may have left one.
     return middleware.take_result()
 
 
@@ -94,6 +97,7 @@ async def arun(
         return await ainvoke(call, None, check, wrap=wrap)
     async with middleware:
         middleware.record(await ainvoke(call, middleware, check, wrap=wrap))
+        detach_stray_loop()  # A receiver may have left one.
     return middleware.take_result()
 
 
@@ -122,6 +126,7 @@ def invoke(
                 signals.send(signals.message_started, handler, delivery=delivery)
 
         argument = call.deliveries[0] if handler.batch is None else list(call.deliveries)
+        outer_loop = stray_loops.get_loop()
         try:
             if handler.once:
                 _call_with_once(call, argument)
@@ -132,6 +137,7 @@ def invoke(
         finally:
             if os.getpid() != call.leases[0].source.pid:  # This is a child that the handler forked.
                 exit_fork(sys.exception())
+            stray_loops.detach(handler.label, keep=outer_loop)
         check()
     except catch as error:
         try:
@@ -259,12 +265,14 @@ def _call_in_scope(call: HandlerCall, function: Function, argument: Any) -> Any:
     """Call a sync function in a new scope."""
     call.scope = Scope()
     token = current_scope.set(call.scope)
+    outer_loop = stray_loops.get_loop()
     try:
         return _call(call, function, argument)
     finally:
         # A child that the function forked must exit before it can end the transaction of `once`.
         if os.getpid() != call.leases[0].source.pid:
             exit_fork(sys.exception())
+        stray_loops.detach(call.handler.label, keep=outer_loop)  # It would prevent the commit.
         current_scope.reset(token)
 
 
@@ -282,6 +290,7 @@ async def _await_in_scope(call: HandlerCall, function: Function, argument: Any) 
     finally:
         if os.getpid() != call.leases[0].source.pid:
             exit_fork(sys.exception())
+        detach_stray_loop()
         current_scope.set(previous)  # reset() fails if the coroutine is garbage collected.
 
 

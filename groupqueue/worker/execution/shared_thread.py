@@ -16,20 +16,27 @@ from asgiref.sync import SyncToAsync
 from django.db import Error, connections
 
 from groupqueue.database import failover
+from groupqueue.worker.execution import stray_loops
 from groupqueue.worker.execution.health_checks import install_health_check
 
 T = TypeVar("T")
 
 
 def watch_shared_thread() -> None:
-    """Make the thread call `close_broken_connections()` before each function."""
+    """Make the thread call `close_broken_connections()` before each function.
+
+    Any event loop that the function leaves running is detached.
+    """
     executor = SyncToAsync.single_thread_executor
     original_submit = executor.submit
 
     def submit(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         def run() -> T:
             close_broken_connections()
-            return function(*args, **kwargs)
+            try:
+                return function(*args, **kwargs)
+            finally:
+                stray_loops.detach()
 
         return original_submit(run)
 

@@ -28,6 +28,7 @@ from typing import Any, TypeVar, cast
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
 from groupqueue.common.thread_state import ThreadState
+from groupqueue.worker.execution import stray_loops
 from groupqueue.worker.execution.connection_limits import CallPermits, ConnectionLimit
 from groupqueue.worker.execution.database_connections import acheck_transactions, clean_connections
 from groupqueue.worker.execution.forks import exit_fork
@@ -115,7 +116,9 @@ class DefaultExecutor(TrackingExecutor):
             with_state = partial(function.func, state.run, *function.args, **function.keywords)
         else:
             with_state = partial(state.run, function)
-        return super().submit(_call_isolated, with_state, *args, **kwargs)
+        owner = _get_running_call_executor()
+        label = owner.label if owner else ""
+        return super().submit(_call_isolated, label, with_state, *args, **kwargs)
 
     def _schedule(self, function: Callable[[], T]) -> Future[T]:
         """Queue a function in its call's share, and add a thread unless the share is full."""
@@ -197,10 +200,14 @@ class CallExecutor(Executor):
     The first sync call acquires a thread, which is reserved until `release` is called.
     """
 
-    def __init__(self, threads: SyncThreads, context: Context) -> None:
+    def __init__(self, threads: SyncThreads, context: Context, label: str = "") -> None:
         """Register this executor for the thread-sensitive calls made in `context`."""
+        self.label = label
+        """The name of the call's task or handler."""
         self._threads = threads
         self._thread: SyncThread | None = None
+        self._has_loop = False
+        """Whether the last sync call left an event loop running, which a later one may stop."""
         self.is_released = False
         # asgiref reads a key from a context variable, and looks its executor up in a weak mapping.
         # Set both directly, so that the entry lasts as long as the context. Passing `executor` to
@@ -214,10 +221,16 @@ class CallExecutor(Executor):
         """Schedule a sync call. Thread-safe, because a handler may run other event loops."""
         with self._threads.lock:
             if self.is_released:
-                return self._threads.background.submit(_call_isolated, function, *args, **kwargs)
+                background = self._threads.background
+                return background.submit(_call_isolated, self.label, function, *args, **kwargs)
             if self._thread is None:
                 self._thread = self._threads.acquire()
-            return self._thread.submit(function, *args, **kwargs)
+            return self._thread.submit(self._run, function, *args, **kwargs)
+
+    def detach_stray_loop(self) -> None:
+        """Detach any loop that was left running in the thread, before its next sync call."""
+        if self._has_loop:
+            self.submit(stray_loops.detach, self.label)
 
     def get_stack(self) -> list[FrameSummary]:
         """Return the stack of the sync call that is running, if any. Thread-safe."""
@@ -245,9 +258,22 @@ class CallExecutor(Executor):
             return None
         return self._thread.submit(self._return_thread, self._thread)
 
+    def _run(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+        try:
+            return function(*args, **kwargs)
+        finally:
+            self._has_loop = stray_loops.get_loop() is not None
+
     def _return_thread(self, thread: SyncThread) -> None:
+        stray_loops.detach(self.label)
         clean_connections()
         self._threads.idle.append(thread)
+
+
+def detach_stray_loop() -> None:
+    """Like `stray_loops.detach()`, for the thread that runs the current async call's sync calls."""
+    if executor := _get_running_call_executor():
+        executor.detach_stray_loop()
 
 
 def _get_running_call_executor() -> CallExecutor | None:
@@ -265,12 +291,13 @@ def _is_context_method(function: Callable[..., Any]) -> bool:
     return isinstance(getattr(function, "__self__", None), Context)
 
 
-def _call_isolated(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+def _call_isolated(label: str, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
     """Call a function in a shared thread, without inheriting or leaving a transaction."""
     clean_connections()
     try:
         return function(*args, **kwargs)
     finally:
+        stray_loops.detach(label)
         clean_connections()
 
 

@@ -37,6 +37,7 @@ from groupqueue.periodic import (
 from groupqueue.signals import published_signal_arguments
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.background_threads import ShardThreads
+from groupqueue.worker.execution import stray_loops
 from groupqueue.worker.execution.database_connections import clean_connections
 from groupqueue.worker.logs import OutageLogger
 
@@ -290,6 +291,7 @@ def _build_message(schedule: Schedule, tick: datetime.datetime) -> Envelope:
     try:
         return build_tick_envelope(schedule, tick)
     finally:
+        stray_loops.detach()
         clean_connections()
 
 

@@ -29,7 +29,12 @@ from typing import Any
 from groupqueue.common import thread_state  # noqa: F401
 from groupqueue.periodic import describe_schedules
 from groupqueue.worker import blame, debugging, log_thread, subprocesses
-from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_TIMEOUT, FINAL_STOP_REASONS
+from groupqueue.worker.exit_codes import (
+    EXIT_CONFIGURATION,
+    EXIT_TIMEOUT,
+    FINAL_STOP_REASONS,
+    RECYCLING,
+)
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.os_signals import handle_signals
 from groupqueue.worker.supervisor import hang_detection, prometheus_multiprocess
@@ -423,7 +428,7 @@ class Supervisor:
 
         if has_finished or self._is_stopping:
             child.is_done = True
-        elif child.is_retiring:
+        elif child.is_retiring or child.status.stop_reason == RECYCLING:
             self._finish_recycling(child, code)
         elif child.is_suspended:
             child.is_done = True  # Until the isolation process no longer reserves the worker.
@@ -440,6 +445,7 @@ class Supervisor:
             self._schedule_restart(child, code)
 
     def _finish_recycling(self, child: ChildProcess, code: int) -> None:
+        child.is_retiring = True  # It may have drained without waiting for its turn.
         child.is_done = True
         child.is_suspended = False  # Only its replacement may be resumed after a reservation.
         if not _has_exited_cleanly(child.status, code):

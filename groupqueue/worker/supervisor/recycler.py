@@ -3,6 +3,8 @@
 A process that has reached a limit stops claiming and reports the reason. The supervisor either
 *retires* it, which makes it drain while its *replacement* starts, or *defers* that, which makes it
 claim again until its turn comes. The process's side is in `process_limits`.
+
+A process with a stray event loop drains even if it is deferred, and is replaced when it exits.
 """
 
 from __future__ import annotations
