@@ -44,7 +44,7 @@ def load(name: str, *, shebang: bool = True) -> Script:
     Args:
         name: Name of the script, such as `"publish"`.
         shebang: Whether to add the `#!lua` line that declares the script's flags. fakeredis doesn't
-            support it.
+            support it, and gets the `wide_integers` section in its place.
 
     Returns:
         The script with its includes expanded and its comments removed.
@@ -62,6 +62,8 @@ def load(name: str, *, shebang: bool = True) -> Script:
     source = _assemble(script)
     if shebang:
         source = f"#!lua flags={flags[1]}\n{source}" if flags[1] else f"#!lua\n{source}"
+    else:
+        source = _assemble(_index().sections["wide_integers"]) + source
     return Script(name, source, hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest())
 
 

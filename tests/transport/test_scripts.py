@@ -1022,7 +1022,8 @@ def test_lua_scripts_include_exactly_the_sections_they_call():
             words |= set(re.findall(r"pcall\((\w+),", code))
             with row(part):
                 assert words & others == included
-    assert all_included == set(SECTIONS) - {"validate_publish"}  # Only used by exported().
+    # The loader adds these two itself.
+    assert all_included == set(SECTIONS) - {"validate_publish", "wide_integers"}
 
 
 # Loading ---------------------------------------------------------------------------------
@@ -1040,7 +1041,7 @@ def test_assembled_scripts_are_valid(
                 assert redis_client.script_load(source) == script.sha
                 assert source.splitlines()[0] == f"#!lua flags={flags}".removesuffix(" flags=")
                 assert not bare.startswith("#!")
-                assert source.endswith(bare)
+                assert bare.endswith(source.partition("\n")[2])
                 assert "--@" not in source
                 for function in re.findall(r"^local function (\w+)", source, re.MULTILINE):
                     first = re.search(rf"\b{function}\(", source)

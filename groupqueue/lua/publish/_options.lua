@@ -102,7 +102,7 @@ local function read_original(shard, message)
   if not stored then return nil end
   -- A row that has waited in the outbox isn't a duplicate of a message that was published after the row's dedup
   -- window had ended. The first 12 hex digits of an id are its publish time.
-  local published_ms = tonumber(string.sub(stored, 1, 12), 16) or 0
+  local published_ms = tonumber("0x" .. string.sub(stored, 1, 12)) or 0
   -- That time comes from the publisher's clock, which may be ahead.
   published_ms = math.min(published_ms, shard.now_ms)
   if message.window_end <= published_ms then return nil end

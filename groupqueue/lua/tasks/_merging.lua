@@ -28,7 +28,7 @@ end
 -- Return whether a task's `merged` field may have expired while it was a dead letter, or been lost with Redis's data.
 local function may_have_lost_mark(shard, id)
   if redis.call("EXISTS", shard.prefix .. ":redriven:" .. id) == 1 then return true end
-  local enqueued_ms = tonumber(string.sub(id, 1, 12), 16) or 0 -- A UUIDv7 starts with its time.
+  local enqueued_ms = tonumber("0x" .. string.sub(id, 1, 12)) or 0 -- A UUIDv7 starts with its time.
   -- `loss` describes the last detected loss of data, and `replayed` the last restore of messages from the database.
   -- Both are "<number> <time in ms>".
   for _, event in ipairs(redis.call("HMGET", shard.prefix .. ":meta", "loss", "replayed")) do
