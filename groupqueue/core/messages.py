@@ -24,6 +24,7 @@ DedupBy = Literal["content", "key"]
 
 MAX_TIMESTAMP_MS = 253_402_214_400_000  # 9999-12-31
 MILLISECOND = datetime.timedelta(milliseconds=1)
+_EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 # Each element of a group's list consists of the id, the publish time, the expiry time and the body.
 # Times are in epoch milliseconds; an expiry of zero means never. Also defined in
@@ -307,4 +308,7 @@ def get_body(element: bytes) -> bytes:
 def from_epoch_ms(milliseconds: float) -> datetime.datetime:
     """Convert epoch milliseconds to an aware UTC datetime, clamping out-of-range values."""
     clamped = min(max(milliseconds, 0), MAX_TIMESTAMP_MS)
-    return datetime.datetime.fromtimestamp(clamped / 1000, tz=datetime.UTC)
+    try:
+        return datetime.datetime.fromtimestamp(clamped / 1000, tz=datetime.UTC)
+    except OSError:  # Windows rejects dates after the year 3000. Addition works, but is slower.
+        return _EPOCH + MILLISECOND * clamped
