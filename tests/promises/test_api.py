@@ -22,6 +22,7 @@ from tests.promises.api import describe, find_breaks, select_documented
         "f01d80dd",
         "f5100a06",
         "24ed4299",
+        "405f494b",
     ],
 )
 def test_api_is_backwards_compatible(release: str) -> None:

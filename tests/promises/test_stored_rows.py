@@ -2,18 +2,22 @@
 
 `store_rows.py` (commit ce9bbe3), `store_records.py` (commit 1a460bf0), `store_kept.py` and
 `store_recovery.py` (commit 10a58a04), `store_controls.py` (commit 6ef0ffe8), `store_tasks.py`
-(commit f01d80dd) and `store_links.py` (commit f5100a06) generated the data and describe each group.
+(commit f01d80dd), `store_links.py` (commit f5100a06) and `store_types.py` (commit 405f494b)
+generated the data and describe each group.
 """
 
 from __future__ import annotations
 
 import io
 import json
+import pickle
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import django
 import pytest
 import redis
 from django.core.management import call_command
@@ -23,20 +27,25 @@ from django.db.migrations.executor import MigrationExecutor
 from groupqueue import Delivery, JSONCodec, Settlement, conf, get_queue, handler, handlers, publish
 from groupqueue.actions.problems.reading import read_evidence
 from groupqueue.core import calls
+from groupqueue.core.identifiers import get_timestamp_ms
 from groupqueue.core.operations.bulk_runner import run_job
 from groupqueue.exceptions import TaskCancelled
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable.journal import apply_journal
 from groupqueue.outbox.durable.rows import KeptRows
+from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.models import KeptMessage, OutgoingMessage
 from groupqueue.outbox.relay import TableRelay
-from groupqueue.tasks import cancel, get_progress
+from groupqueue.tasks import cancel, get_progress, pickling
+from groupqueue.tasks.compat import InvalidTask
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
+from groupqueue.worker import known_tasks
 from support.servers import Server
-from tests.promises import catalogue
+from tests.promises import catalogue, ledger
 from tests.promises.store_links import EVICTED_AGE_SECONDS
 from tests.promises.store_recovery import HISTORY, TIMEOUT_ERROR
+from tests.promises.store_types import DEDUP_WINDOW_DAYS
 from tests.promises.stored import restore
 from tests.tasks import shop
 from tests.worker.databases import (
@@ -90,6 +99,10 @@ from_f5100a06 = pytest.mark.parametrize(
             id="f5100a06",
         )
     ],
+)
+FILE_405F494B = Path(__file__).with_name("release-405f494b.json")
+from_405f494b = pytest.mark.parametrize(
+    ("migration", "file"), [pytest.param("0006_listing_function", FILE_405F494B, id="405f494b")]
 )
 
 Handled = dict[str, list[Any]]
@@ -637,3 +650,100 @@ def test_unloaded_schedule_keeps_the_time_of_its_first_check(
     since = read_evidence(queue.partial(), queue.snapshot()).unloaded_since["promises.periodic"]
 
     assert since.timestamp() == pytest.approx(stored_ms / 1000, abs=5)
+
+
+@from_405f494b
+@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.usefixtures("migrated")
+def test_typed_arguments_keep_their_types(
+    ids: dict[str, str], default_client: redis.Redis, *, is_flushed: bool
+) -> None:
+    if is_flushed:
+        default_client.flushdb()
+        # The rows name another database and server, so they look like a copy.
+        call_command("group_queues", "kept-rows", "adopt", "--yes", stdout=io.StringIO())
+    TableRelay("default", "default", "relay", get_transport()).poll(leader_only=False)
+
+    run_until_empty(advance_parked=True)
+
+    assert shop.calls.count((ledger.TYPED_ARGS, ledger.TYPED_KWARGS)) == 1
+    assert ledger.book.get_result(ids["typed"]).status == "SUCCESSFUL"
+    assert get_queue().check_integrity().faults == ()
+
+
+@from_405f494b
+@pytest.mark.usefixtures("migrated")
+def test_survivor_records_the_id_that_it_superseded(ids: dict[str, str]) -> None:
+    assert not inbox_queries.has_record("default", "default", ids["superseded"])
+
+    run_until_empty(advance_parked=True)
+
+    assert shop.calls.count("balance") == 1
+    assert inbox_queries.has_record("default", "default", ids["superseded"])
+    assert ledger.balance.get_result(ids["superseded"]).status == "SUCCESSFUL"
+
+
+@from_405f494b
+@pytest.mark.usefixtures("migrated")
+def test_survivor_keeps_the_failures_of_the_call_that_it_superseded(
+    ids: dict[str, str], shift_ms: int
+) -> None:
+    queue = get_queue()
+
+    [failing] = read_evidence(queue.partial(), queue.snapshot()).failing
+
+    assert failing.name == ledger.balance.module_path
+    enqueued_ms = get_timestamp_ms(ids["survivor"]) + shift_ms
+    assert 0 < enqueued_ms - failing.first_failed_at.timestamp() * 1000 < 5000
+
+
+@from_405f494b
+@pytest.mark.usefixtures("shift_ms")
+def test_failure_of_an_expired_call_is_remembered() -> None:
+    queue = get_queue("jobs")
+
+    [expiry] = read_evidence(queue.partial(), queue.snapshot()).expiries
+
+    assert expiry.name == ledger.notify.module_path
+    assert queue.check_integrity().faults == ()
+
+
+@from_405f494b
+@pytest.mark.usefixtures("migrated")
+def test_cancellation_lasts_as_long_as_its_dedup_key(
+    ids: dict[str, str], default_client: redis.Redis
+) -> None:
+    key = f"{get_queue('tasks').prefix}:task:{ids['cancelled']}"
+
+    again = shop.charge.using(queue_name="tasks", dedup_key="payment-1").enqueue(1)
+
+    assert again.id != ids["cancelled"]
+    assert default_client.ttl(key) > (DEDUP_WINDOW_DAYS - 1) * DAY_SECONDS
+    assert run_until_empty("tasks").processed == 1
+
+
+def test_tasks_in_the_heartbeat_of_405f494b_are_recognised(monkeypatch: pytest.MonkeyPatch) -> None:
+    digests = json.loads(FILE_405F494B.read_text())["digests"]
+    call: Any = SimpleNamespace(queue="default", name=ledger.book.module_path)
+    monkeypatch.setattr(known_tasks, "_others", {})
+    monkeypatch.setattr(known_tasks, "_own", {})
+
+    known_tasks.record_others("default", [digests])
+    assert known_tasks.is_known_elsewhere(call)
+
+    known_tasks.record(call.name, ledger.book.func, "default")
+    known_tasks.record_others("default", [digests])
+    assert not known_tasks.is_known_elsewhere(call)  # Both releases have the same version.
+
+
+def test_pickled_result_of_405f494b_can_be_loaded() -> None:
+    stored = json.loads(FILE_405F494B.read_text())
+    assert pickling.missing_rule.__module__ in stored["pickle"]
+    if django.VERSION[:2] != (6, 1):
+        pytest.skip("requires the version of Django that pickled the result")
+
+    result = pickle.loads(stored["pickle"].encode("latin-1"))
+
+    assert (result.id, result.task.func) == (stored["tasks"]["typed"], ledger.book.func)
+    with pytest.raises(InvalidTask, match="pass it again"):
+        result.task.enqueue()

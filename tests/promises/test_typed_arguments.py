@@ -1,4 +1,4 @@
-"""Test a call with typed arguments against a worker of the last release that lacks them."""
+"""Test calls with typed arguments against the releases just before and after they were added."""
 
 import contextlib
 import subprocess
@@ -74,3 +74,20 @@ def test_old_worker_leaves_a_typed_call_to_a_new_one(old_code, tmp_path, default
     with run_worker(project, ROOT):
         wait_until(lambda: not queue.explain("g").group.depth, "the remaining calls")
     assert calls.read_text().split() == ["'first'", "Decimal('9.90')", "'last'"]
+
+
+@pytest.mark.long
+@pytest.mark.extended
+@pytest.mark.usefixtures("default_client")
+@pytest.mark.parametrize("old_commit", ["405f494b"])
+def test_old_worker_runs_a_new_typed_call(old_code, tmp_path, default_server):  # noqa: F811
+    project = Project(tmp_path)
+    project.create(CONNECTION=default_server.url, PRESET="production")
+    project.write(Block("python", SETTINGS), Block("python", TASKS))
+    project.run("django-admin migrate")
+    project.shell(ENQUEUE)
+
+    with run_worker(project, old_code):
+        wait_until(lambda: not get_queue().explain("g").group.depth, "the calls")
+
+    assert (tmp_path / "calls").read_text().split() == ["'first'", "Decimal('9.90')", "'last'"]
