@@ -18,11 +18,12 @@ from django.db import OperationalError
 from django.test import Client
 from pytest_django import Settings
 
-from groupqueue import monitoring, publish
+from groupqueue import publish
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.topic_statistics import TopicStats, bin_durations
 from groupqueue.integrations.prometheus import worker_metrics
+from groupqueue.monitoring import responses
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.supervisor.health import Health
@@ -40,8 +41,8 @@ def _token(settings: Settings, default_client: redis.Redis) -> None:
 
 @pytest.fixture(autouse=True)
 def _long_outbox_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitoring, "QUERY_TIMEOUT_SECONDS", 60)
-    monkeypatch.setattr(monitoring, "_queries", {})
+    monkeypatch.setattr(responses, "QUERY_TIMEOUT_SECONDS", 60)
+    monkeypatch.setattr(responses, "_queries", {})
 
 
 def configure(settings: Settings, **options: object) -> None:
@@ -213,13 +214,13 @@ def test_metrics_scrapes_do_not_start_new_queries_while_the_database_hangs(
         released.wait()
 
     configure(settings, OUTBOX=True)
-    monkeypatch.setattr(monitoring, "get_backlog", hang)
-    monkeypatch.setattr(monitoring, "QUERY_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(responses, "get_backlog", hang)
+    monkeypatch.setattr(responses, "QUERY_TIMEOUT_SECONDS", 0.01)
     try:
         scrapes = [scrape(client) for _ in range(3)]
     finally:
         released.set()
-        monitoring._queries["outbox", "default"].join()
+        responses._queries["outbox", "default"].join()
 
     assert [(metrics["up"], metrics["outbox_up"]) for metrics in scrapes] == [(1, 0)] * 3
     assert queries == ["default"]
@@ -229,14 +230,14 @@ def test_slow_check_for_problems_is_reported_and_not_repeated(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     released = threading.Event()
-    monkeypatch.setattr(monitoring, "find_problems", lambda *_: released.wait() and [])
-    monkeypatch.setattr(monitoring, "QUERY_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(responses, "find_problems", lambda *_: released.wait() and [])
+    monkeypatch.setattr(responses, "QUERY_TIMEOUT_SECONDS", 0.01)
     publish("note", {}, group="g", on_commit=False)
     try:
         text = client.get("/queues/metrics", **TOKEN).content.decode()
-        query = monitoring._queries["problems", "default"]
+        query = responses._queries["problems", "default"]
         assert scrape(client)["due_work"] == 1
-        assert monitoring._queries["problems", "default"] is query
+        assert responses._queries["problems", "default"] is query
     finally:
         released.set()
 

@@ -24,7 +24,7 @@ import redis
 from django.test import Client
 
 import groupqueue
-from groupqueue import handler, handlers, monitoring, publish
+from groupqueue import handler, handlers, publish
 from groupqueue.actions.autoscaling import count_due_work
 from groupqueue.actions.problems import Problem, find_problems, reading
 from groupqueue.actions.problems.ids import PROBLEM_IDS
@@ -36,6 +36,7 @@ from groupqueue.core.inspection.worker_status import TIMED_FIELD
 from groupqueue.core.messages import Lease, from_epoch_ms
 from groupqueue.core.text_formatting import format_error
 from groupqueue.core.topic_statistics import TopicStats, bin_durations
+from groupqueue.monitoring import responses
 from groupqueue.outbox import backlog
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.periodic import run_now, upcoming
@@ -892,7 +893,7 @@ def database_is_down(site: Site) -> Steps:
 @pytest.fixture
 def site(default_client: redis.Redis, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Site:
     monkeypatch.setattr(handlers.registry, "_handlers", {})
-    monkeypatch.setattr(monitoring, "QUERY_TIMEOUT_SECONDS", 60)
+    monkeypatch.setattr(responses, "QUERY_TIMEOUT_SECONDS", 60)
     site = Site(default_client, settings, monkeypatch)
     site.beat()
     return site

@@ -25,7 +25,8 @@ from django.utils.translation import gettext as _
 
 from groupqueue import conf
 from groupqueue.admin.glossary import REASONS
-from groupqueue.admin.request_state import PageContext, Permissions
+from groupqueue.admin.permissions import Permissions
+from groupqueue.admin.request_state import PageContext
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
 from groupqueue.core.inspection.explanations import Explanation

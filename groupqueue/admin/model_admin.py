@@ -1,70 +1,33 @@
-"""The ModelAdmin for queues: URLs, views and permission checks.
+"""The ModelAdmin for queues: URLs and permissions. The views are loaded by the first request.
 
-Access is checked in three places:
-
-- `_wrap_view()` requires the view permission, or any action permission, for every URL.
-- `_handle_action()` requires the permission of the posted action. Pages also omit the buttons that
-  the user can't use, but that protects nothing.
-- `_get_page_context()` gives a page the user's permissions, and a queue that redacts exception text
-  if necessary. That queue doesn't hide payloads, so pages must show them with `payload_display`.
+`_wrap_view()` requires the view permission, or any action permission, for every URL. See views.py
+for the other checks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
-from functools import cache, partial, wraps
-from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, cast
-from urllib.parse import parse_qsl, unquote, urlencode
+from collections.abc import Callable
+from functools import wraps
+from typing import TYPE_CHECKING, Any
 
-from django.contrib import admin, messages
-from django.contrib.admin.utils import unquote as unquote_object_id
+from django.contrib import admin
 from django.core.exceptions import PermissionDenied
 from django.http import (
-    Http404,
     HttpRequest,
     HttpResponse,
-    HttpResponseBadRequest,
-    HttpResponseBase,
-    HttpResponseNotAllowed,
-    HttpResponseRedirect,
-    JsonResponse,
 )
-from django.template.response import TemplateResponse
-from django.urls import URLPattern, path, reverse
-from django.utils.html import format_html
-from django.utils.text import capfirst
-from django.utils.translation import gettext as _
+from django.urls import URLPattern, path
 
-from groupqueue import conf
-from groupqueue.actions.base import ActionContext, ActionResult
-from groupqueue.admin.action_forms import (
-    GROUP_ACTIONS,
-    QUEUE_ACTIONS,
-    ActionForm,
-    Actions,
-    AdminAction,
-)
-from groupqueue.admin.downloads import stream_lines
-from groupqueue.admin.error_redaction import RedactingQueue, reject_error_filters, should_redact
-from groupqueue.admin.formatting import abbreviate_groups
-from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES
-from groupqueue.admin.request_state import PageContext, Permissions
-from groupqueue.admin.template_context import get_layout_context, get_live_context
-from groupqueue.core.text_formatting import printable
-from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
+from groupqueue.admin.permissions import Permissions
+from groupqueue.admin.url_names import get_url_name
 from groupqueue.models import GroupQueue
-from groupqueue.queues import PartialQueue, get_queue
 
 if TYPE_CHECKING:
+    from groupqueue.admin.views import Views
+
     _ModelAdmin = admin.ModelAdmin[GroupQueue]
 else:
     _ModelAdmin = admin.ModelAdmin
-
-# Links from version 0.1 may pass a message's id to one of these pages, in the parameter named
-# here. Such links are redirected to the message's own page.
-_FORMER_MESSAGE_PAGES = {"outbox": "id", "group": "follow"}
 
 
 @admin.register(GroupQueue)
@@ -120,25 +83,28 @@ class GroupQueueAdmin(_ModelAdmin):
         link to them.
         """
         return [
-            path("", self._wrap_view(self.changelist_view), name=_url_name("changelist")),
+            path("", self._wrap_view(self.changelist_view), name=get_url_name("changelist")),
             # "Recent actions" on the admin index links here.
             path(
                 "<path:object_id>/change/",
                 self._wrap_view(self.entry_view),
-                name=_url_name("change"),
+                name=get_url_name("change"),
             ),
-            path("groups/<str:action>/", self._wrap_view(self.act_view), name=_url_name("act")),
+            path("groups/<str:action>/", self._wrap_view(self.act_view), name=get_url_name("act")),
             path(
-                "queue/<str:action>/", self._wrap_view(self.control_view), name=_url_name("control")
+                "queue/<str:action>/",
+                self._wrap_view(self.control_view),
+                name=get_url_name("control"),
             ),
-            path("<str:page>/", self._wrap_view(self.page_view), name=_url_name("page")),
+            path("<str:page>/", self._wrap_view(self.page_view), name=get_url_name("page")),
         ]
 
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
         """Show a queue's dashboard. If there are several queues, default to the overview."""
-        return self.page_view(request, DASHBOARD if "queue" in request.GET else "", extra_context)
+        page = self._views.get_landing_page(request)
+        return self.page_view(request, page, extra_context)
 
     def page_view(
         self, request: HttpRequest, page: str, extra_context: dict[str, Any] | None = None
@@ -148,246 +114,26 @@ class GroupQueueAdmin(_ModelAdmin):
         With `part=live`, render only the auto-refreshed fragment, with status 503 if Redis is
         unavailable. Some pages also support `format=json`, or `format=jsonl` for a download.
         """
-        is_fragment = request.GET.get("part") == "live"
-        try:
-            queues = conf.configured_queues()
-        except ConfigurationError as error:
-            if is_fragment:
-                raise Http404(str(error)) from error
-            return self._render_page(request, {"misconfigured": str(error)}, extra_context)
-        if not page:
-            page = OVERVIEW if len(queues) > 1 else DASHBOARD
-        if page not in PAGES:
-            raise Http404(f"Unknown page {page!r}.")
-        context = self._get_page_context(request, _get_queue_name(request, queues))
-        definition = PAGES[page]
-        if definition.required_param and not context.params.get(definition.required_param):
-            raise Http404(f"The {definition.required_param!r} parameter is required.")
-
-        if definition.get_json and request.GET.get("format") == "json":
-            return _json_response(definition.get_json, context)
-        if message_url := _get_message_redirect_url(page, context):
-            return HttpResponseRedirect(message_url)
-        if definition.export and request.GET.get("format") == "jsonl":
-            # ModelAdmin's views are declared to return HttpResponse, but may stream.
-            return cast(HttpResponse, self._download(request, definition.export, context, page))
-
-        live = get_live_context(page, context)
-        if is_fragment:
-            status = HTTPStatus.OK if live["is_available"] else HTTPStatus.SERVICE_UNAVAILABLE
-            return TemplateResponse(request, "groupqueue/admin/live.html", live, status=status)
-        return self._render_page(request, live | get_layout_context(page, context), extra_context)
-
-    def _download(
-        self,
-        request: HttpRequest,
-        export: Callable[[PageContext, ActionContext], Iterator[str]],
-        context: PageContext,
-        page: str,
-    ) -> HttpResponseBase:
-        """Stream a page's export, or return to the page if the export can't start."""
-        user = request.user.get_username()
-        action = ActionContext(queue=context.queue, name="export", user=user, source="admin")
-        try:
-            return stream_lines(
-                request, export(context, action), f"{context.queue_name}-{page}.jsonl"
-            )
-        except GroupQueueError as error:
-            text = _("The download failed: %s") % printable(str(error))
-            self.message_user(request, text, messages.ERROR)
-            params = {name: value for name, value in context.params.items() if name != "format"}
-            return HttpResponseRedirect(context.url(page, **params))
-
-    def _render_page(
-        self, request: HttpRequest, context: dict[str, Any], extra: dict[str, Any] | None
-    ) -> TemplateResponse:
-        """Render a full page in the admin site's layout."""
-        title = capfirst(self.opts.verbose_name_plural)
-        site = self.admin_site.each_context(request)
-        context = {**site, "title": title, "opts": self.opts, **context, **(extra or {})}
-        return TemplateResponse(request, "groupqueue/admin/page.html", context)
+        return self._views.page_view(request, page, extra_context)
 
     def entry_view(self, _request: HttpRequest, object_id: str) -> HttpResponse:
         """Redirect from an admin log entry ("queue/group") to the group's or queue's page."""
-        queue, _slash, group = unquote_object_id(object_id).partition("/")
-        if group:
-            return HttpResponseRedirect(self._page_url(queue, "group", group=group))
-        return HttpResponseRedirect(self._page_url(queue, DASHBOARD))
+        return self._views.entry_view(object_id)
 
     def act_view(self, request: HttpRequest, action: str) -> HttpResponse:
         """Perform an action on a group and redirect back."""
-        return self._handle_action(request, GROUP_ACTIONS, action)
+        return self._views.act_view(request, action)
 
     def control_view(self, request: HttpRequest, action: str) -> HttpResponse:
         """Perform a queue-wide action and redirect back."""
-        return self._handle_action(request, QUEUE_ACTIONS, action)
+        return self._views.control_view(request, action)
 
-    def _handle_action(self, request: HttpRequest, actions: Actions, name: str) -> HttpResponse:
-        """Check the user's permissions and the form's queue and group, then perform the action."""
-        permissions = self.get_user_permissions(request)
-        if not permissions.allows_any_action:
-            raise PermissionDenied
-        if request.method != "POST":
-            return HttpResponseNotAllowed(["POST"])
-        if name not in actions:
-            raise Http404(f"Unknown action {name!r}.")
-        action = actions[name]
-        if not getattr(permissions, action.permission):
-            raise PermissionDenied
+    @property
+    def _views(self) -> Views:
+        # Every process registers this class, but few of them serve its pages.
+        from groupqueue.admin.views import Views  # noqa: PLC0415
 
-        form = ActionForm(request.POST.dict())
-        is_group_action = actions is GROUP_ACTIONS
-        if is_group_action and not form.group:
-            return HttpResponseBadRequest("A group is required.", content_type="text/plain")
-        if form.queue not in conf.configured_queues():
-            raise Http404(f"Unknown queue {form.queue!r}.")
-        # Like a page, a bulk job reveals how many errors match its filter.
-        job_filter = dict(parse_qsl(form.get_text("wanted")))
-        reject_error_filters(form.queue, permissions, job_filter)
-
-        target = f"{form.queue}/{printable(form.group)}" if is_group_action else form.queue
-        return self._submit_form(request, name, action, form, target)
-
-    def _submit_form(
-        self, request: HttpRequest, name: str, action: AdminAction, form: ActionForm, target: str
-    ) -> HttpResponse:
-        """Perform a permitted action, and respond with the next page.
-
-        `target` identifies the queue or group in Django's admin log. `entry_view()` parses it.
-        """
-        is_edit = name == "edit"
-        if is_edit and form.get_text("step"):  # "Review changes" and "Keep editing" save nothing.
-            return self._render_draft(request, form)
-        context = ActionContext(
-            queue=get_queue(form.queue, fail_fast=True),
-            name=name,
-            user=request.user.get_username(),
-            source="admin",
-            reason=form.get_text("why"),
-        )
-        result = self._run_action(request, action, context, form)
-        followed_id = ""
-        if result and result.succeeded:
-            self.log_change(request, GroupQueue(name=target), result.text)
-            if action.follows_message:
-                followed_id = result.data.get("id", form.message_id)
-        elif is_edit and (result is None or result.outcome == "changed"):
-            # Saving raised an error, or someone else has changed the payload. The user can try
-            # again, but a redirect would discard the draft.
-            return self._render_draft(request, form)
-        return self._redirect_back(form, followed_id)
-
-    def _render_draft(self, request: HttpRequest, form: ActionForm) -> HttpResponse:
-        """Show the edit page with the submitted payload, for the user to review or correct."""
-        params = {"group": form.group, "message": form.message_id}
-        context = self._get_page_context(request, form.queue)
-        context = replace(context, params=params, draft=form.data)
-        page = get_live_context("edit", context) | get_layout_context("edit", context)
-        return self._render_page(request, page, None)
-
-    def _run_action(
-        self, request: HttpRequest, action: AdminAction, context: ActionContext, form: ActionForm
-    ) -> ActionResult | None:
-        """Run an action and report its result through the messages framework.
-
-        Return the result, or None if the action raised an error.
-        """
-        try:
-            result = action.run(context, form)
-        except ServerUnavailable as error:
-            text = _("The action may or may not have been applied. Check before trying again.")
-            self.message_user(request, f"{text} {error}", messages.ERROR)
-            return None
-        except GroupQueueError as error:
-            # Server errors may include group names that contain control characters.
-            self.message_user(request, printable(str(error)), messages.ERROR)
-            return None
-        level = messages.SUCCESS if result.succeeded else messages.WARNING
-        text = abbreviate_groups(result.text)
-        if action.links_message:
-            message_id = result.data.get("id") or form.message_id
-            text = self._link_message_id(text, context.queue.name, message_id)
-        self.message_user(request, text, level)
-        for warning in result.warnings:
-            self.message_user(request, warning, messages.WARNING)
-        return result
-
-    def _link_message_id(self, text: str, queue: str, message_id: str) -> str:
-        """Link the first occurrence of a message's id in untrusted text to the message's page.
-
-        The result is either escaped HTML that is marked as safe, or the unchanged text, which the
-        template will escape.
-        """
-        is_linkable = message_id.isalnum()  # False for an empty id, and for some corrupt ids.
-        if not is_linkable or message_id not in text:
-            return text
-        before, _id, after = text.partition(message_id)
-        url = self._page_url(queue, "message", id=message_id)
-        return format_html('{}<a href="{}">{}</a>{}', before, url, message_id, after)
-
-    def _redirect_back(self, form: ActionForm, followed_id: str) -> HttpResponse:
-        """Redirect to the page that the form's `back` field names.
-
-        The field is never used as a URL, so a form can't redirect to another site. `followed_id`
-        is the id of the message that the action retried or created, if any. With `follow=1`, a
-        page refreshes every second, so that the user sees the outcome.
-        """
-        queue = form.queue
-        match form.data.get("back"):
-            case "group" if followed_id:
-                url = self._page_url(queue, "message", id=followed_id, group=form.group, follow="1")
-            case "group":
-                url = self._page_url(queue, "group", group=form.group)
-            case "message" if followed_id and not form.group:  # "Run again" created a message.
-                url = self._page_url(queue, "message", id=followed_id, follow="1")
-            case "message":
-                group = unquote(form.get_text("back_group"))
-                message_id = form.get_text("back_id")
-                url = self._page_url(queue, "message", id=message_id, group=group, follow="1")
-            case "topic" if form.get_text("topic"):
-                url = self._page_url(queue, "topic", topic=form.topic)
-            case "groups":
-                url = self._page_url(queue, "groups", order=form.get_text("order"))
-            case "jobs" | "periodic" | "outbox" | "scheduled" as page:
-                url = self._page_url(queue, page)
-            case _:
-                url = self._page_url(queue, DASHBOARD)
-        return HttpResponseRedirect(url)
-
-    def _get_page_context(self, request: HttpRequest, queue: str) -> PageContext:
-        """Return the context for a page. Raise PermissionDenied if it filters by hidden text."""
-        params = request.GET.dict()
-        params.pop("part", None)
-        params.pop("queue", None)
-        if "selected" in params:  # Each ticked checkbox sends a value, but dict() keeps the last.
-            params["selected"] = ",".join(request.GET.getlist("selected"))
-        permissions = self.get_user_permissions(request)
-        reject_error_filters(queue, permissions, params)
-
-        # A queue object collects the shards that were unavailable, and the page reports them at
-        # the end. So the whole request must use the same object for each queue.
-        @cache
-        def for_queue(name: str) -> PageContext:
-            queue_class = RedactingQueue if should_redact(name, permissions) else PartialQueue
-            return PageContext(
-                queue_name=name,
-                params=params,
-                permissions=permissions,
-                url=partial(self._page_url, name),
-                for_queue=for_queue,
-                queue=queue_class(name, fail_fast=True),
-            )
-
-        return for_queue(queue)
-
-    def _page_url(self, queue: str, page: str, /, **params: str) -> str:
-        site = self.admin_site.name
-        if page == DASHBOARD:
-            url = reverse(f"admin:{_url_name('changelist')}", current_app=site)
-        else:
-            url = reverse(f"admin:{_url_name('page')}", args=[page], current_app=site)
-        # Names and ids from corrupt data may contain bytes that aren't UTF-8.
-        return f"{url}?{urlencode({'queue': queue, **params}, errors='surrogateescape')}"
+        return Views(self, self.get_user_permissions)
 
     def _wrap_view(self, view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
         """Restrict a view to staff users who have permission to view queues."""
@@ -401,34 +147,3 @@ class GroupQueueAdmin(_ModelAdmin):
             return view(request, *args, **kwargs)
 
         return self.admin_site.admin_view(wrapper)
-
-
-def _get_message_redirect_url(page: str, context: PageContext) -> str | None:
-    """Return the URL of a message's page, if the request is a version 0.1 link to a message."""
-    if page not in _FORMER_MESSAGE_PAGES:
-        return None
-    message_id = context.params.get(_FORMER_MESSAGE_PAGES[page])
-    if not message_id:
-        return None
-    return context.url("message", id=message_id, group=context.params.get("group", ""))
-
-
-def _json_response(
-    get_json: Callable[[PageContext], dict[str, Any]], context: PageContext
-) -> JsonResponse:
-    """Return a page's data as JSON, or a 503 response if the queue can't be read."""
-    try:
-        return JsonResponse(get_json(context))
-    except GroupQueueError as error:
-        return JsonResponse({"error": str(error)}, status=HTTPStatus.SERVICE_UNAVAILABLE)
-
-
-def _url_name(name: str) -> str:
-    return f"groupqueue_groupqueue_{name}"
-
-
-def _get_queue_name(request: HttpRequest, queues: Sequence[str]) -> str:
-    queue = request.GET.get("queue", queues[0])
-    if queue not in queues:
-        raise Http404(f"Unknown queue {queue!r}.")
-    return queue

@@ -7,30 +7,12 @@ from dataclasses import dataclass, field, replace
 
 from groupqueue.admin import formatting
 from groupqueue.admin.formatting import Cell
+from groupqueue.admin.permissions import Permissions
 from groupqueue.core.display_names import abbreviate_ungrouped
 from groupqueue.core.inspection.totals import Totals
 from groupqueue.queues import PartialQueue
 
 MAX_PARAM_DIGITS = 9
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Permissions:
-    """The permissions that a user has in addition to the view permission."""
-
-    see_payloads: bool = False
-    """Whether the user can see payloads, as far as each queue's SHOW_PAYLOADS allows."""
-    act: bool = False
-    """Whether the user can act on individual groups."""
-    act_in_bulk: bool = False
-    """Whether the user can run bulk actions, stop queues and delete messages."""
-    edit_payloads: bool = False
-    """Whether the user can edit a halted message's payload. Never true without `see_payloads`."""
-
-    @property
-    def allows_any_action(self) -> bool:
-        """Whether the user can perform at least one kind of action."""
-        return self.act or self.act_in_bulk or self.edit_payloads
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

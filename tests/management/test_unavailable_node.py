@@ -191,7 +191,7 @@ def test_metrics_omit_queue_wide_counters_while_a_shard_is_unavailable(
 def test_problems_of_healthy_shards_are_reported_with_the_outage(
     outage: Outage, admin_client: Client, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("groupqueue.monitoring.QUERY_TIMEOUT_SECONDS", 60)
+    monkeypatch.setattr("groupqueue.monitoring.responses.QUERY_TIMEOUT_SECONDS", 60)
     settings.GROUPQUEUE = {"default": outage.setting | {"MAX_LATENESS": 0.001}}
     handler("unreachable", every="1h", group=GROUPS[outage.down[0]])(lambda delivery: None)
 

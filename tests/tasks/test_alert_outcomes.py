@@ -15,9 +15,10 @@ import pytest
 import redis
 from django.test import Client, TestCase
 
-from groupqueue import Snooze, monitoring
+from groupqueue import Snooze
 from groupqueue.actions.problems import find_problems
 from groupqueue.exceptions import HandlerTimeout
+from groupqueue.monitoring import responses
 from tests.tasks.conftest import Define
 from tests.tasks.simulated_site import SimulatedSite
 from tests.test_problems import MINUTE, check
@@ -71,7 +72,7 @@ BEHAVIOURS = {
 def site(
     default_client: redis.Redis, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> SimulatedSite:
-    monkeypatch.setattr(monitoring, "QUERY_TIMEOUT_SECONDS", 60)
+    monkeypatch.setattr(responses, "QUERY_TIMEOUT_SECONDS", 60)
     return SimulatedSite(default_client, settings, monkeypatch)
 
 

@@ -1,10 +1,9 @@
-"""HTTP endpoints for monitoring: JSON statistics and Prometheus metrics."""
+"""Read the queues, and build the responses of the monitoring views."""
 
 from __future__ import annotations
 
 import functools
 import logging
-import secrets
 import threading
 import time
 from collections.abc import Callable
@@ -12,11 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
 from typing import Any, TypeVar, cast
 
-from django.contrib.auth.decorators import login_not_required
-from django.db import transaction
-from django.http import HttpRequest, HttpResponse, JsonResponse
-from django.views.decorators.cache import never_cache
-from django.views.decorators.http import require_safe
+from django.http import HttpResponse, JsonResponse
 
 from groupqueue import conf
 from groupqueue.actions.autoscaling import count_due_work
@@ -31,9 +26,7 @@ from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.queues import Queue, get_queue
 
 T = TypeVar("T")
-View = Callable[[HttpRequest], HttpResponse]
 
-PERMISSIONS = ("groupqueue.view_groupqueue", "groupqueue.manage_groupqueue")
 # A scrape waits for two rounds of queries, and Prometheus's default timeout is ten seconds.
 QUERY_TIMEOUT_SECONDS = 3.0
 QUERY_RETRY_SECONDS = 300.0
@@ -43,26 +36,7 @@ log = logging.getLogger("groupqueue")
 _queries: dict[tuple[str, str], _Query] = {}
 
 
-def monitoring_view(view: View) -> View:
-    """Require the monitoring token or the permission to view queues."""
-
-    @functools.wraps(view)
-    def wrapper(request: HttpRequest) -> HttpResponse:
-        if _has_token(request) or _has_permission(request):
-            return view(request)
-        return HttpResponse(
-            "Provide a bearer token, or log in as a user with permission to view group queues.\n",
-            status=HTTPStatus.UNAUTHORIZED,
-            headers={"WWW-Authenticate": "Bearer"},
-            content_type="text/plain",
-        )
-
-    # Token authentication must work without a login or a database connection.
-    return require_safe(never_cache(login_not_required(transaction.non_atomic_requests(wrapper))))
-
-
-@monitoring_view
-def stats(_: HttpRequest) -> HttpResponse:
+def get_stats() -> HttpResponse:
     """Return each queue's `group_queues stats --json` output and its trend for the last hour."""
     results = _read_all_queues(_serialize_queue)
     return JsonResponse(
@@ -76,8 +50,7 @@ def stats(_: HttpRequest) -> HttpResponse:
     )
 
 
-@monitoring_view
-def metrics(_: HttpRequest) -> HttpResponse:
+def get_metrics() -> HttpResponse:
     """Return Prometheus metrics for all queues."""
     try:
         from groupqueue.integrations import prometheus  # noqa: PLC0415 - optional dependency
@@ -185,15 +158,3 @@ def _read_all_queues(read: Callable[[Queue], T]) -> dict[str, T | GroupQueueErro
     names = conf.configured_queues()
     with ThreadPoolExecutor(len(names)) as pool:
         return dict(zip(names, pool.map(try_read, names), strict=True))
-
-
-def _has_token(request: HttpRequest) -> bool:
-    scheme, _, credentials = request.headers.get("Authorization", "").partition(" ")
-    token = conf.monitoring_token()
-    matches = secrets.compare_digest(credentials.strip().encode(), token.encode())
-    return bool(token) and scheme.lower() == "bearer" and matches
-
-
-def _has_permission(request: HttpRequest) -> bool:
-    user = getattr(request, "user", None)
-    return user is not None and any(map(user.has_perm, PERMISSIONS))
