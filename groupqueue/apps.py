@@ -12,11 +12,11 @@ class GroupQueueConfig(AppConfig):
     verbose_name = _("Group queues")
 
     def ready(self) -> None:
-        from groupqueue import checks, conf, handlers  # noqa: F401, PLC0415 - registers the checks
+        from groupqueue import checks, conf, registry  # noqa: F401, PLC0415 - registers the checks
         from groupqueue.transport import django_test_hooks  # noqa: PLC0415
 
         django_test_hooks.install()
         if conf.task_backends():
             from groupqueue.tasks import running  # noqa: F401, PLC0415 - registers handlers
 
-        handlers.autodiscover()
+        registry.autodiscover()

@@ -16,7 +16,7 @@ from django import db
 from django.core import checks
 from django.utils.module_loading import import_string
 
-from groupqueue import conf, handlers
+from groupqueue import conf, handlers, registry
 from groupqueue.core.payload_types import PayloadMismatch
 from groupqueue.core.periodic_schedules import tick_payload
 from groupqueue.core.retries import RetryPolicy
@@ -73,8 +73,8 @@ def check_silenced_problems(**_kwargs: Any) -> Messages:
     configs = [config for config in _get_configs() if config.silenced_problems]
     if not configs:
         return []
-    from groupqueue.actions.problems.ids import PROBLEM_IDS  # noqa: PLC0415 - loads the driver
     from groupqueue.core.operations.integrity import FAULT_KINDS  # noqa: PLC0415 - rarely needed
+    from groupqueue.core.problem_ids import PROBLEM_IDS  # noqa: PLC0415 - loads the driver
 
     known = PROBLEM_IDS.union(FAULT_KINDS) - {"unchecked"}
     messages: Messages = []
@@ -100,7 +100,7 @@ def check_discovery(**_kwargs: Any) -> Messages:
             hint="Fix the error, or move the handlers to the app's handlers.py.",
             id=f"{TAG}.W014",
         )
-        for failure in handlers.discover()
+        for failure in registry.discover()
         if failure.level > logging.DEBUG
     ]
 

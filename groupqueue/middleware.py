@@ -25,36 +25,18 @@ Middleware may also define these attributes:
 
 from __future__ import annotations
 
-import contextlib
-import dataclasses
-import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
 
-from groupqueue import integrations
-from groupqueue.common.sync_calls import call_sync
-from groupqueue.core.exception_chains import get_exc_info
 from groupqueue.handlers.call import Call as Call  # noqa: PLC0414 - the public import path
+from groupqueue.registry.middleware import log_ignored, should_propagate
 
 if TYPE_CHECKING:
-    from groupqueue.conf import QueueConfig
-    from groupqueue.core.messages import Envelope, Outgoing
-
-log = logging.getLogger("groupqueue")
-
-T = TypeVar("T")
-
-_UNTRACED = contextlib.nullcontext()
-
-
-def installed(config: QueueConfig) -> Sequence[Any]:
-    """Return a queue's middleware, outermost first."""
-    automatic = integrations.get_automatic_middleware()
-    return (automatic, *config.middleware) if automatic else config.middleware
+    pass
 
 
 def partition_key(middleware: Sequence[Any], headers: Mapping[str, Any]) -> tuple[str | None, ...]:
@@ -117,73 +99,6 @@ class MiddlewareStack:
             self.exit_error = error
 
 
-async def aprepare(
-    prepare: Callable[[QueueConfig, Any], T], config: QueueConfig, messages: Any
-) -> T:
-    """Call `prepare` from async code.
-
-    If a middleware's `publishing` hook uses the database, the call goes through `sync_to_async()`.
-    """
-    for instance in config.middleware:
-        if getattr(instance, "uses_database", False) and getattr(instance, "publishing", None):
-            return await call_sync(prepare, config, messages)
-    return prepare(config, messages)
-
-
-def with_headers(middleware: Sequence[Any], message: Outgoing, queue: str) -> Outgoing:
-    """Return the message with the headers from each middleware added."""
-    for instance in reversed(middleware):
-        if publishing := getattr(instance, "publishing", None):
-            try:
-                added = publishing(message, queue) or {}
-                if not all(isinstance(part, str) for header in added.items() for part in header):
-                    raise TypeError("header names and values added by middleware must be strings")
-                headers = {**(message.headers or {}), **added}
-                message = dataclasses.replace(message, headers=headers or message.headers)
-            except BaseException as error:
-                if _should_propagate(instance, error):
-                    raise
-                _log_ignored(instance, error)
-    return message
-
-
-def trace_send(config: QueueConfig, envelopes: Sequence[Envelope]) -> AbstractContextManager[None]:
-    """Return a context manager in which the tracing integrations observe a send."""
-    middleware = installed(config)
-    return (
-        _trace_send(middleware, envelopes, config.name) if middleware and envelopes else _UNTRACED
-    )
-
-
-@contextlib.contextmanager
-def _trace_send(
-    middleware: Sequence[Any], envelopes: Sequence[Envelope], queue: str
-) -> Iterator[None]:
-    """Run each `trace_send` hook around the block. A hook can't change the block's result."""
-    entered = []
-    exc_info: tuple[Any, Any, Any] = None, None, None
-    try:
-        for instance in middleware:
-            if hook := getattr(instance, "trace_send", None):
-                try:
-                    manager = hook(envelopes, queue)
-                    manager.__enter__()
-                    entered.append((instance, manager))
-                except Exception as error:
-                    _log_ignored(instance, error)
-        yield
-    except BaseException as error:
-        exc_info = type(error), error, error.__traceback__
-        raise
-    finally:
-        for instance, manager in reversed(entered):
-            try:
-                manager.__exit__(*exc_info)
-            except Exception as error:
-                _log_ignored(instance, error)
-        del exc_info  # It refers to this frame.
-
-
 class _Layer:
     """Wraps a middleware's `handling()` context manager for one handler call."""
 
@@ -201,9 +116,9 @@ class _Layer:
             manager.__enter__()
             self._entered = manager
         except BaseException as error:
-            if _should_propagate(self._middleware, error):
+            if should_propagate(self._middleware, error):
                 raise
-            _log_ignored(self._middleware, error)
+            log_ignored(self._middleware, error)
 
     def exit(self) -> None:
         if self._entered is None:
@@ -211,9 +126,9 @@ class _Layer:
         try:
             self._entered.__exit__(None, None, None)
         except BaseException as error:
-            if _should_propagate(self._middleware, error):
+            if should_propagate(self._middleware, error):
                 raise
-            _log_ignored(self._middleware, error)
+            log_ignored(self._middleware, error)
 
     async def arun(self, step: Callable[[], None]) -> None:
         if getattr(self._middleware, "uses_database", False):
@@ -234,20 +149,3 @@ class _Layer:
 def _set_variables(source: Context) -> None:
     for variable, value in source.items():
         variable.set(value)
-
-
-def _should_propagate(middleware: object, error: BaseException) -> bool:
-    # Even SystemExit from an optional middleware must not be attributed to the handler.
-    return isinstance(error, KeyboardInterrupt) or getattr(middleware, "required", False)
-
-
-def _log_ignored(middleware: object, error: BaseException) -> None:
-    # The traceback may not mention the middleware, e.g. if `handling` returns None.
-    name = type(middleware).__qualname__
-    log.error(
-        "Ignoring an error in middleware %s. To make its errors fail the handler attempt or"
-        " the publish call, set required = True on the middleware",
-        name,
-        exc_info=get_exc_info(error),
-        extra={"action": "middleware_failed", "middleware": name},
-    )

@@ -10,8 +10,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from django.dispatch import Signal
-
 from groupqueue.common.trace_suppression import resume_tracing
 from groupqueue.conf import get_config
 from groupqueue.core import calls
@@ -28,14 +26,14 @@ from groupqueue.core.shard_router import Shards
 from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import GroupFull, GroupQueueError, InvalidArgument, ServerUnavailable
 from groupqueue.handlers import registered
-from groupqueue.middleware import installed, with_headers
+from groupqueue.publishing.middleware import with_headers
 from groupqueue.queues import PartialQueue, Queue
+from groupqueue.registry.middleware import installed
+from groupqueue.registry.tasks import task_tick_published
 from groupqueue.signals import send, send_published_signals
 
 log = logging.getLogger("groupqueue.worker")
 
-task_tick_published = Signal()
-"""For internal use. Sent with the `payload` and `message_id` of a scheduled task."""
 
 HALTED_HINT = (
     "Resume the group or skip its first message. To keep a schedule running after a failed run,"

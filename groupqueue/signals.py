@@ -24,16 +24,18 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.dispatch import Signal
 
 from groupqueue.common import fork_safety
 from groupqueue.common.trace_suppression import resume_tracing
-from groupqueue.core.calls.worker import RemovedMessage
 from groupqueue.core.exception_chains import get_exc_info
 from groupqueue.core.messages import Envelope
-from groupqueue.handlers import get_handler
+from groupqueue.registry import get_handler
+
+if TYPE_CHECKING:
+    from groupqueue.core.calls.worker import RemovedMessage
 
 log = logging.getLogger("groupqueue")
 

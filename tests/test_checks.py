@@ -12,7 +12,7 @@ import redis
 from django.core.checks import CheckMessage, Error, Warning, run_checks
 from django_redis.cache import RedisCache
 
-from groupqueue import Delivery, handler, handlers
+from groupqueue import Delivery, handler, registry
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport import embedded
 from groupqueue.transport.diagnostics import preflight
@@ -244,7 +244,7 @@ def test_urls_are_validated_without_connecting(settings: Settings) -> None:
 def test_handler_with_unknown_queue_causes_a_warning(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     configure(settings, URL)
 
     @handler("orders.paid", queue="billing")
@@ -284,7 +284,7 @@ def test_invalid_task_backend_options_are_errors(settings: Settings) -> None:
 def test_unresolvable_payload_type_causes_a_warning(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     configure(settings, URL)
 
     class Local: ...  # Annotations are resolved in the module's namespace.
@@ -307,7 +307,7 @@ def test_check_warns_if_periodic_handler_has_an_incompatible_payload_type(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("msgspec")
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     configure(settings, URL)
 
     @handler("orders.sum", every="1d")

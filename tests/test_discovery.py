@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from groupqueue import handlers
+from groupqueue import handlers, registry
 from groupqueue.exceptions import UnknownTask
 from groupqueue.tasks.loading import load_task
 from support.servers import Server
@@ -199,7 +199,7 @@ def test_failed_import_is_an_error_only_if_groupqueue_is_involved(
     (app / "jobs.py").write_text(jobs)
 
     with caplog.at_level(logging.DEBUG, "groupqueue"):
-        unimported = handlers.get_unimported_modules()
+        unimported = registry.get_unimported_modules()
 
     assert unimported == ([f"{app.name}.tasks"] if level == logging.ERROR else [])
     assert [record.levelno for record in caplog.records] == [level]
@@ -209,7 +209,7 @@ def test_tasks_for_another_backend_do_not_affect_readiness(app: Path, settings: 
     settings.TASKS = {}
     (app / "tasks.py").write_text(MISSING + "from django.tasks import task")
 
-    assert handlers.get_unimported_modules() == []
+    assert registry.get_unimported_modules() == []
 
 
 def test_loading_a_task_leaves_no_handlers_of_a_half_imported_module(app: Path) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from groupqueue import Retry, Snooze, checks, conf, get_queue, handler, handlers, publish
+from groupqueue import Retry, Snooze, checks, conf, get_queue, handler, publish, registry
 from groupqueue.core.rate_limits import parse_rate
 from groupqueue.exceptions import GroupQueueError, HandlerError
 from groupqueue.management.commands.run_group_workers import Command
@@ -15,7 +15,7 @@ from groupqueue.testing import run_until_empty
 
 @pytest.fixture(autouse=True)
 def configure(settings, monkeypatch, default_client):
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     original = settings.GROUPQUEUE["default"]
 
     def configure(**keys):

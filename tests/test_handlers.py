@@ -20,7 +20,7 @@ import pytest
 from django.test import override_settings
 
 import groupqueue
-from groupqueue import Delivery, Outgoing, handler, handlers, publishing, tasks
+from groupqueue import Delivery, Outgoing, handler, handlers, publishing, registry, tasks
 from groupqueue.common.compat import RENAMES
 from groupqueue.conf import get_config
 from groupqueue.core.codec import Content
@@ -43,9 +43,9 @@ def make_delivery(topic: str = "orders.paid", payload: object = None) -> Deliver
 
 
 @pytest.fixture(autouse=True)
-def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def own_registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """An empty handler registry for each test."""
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     yield
     sys.modules.pop("tests.handlers_app.handlers", None)
 

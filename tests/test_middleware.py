@@ -33,9 +33,9 @@ from groupqueue import (
     apublish,
     apublish_many,
     handler,
-    handlers,
     publish,
     publish_many,
+    registry,
 )
 from groupqueue.exceptions import GroupFull, InvalidMessage, PayloadTooLarge
 from groupqueue.integrations.opentelemetry import OpenTelemetryMiddleware
@@ -53,7 +53,7 @@ events: list[Any] = []
 def reset_state(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> None:
     events.clear()
     # A batch handler increases the lease size, so keep it out of the global registry.
-    monkeypatch.setattr(handlers.registry, "_handlers", dict(handlers.registry._handlers))
+    monkeypatch.setattr(registry, "_handlers", dict(registry._handlers))
     handler("middleware.batch", batch=5)(handle_batch)
 
 
@@ -435,4 +435,4 @@ print([name for name in sys.modules if name.startswith("groupqueue.integrations"
         [sys.executable, "-c", program], cwd=ROOT, env=environment, text=True
     )
 
-    assert output == "['groupqueue.integrations']\n"
+    assert output == "[]\n"

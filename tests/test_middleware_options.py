@@ -21,9 +21,9 @@ from groupqueue import (
     apublish,
     apublish_many,
     handler,
-    handlers,
     publish,
     publish_many,
+    registry,
 )
 from groupqueue.conf import get_config
 from groupqueue.exceptions import ConfigurationError
@@ -37,7 +37,7 @@ variable = ContextVar("variable", default="unset")
 @pytest.fixture(params=["sync", "async"])
 def handled(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """The recorded calls to the batch handler for topic "t"."""
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     calls = []
 
     def record(deliveries: Any) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import redis
 
-from groupqueue import get_queue, handler, handlers, publish
+from groupqueue import get_queue, handler, publish, registry
 from groupqueue.actions.problems import find_problems
 from support.servers import Server
 from tests.management.conftest import run_cli
@@ -111,7 +111,7 @@ def test_server_configuration(own_client: redis.Redis) -> None:
 def test_unloaded_schedule_on_a_server_that_rejects_writes(
     own_client: redis.Redis, monkeypatch: pytest.MonkeyPatch, restriction: str, level: str
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     handler("report", every="365d")(lambda delivery: None)
     own_client.execute_command(*restriction.split())
     queue = get_queue()

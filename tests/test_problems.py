@@ -24,16 +24,16 @@ import redis
 from django.test import Client
 
 import groupqueue
-from groupqueue import handler, handlers, publish
+from groupqueue import handler, publish, registry
 from groupqueue.actions.autoscaling import count_due_work
 from groupqueue.actions.problems import Problem, find_problems, reading
-from groupqueue.actions.problems.ids import PROBLEM_IDS
 from groupqueue.actions.problems.rules import failures, workers
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.inspection.worker_status import TIMED_FIELD
 from groupqueue.core.messages import Lease, from_epoch_ms
+from groupqueue.core.problem_ids import PROBLEM_IDS
 from groupqueue.core.text_formatting import format_error
 from groupqueue.core.topic_statistics import TopicStats, bin_durations
 from groupqueue.monitoring import responses
@@ -892,7 +892,7 @@ def database_is_down(site: Site) -> Steps:
 
 @pytest.fixture
 def site(default_client: redis.Redis, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Site:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     monkeypatch.setattr(responses, "QUERY_TIMEOUT_SECONDS", 60)
     site = Site(default_client, settings, monkeypatch)
     site.beat()

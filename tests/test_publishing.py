@@ -10,7 +10,15 @@ import pytest
 import redis
 from django.dispatch import Signal
 
-from groupqueue import Outgoing, apublish, apublish_many, handler, handlers, publish, publish_many
+from groupqueue import (
+    Outgoing,
+    apublish,
+    apublish_many,
+    handler,
+    publish,
+    publish_many,
+    registry,
+)
 from groupqueue.core.codec import Content, JSONCodec
 from groupqueue.core.messages import split_element
 from groupqueue.exceptions import (
@@ -78,8 +86,8 @@ def test_publish_outside_transaction_sends_immediately(recorder: Recorder) -> No
 def test_publishing_to_topic_without_handler_logs_one_warning(
     recorder: Recorder, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_warned_topics", set())
-    monkeypatch.setattr(handlers.registry, "_handlers", {"orders.paid": print})
+    monkeypatch.setattr(registry, "_warned_topics", set())
+    monkeypatch.setattr(registry, "_handlers", {"orders.paid": print})
     for topic in ("orders.piad", "orders.paid", "orders.piad"):
         publish(topic, 1, group="g")
 
@@ -87,8 +95,8 @@ def test_publishing_to_topic_without_handler_logs_one_warning(
     assert "'orders.piad'" in warning.getMessage()
 
     # No warning in a publish-only project. The built-in task handlers don't count.
-    for registry in ({}, {"django.tasks": publish}):
-        monkeypatch.setattr(handlers.registry, "_handlers", registry)
+    for registered in ({}, {"django.tasks": publish}):
+        monkeypatch.setattr(registry, "_handlers", registered)
         publish("orders.shipped", 1, group="g")
     assert len(caplog.records) == 1
 
@@ -384,7 +392,7 @@ async def test_apublish_sends_signals(recorder: Recorder, events: list[Event]) -
 
 
 def test_signal_sender_is_the_handler(recorder: Recorder, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     topics: list[str] = []
 
     @handler("orders.paid")

@@ -19,6 +19,7 @@ from groupqueue import (
     handlers,
     publish,
     publish_many,
+    registry,
 )
 from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import MAX_TIMESTAMP_MS, Envelope, EnvelopeOptions
@@ -118,7 +119,7 @@ Publish = Callable[..., Awaitable[str]]
 @pytest.fixture
 def publishers(monkeypatch: pytest.MonkeyPatch) -> list[Publish]:
     """All publish functions, adapted to a common async signature."""
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
 
     @handler("a")
     def handle(delivery: object) -> None: ...

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from groupqueue import handlers
+from groupqueue import handlers, registry
 from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.handlers.task_descriptions import TaskDescription
-from groupqueue.worker import known_tasks
+from groupqueue.registry import tasks as task_registry
 
 
 def is_declared_task(name: str) -> bool:
     """Return whether a name is the dotted path of one of this project's tasks."""
-    handlers.discover()
-    return known_tasks.is_declared(name)
+    registry.discover()
+    return task_registry.is_declared(name)
 
 
 def find_task(name: str) -> TaskDescription | None:

@@ -36,7 +36,7 @@ from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.topic_statistics import TopicStats, decode_stats, percentile
 from groupqueue.handlers.task_descriptions import TaskDescription
 from groupqueue.queues import PartialQueue
-from groupqueue.worker import known_tasks
+from groupqueue.registry import tasks as task_registry
 
 PERIODS = {"hour": 60, "day": 24 * 60}
 """The length in minutes of each period that is summarized."""
@@ -168,7 +168,7 @@ def read_topic(
 def find_topics(queue: str, text: str) -> list[str]:
     """Return a queue's declared tasks and topics whose names contain a text, ignoring case."""
     topics = [item.topic for item in handlers.registered().values() if item.queue == queue]
-    names = {*topics, *known_tasks.get_paths(queue)}.difference(TASK_TOPICS)
+    names = {*topics, *task_registry.get_paths(queue)}.difference(TASK_TOPICS)
     return sorted(name for name in names if text.casefold() in name.casefold())
 
 

@@ -11,7 +11,7 @@ import functools
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 
@@ -22,11 +22,9 @@ from groupqueue.core.display_names import to_label
 from groupqueue.core.handler_source_locations import (
     get_dotted_path,
 )
-from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.payload_types import PayloadConverter, PayloadType, get_payload_type
 from groupqueue.core.periodic_schedules import Schedule
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
-from groupqueue.core.settlements import TaskSuccess
 from groupqueue.exceptions import (
     HandlerError,
     HandlerTimeout,
@@ -35,6 +33,10 @@ from groupqueue.exceptions import (
 )
 from groupqueue.handlers.task_descriptions import TaskDescription
 from groupqueue.publishing import TopicPublisher
+
+if TYPE_CHECKING:
+    from groupqueue.core.inspection.stored_messages import StoredMessage
+    from groupqueue.core.settlements import TaskSuccess
 
 R_co = TypeVar("R_co", covariant=True)
 

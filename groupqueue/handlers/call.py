@@ -1,13 +1,10 @@
-"""A handler call as seen by middleware, and by the tasks that the handler starts."""
+"""A handler call as seen by middleware."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
-
-from groupqueue.exceptions import CallEnded
 
 if TYPE_CHECKING:
     from groupqueue.core.delivery import Delivery
@@ -42,25 +39,3 @@ class Call:
         In a batch, this is the first delivery that hasn't finished.
         """
         return self.deliveries[min(self.done, len(self.deliveries) - 1)]
-
-
-class Scope:
-    """The lifetime of a handler's transaction and required middleware.
-
-    The tasks and threads that a handler starts inherit its scope with their context. Once it is
-    closed, their writes would escape the rollback, or reach another tenant's data.
-    """
-
-    is_closed = False
-
-
-current_scope: ContextVar[Scope | None] = ContextVar("groupqueue_scope", default=None)
-once_database: ContextVar[str] = ContextVar("groupqueue_once_database", default="")
-"""The database alias of the running `once` handler, used for the messages that it publishes."""
-
-
-def check_scope() -> None:
-    """Raise CallEnded if the current context belongs to a closed scope."""
-    scope = current_scope.get()
-    if scope is not None and scope.is_closed:
-        raise CallEnded

@@ -30,7 +30,7 @@ from groupqueue.exceptions import (
     InvalidMessage,
 )
 from groupqueue.handlers.base import Handler
-from groupqueue.handlers.registry import register_handler
+from groupqueue.registry import register_handler
 
 R = TypeVar("R")
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from groupqueue import signals
 from groupqueue.exceptions import HandlerTimeout
+from groupqueue.registry.middleware import get_automatic_middleware
 
 if TYPE_CHECKING:
     from traceback import FrameSummary
@@ -33,16 +34,6 @@ _PROVIDER_GETTERS = {
     "opentelemetry.logs": "get_logger_provider",
     "opentelemetry._logs": "get_logger_provider",  # The name in earlier versions.
 }
-
-
-def get_automatic_middleware() -> SentryMiddleware | None:
-    """Return the Sentry middleware if the SDK is initialised, otherwise None."""
-    sdk = sys.modules.get("sentry_sdk")
-    if sdk is None:
-        return None
-    # The attribute is missing before sentry-sdk 2, and while the package is being imported.
-    is_initialized = getattr(sdk, "is_initialized", None)
-    return _load_sentry_middleware() if is_initialized is not None and is_initialized() else None
 
 
 def report_timeout(
@@ -127,18 +118,6 @@ def _iter_flush_functions(seconds: float) -> Iterator[Callable[[], object]]:
 def _call_ignoring_errors(function: Callable[[], object]) -> None:
     with contextlib.suppress(Exception):
         function()
-
-
-@functools.cache
-def _load_sentry_middleware() -> SentryMiddleware | None:
-    try:
-        from groupqueue.integrations.sentry import SentryMiddleware  # noqa: PLC0415 - see above
-    except Exception:
-        log.exception(
-            "Could not load the Sentry integration", extra={"action": "integration_failed"}
-        )
-        return None
-    return SentryMiddleware()
 
 
 def _report_exhausted_without_call(

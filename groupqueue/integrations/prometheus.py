@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
+from typing import NamedTuple, Protocol, TypeVar, cast
 
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.core import (
@@ -20,13 +20,10 @@ from groupqueue.core.display_names import split_label
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.snapshot_merging import sum_tiers
 from groupqueue.core.inspection.trends import Trend
-from groupqueue.core.topic_statistics import cumulative_buckets, total_seconds
+from groupqueue.core.topic_statistics import TopicStats, cumulative_buckets, total_seconds
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import Backlog
 from groupqueue.queues import Queue
-
-if TYPE_CHECKING:
-    from groupqueue.worker.supervisor.health import Health
 
 M = TypeVar("M", GaugeMetricFamily, CounterMetricFamily, HistogramMetricFamily)
 
@@ -65,6 +62,17 @@ class Reading(NamedTuple):
     scheduled: int
     trend: Trend
     due_work: int = 0
+
+
+class WorkerHealth(Protocol):
+    """What a supervisor knows about its processes. See worker/supervisor/health.py."""
+
+    @property
+    def metrics(self) -> Mapping[tuple[str, str], TopicStats]: ...
+
+    def readiness_errors(self) -> list[str]: ...
+
+    def longest_running(self) -> Iterable[tuple[str, str, float]]: ...
 
 
 def read(queue: Queue) -> Reading:
@@ -108,7 +116,7 @@ def queue_metrics(
     return metrics.text
 
 
-def worker_metrics(health: Health) -> str:
+def worker_metrics(health: WorkerHealth) -> str:
     """Render a worker's metrics from its supervisor's health data."""
     metrics = _Metrics()
     text = "1 if all worker processes are ready to claim messages"

@@ -15,7 +15,7 @@ from groupqueue.core.database_errors import ErrorKind, classify
 from groupqueue.core.messages import Envelope
 from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.database.query_timeouts import query_timeout
-from groupqueue.handlers import get_once_databases
+from groupqueue.registry import get_once_databases
 
 if TYPE_CHECKING:
     from groupqueue.outbox.durable.status import KeptStatus

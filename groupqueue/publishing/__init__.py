@@ -11,8 +11,8 @@ from groupqueue.conf import get_config
 from groupqueue.core.calls.publish import Duplicates
 from groupqueue.core.messages import DedupBy, Envelope, Outgoing
 from groupqueue.core.unknown_options import hide_unknown, reject_keywords
-from groupqueue.middleware import aprepare
 from groupqueue.publishing.encoding import prepare, prepare_all
+from groupqueue.publishing.middleware import aprepare
 from groupqueue.publishing.transactions import adispatch, dispatch
 
 

@@ -18,8 +18,9 @@ from groupqueue.exceptions import (
     InvalidMessage,
     PayloadTooLarge,
 )
-from groupqueue.handlers.registry import warn_if_unhandled
-from groupqueue.middleware import installed, trace_send, with_headers
+from groupqueue.publishing.middleware import trace_send, with_headers
+from groupqueue.registry import warn_if_unhandled
+from groupqueue.registry.middleware import installed
 
 
 def prepare(config: QueueConfig, message: Outgoing, result_ms: int = 0) -> Envelope:

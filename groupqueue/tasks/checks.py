@@ -8,11 +8,11 @@ from typing import Any
 
 from django.core import checks
 
-from groupqueue import conf, handlers
+from groupqueue import conf, registry
 from groupqueue.checks import TAG, get_retry_warnings
 from groupqueue.core.validators import reject_unknown_keys
 from groupqueue.exceptions import ConfigurationError, HandlerError, UnknownTask
-from groupqueue.handlers.discovery import may_import
+from groupqueue.registry.discovery import may_import
 from groupqueue.tasks.coalescing import validate_coalescing
 from groupqueue.tasks.compat import InvalidTask
 from groupqueue.tasks.concurrency import validate_concurrency
@@ -81,7 +81,7 @@ def check_scheduled_tasks(**_kwargs: Any) -> list[checks.CheckMessage]:
     messages: list[checks.CheckMessage] = []
     if not may_import():
         return messages
-    handlers.discover()
+    registry.discover()
     for schedule in find_schedules():
         try:
             load_task(schedule.topic)

@@ -18,10 +18,10 @@ from groupqueue.core.display_names import TASK_TOPICS, get_name, to_label
 from groupqueue.core.generated_groups import COALESCE_PREFIX, generate_group
 from groupqueue.exceptions import ConfigurationError
 from groupqueue.payloads.argument_types import Arguments, find_types
+from groupqueue.registry import tasks as task_registry
 from groupqueue.tasks.arguments import to_plain_json, to_received
 from groupqueue.tasks.compat import InvalidTask, Task
 from groupqueue.tasks.concurrency import CONCURRENCY_OPTIONS
-from groupqueue.worker.dispatch.batching_windows import declare_task_window
 
 COALESCING_OPTIONS = ("coalesce", "window")
 
@@ -66,7 +66,7 @@ def declare_window(task: Task[..., Any], options: Mapping[str, Any]) -> None:
         sync_topic, async_topic = TASK_TOPICS
         topic = async_topic if iscoroutinefunction(task.func) else sync_topic
         name = get_name(topic, {"task": task.module_path})
-        declare_task_window(to_label(topic, name), get_window_ms(options))
+        task_registry.windows_ms[to_label(topic, name)] = get_window_ms(options)
 
 
 def get_overruled_by_coalescing(

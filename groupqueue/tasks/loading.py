@@ -13,10 +13,10 @@ from django.utils.module_loading import import_string
 
 from groupqueue.core.exception_chains import get_message
 from groupqueue.exceptions import UnknownTask
-from groupqueue.handlers.registry import import_or_unregister
+from groupqueue.registry import import_or_unregister
+from groupqueue.registry import tasks as task_registry
 from groupqueue.tasks.compat import InvalidTask, Task
 from groupqueue.tasks.options import get_options, select_handler_options
-from groupqueue.worker import known_tasks
 
 log = logging.getLogger("groupqueue")
 
@@ -71,7 +71,7 @@ def validate_importable(task: Task[..., Any]) -> None:
 
 def _not_found(path: str, text: str) -> UnknownTask:
     """Return the error for a path without a task, and mark it if the task may have been deleted."""
-    if known_tasks.is_declared(path):
+    if task_registry.is_declared(path):
         return UnknownTask(f"{text}: {_DECLARATION_HINT}")
     error = UnknownTask(text)
     error._absent_path = path  # Lets the worker drop the ticks of a deleted task's schedule.

@@ -27,7 +27,9 @@ from groupqueue.conf.schema import TASK_KEYS
 from groupqueue.core.message_options import build_envelope_options
 from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import ConfigurationError, HandlerError, InvalidMessage
-from groupqueue.handlers import Handler, discover
+from groupqueue.handlers import Handler
+from groupqueue.registry import discover
+from groupqueue.registry import tasks as task_registry
 from groupqueue.tasks.coalescing import COALESCING_OPTIONS, get_overruled_by_coalescing
 from groupqueue.tasks.compat import InvalidTask, Task
 from groupqueue.tasks.concurrency import (
@@ -35,7 +37,6 @@ from groupqueue.tasks.concurrency import (
     get_overruled_by_concurrency,
 )
 from groupqueue.tasks.name_rules import RULE_OPTIONS, DerivedGroup, FixedName
-from groupqueue.worker import known_tasks
 
 HANDLER_OPTIONS = tuple(
     name for name in handler_options.OPTIONS if name not in handler_options.QUEUE_AND_HANDLER_ONLY
@@ -91,7 +92,7 @@ def record_declaration(task: Task[..., Any]) -> None:
         # Assign a new dict, because a wrapper shares the old dict with the function that it wraps.
         attributes[_DECLARED] = {task.module_path: options}
         queue = get_options(task, task.backend).get("queue_name", task.queue_name)
-        known_tasks.record(task.module_path, task.func, queue)
+        task_registry.record(task.module_path, task.func, queue)
     if has_time_limit(options):
         _time_limited_tasks.setdefault(task.module_path, task)
     once = options.get("once")

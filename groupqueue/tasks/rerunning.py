@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from groupqueue import conf, signals
 from groupqueue.core.generated_groups import COALESCE_PREFIX, CONCURRENCY_PREFIX
-from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.messages import Envelope, Outgoing
 from groupqueue.payloads.argument_types import Arguments
 from groupqueue.publishing.encoding import prepare
@@ -21,6 +20,9 @@ from groupqueue.tasks.options import get_options
 from groupqueue.tasks.routing import resolve_group
 from groupqueue.tasks.serialization import MessageBuilder, deserialize_task
 from groupqueue.tasks.stored_results import NEW_RECORD, build_result
+
+if TYPE_CHECKING:
+    from groupqueue.core.inspection.stored_messages import StoredMessage
 
 
 def enqueue_again(queue: str, original: StoredMessage, group: str, dedup_key: str) -> str:

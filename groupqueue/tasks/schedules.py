@@ -14,9 +14,9 @@ from groupqueue import conf, signals
 from groupqueue.common.signatures import get_signature
 from groupqueue.core.periodic_schedules import SCHEDULE_OPTIONS, Schedule, build_schedule
 from groupqueue.exceptions import ConfigurationError
-from groupqueue.handlers.discovery import is_startup_import
 from groupqueue.payloads.argument_types import Arguments
-from groupqueue.periodic import task_tick_published
+from groupqueue.registry.discovery import is_startup_import
+from groupqueue.registry.tasks import task_tick_published
 from groupqueue.tasks.coalescing import get_coalescing_group
 from groupqueue.tasks.compat import InvalidTask, Task, task_backends, task_enqueued
 from groupqueue.tasks.concurrency import get_limited_group

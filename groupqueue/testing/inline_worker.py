@@ -28,8 +28,8 @@ from groupqueue.exceptions import (
     Snooze,
     StaleLease,
 )
-from groupqueue.handlers import discover
 from groupqueue.queues import get_queue
+from groupqueue.registry import discover
 from groupqueue.testing import simulated_commits
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.flows import perform_flow

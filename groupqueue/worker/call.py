@@ -13,9 +13,9 @@ from groupqueue.core.settlements import Settlement
 from groupqueue.worker.leases import RUNNING, OwnedLease
 
 if TYPE_CHECKING:
+    from groupqueue.database.scope import Scope
     from groupqueue.exceptions import HandlerTimeout
     from groupqueue.handlers import Handler
-    from groupqueue.handlers.call import Scope
     from groupqueue.outbox.inbox.queries import State
 
 

@@ -8,16 +8,14 @@ its path, followed by a checksum of its parameter names.
 
 from __future__ import annotations
 
-import sys
 import time
-import zlib
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
-from groupqueue.common.signatures import get_signature
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.identifiers import derive_id, get_timestamp_ms
-from groupqueue.handlers.registry import get_unimported_modules
+from groupqueue.registry import get_unimported_modules
+from groupqueue.registry.tasks import checksum, get_digests
 
 OBSERVATION_SECONDS = 20.0
 """How long the other workers have to report a task before it counts as deleted."""
@@ -26,12 +24,6 @@ _INCOMPLETE = "*"
 _TYPES_SUFFIX = "t"
 """Follows each reported digest. To a release that can't run calls with typed arguments, the task
 then seems to have other parameters here, so that release leaves such calls to this worker."""
-
-
-class _OwnTask(NamedTuple):
-    module: str
-    digest: str
-    queue: str
 
 
 class _Others(NamedTuple):
@@ -44,37 +36,13 @@ class _Others(NamedTuple):
     """The time since which the lists have been read without a long gap."""
 
 
-_own: dict[str, _OwnTask] = {}
-"""The tasks that this process has declared, by path."""
 _others: dict[str, _Others] = {}
 """The other workers' tasks, by queue."""
 
 
-def record(path: str, function: Callable[..., Any], queue: str) -> None:
-    """Record that this process has a task."""
-    parameters = " ".join(get_signature(function).parameters)
-    digest = _checksum(path) + _checksum(parameters)
-    _own[path] = _OwnTask(function.__module__, digest, queue)
-
-
-def is_declared(path: str) -> bool:
-    """Return whether this process has declared a task, even if its path doesn't lead to it."""
-    return path in _own
-
-
-def get_paths(queue: str) -> list[str]:
-    """Return the paths of this process's tasks that use a queue by default."""
-    return [path for path, task in _get_imported_tasks().items() if task.queue == queue]
-
-
-def count() -> int:
-    """Return how many tasks this process has."""
-    return len(_get_imported_tasks())
-
-
 def encode_own() -> str:
     """Return this process's list of tasks, for a heartbeat."""
-    digests = {digest + _TYPES_SUFFIX for digest in _get_own_digests()}
+    digests = {digest + _TYPES_SUFFIX for digest in get_digests()}
     if get_unimported_modules():
         digests.add(_INCOMPLETE)
     return " ".join(sorted(digests))
@@ -83,7 +51,7 @@ def encode_own() -> str:
 def record_others(queue: str, lists: Sequence[str]) -> None:
     """Record the lists of the queue's other workers, from the reply to a heartbeat."""
     reported = frozenset(digest.removesuffix(_TYPES_SUFFIX) for digest in " ".join(lists).split())
-    digests = reported - _get_own_digests()
+    digests = reported - get_digests()
     if get_unimported_modules():
         # The reply leaves out the lists that equal this process's, which are incomplete too.
         digests |= {_INCOMPLETE}
@@ -97,7 +65,7 @@ def record_others(queue: str, lists: Sequence[str]) -> None:
 def is_known_elsewhere(delivery: Delivery) -> bool:
     """Return whether another worker recently had the task, or a version with other parameters."""
     others = _others.get(delivery.queue, _Others())
-    path_checksum = _checksum(delivery.name)
+    path_checksum = checksum(delivery.name)
     return any(digest.startswith(path_checksum) for digest in others.digests)
 
 
@@ -121,19 +89,5 @@ def is_obsolete_tick(delivery: Delivery) -> bool:
     return not is_known_elsewhere(delivery)
 
 
-def _get_imported_tasks() -> dict[str, _OwnTask]:
-    declared = list(_own.items())  # Another thread may be importing more tasks.
-    # A module whose import failed halfway isn't in sys.modules.
-    return {path: task for path, task in declared if task.module in sys.modules}
-
-
-def _get_own_digests() -> set[str]:
-    return {task.digest for task in _get_imported_tasks().values()}
-
-
 def _is_recent(others: _Others) -> bool:
     return time.monotonic() - others.read_at < OBSERVATION_SECONDS / 2
-
-
-def _checksum(text: str) -> str:
-    return f"{zlib.crc32(text.encode(errors='replace')):08x}"

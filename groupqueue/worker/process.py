@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from django.apps import apps
 
-from groupqueue import conf, handlers, signals
+from groupqueue import conf, handlers, registry, signals
 from groupqueue.common.service_threads import ServiceThread
 from groupqueue.core import calls
 from groupqueue.database.connection_reuse import (
@@ -83,7 +83,7 @@ def run(options_json: str, commands: FileIO, *, report_to: int, board_fd: int = 
     configure_logging(options.verbosity)
     debugging.install(options.terminal)
     exits.watch_rollbacks()
-    handlers.discover()
+    registry.discover()
     if options.conn_max_age is not None:
         set_conn_max_age(float(options.conn_max_age))
     try:
@@ -261,7 +261,7 @@ class WorkerProcess:
     def _start_up(self) -> None:
         """Register with the supervisor and Redis, start the services and send `worker_started`."""
         self._report({"topics": list(handlers.registered())})
-        self._report({"unimported": handlers.get_unimported_modules()})
+        self._report({"unimported": registry.get_unimported_modules()})
         # From here on, the supervisor needs the id to clean up after a crash.
         self._report({"worker_id": self.worker_id, "tag": self._shutdown.tag})
         self._table.board.enable_dumps()

@@ -12,7 +12,7 @@ from django.contrib.messages import get_messages
 from django.db import connection
 from django.test import Client
 
-from groupqueue import Delivery, Reject, get_queue, handler, handlers, publish
+from groupqueue import Delivery, Reject, get_queue, handler, publish, registry
 from groupqueue.actions import edit_payload
 from groupqueue.core import calls
 from groupqueue.core.codec import JSONCodec
@@ -39,7 +39,7 @@ def post(
     """Return a function that acts on a group with a dead letter and a halted message."""
     options = {"OUTBOX": True, "DURABLE": True, "SHARDS": 2}
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", request.param)
 
     @handler("t")

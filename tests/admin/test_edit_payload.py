@@ -9,7 +9,7 @@ import pytest
 import redis
 from django.test import Client
 
-from groupqueue import Delivery, Reject, get_queue, handler, handlers, publish
+from groupqueue import Delivery, Reject, get_queue, handler, publish, registry
 from groupqueue.core import calls
 from groupqueue.testing import fake_redis, reset_fake_redis, run_until_empty
 from tests.admin.conftest import SignIn, admin_url, get_page
@@ -26,7 +26,7 @@ class Payment:
 
 @pytest.fixture(autouse=True)
 def handled(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> list[Delivery]:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     deliveries = []
 
     @handler("pay")

@@ -8,7 +8,7 @@ import pytest
 import redis
 from django.test import Client
 
-from groupqueue import Outgoing, handler, handlers, publish, publish_many
+from groupqueue import Outgoing, handler, publish, publish_many, registry
 from groupqueue.core import calls
 from groupqueue.outbox import listing
 from groupqueue.testing import run_until_empty
@@ -21,7 +21,7 @@ GROUP = "<b>Order-17"
 
 @pytest.fixture
 def helper(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> QueueHelper:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     handler("note")(lambda _: None)
     return QueueHelper(default_client)
 

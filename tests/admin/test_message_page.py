@@ -10,7 +10,7 @@ import redis
 from django.db import DatabaseError
 from django.test import Client
 
-from groupqueue import Outgoing, get_queue, handler, handlers, publish, publish_many
+from groupqueue import Outgoing, get_queue, handler, publish, publish_many, registry
 from groupqueue.actions.message_details import find_message, lookup
 from groupqueue.admin.pages import message_detail
 from groupqueue.core.calls import Flow, ScriptCall, Settlement
@@ -43,7 +43,7 @@ ACTIONS = {
 
 @pytest.fixture
 def helper(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> QueueHelper:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     handler("note")(lambda _: None)
     return QueueHelper(default_client)
 

@@ -9,7 +9,7 @@ import pytest
 from django.test import Client
 from django.utils.html import strip_tags
 
-from groupqueue import Delivery, handler, handlers, publish
+from groupqueue import Delivery, handler, publish, registry
 from groupqueue.admin.pages import search
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
@@ -207,7 +207,7 @@ def test_scheduled_messages_are_paginated(admin_client: Client, shard: RedisTran
 def test_running_a_schedule_requires_permission(
     sign_in: SignIn, shard: RedisTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
 
     @handler("reports.daily", every="1d", group="reports")
     def report(delivery: Delivery) -> None: ...

@@ -15,9 +15,9 @@ from groupqueue import (
     Reject,
     get_queue,
     handler,
-    handlers,
     publish,
     publish_many,
+    registry,
 )
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
@@ -40,7 +40,7 @@ TOPIC = "crm/sync&<b>"
 
 @pytest.fixture
 def helper(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> QueueHelper:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     return QueueHelper(default_client)
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from groupqueue import handlers, signals
+from groupqueue import handlers, registry, signals
 from support.servers import Server, start_server
 from tests.docs.project import SETTINGS_BLOCK, Project
 from tests.markdown import DOCS, ROOT, Block, blocks, run_examples
@@ -117,7 +117,7 @@ def test_publishing_examples_store_the_expected_messages(
 
 
 def test_handler_examples_register_the_expected_topics(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
 
     for page in ("handlers", "batches", "coalescing"):
         run_examples(DOCS / f"how-to/{page}.md")

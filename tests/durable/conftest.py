@@ -11,7 +11,7 @@ import pytest
 import redis
 from django.db import connections
 
-from groupqueue import Outgoing, handlers, publish_many
+from groupqueue import Outgoing, handlers, publish_many, registry
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable import keeper
 from groupqueue.outbox.models import KeptCheckpoint, KeptMessage, OutgoingMessage
@@ -58,7 +58,7 @@ def configure(
         required = {"CONNECTION": default_server.url, "OUTBOX": True, "DURABLE": True}
         settings.GROUPQUEUE = {"default": required | options}
 
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     monkeypatch.setattr(keeper, "SWEEP_DELAY_SECONDS", 0)
     configure()
     return configure

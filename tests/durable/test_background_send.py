@@ -25,7 +25,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from groupqueue import apublish, get_queue, handlers, publish
+from groupqueue import apublish, get_queue, publish, registry
 from groupqueue.common import key_prefix_for_tests
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.integrations.opentelemetry import OpenTelemetryMiddleware
@@ -347,7 +347,7 @@ def test_unsent_coalescing_task_can_be_cancelled(sender: Sender):
 def test_cancelling_a_lost_survivor_leaves_one_call(
     snapshots: Snapshots, monkeypatch: Any, *, is_recorded: bool
 ):
-    monkeypatch.setattr(handlers.registry, "_handlers", HANDLERS)
+    monkeypatch.setattr(registry, "_handlers", HANDLERS)
     coalescing.enqueue(0)
     survivor = coalescing.enqueue(0)
     background.flush()
@@ -396,7 +396,7 @@ def test_status_finds_a_message_that_is_sent_meanwhile(sender: Sender, monkeypat
 
 @ON_POSTGRESQL
 def test_tasks_can_be_read_and_cancelled_before_they_are_sent(sender: Sender, monkeypatch: Any):
-    monkeypatch.setattr(handlers.registry, "_handlers", HANDLERS)
+    monkeypatch.setattr(registry, "_handlers", HANDLERS)
     enqueued = []
 
     def receive(task_result: Any, **_: object) -> None:

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from groupqueue import get_queue, handlers
+from groupqueue import get_queue, registry
 from groupqueue.testing import run_until_empty
 from tests.durable.conftest import Configure, Snapshots, relay
 from tests.tasks import shop
 
-HANDLERS = handlers.registry._handlers
+HANDLERS = registry._handlers
 
 
 @pytest.fixture(autouse=True)
 def _task_handlers(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bring back the handlers that run tasks, which `configure` removes."""
-    monkeypatch.setattr(handlers.registry, "_handlers", HANDLERS)
+    monkeypatch.setattr(registry, "_handlers", HANDLERS)
 
 
 def test_task_that_awaits_its_replay_is_not_reported_as_failed(snapshots: Snapshots) -> None:

@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pytest_django import Settings
 
-from groupqueue import Delivery, handler, handlers, publish
+from groupqueue import Delivery, handler, publish, registry
 from groupqueue.core.messages import Outgoing
 from groupqueue.management.base import EXIT_EXCEEDED
 from groupqueue.publishing import publish_many
@@ -44,7 +44,7 @@ def client(server: Server, redis_client: redis.Redis, settings: Settings) -> red
 @pytest.fixture
 def handled(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple[str, object]]]:
     """Register a single handler and return the (group, payload) pairs that it receives."""
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     seen: list[tuple[str, object]] = []
 
     @handler("note")

@@ -15,8 +15,8 @@ from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.scope import global_event_processors
 from sentry_sdk.transport import Transport
 
-from groupqueue import integrations
 from groupqueue.integrations.sentry import _drop_duplicate_log_events
+from groupqueue.registry import middleware
 
 # The options for each way in which the installed version can send spans.
 TRACING_MODES: dict[str, dict[str, Any]] = {"tracing": {"traces_sample_rate": 1.0}}
@@ -50,7 +50,7 @@ class MemoryTransport(Transport):
 
 def unload_integration() -> None:
     """Return to the state of a new process, which loads the integration on first use."""
-    integrations._load_sentry_middleware.cache_clear()
+    middleware._load_sentry_middleware.cache_clear()
     if _drop_duplicate_log_events in global_event_processors:
         global_event_processors.remove(_drop_duplicate_log_events)
 

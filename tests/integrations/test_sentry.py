@@ -28,8 +28,9 @@ from groupqueue.conf import get_config
 from groupqueue.core.codec import Content
 from groupqueue.exceptions import GroupFull
 from groupqueue.integrations import sentry as integration
-from groupqueue.middleware import Call, MiddlewareStack, with_headers
+from groupqueue.middleware import Call, MiddlewareStack
 from groupqueue.periodic import build_tick_envelope
+from groupqueue.publishing.middleware import with_headers
 from tests.integrations.conftest import TRACING_MODES, MemoryTransport
 
 PUBLISHED_MS = 1_000_000

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from groupqueue import Delivery, handler, handlers
+from groupqueue import Delivery, handler, registry
 from groupqueue.core.calls import Settlement
 from tests.management.conftest import QueueHelper, Terminal, run_cli, type_input
 
@@ -17,7 +17,7 @@ ORDER = {"zip": "01234", "total": 1, "note": None, "items": [{"sku": "a"}], "a.b
 
 @pytest.fixture(autouse=True)
 def _halted_group(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
 
     @handler("note", coalesce=True)
     def handle(delivery: Delivery) -> None: ...

@@ -9,7 +9,16 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 
-from groupqueue import Outgoing, Reject, conf, get_queue, handler, handlers, publish, publish_many
+from groupqueue import (
+    Outgoing,
+    Reject,
+    conf,
+    get_queue,
+    handler,
+    publish,
+    publish_many,
+    registry,
+)
 from groupqueue.core import calls
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.message_history import RawEntry, encode_entry, encode_page, split_pages
@@ -26,7 +35,7 @@ Configure = Callable[..., None]
 
 @pytest.fixture(autouse=True)
 def configure(helper: QueueHelper, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Configure:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
 
     def configure(**options: object) -> None:
         settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}

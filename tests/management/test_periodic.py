@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 from django.test import Client
 
-from groupqueue import Delivery, handler, handlers, publish
+from groupqueue import Delivery, handler, publish, registry
 from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.handlers import Handler
@@ -31,8 +31,8 @@ AN_HOUR_AGO, JUST_NOW = 3600.0, 5.0
 
 
 @pytest.fixture(autouse=True)
-def registry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+def own_registry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(registry, "_handlers", {})
 
 
 def interval_with_last_tick(seconds_ago: float) -> timedelta:
@@ -144,7 +144,7 @@ def test_workers_with_different_schedules_do_not_duplicate_ticks(
     workers = {release: make_scheduler(helper) for release in (old, new)}
 
     def run_scheduler(release: Handler[None]) -> None:
-        monkeypatch.setattr(handlers.registry, "_handlers", {TOPIC: release})
+        monkeypatch.setattr(registry, "_handlers", {TOPIC: release})
         workers[release]._cursors.clear()
         workers[release].publish_due()
 

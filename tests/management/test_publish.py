@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from groupqueue import Delivery, handler, handlers
+from groupqueue import Delivery, handler, registry
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.management.subcommands.publish import command
 from tests.management.conftest import CommandResult, QueueHelper, Terminal, run_cli
@@ -88,7 +88,7 @@ def test_invalid_lines_are_reported_before_publishing(
     helper: QueueHelper, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("msgspec")
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
 
     @handler("orders")
     def typed(delivery: Delivery[dict[str, str]]) -> None: ...

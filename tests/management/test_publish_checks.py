@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 import groupqueue
-from groupqueue import DeadLetterFilter, Delivery, get_queue, handler, handlers
+from groupqueue import DeadLetterFilter, Delivery, get_queue, handler, registry
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.management.subcommands.publish import command, deduplication
 from groupqueue.management.subcommands.publish.incremental_readers import ArrayReader
@@ -155,7 +155,7 @@ def test_columns_match_regardless_of_case(helper, tmp_path, monkeypatch):
     path.write_text("Number,NUMBER\n17,18\n")
     assert "Number, NUMBER" in publish(path).error
 
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
 
     @handler("orders")
     def handle(delivery: Delivery[Order]) -> None: ...

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from groupqueue import Delivery, get_queue, handler, handlers, periodic, publish
+from groupqueue import Delivery, get_queue, handler, periodic, publish, registry
 from groupqueue.core import calls
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.settlements import Settlement
@@ -21,8 +21,8 @@ from tests.worker.local_worker import LocalWorker
 
 
 @pytest.fixture(autouse=True)
-def registry(default_client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+def own_registry(default_client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(registry, "_handlers", {})
 
 
 def record(*topics: str, **options: Any) -> list[tuple[Any, int]]:

@@ -13,7 +13,7 @@ import pytest
 from django.test import Client, override_settings
 from redis.crc import key_slot
 
-from groupqueue import get_queue, handler, handlers, publish
+from groupqueue import get_queue, handler, publish, registry
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.shard_layout import Layout
 from groupqueue.exceptions import ServerUnavailable
@@ -80,7 +80,7 @@ def outage(
 @pytest.fixture(autouse=True)
 def _configure(outage: Outage, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     settings.GROUPQUEUE = {"default": outage.setting}
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", ())
     monkeypatch.setattr("groupqueue.transport.driver.client_cloning.FAIL_FAST_TIMEOUT_SECONDS", 30)
 

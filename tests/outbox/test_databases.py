@@ -15,7 +15,15 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.db import connection, connections, transaction
 
-from groupqueue import Delivery, Outgoing, apublish, handler, handlers, publish, publish_many
+from groupqueue import (
+    Delivery,
+    Outgoing,
+    apublish,
+    handler,
+    publish,
+    publish_many,
+    registry,
+)
 from groupqueue.outbox import queries
 from groupqueue.outbox.backlog import get_backlog
 from groupqueue.outbox.models import HandledMessages, OutgoingMessage
@@ -128,7 +136,7 @@ def test_messages_are_queued_in_commit_order_without_blocking_other_transactions
 def test_concurrent_async_handlers_use_separate_transactions(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     get_queue().pause("added")
     threads: list[int] = []
     results: SimpleQueue[tuple[HandlerCall, CallResult]] = SimpleQueue()
@@ -175,7 +183,7 @@ def test_concurrent_async_handlers_use_separate_transactions(
 def test_large_messages_stay_in_outbox_while_group_is_full(
     configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     configure(MAX_GROUP_DEPTH=5)
     handled = []
 

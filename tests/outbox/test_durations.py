@@ -15,7 +15,15 @@ from django.db import connection, transaction
 from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 
-from groupqueue import Delivery, Outgoing, get_queue, handler, handlers, publish, publish_many
+from groupqueue import (
+    Delivery,
+    Outgoing,
+    get_queue,
+    handler,
+    publish,
+    publish_many,
+    registry,
+)
 from groupqueue.core.identifiers import get_timestamp_ms, new_id
 from groupqueue.outbox import commit_times, queries
 from groupqueue.outbox.commit_times import ClockReading
@@ -79,7 +87,7 @@ def _page_sizes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
 @pytest.fixture
 def coalesced(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """Register a coalescing handler, and return the payloads that it receives."""
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     received: list[object] = []
 
     @handler("t", coalesce=True)

@@ -12,15 +12,15 @@ from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 from django.db import connection
 
-from groupqueue import Delivery, handler, handlers, publish
+from groupqueue import Delivery, handler, publish, registry
 from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import HandlerError, StaleLease
-from groupqueue.outbox.inbox import exactly_once
 from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.models import HandledMessages, OutgoingMessage
 from groupqueue.queues import get_queue
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
+from groupqueue.worker.execution import exactly_once
 from tests.outbox.conftest import Configure
 from tests.worker.local_worker import LocalWorker
 
@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("
 
 @pytest.fixture(autouse=True)
 def _isolate_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
 
 
 def claim(batch: int = 1) -> LocalWorker:

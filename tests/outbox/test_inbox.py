@@ -16,14 +16,14 @@ from django.db.models import F
 from django.db.models.signals import post_delete, post_save
 from django.db.transaction import TransactionManagementError
 
-from groupqueue import Delivery, get_queue, handler, handlers, publish
+from groupqueue import Delivery, get_queue, handler, publish, registry
 from groupqueue.exceptions import StaleLease
 from groupqueue.outbox import queries
 from groupqueue.outbox.inbox import queries as inbox_queries
-from groupqueue.outbox.inbox.exactly_once import STALE_READS_HINT
 from groupqueue.outbox.models import HandledMessages, InboxRecord, OutgoingMessage
 from groupqueue.outbox.sql import execute, select
 from groupqueue.testing import run_until_empty
+from groupqueue.worker.execution.exactly_once import STALE_READS_HINT
 from groupqueue.worker.execution.inbox import is_committed
 from tests.outbox.test_exactly_once import claim, release, work
 from tests.outbox.test_inbox_pruning import expire, prune
@@ -56,7 +56,7 @@ def database(
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[Database]:
     database: Database = SQLite(tmp_path) if request.param is SQLite else request.param()
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     monkeypatch.setattr(queries, "_database_names", {})
     try:
         with django_db_blocker.unblock(), as_default(database):

@@ -11,7 +11,7 @@ import redis
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from groupqueue import Outgoing, get_queue, handler, handlers, publish, publish_many
+from groupqueue import Outgoing, get_queue, handler, publish, publish_many, registry
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id
@@ -92,7 +92,7 @@ def test_retention_is_configurable(configure: Configure) -> None:
 
 
 def test_redelivery_restarts_retention_period(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     handler("t", once=True)(lambda delivery: pytest.fail("handled twice"))
     message_id = record(publish("t", 0, group="group"))
     run_until_empty()
@@ -101,7 +101,7 @@ def test_redelivery_restarts_retention_period(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_fence_row_has_the_time_of_its_last_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     handler("t", once=True)(lambda delivery: None)
     fill(1)
     run_until_empty()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from django.db import connections, transaction
 
-from groupqueue import Delivery, handler, handlers, publish
+from groupqueue import Delivery, handler, publish, registry
 from groupqueue.outbox.models import HandledMessages, OutgoingMessage
 from groupqueue.testing import run_until_empty
 from tests.outbox.conftest import Configure
@@ -33,7 +33,7 @@ def _billing(django_db_setup: None, django_db_blocker: Any, tmp_path: Path) -> I
 def test_outbox_and_inbox_use_configured_database(
     configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     configure(OUTBOX=["billing"], MAX_GROUP_DEPTH=1)
     handled = []
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import redis
 
-from groupqueue import get_queue, handler, handlers, periodic
+from groupqueue import get_queue, handler, periodic, registry
 from groupqueue.core import calls
 from groupqueue.core.identifiers import derive_id, get_timestamp_ms
 from groupqueue.outbox.models import HandledMessages, InboxRecord
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 @pytest.fixture(autouse=True)
 def effects(monkeypatch: pytest.MonkeyPatch, default_client: redis.Redis) -> list[str]:
     """Declare a schedule whose last tick is unpublished, and collect the handled ids."""
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     ids: list[str] = []
     every = interval_with_last_tick(AN_HOUR_AGO)
     handler(TOPIC, every=every, once=True)(lambda delivery: ids.append(delivery.id))

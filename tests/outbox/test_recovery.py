@@ -13,7 +13,7 @@ from django.core.checks import run_checks
 from django.db import OperationalError, connection, connections, transaction
 from django.db.models.signals import post_delete, post_save
 
-from groupqueue import Outgoing, apublish, get_queue, handlers, publish, publish_many
+from groupqueue import Outgoing, apublish, get_queue, handlers, publish, publish_many, registry
 from groupqueue.checks import check_outbox_databases
 from groupqueue.conf import get_config
 from groupqueue.core import calls
@@ -267,7 +267,7 @@ def test_system_check_reports_outbox_app_listed_in_tenant_apps(settings: Any) ->
 def test_system_check_rejects_unsupported_database(
     feature: str | None, configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     configure(OUTBOX=feature == "outbox")
     handlers.handler("t", once=feature == "once")(lambda delivery: None)
     assert check_outbox_databases() == []

@@ -6,7 +6,7 @@ import pytest
 from django.db import transaction
 from django.test import SimpleTestCase
 
-from groupqueue import Delivery, Outgoing, handler, handlers, publish, publish_many
+from groupqueue import Delivery, Outgoing, handler, publish, publish_many, registry
 from groupqueue.outbox import queries
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.testing import capture_published, run_until_empty
@@ -16,7 +16,7 @@ from tests.outbox.conftest import Configure
 @pytest.fixture(autouse=True)
 def handled(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The payloads received by a handler that is declared with `once`."""
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     payloads: list[int] = []
 
     @handler("t", once=True)

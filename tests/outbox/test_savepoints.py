@@ -10,10 +10,11 @@ import redis
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from groupqueue import get_queue, middleware, publish
+from groupqueue import get_queue, publish
 from groupqueue.outbox import queries
 from groupqueue.outbox.backlog import get_backlog
 from groupqueue.outbox.models import OutgoingMessage
+from groupqueue.publishing import middleware
 from support.servers import Server
 from tests.outbox.conftest import Configure
 from tests.outbox.test_durations import HOUR, age_rows, unsent

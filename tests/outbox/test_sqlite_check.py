@@ -8,13 +8,13 @@ import pytest
 from django.core.checks import run_checks
 from django.db import connection
 
-from groupqueue import handler, handlers
+from groupqueue import handler, registry
 from tests.outbox.conftest import Configure
 
 
 @pytest.fixture(autouse=True)
 def _default_options(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     monkeypatch.setitem(connection.settings_dict, "OPTIONS", {})
 
 

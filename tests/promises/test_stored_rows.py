@@ -24,7 +24,16 @@ from django.core.management import call_command
 from django.db import connection
 from django.db.migrations.executor import MigrationExecutor
 
-from groupqueue import Delivery, JSONCodec, Settlement, conf, get_queue, handler, handlers, publish
+from groupqueue import (
+    Delivery,
+    JSONCodec,
+    Settlement,
+    conf,
+    get_queue,
+    handler,
+    publish,
+    registry,
+)
 from groupqueue.actions.problems.reading import read_evidence
 from groupqueue.core import calls
 from groupqueue.core.identifiers import get_timestamp_ms
@@ -191,7 +200,7 @@ def load_row(row: dict[str, Any], shift_ms: int) -> dict[str, Any]:
 @pytest.fixture
 def handled(migrated: None, monkeypatch: pytest.MonkeyPatch) -> Handled:
     """The payloads received by the handler, keyed by group."""
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     payloads: Handled = defaultdict(list)
 
     @handler("promises.once", once=True)
@@ -642,7 +651,7 @@ def test_eviction_is_reported() -> None:
 def test_unloaded_schedule_keeps_the_time_of_its_first_check(
     file: Path, shift_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     handler("promises.periodic", queue="jobs", every="5m")(lambda delivery: None)
     queue = get_queue("jobs")
     stored_ms = json.loads(file.read_text())["stored_ms"] + shift_ms

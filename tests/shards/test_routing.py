@@ -6,7 +6,15 @@ import pytest
 import redis
 from django.db import transaction
 
-from groupqueue import Delivery, apublish_many, get_queue, handler, handlers, publish, publish_many
+from groupqueue import (
+    Delivery,
+    apublish_many,
+    get_queue,
+    handler,
+    publish,
+    publish_many,
+    registry,
+)
 from groupqueue.core import calls
 from groupqueue.core.messages import Outgoing
 from groupqueue.core.shard_layout import shard_hash
@@ -25,7 +33,7 @@ MESSAGES = [Outgoing("t", number, group=GROUPS[number % 4]) for number in range(
 
 @pytest.fixture(autouse=True)
 def _four_shards(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     configure(4)
 
 
@@ -152,7 +160,7 @@ def test_schedule_keeps_its_latest_tick_after_its_group_is_renamed(
     configure: Configure, default_client: redis.Redis, *, is_moved: bool
 ) -> None:
     def start_worker(group: str) -> None:
-        handlers.registry._handlers.clear()
+        registry._handlers.clear()
         handler("report", every="300d", group=group)(lambda delivery: None)
         Scheduler("default", get_transport(), send_signal=print).publish_due()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from groupqueue import get_queue, handler, handlers, publish
+from groupqueue import get_queue, handler, publish, registry
 from groupqueue.testing import run_until_empty
 from tests.shards.conftest import Configure, group_in_shard, reshard
 
@@ -12,7 +12,7 @@ from tests.shards.conftest import Configure, group_in_shard, reshard
 def test_pause_survives_resharding_and_leaves_nothing_on_a_retired_shard(
     configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     handled: list[str] = []
     handler("crm")(lambda delivery: handled.append(delivery.group))
     groups = [group_in_shard(shard, of=3) for shard in range(3)]

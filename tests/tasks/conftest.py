@@ -12,8 +12,7 @@ from typing import Any, NoReturn
 import pytest
 from django.db import connection
 
-from groupqueue.worker import known_tasks
-from groupqueue.worker.dispatch import batching_windows
+from groupqueue.registry import tasks as task_registry
 from tests import settings
 
 Define = Callable[..., Any]
@@ -56,8 +55,8 @@ def define(monkeypatch: pytest.MonkeyPatch) -> Define:
     monkeypatch.setattr(options, "_once_databases", set())
     monkeypatch.setattr(options, "_time_limited_tasks", {})
     monkeypatch.setattr(schedules, "_declared", {})
-    monkeypatch.setattr(batching_windows, "_task_windows", {})
-    monkeypatch.setattr(known_tasks, "_own", {})
+    monkeypatch.setattr(task_registry, "windows_ms", {})
+    monkeypatch.setattr(task_registry, "_own", {})
 
     def define(source: str, name: str = "tests.jobs", **names: object) -> ModuleType:
         module = ModuleType(name)

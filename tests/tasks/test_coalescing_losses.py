@@ -8,16 +8,16 @@ from unittest import mock
 import pytest
 from django.db import connection
 
-from groupqueue import handler, handlers, publish
+from groupqueue import handler, publish, registry
 from groupqueue.conf import get_config
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox.durable import journal
 from groupqueue.outbox.durable.rows import KeptRows
-from groupqueue.outbox.inbox import exactly_once
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.queues import get_queue
 from groupqueue.tasks import cancel
 from groupqueue.testing import run_until_empty
+from groupqueue.worker.execution import exactly_once
 from tests.durable.conftest import count_rows, relay
 from tests.tasks.test_coalescing import define_jobs, plan
 from tests.tasks.test_concurrency import configure_queue
@@ -56,7 +56,7 @@ def test_cancelling_a_lost_survivor_discards_no_other_call(
 
 
 def test_resent_message_that_once_skips_replaces_no_other(default_client, monkeypatch) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     handled: list[Any] = []
     handler("t", once=True, coalesce=True)(lambda delivery: handled.append(delivery.payload))
     publish("t", "committed last", group="group")
@@ -142,7 +142,7 @@ def test_superseded_message_runs_if_its_survivor_is_lost_for_good(
     default_client, monkeypatch, settings
 ) -> None:
     configure_queue(settings, OUTBOX=True, DURABLE=False)
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     handled: list[Any] = []
 
     @handler("t", once=True, coalesce=True, max_attempts=1)

@@ -13,6 +13,7 @@ from django.db import transaction
 from groupqueue import get_queue
 from groupqueue.core import calls
 from groupqueue.management.subcommands import doctor
+from groupqueue.registry import tasks as task_registry
 from groupqueue.tasks import schedules
 from groupqueue.tasks.checks import check_scheduled_tasks
 from groupqueue.testing import run_until_empty
@@ -53,7 +54,7 @@ def share() -> None:
 
 
 def switch_release(define: Define, source: str) -> Any:
-    known_tasks._own.clear()
+    task_registry._own.clear()
     schedules._declared.clear()
     return define(source, EVERY=EVERY)
 

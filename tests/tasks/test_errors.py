@@ -11,7 +11,7 @@ import pytest
 from django.template import Context, Engine
 from django.utils.translation import gettext_lazy
 
-from groupqueue import handler, handlers, signals
+from groupqueue import handler, handlers, registry, signals
 from groupqueue.exceptions import HandlerError
 from groupqueue.tasks.compat import InvalidTask
 from groupqueue.testing import run_until_empty
@@ -105,7 +105,7 @@ def test_final_log_record_names_the_task(
 def test_annotations_may_be_imported_for_type_checking_only(
     define: Define, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", dict(handlers.registered()))
+    monkeypatch.setattr(registry, "_handlers", dict(handlers.registered()))
     source = """
         @handler("typed")
         def typed(delivery: Missing) -> Missing: calls.append("handler")

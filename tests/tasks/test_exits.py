@@ -14,7 +14,7 @@ from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 from django.db import IntegrityError, transaction
 
-from groupqueue import get_queue, handler, handlers, publish
+from groupqueue import get_queue, handler, publish, registry
 from groupqueue.tasks.compat import task_started
 from groupqueue.testing import run_until_empty
 from groupqueue.worker import os_signals
@@ -25,7 +25,7 @@ from tests.tasks.test_concurrency import configure_queue
 @pytest.fixture(autouse=True)
 def _durable(db, default_client, settings, monkeypatch) -> None:
     configure_queue(settings, OUTBOX=True, DURABLE=True)
-    monkeypatch.setattr(handlers.registry, "_handlers", dict(handlers.registry._handlers))
+    monkeypatch.setattr(registry, "_handlers", dict(registry._handlers))
     monkeypatch.setattr(os_signals, "_installed", {})
 
 

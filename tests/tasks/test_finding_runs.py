@@ -11,7 +11,7 @@ from django.utils import timezone
 from django.utils.html import escape
 from uuid_utils import uuid7
 
-from groupqueue import Outgoing, get_queue, handler, handlers, publish, publish_many
+from groupqueue import Outgoing, get_queue, handler, handlers, publish, publish_many, registry
 from groupqueue.core import calls
 from groupqueue.core.display_names import to_label
 from groupqueue.core.inspection import history_scan, topic_messages
@@ -31,7 +31,7 @@ HISTORY = {"count": 1000}
 
 @pytest.fixture
 def jobs(define: Define, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.setattr(handlers.registry, "_handlers", dict(handlers.registered()))
+    monkeypatch.setattr(registry, "_handlers", dict(handlers.registered()))
     settings.GROUPQUEUE = dict.fromkeys(("default", "slow"), settings.GROUPQUEUE["default"])
     return define("""
         @task(max_attempts=1, on_exhausted="halt_named")

@@ -13,7 +13,7 @@ from django.contrib.auth.models import Permission, User
 from django.test import Client
 from django.utils import timezone
 
-from groupqueue import get_queue, handler, handlers, publish
+from groupqueue import get_queue, handler, handlers, publish, registry
 from groupqueue.actions import runs
 from groupqueue.core.inspection import history_scan
 from groupqueue.core.inspection.history_scan import HistoryFilter
@@ -39,7 +39,7 @@ SEND = "tests.jobs.send"
 
 @pytest.fixture
 def jobs(define: Define, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.setattr(handlers.registry, "_handlers", dict(handlers.registered()))
+    monkeypatch.setattr(registry, "_handlers", dict(handlers.registered()))
     monkeypatch.setattr(runs, "MAX_SECONDS", 3600)
     configure(settings, HISTORY={"count": 1000, "age": "7d"})
     return define("""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import redis
 
-from groupqueue import get_queue, handler, handlers, signals
+from groupqueue import get_queue, handler, handlers, registry, signals
 from groupqueue.periodic import get_schedules, run_now, upcoming
 from groupqueue.tasks import compat
 from groupqueue.tasks.compat import InvalidTask
@@ -71,7 +71,7 @@ def test_urgent_ticks_overtake_the_backlog(
     define: Define, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"PRIORITY_SHARE": 1}}
-    monkeypatch.setattr(handlers.registry, "_handlers", dict(handlers.registered()))
+    monkeypatch.setattr(registry, "_handlers", dict(handlers.registered()))
     jobs = define(
         """
         @task

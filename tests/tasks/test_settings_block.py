@@ -10,7 +10,7 @@ import pytest
 import redis
 from django.db import transaction
 
-from groupqueue import get_queue, handler, handlers, publish
+from groupqueue import get_queue, handler, handlers, publish, registry
 from groupqueue.conf import get_config
 from groupqueue.exceptions import ConfigurationError, HandlerTimeout
 from groupqueue.periodic import get_schedules, run_now, upcoming
@@ -35,7 +35,7 @@ def _block(
     default_client: redis.Redis, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("REDIS_URL", settings.GROUPQUEUE["default"]["CONNECTION"])
-    monkeypatch.setattr(handlers.registry, "_handlers", dict(handlers.registered()))
+    monkeypatch.setattr(registry, "_handlers", dict(handlers.registered()))
     names = SETTINGS_BLOCK.run(
         INSTALLED_APPS=[], BASE_DIR="/nonexistent", DATABASES={"default": {}}
     )

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 import redis
 
-from groupqueue import get_queue, handler, handlers, publish
+from groupqueue import get_queue, handler, publish, registry
 from groupqueue.testing import run_until_empty
 
 
 def test_rate_limit_that_expires_meanwhile_is_not_recreated(
     default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     handler("t")(lambda delivery: None)
     publish("t", 1, group="group", delay=3600)
     key = f"{get_queue().prefix}:tat:other"

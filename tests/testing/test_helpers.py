@@ -34,6 +34,7 @@ from groupqueue import (
     handlers,
     publish,
     publish_many,
+    registry,
 )
 from groupqueue.core.codec import Content
 from groupqueue.exceptions import (
@@ -90,7 +91,7 @@ def no_redis(settings: Settings) -> None:
 @pytest.fixture(autouse=True)
 def handled(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """Register only the "note" handler, and return the payloads it receives."""
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     payloads: list[Any] = []
 
     @handler("note")

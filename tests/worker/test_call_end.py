@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from groupqueue import get_queue, handler, handlers
+from groupqueue import get_queue, handler, registry
 from groupqueue.core import calls
 from support.servers import Server
 from tests.fuzz.inline_worker import drain_queue
@@ -116,7 +116,7 @@ def test_message_survives_shutdown_before_middleware_commits(harness: WorkerHarn
 def test_call_with_a_slot_does_not_begin_after_a_forced_exit_has_released_it(
     harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     handled: list[object] = []
     handler("late")(handled.append)
     harness.publish("late")

@@ -9,7 +9,7 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 
-from groupqueue import Delivery, Reject, get_queue, handler, handlers
+from groupqueue import Delivery, Reject, get_queue, handler, registry
 from groupqueue.exceptions import HandlerError
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
@@ -32,7 +32,7 @@ ALWAYS_PREFETCH = {
 @pytest.fixture
 def inline(harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch) -> WorkerHarness:
     """A harness for handlers that the test declares, and runs in its own process."""
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     return harness
 
 

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from groupqueue import handler, handlers
+from groupqueue import handler, registry
 from groupqueue.worker.background_threads import PeriodicThread
 from tests.worker.harness import WorkerHarness
 from tests.worker.local_worker import LocalWorker
@@ -17,7 +17,7 @@ from tests.worker.traces import wait_until
 def test_thread_pauses_until_a_lease_is_claimed(
     harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     handler("t")(print)
     worker = LocalWorker(harness.queue)
     step = mock.Mock(return_value=None)

@@ -21,7 +21,7 @@ import pytest
 import redis
 from pytest_django import Settings
 
-from groupqueue import JSONCodec, conf, handler, handlers
+from groupqueue import JSONCodec, conf, handler, registry
 from groupqueue.core import calls
 from groupqueue.core.codec import Content
 from groupqueue.exceptions import HandlerTimeout
@@ -109,7 +109,7 @@ def simulate(
         simulation = Simulation(seed, default_client, clock, shards)
         monkeypatch.setattr(failures, "random", rng)
         monkeypatch.setattr(unknown_topics, "random", rng)
-        monkeypatch.setattr(handlers.registry, "_handlers", {})
+        monkeypatch.setattr(registry, "_handlers", {})
         for topic, options in HANDLER_OPTIONS.items():
             on_error: dict[Any, Any] = {Broken: {"max_attempts": 2}}
             if rng.random() < 0.3:
@@ -150,7 +150,7 @@ def test_every_transition_occurs(
 def test_forced_exit_during_coalescing_releases_the_new_head(
     default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     edited = handler("edited", coalesce=True)(lambda delivery: None)
     ids = [edited.publish(number, group="g", on_commit=False) for number in range(2)]
     table, transport = LeaseTable(), get_transport("default")

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from groupqueue import handler, handlers
+from groupqueue import handler, registry
 from groupqueue.worker import timeouts, watchdog
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.lease_table import LeaseTable
@@ -54,7 +54,7 @@ def process(harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch) -> Process:
     for name in ("board", "lease_table", "watchdog", "supervisor.hang_detection"):
         monkeypatch.setattr(f"groupqueue.worker.{name}.time", clock)
     monkeypatch.setattr(hang_detection, "_request_dump", lambda *_: "a stack")
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     handler("t", timeout=5)(print)
     harness.publish("t")
     return Process(harness.queue, clock)

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from groupqueue import HandlerTimeout, get_queue, handler, handlers
+from groupqueue import HandlerTimeout, get_queue, handler, registry
 from groupqueue.conf import get_config
 from groupqueue.core.shard_layout import Layout
 from groupqueue.exceptions import HandlerError
@@ -745,7 +745,7 @@ def test_timeout_is_never_transient(harness: WorkerHarness) -> None:
 def test_time_limits_are_rejected_for_timeouts(
     monkeypatch: pytest.MonkeyPatch, option: str
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     on_error: Any = {HandlerTimeout: {option: 60}}
 
     with pytest.raises(HandlerError, match="use max_attempts"):

@@ -28,6 +28,7 @@ from django.utils.translation import gettext as _
 
 from groupqueue import conf
 from groupqueue.actions.message_details.base import MessageDetails, State, TaskAttempt
+from groupqueue.actions.outbox_rows import read_contents
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
@@ -53,7 +54,6 @@ from groupqueue.core.task_results import Progress, TaskRecord
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, ServerUnavailable
 from groupqueue.outbox.backlog import find_row, find_unfinished
 from groupqueue.outbox.listing import OutboxRow, OutboxUnavailable, list_rows
-from groupqueue.outbox.row_details import read_contents
 from groupqueue.queues import PartialQueue
 
 MAX_HISTORY_ENTRIES = 20

@@ -5,10 +5,10 @@ from __future__ import annotations
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.message_details.base import MessageDetails, State
+from groupqueue.actions.outbox_rows import explain_rows
 from groupqueue.common.time_formats import format_time
 from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.inspection.explanations import Explanation
-from groupqueue.outbox.row_details import explain_rows
 from groupqueue.queues import PartialQueue
 
 

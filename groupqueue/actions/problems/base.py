@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal, get_args
 
-from groupqueue.actions.problems.ids import PROBLEM_IDS
+from groupqueue.core.problem_ids import PROBLEM_IDS
 
 Severity = Literal["error", "warning", "notice"]
 """An error or a warning means that a person must act. A notice never affects an exit code."""

@@ -35,8 +35,8 @@ from groupqueue.exceptions import (
     ServerOutOfMemory,
     ServerUnavailable,
 )
+from groupqueue.handlers import find_by_name
 from groupqueue.handlers.base import Handler
-from groupqueue.handlers.registry import find_by_name
 from groupqueue.outbox.backlog import Backlog
 from groupqueue.periodic import get_schedules, upcoming
 from groupqueue.queues import PartialQueue, Queue

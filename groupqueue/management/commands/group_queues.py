@@ -21,7 +21,6 @@ from groupqueue.exceptions import (
     InvalidArgument,
     InvalidMessage,
 )
-from groupqueue.handlers import discover
 from groupqueue.management import arguments
 from groupqueue.management.base import (
     EXIT_INTERNAL_ERROR,
@@ -39,6 +38,7 @@ from groupqueue.management.subcommands.inspection import READ_SUBCOMMANDS
 from groupqueue.management.subcommands.operator_actions import WRITE_SUBCOMMANDS
 from groupqueue.management.subcommands.stats import stats
 from groupqueue.queues import Queue, get_queue
+from groupqueue.registry import discover
 
 SUBCOMMANDS = {
     subcommand.name: subcommand for subcommand in (*READ_SUBCOMMANDS, *WRITE_SUBCOMMANDS)

@@ -27,8 +27,9 @@ from groupqueue.management.output import (
     redirect_to_devnull,
 )
 from groupqueue.periodic import describe_schedules
+from groupqueue.registry import tasks as task_registry
 from groupqueue.transport.connections import location
-from groupqueue.worker import child, known_tasks
+from groupqueue.worker import child
 from groupqueue.worker.logs import configure_logging, is_routed_by_project, log
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import handle_signals, handle_signals_until_exit
@@ -287,7 +288,7 @@ def format_banner(options: WorkerOptions, registered: Mapping[str, Handler[Any]]
     lines += [
         f"  handler  {topic}: {handler.where}" for topic, handler in sorted(registered.items())
     ]
-    if count := known_tasks.count():
+    if count := task_registry.count():
         lines.append(f"  tasks    {count:,}")
     schedules = describe_schedules(options.queues)
     lines += [f"  schedule {topic}: {text}" for topic, text in sorted(schedules.items())]

@@ -10,6 +10,7 @@ from django.core.management.base import CommandError, CommandParser
 
 from groupqueue.actions import outbox
 from groupqueue.actions.base import ActionContext, ActionResult
+from groupqueue.actions.outbox_rows import explain_rows, read_contents
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
 from groupqueue.management import arguments, output
@@ -27,7 +28,6 @@ from groupqueue.management.base import (
 from groupqueue.management.output import excerpt, identifier, pluralize
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.outbox.listing import STATES, OutboxRow, list_rows
-from groupqueue.outbox.row_details import explain_rows, read_contents
 from groupqueue.payloads.visibility import get_visible_data
 from groupqueue.queues import PartialQueue, Queue
 

@@ -19,6 +19,7 @@ from groupqueue.core.calls import Flow
 from groupqueue.core.calls.worker import Window
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import Handler, registered
+from groupqueue.registry import tasks as task_registry
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.background_threads import PeriodicThread, ShardThreads
@@ -35,13 +36,6 @@ MIN_SWEEP_INTERVAL_MS = 100
 
 WatchWindow = Callable[[str, Window], None]
 """Receives the shard's prefix and the window when a task's group has been parked."""
-
-_task_windows: dict[str, Window] = {}
-
-
-def declare_task_window(label: str, duration_ms: int) -> None:
-    """Register a task's window under the task's label, because many tasks share one topic."""
-    _task_windows[label] = Window(label, duration_ms)
 
 
 def open_windows(
@@ -75,7 +69,7 @@ def open_windows(
 
 def skip_windows(transport: RedisTransport, prefix: str) -> None:
     """Close the batching windows that other workers have opened in a shard."""
-    labels = [handler.label for handler in _get_handlers()] + list(_task_windows)
+    labels = [handler.label for handler in _get_handlers()] + list(task_registry.windows_ms)
     for label in labels:
         # With a duration of 0, each call closes one page of windows. It returns the number that
         # are still open.
@@ -109,7 +103,7 @@ class WindowSweeper:
         In burst mode, all windows are closed instead.
         """
         self._handlers = _get_handlers()
-        if self._handlers or _task_windows:
+        if self._handlers or task_registry.windows_ms:
             self._start_sweeping()
 
     def watch(self, prefix: str, window: Window) -> None:
@@ -122,7 +116,7 @@ class WindowSweeper:
     def _get_watched(self, prefix: str) -> set[Window]:
         """Return a shard's watched windows, initially those of all tasks. Requires the lock."""
         if prefix not in self._watched:
-            self._watched[prefix] = set(_task_windows.values())
+            self._watched[prefix] = set(itertools.starmap(Window, task_registry.windows_ms.items()))
         return self._watched[prefix]
 
     def _start_sweeping(self) -> None:

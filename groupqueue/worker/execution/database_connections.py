@@ -28,8 +28,8 @@ from groupqueue.common import fork_safety
 from groupqueue.database import failover, query_timeouts
 from groupqueue.database.connection_patches import install_execute_wrapper
 from groupqueue.database.connection_reuse import closed_in_transaction
+from groupqueue.database.scope import check_scope
 from groupqueue.database.uncommitted_work import TransactionTracker
-from groupqueue.handlers.call import check_scope
 from groupqueue.middleware import Call
 from groupqueue.worker.board import Board
 from groupqueue.worker.execution import stray_loops

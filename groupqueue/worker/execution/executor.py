@@ -36,7 +36,7 @@ from groupqueue import signals
 from groupqueue.core.exception_chains import get_exc_info, unmask
 from groupqueue.core.settlements import Settlement
 from groupqueue.database import pending_migrations
-from groupqueue.handlers.call import Scope, current_scope
+from groupqueue.database.scope import Scope, current_scope
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.execution import exits, stray_loops
 from groupqueue.worker.execution.database_connections import (

@@ -21,9 +21,9 @@ from groupqueue import signals
 from groupqueue.core.delivery import Delivery
 from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.outbox.inbox import queries as inbox_queries
-from groupqueue.outbox.inbox.exactly_once import acall_once, call_once
 from groupqueue.outbox.inbox.transaction import autocommit
 from groupqueue.worker.call import HandlerCall
+from groupqueue.worker.execution.exactly_once import acall_once, call_once
 
 MIN_IDLE_SECONDS = 5.0
 """The least time that `once` allows between the inbox write and the commit."""

@@ -10,7 +10,8 @@ from groupqueue import signals
 from groupqueue.core.exception_chains import get_exc_info
 from groupqueue.core.settlements import Outcome
 from groupqueue.handlers.call import CallOutcome
-from groupqueue.middleware import Call, MiddlewareStack, installed
+from groupqueue.middleware import Call, MiddlewareStack
+from groupqueue.registry.middleware import installed
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.execution.database_connections import with_commit_check
 from groupqueue.worker.execution.failures import (

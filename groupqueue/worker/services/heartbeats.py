@@ -20,8 +20,8 @@ from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.inspection.worker_status import TIMED_FIELD
 from groupqueue.core.topic_statistics import encode_stats
 from groupqueue.exceptions import GroupQueueError, WrongShards
-from groupqueue.handlers import has_variants
 from groupqueue.periodic import DIFFERING_FIELD, describe_schedules
+from groupqueue.registry import has_variants
 from groupqueue.transport.flows import perform_flow
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker import known_tasks

@@ -31,9 +31,9 @@ from groupqueue.periodic import (
     get_schedules,
     log_halted,
     status_flow,
-    task_tick_published,
     tick_flow,
 )
+from groupqueue.registry.tasks import task_tick_published
 from groupqueue.signals import published_signal_arguments
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.background_threads import ShardThreads

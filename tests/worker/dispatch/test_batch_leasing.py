@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from groupqueue import Outgoing, get_queue, handler, handlers, publish_many
+from groupqueue import Outgoing, get_queue, handler, publish_many, registry
 from groupqueue.core import calls
 from groupqueue.core.rate_limits import Rate, Rates
 from groupqueue.exceptions import ServerUnavailable
@@ -25,7 +25,7 @@ PREFIX = "gq:{default:0}"
 @pytest.fixture(autouse=True)
 def leased(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[int]]:
     """The number of messages leased for each handler call, by topic."""
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     monkeypatch.setattr(batch_leasing, "HEADS_ONLY_SECONDS", 3600)
     monkeypatch.setattr("groupqueue.worker.dispatch.prefetch.MAX_PREFETCH", 0)
     sizes: dict[str, list[int]] = {"plain": [], "small": [], "large": []}

@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 from asgiref.sync import sync_to_async
 
-from groupqueue import Delivery, handler, handlers, publish
+from groupqueue import Delivery, handler, publish, registry
 from groupqueue.worker.dispatch import prefetch
 from groupqueue.worker.dispatch.handler_pool import HandlerPool
 from groupqueue.worker.execution import sync_to_async_threads
@@ -70,7 +70,7 @@ class Runner:
 
 @pytest.fixture
 def runner(monkeypatch: pytest.MonkeyPatch) -> Iterator[Runner]:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     monkeypatch.setattr(prefetch, "PREFETCH_TIMEOUT_SECONDS", 3600)
     runner = Runner()
     yield runner

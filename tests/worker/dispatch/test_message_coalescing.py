@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from groupqueue import Delivery, Outgoing, get_queue, handler, handlers, publish_many
+from groupqueue import Delivery, Outgoing, get_queue, handler, publish_many, registry
 from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
@@ -42,7 +42,7 @@ class Tenants:
 @pytest.fixture
 def handled(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """Register the handlers, and return the message numbers that they receive."""
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     numbers: list[Any] = []
 
     @handler("plain")

@@ -6,7 +6,7 @@ from typing import TypedDict
 
 import pytest
 
-from groupqueue import Delivery, Outgoing, handler, handlers, publish_many
+from groupqueue import Delivery, Outgoing, handler, publish_many, registry
 from groupqueue.worker.dispatch.planner import Planner
 from tests.worker.local_worker import LocalWorker
 
@@ -35,7 +35,7 @@ class PlanningWorker(LocalWorker):
 
 @pytest.fixture
 def worker(default_client, monkeypatch: pytest.MonkeyPatch) -> PlanningWorker:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     monkeypatch.setattr("groupqueue.worker.dispatch.batch_leasing.HEADS_ONLY_SECONDS", 3600)
     handler("plain")(lambda delivery: None)
     handler("mixed", batch=100, across_groups=True)(lambda deliveries: None)

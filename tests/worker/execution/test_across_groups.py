@@ -8,7 +8,7 @@ from typing import Any, ClassVar, TypedDict
 
 import pytest
 
-from groupqueue import Delivery, Outgoing, get_queue, handler, handlers, publish_many
+from groupqueue import Delivery, Outgoing, get_queue, handler, publish_many, registry
 from groupqueue.exceptions import HandlerError, Reject, Retry, Snooze
 from groupqueue.testing import NotEmpty, run_until_empty
 from groupqueue.transport.connections import get_transport
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("default_client")]
 
 @pytest.fixture(autouse=True)
 def _isolate(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     monkeypatch.setattr(cross_group_batching, "MAX_WAIT_SECONDS", 3600)
     monkeypatch.setattr("groupqueue.worker.dispatch.prefetch.MAX_PREFETCH", 0)
 

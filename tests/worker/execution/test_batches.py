@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from groupqueue import get_queue, handler, handlers
+from groupqueue import get_queue, handler, handlers, registry
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.messages import Lease, Leased
 from groupqueue.transport.connections import get_transport
@@ -510,7 +510,7 @@ def test_max_messages_limits_the_size_of_cross_group_batches(batching: WorkerHar
 def worker(monkeypatch: pytest.MonkeyPatch) -> LocalWorker:
     """A worker that has just claimed a lease with two messages."""
     monkeypatch.setattr(preparation, "MAX_RUN_SECONDS", 3600)
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     handler("first", timeout=3600)(lambda delivery: None)
     handler("second", timeout=0.1)(lambda delivery: None)
     first, second = (JSONCodec().encode(topic, None, {}) for topic in ("first", "second"))

@@ -14,7 +14,7 @@ from unittest.mock import AsyncMock
 import pytest
 from asgiref.sync import async_to_sync
 
-from groupqueue import handler, handlers, publish
+from groupqueue import handler, publish, registry
 from groupqueue.worker.execution import executor
 from tests.markdown import ROOT
 from tests.worker.local_worker import LocalWorker
@@ -76,7 +76,7 @@ def test_message_is_released_if_handler_returns_after_lease_loss(
     async def alose_lease(delivery: Any) -> None:
         lose_lease(delivery)
 
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     handler("t")(lose_lease if kind == "sync" else alose_lease)
     publish("t", None, group="g")
     worker = LocalWorker()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.db import OperationalError
 
-from groupqueue import Delivery, get_queue, handler, handlers, publish
+from groupqueue import Delivery, get_queue, handler, publish, registry
 from groupqueue.testing import reset_fake_redis, run_until_empty
 from tests.table_rows import row
 
@@ -23,7 +23,7 @@ HOUR = 3600
 @pytest.fixture(autouse=True)
 def no_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Start each test with an empty handler registry."""
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
 
 
 def configure(settings: Settings, **keys: object) -> None:
@@ -47,7 +47,7 @@ def fail_until_exhausted(errors: Iterator[BaseException], **options: Any) -> tup
 
     publish("charge", 1, group="g")
     failures = run_until_empty(advance_parked=True, raise_errors=False).failures
-    handlers.registry._handlers.clear()
+    registry._handlers.clear()
     [letter] = get_queue().dead_letters().letters
     return letter.reason, len(failures), sum(failure.parked_seconds or 0 for failure in failures)
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from groupqueue import Delivery, get_queue, handler, handlers, publish
+from groupqueue import Delivery, get_queue, handler, publish, registry
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.messages import Lease, Leased
 from groupqueue.exceptions import GroupQueueError
@@ -39,7 +39,7 @@ def handled(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """Register two typed handlers and an untyped one, and return the payloads they receive."""
     reset_fake_redis()
     settings.GROUPQUEUE = {"default": {"CONNECTION": "groupqueue.testing.fake_redis"}}
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     payloads: list[Any] = []
 
     @handler("one", max_attempts=5)

@@ -13,7 +13,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from groupqueue import Delivery, Reject, Retry, get_queue, handler, handlers, publish
+from groupqueue import Delivery, Reject, Retry, get_queue, handler, publish, registry
 from groupqueue.core.exception_chains import get_exc_info
 from groupqueue.integrations.opentelemetry import OpenTelemetryMiddleware
 from groupqueue.testing import run_until_empty
@@ -89,7 +89,7 @@ def test_error_is_recorded_and_reported(
     monkeypatch: pytest.MonkeyPatch,
     sentry: MemoryTransport,  # noqa: F811
 ) -> None:
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
     spans, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(spans))
     middleware = [OpenTelemetryMiddleware(provider)]

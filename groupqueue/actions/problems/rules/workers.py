@@ -20,8 +20,8 @@ from groupqueue.actions.problems.wording import (
 from groupqueue.conf import is_silenced
 from groupqueue.core.inspection.worker_status import MAX_LOST_WORKERS, has_own_timeout
 from groupqueue.core.text_formatting import printable
-from groupqueue.handlers.registry import get_unimported_modules
 from groupqueue.periodic import DIFFERING_FIELD, DIFFERING_HINT
+from groupqueue.registry import get_unimported_modules
 
 
 def check_imports() -> Iterator[Problem]:

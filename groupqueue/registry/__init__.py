@@ -1,35 +1,50 @@
-"""The registry of handlers by topic."""
+"""What the project has declared: its handlers, its tasks and its middleware.
+
+A handler can publish, and publishing looks handlers up, so this package can't import their class.
+To get a `Handler`, use the functions of `groupqueue.handlers`.
+"""
 
 from __future__ import annotations
 
 import importlib
 import logging
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from django.utils.module_loading import autodiscover_modules
 
 from groupqueue import conf
+from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.handler_source_locations import CallSite, get_dotted_path, wrapped_callables
 from groupqueue.exceptions import HandlerError
-from groupqueue.handlers import discovery
-
-if TYPE_CHECKING:
-    from groupqueue.handlers.base import Handler
+from groupqueue.registry import discovery
 
 log = logging.getLogger("groupqueue")
 
 MAX_WARNED_TOPICS = 100
 
-_handlers: dict[str, Handler[Any]] = {}
+
+class Entry(Protocol):
+    """The attributes of a `Handler` that the registry reads."""
+
+    topic: str
+    function: Callable[[Any], Any]
+    once: str
+    find_once_databases: Callable[[], list[str]]
+
+    @property
+    def where(self) -> str: ...
+
+
+_handlers: dict[str, Entry] = {}
 _declared_at: dict[str, Sequence[CallSite]] = {}
 _autodiscovered = False
 _warned_topics: set[str] = set()
 
 
-def register_handler(instance: Handler[Any], sites: Sequence[CallSite]) -> None:
+def register_handler(instance: Entry, sites: Sequence[CallSite]) -> None:
     """Register a handler.
 
     A topic can only be registered again by the same function, as happens on a module reload.
@@ -54,37 +69,15 @@ def get_once_databases() -> list[str]:
 
 def has_variants() -> bool:
     """Return whether any handler has variants, which can be declared while a worker runs."""
-    return any(instance.resolve for instance in list(_handlers.values()))
+    return any(topic in _handlers for topic in TASK_TOPICS)
 
 
-def exhausts_on_first_crash(config: conf.QueueConfig) -> bool:
-    """Return whether the queue or any handler applies ON_EXHAUSTED after a single crash.
-
-    Such a configuration is risky, because the crash may have been caused by a different message
-    that the same process was handling.
-    """
-    policies = (config.policy, *(h.policy_for(config.policy) for h in _handlers.values()))
-    return any(policy.is_poison(1) for policy in policies)
-
-
-def get_handler(topic: str) -> Handler[Any] | None:
+def get_handler(topic: str) -> Entry | None:
     """Return the handler registered for a topic, or None."""
     return _handlers.get(topic)
 
 
-def find_by_name(name: str) -> Handler[Any] | None:
-    """Return the handler for a topic or a task's dotted path, or None. This may import the task."""
-    handlers = registered()
-    if name in handlers:
-        return handlers[name]
-    for instance in list(handlers.values()):
-        variant = instance.find_variant(name)
-        if variant is not None:
-            return variant
-    return None
-
-
-def registered() -> Mapping[str, Handler[Any]]:
+def registered() -> Mapping[str, Entry]:
     """Return a live, read-only view of all handlers, keyed by topic."""
     discover()
     return MappingProxyType(_handlers)
@@ -139,9 +132,7 @@ def warn_if_unhandled(topic: str) -> None:
         )
 
 
-def _reject_second_handler(
-    existing: Handler[Any], new: Handler[Any], sites: Sequence[CallSite]
-) -> None:
+def _reject_second_handler(existing: Entry, new: Entry, sites: Sequence[CallSite]) -> None:
     """Raise HandlerError unless `new` is a reloaded copy of `existing`, judging by their names."""
     first = existing.where
     second = new.where

@@ -22,8 +22,8 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.inspection.explanations import decode_explanation
+from groupqueue.database.scope import once_database
 from groupqueue.exceptions import GroupQueueError, Snooze, StaleLease
-from groupqueue.handlers.call import once_database
 from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.inbox.transaction import autocommit, handler_transaction
 from groupqueue.queues import get_queue
