@@ -16,14 +16,15 @@ from django import db
 from django.core import checks
 from django.utils.module_loading import import_string
 
-from groupqueue import conf, handlers, registry
+from groupqueue import conf, handlers, registry, transport
 from groupqueue.core.payload_types import PayloadMismatch
 from groupqueue.core.periodic_schedules import tick_payload
+from groupqueue.core.problem_ids import PROBLEM_IDS
 from groupqueue.core.retries import RetryPolicy
 from groupqueue.core.validators import format_duration
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
 from groupqueue.outbox.backlog import get_outbox_databases
-from groupqueue.transport import django_test_hooks, embedded
+from groupqueue.transport import django_test_hooks, embedded, urls
 
 TAG = "groupqueue"
 MIN_VISIBILITY_SECONDS = 5
@@ -74,7 +75,6 @@ def check_silenced_problems(**_kwargs: Any) -> Messages:
     if not configs:
         return []
     from groupqueue.core.operations.integrity import FAULT_KINDS  # noqa: PLC0415 - rarely needed
-    from groupqueue.core.problem_ids import PROBLEM_IDS  # noqa: PLC0415 - loads the driver
 
     known = PROBLEM_IDS.union(FAULT_KINDS) - {"unchecked"}
     messages: Messages = []
@@ -283,8 +283,6 @@ def check_embedded(**_kwargs: Any) -> Messages:
 @checks.register(TAG, deploy=True)
 def check_shared_cache(**_kwargs: Any) -> Messages:
     """Check for a queue that shares a Redis database with the default cache (W005)."""
-    from groupqueue.transport import connections  # noqa: PLC0415 - loads the driver
-
     return [
         checks.Warning(
             f"queue {config.name!r} shares its Redis database with the 'default' cache",
@@ -302,7 +300,7 @@ def check_shared_cache(**_kwargs: Any) -> Messages:
             id=f"{TAG}.W005",
         )
         for config in _get_configs()
-        if connections.shares_default_cache(config.name)
+        if transport.connections.shares_default_cache(config.name)
     ]
 
 
@@ -424,13 +422,14 @@ def _check_dotted_path(path: str, dotted: str) -> Iterator[checks.CheckMessage]:
 
 
 def _check_url(path: str, url: str) -> Iterator[checks.CheckMessage]:
-    from groupqueue.transport import connections  # noqa: PLC0415 - loads the driver
-
     url_format = "redis://user:password@host:port/database"
     if url.partition(":")[0].endswith("+cluster"):
         url_format = "redis+cluster://user:password@host:port,host:port"
     try:
-        connections.check_url(url, path)
+        if urls.needs_driver(url):
+            transport.connections.check_url(url, path)
+        else:
+            urls.validate_url(url, path)
     except ConfigurationError as error:
         yield checks.Error(
             str(error),

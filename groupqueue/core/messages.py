@@ -18,6 +18,7 @@ LOWEST_TIER, HIGHEST_TIER = 0, 4
 TIERS = range(LOWEST_TIER, HIGHEST_TIER + 1)
 MAX_GROUP_BYTES = 512
 MAX_TOPIC_LENGTH = 200
+MAX_BATCH = 1000
 
 DedupBy = Literal["content", "key"]
 """Whether a duplicate must have the same content, or only the same dedup key."""

@@ -13,13 +13,13 @@ from groupqueue.common.durations import Duration
 from groupqueue.common.signatures import get_signature
 from groupqueue.conf.handler_options import Backoff, Describe, ErrorPolicy, parse_options
 from groupqueue.core import validators
-from groupqueue.core.calls.worker import MAX_BATCH
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.handler_source_locations import (
     call_sites,
     get_dotted_path,
 )
 from groupqueue.core.message_validation import validate_topic
+from groupqueue.core.messages import MAX_BATCH
 from groupqueue.core.periodic_schedules import Missed, Overlap, build_schedule
 from groupqueue.core.retries import OnExhausted
 from groupqueue.core.unknown_options import hide_unknown, reject_keywords

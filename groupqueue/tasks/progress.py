@@ -11,14 +11,13 @@ from typing import NamedTuple
 
 from asgiref.sync import sync_to_async
 
-from groupqueue import conf
+from groupqueue import conf, transport
 from groupqueue.common.fork_safety import after_fork
 from groupqueue.common.service_threads import Flusher
 from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.task_results import Progress
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, TaskCancelled
-from groupqueue.transport.connections import get_transport
 from groupqueue.transport.deadlines import time_limit
 from groupqueue.transport.flows import perform_flow
 
@@ -113,7 +112,7 @@ class Reporter:
         self._lease = delivery.lease
         self._topic = delivery.topic
         self._config = conf.get_config(delivery.queue)
-        self._transport = get_transport(delivery.queue)
+        self._transport = transport.connections.get_transport(delivery.queue)
         self._retention_ms = conf.get_result_ms(delivery.topic, delivery.payload) or 0
         """0 if the task stores no result, and so no progress either."""
         self._sends_in_background = self._retention_ms > 0

@@ -21,7 +21,22 @@ from typing import Any, Generic, TypeVar
 from groupqueue.common import fork_safety
 from groupqueue.common.durations import Duration
 from groupqueue.core import calls
-from groupqueue.core.calls import FetchResult, Flow, ScriptCall
+from groupqueue.core.calls import (  # noqa: F401 - a background thread must not have to import these
+    FetchResult,
+    Flow,
+    ScriptCall,
+    dead_letters,
+    durable,
+    eviction,
+    history,
+    inspection,
+    integrity,
+    operations,
+    publish,
+    scheduling,
+    sharding,
+    tasks,
+)
 from groupqueue.core.calls.worker import RecoveryPage
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.message_validation import priority_to_tier, validate_group

@@ -28,19 +28,13 @@ from groupqueue.transport.driver.sync_async_conversion import (
     to_async_client,
     to_sync_client,
 )
-from groupqueue.transport.driver.url_parsing import (
-    CLUSTER_SCHEMES,
-    SCHEMES,
-    cluster_from_url,
-    from_url,
-    validate_options,
-    validate_url,
-)
+from groupqueue.transport.driver.url_parsing import cluster_from_url, from_url, validate_options
 from groupqueue.transport.embedded import parse_embedded_url
 from groupqueue.transport.embedded.autostart_connections import embedded_client
 from groupqueue.transport.error_translation import DRIVER_ERRORS, translate_discovery_error
 from groupqueue.transport.redaction import redact_error
 from groupqueue.transport.redis import RedisTransport
+from groupqueue.transport.urls import CLUSTER_SCHEMES, SCHEMES, validate_url
 
 _EMBEDDED_SCHEME = "embedded://"
 _DATABASE_NUMBER = re.compile(r"(/|\?db=)\d+(?= |$)")

@@ -16,13 +16,8 @@ from groupqueue.core.calls.dead_letters import MAX_DROPPED_PER_CALL, MAX_REDRIVE
 from groupqueue.core.calls.integrity import MAX_AUDITED_PER_CALL
 from groupqueue.core.calls.operations import MAX_PURGED_PER_CALL
 from groupqueue.core.calls.publish import MAX_MESSAGES_PER_CALL
-from groupqueue.core.calls.worker import (
-    MAX_BATCH,
-    MAX_LEASES_PER_CALL,
-    Preference,
-    validate_min_priority,
-)
-from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, Leased
+from groupqueue.core.calls.worker import MAX_LEASES_PER_CALL, Preference, validate_min_priority
+from groupqueue.core.messages import MAX_BATCH, Envelope, EnvelopeOptions, Lease, Leased
 from groupqueue.core.settlements import Settled
 from groupqueue.core.text_formatting import (
     MAX_ERROR_CHARACTERS,

@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from groupqueue.core.calls.common import run_flow as run_flow
     from groupqueue.core.calls.worker import FetchResult as FetchResult
     from groupqueue.core.calls.worker import Preference as Preference
-    from groupqueue.core.calls.worker import Settlement as Settlement
     from groupqueue.core.calls.worker import Turned as Turned
+    from groupqueue.core.settlements import Settlement as Settlement
 
 export_lazily(
     globals(),
@@ -51,6 +51,7 @@ export_lazily(
         "scheduling": "scheduling",
         "sharding": "sharding",
         "tasks": "tasks",
-        "worker": "worker FetchResult Preference Settlement Turned",
+        "worker": "worker FetchResult Preference Turned",
+        "worker.leases": "Settlement",
     },
 )

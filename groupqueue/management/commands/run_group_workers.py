@@ -13,8 +13,8 @@ from typing import Any, NoReturn
 from django.core.management.base import BaseCommand, CommandError, CommandParser, OutputWrapper
 
 from groupqueue import __version__, conf, handlers
-from groupqueue.core.calls.worker import MAX_BATCH
 from groupqueue.core.keys import shard_prefix
+from groupqueue.core.messages import MAX_BATCH
 from groupqueue.core.text_formatting import printable
 from groupqueue.core.validators import MAX_SECONDS
 from groupqueue.exceptions import GroupQueueError

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.messages import Lease
+from groupqueue.core.messages import MAX_BATCH, Lease
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.worker.execution.preparation import prepare
 from groupqueue.worker.lease_table import LeaseTable
@@ -165,7 +165,7 @@ class LeaseExtender:
 
     def _max_size(self, owned: OwnedLease) -> int:
         """Return the number of messages that a lease should cover at most."""
-        read_ahead = self._read_ahead.get(owned.lease.group, calls.worker.MAX_BATCH)
+        read_ahead = self._read_ahead.get(owned.lease.group, MAX_BATCH)
         return min(owned.batch_size, read_ahead)
 
     def _update_read_ahead(self, batches: Sequence[OwnedLease]) -> None:

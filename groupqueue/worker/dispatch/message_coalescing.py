@@ -25,7 +25,7 @@ from groupqueue.core.calls import Flow
 from groupqueue.core.calls.worker import Candidates, Survivor
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.generated_groups import is_generated
-from groupqueue.core.messages import Lease, Leased
+from groupqueue.core.messages import MAX_BATCH, Lease, Leased
 from groupqueue.core.settlements import Settlement
 from groupqueue.handlers import Handler
 from groupqueue.middleware import partition_key
@@ -165,7 +165,7 @@ def _build_next_request(
     max_crashes = handler.policy_for(config.policy).max_crashes
     crashes = max(0, min(head.crashes, max_crashes - 1))
     # Grow from what the script returned, because it offers redriven messages one at a time.
-    next_read_size = min(len(matching) * READ_GROWTH, calls.worker.MAX_BATCH)
+    next_read_size = min(len(matching) * READ_GROWTH, MAX_BATCH)
     return previous._replace(
         lease=newest._replace(deliveries=1 + crashes, is_alone=head.is_alone),
         position=len(matching),

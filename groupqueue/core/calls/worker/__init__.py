@@ -29,7 +29,6 @@ from groupqueue.core.calls.worker.lease_rows import (
 )
 from groupqueue.core.calls.worker.leases import (
     ALL_FETCHES,
-    MAX_BATCH,
     MAX_LEASED_BYTES,
     MAX_LEASED_MESSAGES,
     MAX_LEASES_PER_CALL,
@@ -57,7 +56,6 @@ __all__ = [
     "ALL_FETCHES",
     "FIRST_EVIDENCE",
     "FIRST_SCHEMA_VERSION",
-    "MAX_BATCH",
     "MAX_LEASED_BYTES",
     "MAX_LEASED_MESSAGES",
     "MAX_LEASES_PER_CALL",

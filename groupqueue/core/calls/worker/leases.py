@@ -15,7 +15,7 @@ from groupqueue.core.calls.common import (
 )
 from groupqueue.core.calls.tasks import encode_results
 from groupqueue.core.calls.worker.lease_rows import ISOLATED, LeaseRow, decode_lease
-from groupqueue.core.messages import HIGHEST_TIER, Lease, Leased
+from groupqueue.core.messages import HIGHEST_TIER, MAX_BATCH, Lease, Leased
 from groupqueue.core.rate_limits import NO_RATES, Rates
 from groupqueue.core.settlements import Settled, Settlement
 from groupqueue.core.text_formatting import truncate_for_storage
@@ -23,7 +23,6 @@ from groupqueue.core.validators import validate_integer
 from groupqueue.exceptions import InvalidArgument, StaleLease
 
 MAX_LEASES_PER_CALL = 400
-MAX_BATCH = 1000
 MAX_LEASED_MESSAGES = 10_000
 MAX_LEASED_BYTES = 4 * 1024 * 1024
 """Per-call limits on leased messages and bytes. Also defined in lua/worker/_claim.lua."""
