@@ -3,24 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import closing
 from typing import Literal
 
-from django.db import connections
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.base import ActionContext, ActionResult
-from groupqueue.core import calls
 from groupqueue.core.text_formatting import printable
-from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.outbox.inbox.transaction import autocommit
 from groupqueue.outbox.listing import OutboxRow, list_rows, translate_errors
-from groupqueue.queues import Queue
-from groupqueue.transport.connections import get_transport, new_transport
-
-MAX_SEND_SECONDS = 2.0
 
 
 def relay(context: ActionContext, rejected: Literal["retry", "drop"] | None) -> ActionResult:
@@ -33,14 +25,11 @@ def relay(context: ActionContext, rejected: Literal["retry", "drop"] | None) -> 
     sent = 0
     deleted = 0
     for using in get_outbox_databases(name):
-        from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
+        from groupqueue.actions import outbox_tables  # noqa: PLC0415 - needs the outbox app
 
-        with autocommit(using):
-            if rejected == "retry":
-                queries.retry_rejected(using, name)
-            sent += _send_all(name, using)
-            if rejected == "drop":
-                deleted += queries.delete_rejected(using, name)
+        sent_here, deleted_here = outbox_tables.relay(name, using, rejected)
+        sent += sent_here
+        deleted += deleted_here
     remaining = get_backlog(name) or Backlog()
     text = _("Messages sent: %d.") % sent
     if deleted:
@@ -58,9 +47,11 @@ def retry(context: ActionContext, ids: Collection[str]) -> ActionResult:
     rows = list_rows(name, ids=ids).rows
     if not rows:
         return _not_found()
+    from groupqueue.actions import outbox_tables  # noqa: PLC0415 - needs the outbox app
+
     for using in dict.fromkeys(row.database for row in rows):
         keys = [row.key for row in rows if row.database == using]
-        _retry_rows(name, using, keys)
+        outbox_tables.retry_rows(name, using, keys)
     # A row that has been sent is no longer listed.
     unsent_states = [row.state for row in list_rows(name, ids=ids).rows]
     data = {
@@ -82,8 +73,10 @@ def delete(context: ActionContext, ids: Collection[str], state: str | None = Non
     failure = ""
     try:
         for row in list_rows(context.queue.name, ids=ids, state=state).rows:
+            from groupqueue.actions import outbox_tables  # noqa: PLC0415 - needs the outbox app
+
             with translate_errors(row.database), autocommit(row.database):
-                if _delete_row(context.queue, row):
+                if outbox_tables.delete_row(context.queue, row):
                     deleted.append(row)
     except GroupQueueError as error:
         if not deleted:
@@ -109,12 +102,11 @@ def adopt_kept_rows(context: ActionContext, databases: Collection[str]) -> Actio
 
     That includes inherited rows, which were published with another database and another Redis.
     """
-    from groupqueue.outbox.durable import origins  # noqa: PLC0415 - needs the outbox app
-    from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415
+    from groupqueue.outbox.durable import origins, rows  # noqa: PLC0415 - needs the outbox app
 
     for using in databases:
         with translate_errors(using), autocommit(using):
-            origins.adopt(KeptRows(context.queue.name, using))
+            origins.adopt(rows.KeptRows(context.queue.name, using))
     text = _("The kept rows were adopted. Workers will restore the messages that Redis lacks.")
     return context.record(ActionResult("ok", text))
 
@@ -126,80 +118,22 @@ def discard_kept_rows(
 
     With `is_all`, delete all of the queue's rows. Redis keeps its messages.
     """
-    from groupqueue.outbox.durable import origins  # noqa: PLC0415 - needs the outbox app
-    from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415
+    from groupqueue.outbox.durable import origins, rows  # noqa: PLC0415 - needs the outbox app
 
     deleted = 0
     may_discard = False
     for using in databases:
         with translate_errors(using), autocommit(using):
-            rows = KeptRows(context.queue.name, using)
-            discardable = context.queue.run(origins.find_discardable(rows, is_all=is_all))
+            kept = rows.KeptRows(context.queue.name, using)
+            discardable = context.queue.run(origins.find_discardable(kept, is_all=is_all))
             if discardable:
                 may_discard = True
-                deleted += origins.discard(rows, discardable)
+                deleted += origins.discard(kept, discardable)
     if not may_discard:
         text = _("The database isn't known to be a copy. To delete all rows anyway, pass --all.")
         return ActionResult("none", text, {"messages": 0})
     result = ActionResult("ok", _("Rows deleted: %d.") % deleted, {"messages": deleted})
     return context.record(result, count=deleted)
-
-
-def _send_all(queue: str, using: str) -> int:
-    """Do the relay's work for one database, and return the number of messages sent."""
-    from groupqueue.outbox.relay import TableRelay  # noqa: PLC0415 - needs the outbox app
-    from groupqueue.outbox.senders.backlog import BacklogSender  # noqa: PLC0415
-
-    transport = get_transport(queue)
-    # Poll first, because a poll restores lost controls, such as pauses, before it sends anything.
-    table_relay = TableRelay(queue, using, "group_queues relay", transport)
-    while True:
-        count = table_relay.poll(leader_only=False)
-        has_more_work = count != 0 and table_relay.is_busy
-        if not has_more_work or table_relay.is_failing:
-            break
-    # A poll only logs its errors. Sending the rest directly raises them for the operator to see.
-    sent_directly = BacklogSender(queue, using, transport).send_all(float("inf"))
-    return table_relay.sent + sent_directly
-
-
-def _retry_rows(queue: str, using: str, keys: Collection[int]) -> None:
-    """Clear the rejections of the rows with these primary keys, and send the pending rows."""
-    from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
-    from groupqueue.outbox.senders.backlog import BacklogSender  # noqa: PLC0415
-
-    with (
-        translate_errors(using),
-        autocommit(using),
-        closing(new_transport(queue, fail_fast=True)) as transport,
-    ):
-        for key in keys:  # On MySQL, an IN clause may block on other transactions' row locks.
-            with query_timeout(connections[using]):
-                queries.get_queue_rows(using, queue).filter(pk=key).update(refused="")
-        BacklogSender(queue, using, transport).send_all(MAX_SEND_SECONDS)
-
-
-def _delete_row(queue: Queue, row: OutboxRow) -> bool:
-    """Delete an unsent row. Return False if it has been sent or retried in the meantime."""
-    from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
-
-    using = row.database
-    stored = queries.get_queue_rows(using, queue.name).filter(pk=row.key)
-    if row.rejection:
-        still_rejected = stored.exclude(refused="")
-        with query_timeout(connections[using]):
-            return bool(still_rejected._raw_delete(using))
-    # Senders don't lock rows, so a sender may already have read this row. Withdraw the message
-    # first, so that Redis ignores it if it still arrives.
-    database = queries.read_database_name(using)
-    flow = queue.shards.run_for_group(
-        row.group, lambda prefix: calls.publish.withdraw(prefix, row.group, row.id, database)
-    )
-    is_withdrawn = queue.run(flow)
-    if is_withdrawn:
-        with query_timeout(connections[using]):
-            stored._raw_delete(using)
-    return is_withdrawn
 
 
 def _not_found() -> ActionResult:

@@ -26,6 +26,7 @@ from groupqueue.management.base import (
 from groupqueue.management.output import identifier, pluralize
 from groupqueue.queues import Queue
 from groupqueue.transport.flows import perform_flow
+from groupqueue.transport.resharding_replicas import ReplicaWaiter
 
 PROGRESS_INTERVAL_SECONDS = 2.0
 REPLICA_TIMEOUT_SECONDS = 10.0
@@ -35,7 +36,6 @@ MAX_GROUPS_SHOWN = 20
 @audited
 def reshard(queue: Queue, options: Options) -> Output:
     """Migrate the queue's groups to a new shard layout."""
-    from groupqueue.transport.resharding_replicas import ReplicaWaiter  # noqa: PLC0415 - loads the driver
 
     to = options["to"]
     allow_previous = options["allow_previous"]
