@@ -166,7 +166,7 @@ bench-peers: $(TEST) ## Compare throughput with other queues
 bench-postgresql: $(TEST) ## Compare queues on a PostgreSQL workload (ROUNDS=5)
 	@$(RUN) -m benchmarks.workloads.comparison --rounds $(ROUNDS)
 
-guard: $(TEST) ## Check the counts of calls, bytes, queries and threads against benchmarks/guard.json
+guard: $(TEST) ## Check the counts of calls, bytes, queries, threads and modules against benchmarks/guard.json
 	@$(RUN) -m benchmarks.guard
 
 fleet: $(TEST) ## Measure sharding overhead and simulate 1,000 workers

@@ -1,4 +1,4 @@
-"""Fail if an operation needs more Redis calls, bytes, queries or threads than in the baseline.
+"""Fail if an operation needs more Redis calls, bytes, queries, threads or modules than before.
 
 Unlike timings, these counts don't depend on the machine. The baseline, `guard.json`, is committed
 with the code, so any increase is visible in review. Use `--update` to rewrite it.
@@ -16,6 +16,7 @@ from typing import Any
 
 from benchmarks.metrics import BODY, VISIBILITY_SECONDS, drain
 from benchmarks.server import Meter, Server, running_server
+from benchmarks.startup import count_modules
 from benchmarks.workloads.costs import COUNTED_WORKLOADS, count_costs
 from benchmarks.workloads.servers import running_database
 from benchmarks.workloads.task_costs import COUNTED_TASKS, count_task_costs, measure_task_memory
@@ -31,6 +32,7 @@ WAL_TOLERANCE = 0.15
 # Memory also depends on the server's version, and on the paths in a traceback.
 MEMORY_TOLERANCE = 0.1
 TASK_MEMORY = "task_memory"
+MODULES = "modules"
 GROUPS = 200
 MESSAGES = 1600
 # The scripts run a few extra commands once per minute.
@@ -113,6 +115,8 @@ def count(names: Sequence[str]) -> Costs:
         for name in names:
             if name in OPERATIONS:
                 costs[name] = _count(server, *OPERATIONS[name])
+            elif name == MODULES:
+                costs[name] = count_modules(server)
             elif database and name == TASK_MEMORY:
                 costs[name] = measure_task_memory(server, database)
             elif database and name in COUNTED_TASKS:
@@ -224,7 +228,7 @@ OPERATIONS: dict[str, tuple[Work, Work]] = {
     "claim_then_ack": (_filled, _claims_and_acks),
     "claim_then_nack": (_filled, _claims_and_nacks),
 }
-NAMES = (*OPERATIONS, *COUNTED_WORKLOADS, *COUNTED_TASKS, TASK_MEMORY)
+NAMES = (*OPERATIONS, *COUNTED_WORKLOADS, *COUNTED_TASKS, TASK_MEMORY, MODULES)
 
 
 if __name__ == "__main__":

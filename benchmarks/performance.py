@@ -56,6 +56,7 @@ PARTS = {
     "flood": ("workloads.flood",),
     "neighbours": ("workloads.neighbours",),
     "pages": ("pages",),
+    "startup": ("startup",),
     "scale": ("scale", "--no-drain"),
 }
 # The README's columns, each with its row on the page.
