@@ -13,7 +13,8 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Protocol
 
-from django.utils.module_loading import autodiscover_modules
+from django.apps import AppConfig, apps
+from django.utils.module_loading import module_has_submodule
 
 from groupqueue import conf
 from groupqueue.core.display_names import TASK_TOPICS
@@ -108,7 +109,10 @@ def import_or_unregister(name: str) -> None:
 def autodiscover() -> None:
     """Import the `handlers` module of each installed app."""
     global _autodiscovered  # noqa: PLW0603 - set once, when Django has loaded the apps
-    autodiscover_modules("handlers")
+    for app in apps.get_app_configs():
+        # The modules of that name in Django's own apps are slow to import, and declare nothing.
+        if not app.name.startswith("django.") and _has_handlers(app):
+            importlib.import_module(f"{app.name}.handlers")
     _autodiscovered = True
 
 
@@ -150,3 +154,7 @@ def _reject_second_handler(existing: Entry, new: Entry, sites: Sequence[CallSite
             f"topic {new.topic!r} has two handlers, {first} and {second}:"
             " use a different topic for one of them"
         )
+
+
+def _has_handlers(app: AppConfig) -> bool:
+    return app.module is not None and module_has_submodule(app.module, "handlers")
