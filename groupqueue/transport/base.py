@@ -121,6 +121,7 @@ class Transport(ABC, Generic[N]):
         self._max_group_depth = max_group_depth
         is_fakeredis = is_fake(self._default_node.client)
         self._shebang = not is_fakeredis
+        scripts.preload()  # Not in a commit hook or in a background thread.
         self.confirm = 0 if is_fakeredis else confirm  # fakeredis has no replicas
         has_failover = self.cluster or has_sentinels(self._default_node.client)
         self._failover_timeout_seconds = failover_timeout if has_failover else 0

@@ -10,11 +10,14 @@ from importlib import resources
 from typing import NamedTuple
 
 _FILE_NAME = re.compile(r"\w+\.lua")
-_DEFINE = re.compile(r"^--@define (\w+)\n", re.MULTILINE)
-_CONST = re.compile(r"^--@const (\w+) (\S+)$", re.MULTILINE)
-_CONSTANT_NAME = re.compile(r"\b[A-Z][A-Z_]+\b")
-_INVALID_DIRECTIVE = re.compile(r"^--@(?!(?:include|lazy) \w+\n).*", re.MULTILINE)
-_INCLUDE = re.compile(r"^--@(include|lazy) (\w+)\n", re.MULTILINE)
+# A pattern that starts with ^ or \b is tried at every position, which slows down a process's first
+# call. These patterns match their first characters, and only then look behind.
+_DIRECTIVE = r"--@(?<!.--@)"  # At the start of a line.
+_DEFINE = re.compile(_DIRECTIVE + r"define (\w+)\n")
+_CONST = re.compile(_DIRECTIVE + r"const (\w+) (\S+)$", re.MULTILINE)
+_CONSTANT_NAME = re.compile(r"[A-Z](?<!\w.)[A-Z_]+\b")
+_INVALID_DIRECTIVE = re.compile(_DIRECTIVE + r"(?!(?:include|lazy) \w+\n).*")
+_INCLUDE = re.compile(_DIRECTIVE + r"(include|lazy) (\w+)\n")
 _FLAGS = re.compile(r"^-- FLAGS ?([\w, -]*)$", re.MULTILINE)
 _CHECKS = """--@include validate_publish
 local fault = validate_publish()
@@ -65,6 +68,11 @@ def load(name: str, *, shebang: bool = True) -> Script:
     else:
         source = _assemble(_index().sections["wide_integers"]) + source
     return Script(name, source, hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest())
+
+
+def preload() -> None:
+    """Read the Lua files, unless this process already has."""
+    _index()
 
 
 def exported() -> str:
