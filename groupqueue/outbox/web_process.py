@@ -7,6 +7,8 @@ import sys
 
 from groupqueue.common import key_prefix_for_tests
 
+_HANDLER_MODULES = ("django.core.handlers.asgi", "django.core.handlers.wsgi")
+
 _server_pid = 0
 """The process that has served a request. Unlike a flag, this doesn't apply to a forked child."""
 
@@ -30,7 +32,6 @@ def note_request(sender: object, **_: object) -> None:
 
 def _is_server_handler(sender: object) -> bool:
     """Rule out Django's test client, which shells, commands and tasks also use."""
-    from django.core.handlers.asgi import ASGIHandler  # noqa: PLC0415 - slows down startup
-    from django.core.handlers.wsgi import WSGIHandler  # noqa: PLC0415 - likewise
-
-    return isinstance(sender, type) and issubclass(sender, (ASGIHandler, WSGIHandler))
+    # Compare the names, because a process only needs one of the two modules.
+    bases = sender.__mro__ if isinstance(sender, type) else ()
+    return any(base.__module__ in _HANDLER_MODULES for base in bases)
