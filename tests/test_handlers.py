@@ -23,6 +23,7 @@ import groupqueue
 from groupqueue import Delivery, Outgoing, handler, handlers, publishing, registry, tasks
 from groupqueue.common.compat import RENAMES
 from groupqueue.conf import get_config
+from groupqueue.core import calls
 from groupqueue.core.codec import Content
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import RetryPolicy
@@ -568,11 +569,12 @@ def test_all_lazily_exported_names_can_be_accessed() -> None:
         groupqueue.missing  # noqa: B018
 
 
-@pytest.mark.parametrize("package", [groupqueue, handlers, tasks])
+@pytest.mark.parametrize("package", [groupqueue, calls, tasks])
 def test_type_checkers_see_the_lazily_exported_names(package: ModuleType) -> None:
     imported = re.findall(r"(?m)^    from \S+ import (\w+) as \1$", inspect.getsource(package))
 
-    assert set(imported) == {*package.__all__} - {"__version__", *RENAMES["groupqueue"]}
+    old_names = RENAMES.get(package.__name__, ())
+    assert set(imported) == {*package.__all__} - {"__version__", *old_names}
 
 
 def test_version_matches_pyproject() -> None:

@@ -1,70 +1,20 @@
-"""Cancel one message, whether it is in Redis, in the outbox or waiting for a commit.
-
-The message is looked for in the caller's open transaction, then in the database, then in Redis.
-What is found becomes a `Cancellation`, the request for `cancel_message.lua`. That script decides
-the outcome even if the message hasn't reached Redis yet, because a sender may be sending it. The
-message's other copies are deleted only after the script has cancelled it.
-
-A task is *merged* if it has superseded other calls through `coalesce`. Cancelling that task would
-cancel their work too, so only an operator may do it.
-"""
+"""Cancel one message for an operator."""
 
 from __future__ import annotations
 
 import contextlib
-from enum import StrEnum
-from functools import partial
-from typing import NamedTuple
 
-from django.db import connections
 from django.utils.translation import gettext as _
 
-from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.actions.message_details import find_message
 from groupqueue.actions.scheduled_messages import find_scheduled_group
-from groupqueue.core import calls
-from groupqueue.core.calls.tasks import Cancellation
-from groupqueue.core.inspection.stored_messages import decode_body
 from groupqueue.core.message_validation import validate_group
-from groupqueue.core.messages import Envelope
-from groupqueue.core.operations import cancellation
-from groupqueue.exceptions import InvalidArgument, ServerUnavailable
-from groupqueue.outbox.backlog import find_unfinished, get_outbox_databases
-from groupqueue.outbox.listing import find_absent, translate_errors
-from groupqueue.publishing import sending, transactions
+from groupqueue.exceptions import InvalidArgument
 from groupqueue.queues import Queue
+from groupqueue.queues.cancellation import CancelStatus, cancel_message
 
 MAX_SEARCH_CALLS = 100
-
-
-class CancelStatus(StrEnum):
-    """The outcome of a cancellation. All values but `ASKED` are replies of `cancel_message.lua`."""
-
-    CANCELLED = "ok"
-    ALREADY_CANCELLED = "removed"
-    ASKED = "asked"
-    """A worker has claimed the task, which was asked to stop."""
-    LEASED = "leased"
-    """A worker has claimed the message. It wasn't asked to stop, which only a task can be."""
-    MERGED = "merged"
-    """The task may have superseded other calls, which depend on its run."""
-    GONE = "gone"
-
-    @property
-    def is_cancelled(self) -> bool:
-        """Whether the message will never start."""
-        return self in (CancelStatus.CANCELLED, CancelStatus.ALREADY_CANCELLED)
-
-
-class _Row(NamedTuple):
-    """A message's row in the outbox table or among a durable queue's kept rows."""
-
-    envelope: Envelope
-    using: str
-    outbox_key: int | None = None
-    """The primary key, if the row is in the outbox table."""
-    is_rejected: bool = False
 
 
 def cancel(context: ActionContext, message_id: str, group: str = "") -> ActionResult:
@@ -84,78 +34,6 @@ def cancel(context: ActionContext, message_id: str, group: str = "") -> ActionRe
     return context.record(result, message_id, count=count, groups=[group] if group else [])
 
 
-def cancel_message(
-    queue: Queue, message_id: str, group: str = "", *, is_task: bool, is_purge: bool = False
-) -> CancelStatus:
-    """Cancel a message wherever it waits.
-
-    Args:
-        queue: The message's queue.
-        message_id: The message's id.
-        group: The message's group. Needed if the message has neither a row nor a task record.
-        is_task: True if the project's code is cancelling a task, and False for an operator. Only
-            an operator can cancel a plain message, a merged task, or a `once` task that has
-            already committed. Such a task may have to be removed if it has halted its group.
-        is_purge: If true, don't ask a running task to stop, and store no result for an unsent
-            task. Such results would copy the outbox's backlog to Redis, even beyond `maxmemory`.
-    """
-    if not (message_id.isascii() and message_id.isalnum()):
-        return CancelStatus.GONE
-    # Look in the order in which a message moves, so that it can't be missed. An unsent message is
-    # one that the caller has published in a transaction that is still open.
-    unsent = transactions.find_unsent(queue.name, message_id)
-    row = _find_row(queue.name, message_id)
-    if row:
-        request = _build_row_request(queue.name, row)
-    elif unsent:
-        request = _build_envelope_request(queue.name, unsent, source="caller")
-    else:
-        request = _build_stored_request(queue, message_id, group, assume_task=is_task)
-    if not request.group:  # The script can only search one group.
-        return CancelStatus.GONE
-
-    if is_task and not _may_project_cancel(queue.name, request):
-        return CancelStatus.GONE
-    request = request._replace(
-        may_stop=not is_purge,
-        body=b"" if is_purge else request.body,
-        # With this flag, the script replies MERGED instead of cancelling a merged task.
-        keeps_merged=is_task,
-        # No worker has seen an unsent call, so it can't have superseded others.
-        may_be_merged=request.may_be_merged and not unsent,
-    )
-
-    # The script can't tell an unsent call from a merged, lost one, so try to send it first.
-    is_absent = False
-    if request.keeps_merged and request.may_be_merged and row and row.outbox_key is not None:
-        sending.send_committed(queue.name, [message_id])
-        is_absent = find_absent(queue.name, message_id) is not None
-    flow = partial(cancellation.cancel, request=request)
-    reply, _cursor = queue.run(queue.shards.run_for_group(request.group, flow))
-    status = CancelStatus(reply)
-    if status is CancelStatus.MERGED and is_absent:
-        raise ServerUnavailable(
-            f"nothing was changed, because task {message_id} coalesces, and could not be sent from"
-            " the outbox to Redis yet; try again"
-        )
-    if status is CancelStatus.LEASED and request.may_stop and _targets_task(request):
-        return CancelStatus.ASKED
-    if status.is_cancelled:
-        transactions.discard_unsent(queue.name, message_id)
-        if row:
-            _delete_row(row, is_uncommitted=unsent is not None)
-    return status
-
-
-def _targets_task(request: Cancellation) -> bool:
-    return request.retention_ms is not None  # Only tasks have results to retain.
-
-
-def _may_project_cancel(queue: str, request: Cancellation) -> bool:
-    """Return whether the message is a task that hasn't taken effect. Others need an operator."""
-    return _targets_task(request) and not _has_committed(queue, request.id)
-
-
 def _find_group(queue: Queue, message_id: str) -> str:
     """Return a message's group, or an empty string if the message wasn't found."""
     group = find_scheduled_group(queue, message_id)
@@ -164,104 +42,3 @@ def _find_group(queue: Queue, message_id: str) -> str:
     with contextlib.suppress(InvalidArgument):  # The id is malformed.
         return find_message(queue.partial(), message_id, max_calls=MAX_SEARCH_CALLS).group
     return ""
-
-
-def _find_row(queue: str, message_id: str) -> _Row | None:
-    """Return a message's row, unless the message is a dead letter."""
-    for using in get_outbox_databases(queue):
-        from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
-
-        with translate_errors(using):
-            rows = queries.find(using, [message_id], "id, envelope, queue, refused")
-            for key, data, queue_name, rejection in rows:
-                if queue_name == queries.get_stored_name(queue):
-                    envelope = queries.deserialize(bytes(data))
-                    return _Row(envelope, using, outbox_key=key, is_rejected=bool(rejection))
-            kept = find_unfinished(queue, message_id, [using])
-        if kept and not kept.is_dead:
-            return _Row(kept.envelope, using)
-    return None
-
-
-def _has_committed(queue: str, message_id: str) -> bool:
-    """Return whether a `once` task has taken effect. After a crash, its message still waits."""
-    for using in get_outbox_databases(queue):
-        from groupqueue.outbox.inbox.queries import has_record  # noqa: PLC0415 - imports models
-
-        with translate_errors(using):
-            if has_record(using, queue, message_id):
-                return True
-    return False
-
-
-def _build_row_request(queue: str, row: _Row) -> Cancellation:
-    from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
-
-    source = "durable" if conf.get_config(queue).durable else "outbox"
-    with translate_errors(row.using):
-        database = queries.read_database_name(row.using)
-    return _build_envelope_request(queue, row.envelope, source=source, database=database)
-
-
-def _build_envelope_request(
-    queue: str, envelope: Envelope, *, source: str, database: str = ""
-) -> Cancellation:
-    """Build the request for a message that may not have reached Redis yet.
-
-    `source` says who has the message: "outbox" or "durable" for a row in `database`, depending on
-    the kind of queue, or "caller" if the message has no row.
-    """
-    dedup_ms = envelope.options.dedup_ms if envelope.options else None
-    return Cancellation(
-        envelope.group,
-        envelope.id,
-        _get_retention_ms(queue, envelope.id, envelope.body),
-        source=source,
-        database=database,
-        body=envelope.body,
-        may_be_merged=_coalesces(queue, envelope.id, envelope.body),
-        dedup_ms=dedup_ms or 0,
-    )
-
-
-def _build_stored_request(
-    queue: Queue, message_id: str, group: str, *, assume_task: bool
-) -> Cancellation:
-    """Build the request for a message that can only be in Redis."""
-    read = partial(calls.tasks.result, message_id=message_id)
-    record = queue.run(queue.shards.run_for_message(message_id, read, is_found=bool))
-    retention_ms = None
-    if record:
-        group = record.group
-        retention_ms = _get_retention_ms(queue.name, message_id, record.body)
-    elif assume_task:  # A task that stores no result has no record.
-        retention_ms = 0
-    coalesces = record is not None and _coalesces(queue.name, message_id, record.body)
-    dedup_ms = round(conf.get_config(queue.name).dedup_window * 1000)
-    return Cancellation(group, message_id, retention_ms, may_be_merged=coalesces, dedup_ms=dedup_ms)
-
-
-def _coalesces(queue: str, message_id: str, body: bytes) -> bool:
-    """Return whether a body is that of a task with the `coalesce` option."""
-    payload = decode_body(message_id, 0, body, conf.get_config(queue).codec).payload
-    return isinstance(payload, dict) and "coalesce" in payload
-
-
-def _get_retention_ms(queue: str, message_id: str, body: bytes) -> int | None:
-    """Return how long a task's result is kept, or None if the message isn't a task."""
-    content = decode_body(message_id, 0, body, conf.get_config(queue).codec)
-    return conf.get_result_ms(content.topic, content.payload)
-
-
-def _delete_row(row: _Row, *, is_uncommitted: bool) -> None:
-    """Delete a cancelled message's outbox row, or leave that to a sender or the relay."""
-    from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
-
-    if row.outbox_key is None:  # The durable queue deletes a kept row as part of the action.
-        return
-    # Senders can't see an uncommitted row, and they skip a rejected row.
-    is_read_by_senders = not is_uncommitted and not row.is_rejected
-    if is_read_by_senders and connections[row.using].in_atomic_block:
-        return  # The caller's transaction would keep the row locked, and block the senders.
-    with translate_errors(row.using):
-        queries.delete_keys(row.using, [row.outbox_key])

@@ -21,10 +21,11 @@ from groupqueue.core.operations.halted_group_search import read_halted_head
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, PayloadTooLarge
 from groupqueue.handlers import Handler, registered
+from groupqueue.handlers.validation import validate_payload
 from groupqueue.payloads import changes
 from groupqueue.payloads.visibility import get_visible_data
 from groupqueue.queues import Queue
-from groupqueue.worker.execution.preparation import validate_payload
+from groupqueue.worker import tasks
 
 TASK_FIELDS = {"args": list, "kwargs": dict}
 """The editable fields of a task's payload, and their types."""
@@ -220,6 +221,7 @@ def _decode_if_json(body: bytes, codec: Codec) -> Content | None:
 
 def _resolve_handler(handler: Handler[Any], delivery: Delivery[Any]) -> Handler[Any]:
     """Return the handler with this message's options. Tasks share a topic, but not options."""
+    tasks.install()
     return handler.resolve(delivery) if handler.resolve else handler
 
 

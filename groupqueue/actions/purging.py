@@ -16,7 +16,6 @@ from django.utils.translation import gettext as _
 
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult
-from groupqueue.actions.cancellation import CancelStatus, cancel_message
 from groupqueue.core.calls.inspection import MessageSource
 from groupqueue.core.inspection.partial_reads import run_unless_resharding
 from groupqueue.core.messages import get_group_name, split_element
@@ -25,6 +24,7 @@ from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.listing import translate_errors
 from groupqueue.queues import Queue
+from groupqueue.queues.cancellation import CancelStatus, cancel_message
 
 
 class Location(NamedTuple):

@@ -19,7 +19,7 @@ _FRAME = re.compile(
 _STACK = re.compile(f"(?:{_FRAME.pattern})+", re.MULTILINE)
 # The worker may be installed elsewhere than this process, so only the ends of paths are compared.
 _WORKER_PATH = re.compile(
-    r"/groupqueue/(?:common|database|handlers|integrations|outbox|tasks|testing|worker)/"
+    r"/groupqueue/(?:common|database|handlers|integrations|outbox|registry|tasks|testing|worker)/"
     r"|/groupqueue/middleware\.py|/django[/_]tasks/|/asgiref/|/asyncio/|/contextlib\.py"
 )
 

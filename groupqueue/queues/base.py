@@ -136,7 +136,7 @@ def perform_call(queue: str, perform: Callable[[ScriptCall[Any]], Any], call: Sc
     """Perform a call, and record it in the database if it is an action on a durable queue."""
     if not _is_durable_action(queue, call):
         return cast(T, perform(call))
-    from groupqueue.outbox.durable.actions import perform_action  # noqa: PLC0415 - optional app
+    from groupqueue.queues.durable_actions import perform_action  # noqa: PLC0415 - optional app
 
     return perform_action(queue, call, perform)
 

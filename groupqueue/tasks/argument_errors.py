@@ -7,7 +7,7 @@ from dataclasses import is_dataclass
 from decimal import Decimal
 
 from groupqueue.core.codec import get_base_class_names
-from groupqueue.payloads.argument_types import get_type_name, is_list, to_strings
+from groupqueue.handlers.argument_types import get_type_name, is_list, to_strings
 from groupqueue.tasks.compat import normalize_json
 
 # Classes are matched by package and name, to avoid importing them. The most specific base is used.

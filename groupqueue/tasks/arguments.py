@@ -9,7 +9,7 @@ from typing import Any
 
 from groupqueue.common.signatures import get_cached_signature
 from groupqueue.core.codec import to_json_types
-from groupqueue.payloads.argument_types import Arguments, find_call_types, to_strings
+from groupqueue.handlers.argument_types import Arguments, find_call_types, to_strings
 from groupqueue.tasks.argument_errors import describe_rejection
 from groupqueue.tasks.compat import Task, normalize_json
 

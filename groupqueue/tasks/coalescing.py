@@ -17,7 +17,7 @@ from groupqueue.core import validators
 from groupqueue.core.display_names import TASK_TOPICS, get_name, to_label
 from groupqueue.core.generated_groups import COALESCE_PREFIX, generate_group
 from groupqueue.exceptions import ConfigurationError
-from groupqueue.payloads.argument_types import Arguments, find_types
+from groupqueue.handlers.argument_types import Arguments, find_types
 from groupqueue.registry import tasks as task_registry
 from groupqueue.tasks.arguments import to_plain_json, to_received
 from groupqueue.tasks.compat import InvalidTask, Task

@@ -18,10 +18,10 @@ from django.dispatch import receiver
 from django.utils import timezone
 
 from groupqueue import conf
-from groupqueue.payloads.argument_types import Arguments
+from groupqueue.handlers import exits
+from groupqueue.handlers.argument_types import Arguments
 from groupqueue.tasks import compat, production_values
 from groupqueue.tasks.compat import TaskContext, TaskError, TaskResult, TaskResultStatus
-from groupqueue.worker.execution import exits
 
 MAX_RESULTS = 1000
 

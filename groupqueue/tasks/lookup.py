@@ -9,7 +9,7 @@ yet to be sent, or to be restored after a data loss.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from groupqueue import conf
@@ -21,9 +21,15 @@ from groupqueue.publishing import sending
 
 MAX_SEARCHES = 3
 
+before_read: list[Callable[[], None]] = []
+"""In a worker, stores the results that wait for a settlement, since a task may ask about an earlier
+one in its lease."""
+
 
 def find_record(queues: Sequence[str], result_id: str) -> tuple[str, TaskRecord] | None:
     """Return the queue and the record of the task that an id refers to."""
+    for flush in before_read:
+        flush()
     ids_by_queue = {}
     for queue in queues:
         task = read_task(queue, result_id)

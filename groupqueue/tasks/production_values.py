@@ -13,7 +13,7 @@ from typing import Any
 from groupqueue import conf
 from groupqueue.core.message_validation import validate_group
 from groupqueue.exceptions import ConfigurationError, UnknownQueue
-from groupqueue.payloads.argument_types import Arguments
+from groupqueue.handlers.argument_types import Arguments
 from groupqueue.tasks.arguments import describe_argument
 from groupqueue.tasks.compat import Task, normalize_json
 from groupqueue.tasks.serialization import TOPIC, MessageBuilder, add_task_name

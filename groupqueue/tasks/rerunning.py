@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from groupqueue import conf, signals
 from groupqueue.core.generated_groups import COALESCE_PREFIX, CONCURRENCY_PREFIX
 from groupqueue.core.messages import Envelope, Outgoing
-from groupqueue.payloads.argument_types import Arguments
+from groupqueue.handlers.argument_types import Arguments
 from groupqueue.publishing.encoding import prepare
 from groupqueue.publishing.transactions import dispatch_with_callback
 from groupqueue.tasks.compat import Task, task_enqueued

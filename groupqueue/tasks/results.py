@@ -8,12 +8,12 @@ from __future__ import annotations
 from typing import Any
 
 from groupqueue import conf
-from groupqueue.actions.cancellation import CancelStatus, cancel_message
 from groupqueue.common.sync_calls import call_sync
 from groupqueue.core.task_results import Progress
 from groupqueue.core.validators import validate_string
 from groupqueue.publishing import sending
 from groupqueue.queues import get_queue
+from groupqueue.queues.cancellation import CancelStatus, cancel_message
 from groupqueue.tasks import progress
 from groupqueue.tasks.backends import GroupQueueBackend
 from groupqueue.tasks.compat import TaskResult, task_backends

@@ -14,7 +14,7 @@ from groupqueue import conf, signals
 from groupqueue.common.signatures import get_signature
 from groupqueue.core.periodic_schedules import SCHEDULE_OPTIONS, Schedule, build_schedule
 from groupqueue.exceptions import ConfigurationError
-from groupqueue.payloads.argument_types import Arguments
+from groupqueue.handlers.argument_types import Arguments
 from groupqueue.registry.discovery import is_startup_import
 from groupqueue.registry.tasks import task_tick_published
 from groupqueue.tasks.coalescing import get_coalescing_group

@@ -24,7 +24,7 @@ from groupqueue.exceptions import (
     Reject,
     TaskCancelled,
 )
-from groupqueue.payloads.argument_types import Arguments
+from groupqueue.handlers.argument_types import Arguments
 from groupqueue.tasks.compat import Task, TaskError, TaskResult, TaskResultStatus, normalize_json
 
 log = logging.getLogger("groupqueue.worker")

@@ -16,7 +16,7 @@ from groupqueue.conf import get_config
 from groupqueue.core.display_names import TASK_TOPICS, get_name
 from groupqueue.core.message_options import encode_due_time
 from groupqueue.core.messages import DedupBy, Envelope, Outgoing, from_epoch_ms
-from groupqueue.payloads.argument_types import Arguments, find_types, to_strings
+from groupqueue.handlers.argument_types import Arguments, find_types, to_strings
 from groupqueue.publishing.sending import captures
 from groupqueue.testing import simulated_commits
 

@@ -28,17 +28,19 @@ from groupqueue.exceptions import (
     Snooze,
     StaleLease,
 )
+from groupqueue.handlers import exits
 from groupqueue.queues import get_queue
 from groupqueue.registry import discover
 from groupqueue.testing import simulated_commits
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.flows import perform_flow
+from groupqueue.worker import tasks
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
 from groupqueue.worker.dispatch.batching_windows import skip_windows
 from groupqueue.worker.dispatch.planner import Planner
 from groupqueue.worker.dispatch.shard_client import add_leases, report_settlement
-from groupqueue.worker.execution import executor, exits
+from groupqueue.worker.execution import executor
 from groupqueue.worker.execution.context_variables import fresh_context
 from groupqueue.worker.execution.database_connections import watch_query
 from groupqueue.worker.execution.middleware import get_middleware
@@ -153,6 +155,7 @@ def run_until_empty(
         UnknownQueue: If the queue is not configured.
     """
     discover()
+    tasks.install()
     worker = _InlineWorker(queue, limit, raise_errors=raise_errors)
     simulated_commits.send_pending()
     while worker.deliver_next() or (advance_parked and worker.advance_and_deliver()):

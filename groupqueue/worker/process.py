@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import importlib
 import json
 import logging
 import os
@@ -21,6 +22,7 @@ from typing import TYPE_CHECKING, NoReturn
 from django.apps import apps
 
 from groupqueue import conf, handlers, registry, signals
+from groupqueue.common.os_signals import get_stop_signals, install_signal_handler
 from groupqueue.common.service_threads import ServiceThread
 from groupqueue.core import calls
 from groupqueue.database.connection_reuse import (
@@ -29,13 +31,14 @@ from groupqueue.database.connection_reuse import (
 )
 from groupqueue.database.schema_changes import record_migration_files
 from groupqueue.exceptions import GroupQueueError, WrongShards
+from groupqueue.handlers import exits
 from groupqueue.transport.connections import new_transport, new_transports
-from groupqueue.worker import debugging, log_thread
+from groupqueue.worker import debugging, log_thread, tasks
 from groupqueue.worker.background_threads import PeriodicThread
 from groupqueue.worker.board import NO_FILE, Board
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.shard_client import ShardClient
-from groupqueue.worker.execution import context_variables, exits, stray_loops
+from groupqueue.worker.execution import context_variables, stray_loops
 from groupqueue.worker.execution.database_connections import (
     check_pooled_connections,
     watch_connections,
@@ -50,7 +53,6 @@ from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import PREPARING, Source
 from groupqueue.worker.logs import OutageLoggers, configure_logging
 from groupqueue.worker.options import ClaimShares, WorkerOptions
-from groupqueue.worker.os_signals import get_stop_signals, install_signal_handler
 from groupqueue.worker.process_limits import RecyclingLimits
 from groupqueue.worker.services.bulk_jobs import BulkJobService
 from groupqueue.worker.services.code_watcher import CodeWatcher
@@ -75,6 +77,16 @@ TICK_SECONDS = 0.5
 LAST_STEP_SECONDS = 1.0
 # How long a recycled process waits for bulk jobs and inbox pruning.
 MAX_HANDOVER_SECONDS = 300.0
+# These import models, so other modules only import them once they are known to be needed.
+OUTBOX_MODULES = (
+    "groupqueue.outbox.relay",
+    "groupqueue.outbox.durable.status",
+    "groupqueue.outbox.senders.background",
+    "groupqueue.outbox.senders.on_demand",
+    "groupqueue.outbox.waiting_rows",
+    "groupqueue.queues.durable_actions",
+    "groupqueue.worker.execution.inbox",
+)
 
 
 def run(options_json: str, commands: FileIO, *, report_to: int, board_fd: int = NO_FILE) -> int:
@@ -84,6 +96,7 @@ def run(options_json: str, commands: FileIO, *, report_to: int, board_fd: int = 
     debugging.install(options.terminal)
     exits.watch_rollbacks()
     registry.discover()
+    _import_optional_modules()
     if options.conn_max_age is not None:
         set_conn_max_age(float(options.conn_max_age))
     try:
@@ -496,3 +509,11 @@ def _create_sources(options: WorkerOptions) -> list[Source]:
         )
         for index, config in enumerate(configs)
     ]
+
+
+def _import_optional_modules() -> None:
+    """Import now, since no file descriptor may be free later, or a deploy may replace the files."""
+    tasks.install()
+    if apps.is_installed("groupqueue.outbox"):
+        for name in OUTBOX_MODULES:
+            importlib.import_module(name)

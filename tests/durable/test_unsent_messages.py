@@ -18,9 +18,8 @@ from django.test import TestCase
 from groupqueue import get_queue, publish
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from groupqueue.outbox import queries
-from groupqueue.outbox.durable import recorded_actions
 from groupqueue.publishing import sending
-from groupqueue.queues import Queue
+from groupqueue.queues import Queue, recorded_actions
 from groupqueue.tasks import acancel, cancel
 from groupqueue.transport.connections import get_transport
 from tests.durable.conftest import ON_POSTGRESQL, publish_range, relay

@@ -48,7 +48,7 @@ class StrictPayment(pydantic.BaseModel, strict=True):
 def test_rejected_csv_names_the_columns_that_need_as_json(
     helper, tmp_path, monkeypatch, payload_type
 ):
-    monkeypatch.setattr(handlers.registry, "_handlers", {})
+    monkeypatch.setattr(registry, "_handlers", {})
 
     def handle(delivery): ...
 

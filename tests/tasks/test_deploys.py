@@ -34,7 +34,7 @@ NEW_SOURCES = {
 def clock(default_client: Any, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     monkeypatch.setattr(known_tasks, "time", clock)
-    monkeypatch.setattr(known_tasks, "_own", {})
+    monkeypatch.setattr(task_registry, "_own", {})
     monkeypatch.setattr(known_tasks, "_others", {})
     return clock
 

@@ -15,10 +15,10 @@ from django.contrib.auth.models import Group
 from django.db import IntegrityError, transaction
 
 from groupqueue import get_queue, handler, publish, registry
+from groupqueue.common import os_signals
+from groupqueue.handlers import exits
 from groupqueue.tasks.compat import task_started
 from groupqueue.testing import run_until_empty
-from groupqueue.worker import os_signals
-from groupqueue.worker.execution import exits
 from tests.tasks.test_concurrency import configure_queue
 
 

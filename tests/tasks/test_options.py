@@ -24,7 +24,6 @@ from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.exceptions import HandlerError, UnknownTask
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.tasks import GroupQueueBackend, compat, task
-from groupqueue.tasks.attempt_status import Attempt
 from groupqueue.tasks.checks import (
     check_task_options,
     check_task_retry_limits,
@@ -34,6 +33,7 @@ from groupqueue.testing import capture_published, run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.diagnostics import doctor, preflight
 from groupqueue.worker.supervisor.health import Health
+from groupqueue.worker.tasks.attempt_status import Attempt
 from tests.table_rows import row
 from tests.tasks import shop
 from tests.tasks.conftest import Define

@@ -238,6 +238,8 @@ def _preload() -> None:
     for name in (*PRELOADED_MODULES, *filter(importlib.util.find_spec, PRELOADED_IF_INSTALLED)):
         importlib.import_module(name)
     for module in pkgutil.walk_packages(worker.__path__, f"{worker.__name__}."):
+        if module.name.startswith("groupqueue.worker.tasks."):
+            continue  # These would register handlers.
         with contextlib.suppress(ImproperlyConfigured):  # A few of them need settings.
             importlib.import_module(module.name)
     for name in scripts.names():

@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 from django.core.management.base import BaseCommand, CommandError, CommandParser, OutputWrapper
 
 from groupqueue import __version__, conf, handlers
+from groupqueue.common.os_signals import handle_signals, handle_signals_until_exit
 from groupqueue.core.keys import shard_prefix
 from groupqueue.core.messages import MAX_BATCH
 from groupqueue.core.text_formatting import printable
@@ -32,7 +33,6 @@ from groupqueue.transport.connections import location
 from groupqueue.worker import child
 from groupqueue.worker.logs import configure_logging, is_routed_by_project, log
 from groupqueue.worker.options import ClaimShares, WorkerOptions
-from groupqueue.worker.os_signals import handle_signals, handle_signals_until_exit
 from groupqueue.worker.supervisor import autoreload, probes
 from groupqueue.worker.supervisor.main import Summary, Supervisor
 from groupqueue.worker.supervisor.original_command_line import EntryPoint, find_entry_point

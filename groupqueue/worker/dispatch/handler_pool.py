@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from queue import Empty, SimpleQueue
 
+from groupqueue.common.os_signals import restore_signal_handlers
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.dispatch.prefetch import Prefetch
 from groupqueue.worker.execution import executor, stray_loops
@@ -24,7 +25,6 @@ from groupqueue.worker.execution.event_loop import EventLoop
 from groupqueue.worker.execution.preparation import finish_call
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import Source
-from groupqueue.worker.os_signals import restore_signal_handlers
 
 log = logging.getLogger("groupqueue.worker")
 

@@ -28,8 +28,9 @@ from groupqueue.core.generated_groups import is_generated
 from groupqueue.core.messages import MAX_BATCH, Lease, Leased
 from groupqueue.core.settlements import Settlement
 from groupqueue.handlers import Handler
+from groupqueue.handlers.validation import validate_payload
 from groupqueue.middleware import partition_key
-from groupqueue.worker.execution.preparation import prepare, validate_payload
+from groupqueue.worker.execution.preparation import prepare
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import WAITING, OwnedLease, Source
 

@@ -37,8 +37,9 @@ from groupqueue.core.exception_chains import get_exc_info, unmask
 from groupqueue.core.settlements import Settlement
 from groupqueue.database import pending_migrations
 from groupqueue.database.scope import Scope, current_scope
+from groupqueue.handlers import exits
 from groupqueue.worker.call import CallResult, HandlerCall
-from groupqueue.worker.execution import exits, stray_loops
+from groupqueue.worker.execution import stray_loops
 from groupqueue.worker.execution.database_connections import (
     check_transactions,
     has_manual_commits,

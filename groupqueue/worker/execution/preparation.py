@@ -18,11 +18,11 @@ from typing import Any
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import to_label
 from groupqueue.core.messages import Lease
-from groupqueue.core.payload_types import PayloadMismatch
 from groupqueue.core.settlements import Settlement
 from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import CorruptMessage
 from groupqueue.handlers import Handler, get_handler
+from groupqueue.handlers.validation import validate_payload
 from groupqueue.middleware import partition_key
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.execution import task_progress
@@ -147,19 +147,6 @@ def finish_call(
         # A task's status must not wait for the lease's settlement, so store it in the background.
         task_progress.unsettled.add(owned)
     return following
-
-
-def validate_payload(handler: Handler[Any], delivery: Delivery) -> str:
-    """Convert a payload to the handler's declared type.
-
-    Return an error message, or an empty string on success.
-    """
-    try:
-        if handler.read_payload is not None:
-            delivery.convert_payload(handler.read_payload)
-    except PayloadMismatch as error:
-        return str(error)
-    return ""
 
 
 def is_within_window(handler: Handler[Any], lease: Lease) -> bool:

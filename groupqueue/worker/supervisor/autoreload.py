@@ -21,9 +21,9 @@ from typing import Any, NoReturn
 
 from django.utils import autoreload
 
+from groupqueue.common.os_signals import handle_signals
 from groupqueue.core.exception_chains import get_source_files
 from groupqueue.registry import discover
-from groupqueue.worker.os_signals import handle_signals
 from groupqueue.worker.supervisor.original_command_line import (
     EntryPoint,
     find_entry_point,

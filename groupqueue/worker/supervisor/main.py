@@ -27,6 +27,7 @@ from typing import Any
 
 # Service threads import this module when they start, by which time no file descriptor may be free.
 from groupqueue.common import thread_state  # noqa: F401
+from groupqueue.common.os_signals import handle_signals
 from groupqueue.periodic import describe_schedules
 from groupqueue.worker import blame, debugging, log_thread, subprocesses
 from groupqueue.worker.exit_codes import (
@@ -36,7 +37,6 @@ from groupqueue.worker.exit_codes import (
     RECYCLING,
 )
 from groupqueue.worker.options import WorkerOptions
-from groupqueue.worker.os_signals import handle_signals
 from groupqueue.worker.supervisor import hang_detection, prometheus_multiprocess
 from groupqueue.worker.supervisor.child_process import ChildProcess
 from groupqueue.worker.supervisor.health import Health

@@ -11,7 +11,7 @@ from typing import TypeVar
 from groupqueue.core.calls import ScriptCall
 from groupqueue.outbox import own_connections
 from groupqueue.outbox.backlog import get_outbox_databases
-from groupqueue.outbox.durable.recorded_actions import Perform, perform_and_record
+from groupqueue.queues.recorded_actions import Perform, perform_and_record
 
 T = TypeVar("T")
 

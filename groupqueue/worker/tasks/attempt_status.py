@@ -26,7 +26,7 @@ from groupqueue.core.settlements import TaskSuccess
 from groupqueue.core.task_errors import shorten_errors
 from groupqueue.core.task_results import MAX_ENTRIES, TaskEvent, TaskRecord, TaskState, Unrecorded
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable, StaleLease
-from groupqueue.payloads.argument_types import Arguments
+from groupqueue.handlers.argument_types import Arguments
 from groupqueue.queues import get_queue
 from groupqueue.tasks.backport_interop import has_custom_receivers, is_logged
 from groupqueue.tasks.compat import (
@@ -301,14 +301,6 @@ def recover_result(delivery: Delivery) -> TaskSuccess | None:
         attempt._entries = record.entries
     attempt._keep_earlier_value()  # Sets `delivery.task_result`, unless results aren't stored.
     return delivery.task_result
-
-
-def store_result(delivery: Delivery) -> None:
-    """Store a task's result when no worker will do so with the settlement."""
-    result = delivery.task_result
-    if result and not delivery.result_stored_at:
-        Attempt(delivery)._record("SUCCESSFUL", result.detail, unrecorded="start")
-    delivery.task_result = None
 
 
 @receiver(signals.worker_started)

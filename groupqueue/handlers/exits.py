@@ -22,9 +22,9 @@ from typing import Any
 from django.db import IntegrityError
 from django.db.transaction import Atomic
 
+from groupqueue.common import os_signals
 from groupqueue.core.exception_chains import get_traceback, walk
 from groupqueue.exceptions import HandlerTimeout, TaskCancelled
-from groupqueue.worker import os_signals
 
 _ROLLED_BACK = "_groupqueue_rolled_back"
 

@@ -10,17 +10,14 @@ import inspect
 import traceback
 from typing import Any
 
-from groupqueue.common.signatures import get_signature
 from groupqueue.core.exception_chains import get_message
 from groupqueue.exceptions import (
     HandlerError,
     TaskCancelled,
-    UnknownTask,
 )
-from groupqueue.payloads.argument_types import Arguments
 from groupqueue.tasks.compat import Task
-from groupqueue.tasks.loading import load_task
 from groupqueue.tasks.progress import current_delivery
+from groupqueue.tasks.signatures import check_signature, describe_mismatch
 
 
 def check_has_run(task: Task[..., Any], value: Any) -> None:
@@ -51,18 +48,6 @@ def translate_error(
         _check_type_error(task, args, kwargs, error)
 
 
-def check_stored_arguments(payload: Any) -> str:
-    """Return why a message's task couldn't be called with its arguments, or "" if it could."""
-    try:
-        task = load_task(payload["task"])
-        context = [None] if task.takes_context else []
-        args, kwargs = Arguments.from_payload(payload).restore()
-        _check_signature(task, [*context, *args], kwargs)
-    except Exception as error:  # Importing the task can raise anything.
-        return f"{type(error).__name__}: {get_message(error)}"
-    return ""
-
-
 def _check_type_error(
     task: Task[..., Any], args: list[Any], kwargs: dict[str, Any], error: TypeError
 ) -> None:
@@ -74,21 +59,5 @@ def _check_type_error(
     # Look for Python's own message first, such as "send() missing 1 required positional argument".
     # The signature alone doesn't show whether a decorator supplies a missing argument.
     if get_message(error).startswith(f"{task.func.__qualname__}() "):
-        raise _describe_mismatch(task, error) from None
-    _check_signature(task, args, kwargs)
-
-
-def _check_signature(task: Task[..., Any], args: list[Any], kwargs: dict[str, Any]) -> None:
-    """Raise UnknownTask if the arguments don't match the task function's current signature."""
-    try:
-        get_signature(task.func, follow_wrapped=False).bind(*args, **kwargs)
-        # A decorator may supply further arguments to the function that it wraps.
-        get_signature(task.func).bind_partial(*args, **kwargs)
-    except TypeError as error:
-        raise _describe_mismatch(task, error) from None
-
-
-def _describe_mismatch(task: Task[..., Any], error: TypeError) -> UnknownTask:
-    return UnknownTask(
-        f"this worker's version of {task.module_path!r} takes different arguments: {error}"
-    )
+        raise describe_mismatch(task, error) from None
+    check_signature(task, args, kwargs)
