@@ -225,8 +225,10 @@ for task in (tasks.reindex, tasks.thumbnail, tasks.fail, tasks.hang):
 assert get_queue().dead_letters().total
 """)
 
-    assert within(read_imports(site), "groupqueue") == []
-    assert within([*worker.own_modules, *supervisor.own_modules], *PAGES) == []
+    # Resolving the dotted path in `on_error` only tries to import a module.
+    assert set(within(read_imports(site), "groupqueue")) <= {"groupqueue.HandlerTimeout"}
+    tools = within([*worker.own_modules, *supervisor.own_modules], *PAGES)
+    assert set(tools) <= {"actions", "actions.base"}  # The two commands share their base.
     # The run can't reach every late import, so read the source too.
     late = {target for name in worker.own_modules for target in find_late_imports(name)}
     assert late - set(worker.own_modules) <= UNUSED_BY_WORKERS

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import importlib
 import json
 import logging
 import os
@@ -77,16 +76,6 @@ TICK_SECONDS = 0.5
 LAST_STEP_SECONDS = 1.0
 # How long a recycled process waits for bulk jobs and inbox pruning.
 MAX_HANDOVER_SECONDS = 300.0
-# These import models, so other modules only import them once they are known to be needed.
-OUTBOX_MODULES = (
-    "groupqueue.outbox.relay",
-    "groupqueue.outbox.durable.status",
-    "groupqueue.outbox.senders.background",
-    "groupqueue.outbox.senders.on_demand",
-    "groupqueue.outbox.waiting_rows",
-    "groupqueue.queues.durable_actions",
-    "groupqueue.worker.execution.inbox",
-)
 
 
 def run(options_json: str, commands: FileIO, *, report_to: int, board_fd: int = NO_FILE) -> int:
@@ -515,5 +504,4 @@ def _import_optional_modules() -> None:
     """Import now, since no file descriptor may be free later, or a deploy may replace the files."""
     tasks.install()
     if apps.is_installed("groupqueue.outbox"):
-        for name in OUTBOX_MODULES:
-            importlib.import_module(name)
+        from groupqueue.worker import outbox_modules  # noqa: F401, PLC0415 - optional app
