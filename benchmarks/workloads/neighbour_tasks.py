@@ -48,6 +48,10 @@ def _enqueue_later(number: int) -> object:
     return limited.using(run_after=timezone.now() + timedelta(hours=1)).enqueue(number)
 
 
+def _enqueue_unique(number: int) -> object:
+    return limited.using(dedup_key=str(number)).enqueue(number)
+
+
 # Time-based options only make senders depend on each other within a group, so those cases have one.
 CASES: dict[str, Callable[[int], object]] = {
     "None": plain.enqueue,
@@ -59,6 +63,6 @@ CASES: dict[str, Callable[[int], object]] = {
     "`concurrency`": limited.enqueue,
     "`concurrency`, `expires_in`": limited.using(expires_in="1h").enqueue,
     "`concurrency`, `run_after`": _enqueue_later,
-    "`concurrency`, `dedup_key`": limited.using(dedup_key="{number}").enqueue,
+    "`concurrency`, `dedup_key`": _enqueue_unique,
 }
 """By title, a function that enqueues the other task. The first case is the baseline."""
