@@ -169,8 +169,9 @@ def test_thread_keeps_no_connection_that_other_code_has_opened(monkeypatch: Any)
 
 @ON_MYSQL
 @pytest.mark.usefixtures("quiet")
-def test_quiet_outbox_gets_a_new_connection_while_another_is_busy(
-    sender: Sender, monkeypatch: Any, caplog: Any
+@pytest.mark.parametrize("is_frozen", [False, True], ids=["other outbox busy", "process frozen"])
+def test_quiet_outbox_gets_a_new_connection(
+    sender: Sender, monkeypatch: Any, caplog: Any, *, is_frozen: bool
 ):
     clock = SimpleNamespace(monotonic=lambda: 0.0, sleep=time.sleep)
     monkeypatch.setattr(background, "time", clock)
@@ -189,7 +190,8 @@ def test_quiet_outbox_gets_a_new_connection_while_another_is_busy(
         send(0, "quiet")
         for seconds in range(5, 30, 5):
             clock.monotonic = lambda now=seconds: now
-            send(seconds, "default")
+            if not is_frozen:
+                send(seconds, "default")
         time_out(session_ids["quiet"][0])
         send(1, "quiet")
     finally:
@@ -198,7 +200,8 @@ def test_quiet_outbox_gets_a_new_connection_while_another_is_busy(
 
     assert payloads("quiet") == [0, 1]
     assert logged_actions(caplog) == []
-    assert [len(ids) for ids in session_ids.values()] == [1, 2]
+    assert len(session_ids["quiet"]) == 2
+    assert len(session_ids["default"]) == (0 if is_frozen else 1)
 
 
 @ON_POSTGRESQL
