@@ -6,8 +6,10 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Literal
 
+from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
+from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.message_status import (
     MAX_DEAD_LETTERS_SCANNED,
     MessageStatus,
@@ -15,9 +17,12 @@ from groupqueue.core.inspection.message_status import (
     scan_dead_letters,
 )
 from groupqueue.core.periodic_schedules import ScheduleStatus
+from groupqueue.core.task_errors import is_declined
 from groupqueue.queues import Queue
 
-RunState = Literal["waiting", "running", "retrying", "failed", "succeeded", "ended", "unknown"]
+RunState = Literal[
+    "waiting", "running", "retrying", "failed", "succeeded", "declined", "ended", "unknown"
+]
 """A run has "ended" if it has left its group without a record of its success or failure."""
 
 _BY_MESSAGE_STATE: dict[str, RunState] = {
@@ -27,6 +32,7 @@ _BY_MESSAGE_STATE: dict[str, RunState] = {
     "halted": "failed",
     "dead": "failed",
     "handled": "succeeded",
+    "declined": "declined",
     "unknown": "unknown",
 }
 _BY_TASK_STATE: dict[str, RunState] = {"SUCCESSFUL": "succeeded", "FAILED": "failed"}
@@ -38,19 +44,20 @@ def read_last_runs(queue: Queue, statuses: Sequence[ScheduleStatus]) -> dict[str
     if not published:
         return {}
     groups = [status.group for status in published]
-    states = queue.run(queue.shards.run_for_groups(groups, partial(_read_shard, published)))
+    read = partial(_read_shard, published, conf.get_config(queue.name).codec)
+    states = queue.run(queue.shards.run_for_groups(groups, read))
     return {status.topic: state for status, state in zip(published, states, strict=True)}
 
 
 def _read_shard(
-    statuses: Sequence[ScheduleStatus], prefix: str, indexes: list[int]
+    statuses: Sequence[ScheduleStatus], codec: Codec, prefix: str, indexes: list[int]
 ) -> Flow[list[RunState]]:
     """Return the states for one shard, which has the schedules at `indexes` in `statuses`."""
     messages = [(statuses[index].group, statuses[index].last_id) for index in indexes]
     queued = yield from read_queued_statuses(prefix, messages)
     states: dict[str, RunState] = {}
     for (_group, message_id), status in zip(messages, queued, strict=True):
-        states[message_id] = yield from _read_run_state(prefix, message_id, status)
+        states[message_id] = yield from _read_run_state(prefix, message_id, status, codec)
     # A run that has left no other record may be among the recent dead letters.
     ended = {message_id for message_id, state in states.items() if state == "ended"}
     dead, _newest = yield from scan_dead_letters(prefix, ended, limit=MAX_DEAD_LETTERS_SCANNED)
@@ -59,11 +66,15 @@ def _read_shard(
     return [states[message_id] for _group, message_id in messages]
 
 
-def _read_run_state(prefix: str, message_id: str, status: MessageStatus) -> Flow[RunState]:
+def _read_run_state(
+    prefix: str, message_id: str, status: MessageStatus, codec: Codec
+) -> Flow[RunState]:
     if status.state in _BY_MESSAGE_STATE:
         return _BY_MESSAGE_STATE[status.state]
     # The message has left its group. If it was a task, its result may still be stored.
     record = yield calls.tasks.result(prefix, message_id)
+    if record and is_declined(record, codec):
+        return "declined"
     if record and record.state in _BY_TASK_STATE:
         return _BY_TASK_STATE[record.state]
     return "ended"

@@ -51,6 +51,7 @@ class PeriodSummary:
 
     handled: int
     per_minute: float
+    declined: int
     failed: int
     failure_ratio: float
     median_seconds: float
@@ -90,11 +91,13 @@ class TopicDetails:
         stats = _sum(oldest_first[-minutes:])
         handled = stats["handled"]
         failed = stats["failed"]
+        declined = stats["declined"]
         return PeriodSummary(
             handled=handled,
             per_minute=handled / minutes,
+            declined=declined,
             failed=failed,
-            failure_ratio=failed / max(1, handled + failed),
+            failure_ratio=failed / max(1, handled + declined + failed),
             median_seconds=percentile(stats, 0.5),
             p95_seconds=percentile(stats, 0.95),
         )

@@ -30,6 +30,7 @@ class _Topic(NamedTuple):
     name: str
     backlog: int
     handled: int
+    declined: int
     failed: int
     median_seconds: float
     p95_seconds: float
@@ -44,6 +45,7 @@ def topics_table(snapshot: Snapshot, context: PageContext) -> Table:
         "name": _("Task or topic"),
         "backlog": _("Backlog (estimate)"),
         "handled": _("Succeeded"),
+        "declined": _("Declined"),
         "failed": _("Failed"),
         "median_seconds": _("Median"),
         "p95_seconds": _("p95"),
@@ -56,6 +58,9 @@ def topics_table(snapshot: Snapshot, context: PageContext) -> Table:
     hours = get_hours(context)
     topics = _read_topics(snapshot, hours, context)
     topics.sort(key=attrgetter(sort, "running_seconds", "handled"), reverse=order == "descending")
+    has_declined = any(topic.declined for topic in topics)
+    if not has_declined:  # Most queues have no expected errors.
+        del headings["declined"]
     columns = [
         Column(
             heading,
@@ -72,7 +77,7 @@ def topics_table(snapshot: Snapshot, context: PageContext) -> Table:
         id="topics",
         caption=caption,
         columns=columns,
-        rows=[_row(topic, context) for topic in topics],
+        rows=[_row(topic, context, has_declined=has_declined) for topic in topics],
         note=_("The current backlog is estimated from a sample, which may miss rare names."),
         empty=_("No messages are waiting, and none were handled recently."),
         is_compact=True,
@@ -106,6 +111,7 @@ def _read_topics(snapshot: Snapshot, hours: int, context: PageContext) -> list[_
             name=name,
             backlog=backlog[name],
             handled=stats["handled"],
+            declined=stats["declined"],
             failed=stats["failed"],
             median_seconds=percentile(stats, 0.5),
             p95_seconds=percentile(stats, 0.95),
@@ -127,7 +133,7 @@ def _find_longest_calls(snapshot: Snapshot) -> dict[str, RunningDelivery]:
     return longest
 
 
-def _row(topic: _Topic, context: PageContext) -> Row:
+def _row(topic: _Topic, context: PageContext, *, has_declined: bool) -> Row:
     running = _BLANK
     if topic.longest_call:
         group = topic.longest_call.group
@@ -136,10 +142,12 @@ def _row(topic: _Topic, context: PageContext) -> Row:
             title=formatting.identifier(group).title,
             link=context.url("group", group=group),
         )
-    has_statistics = topic.handled > 0 or topic.failed > 0
+    has_statistics = topic.handled > 0 or topic.declined > 0 or topic.failed > 0
+    declined = formatting.count(topic.declined) if has_statistics else _BLANK
     cells = (
         formatting.count(topic.backlog) if topic.backlog else _BLANK,
         formatting.count(topic.handled) if has_statistics else _BLANK,
+        *([declined] if has_declined else []),
         formatting.count(topic.failed, warn=True) if has_statistics else _BLANK,
         formatting.optional_duration(topic.median_seconds),
         formatting.optional_duration(topic.p95_seconds),

@@ -13,10 +13,21 @@ from groupqueue.conf.django_settings import OUTBOX_HINT, has_outbox
 from groupqueue.core import validators
 from groupqueue.core.retries import EXHAUSTED_POLICIES, UNLIMITED_ATTEMPTS, OnExhausted, RetryPolicy
 from groupqueue.core.validators import Key, invalid_value
-from groupqueue.exceptions import ConfigurationError, HandlerError, HandlerTimeout
+from groupqueue.exceptions import (
+    CallEnded,
+    ConfigurationError,
+    HandlerError,
+    HandlerTimeout,
+    Reject,
+    Retry,
+    Snooze,
+    StaleLease,
+    TaskCancelled,
+    UnknownTask,
+)
 
 Backoff = tuple[Duration, Duration] | Mapping[str, Duration]
-ErrorPolicy = OnExhausted | Literal["retry"] | Mapping[str, Any]
+ErrorPolicy = OnExhausted | Literal["retry", "fail"] | Mapping[str, Any]
 Describe = Callable[[str], str]
 """Returns an option as the user wrote it, such as `@task(timeout=…)`, for error messages."""
 
@@ -62,6 +73,17 @@ QUEUE_AND_HANDLER_ONLY = ("max_crashes",)
 
 _CONFLICTS = (("retry_for", "max_attempts"), ("retry_for", "max_block"))
 _ERROR_OPTIONS = RETRY_OPTIONS.keys() - QUEUE_AND_HANDLER_ONLY
+# These control the worker, or mean that the call couldn't do its work.
+_NEVER_EXPECTED = (
+    CallEnded,
+    HandlerTimeout,
+    Reject,
+    Retry,
+    Snooze,
+    StaleLease,
+    TaskCancelled,
+    UnknownTask,
+)
 
 
 @dataclass(frozen=True)
@@ -75,6 +97,15 @@ class HandlerOptions:
     timeout_seconds: float | None = None
     once: str = ""
     """The database alias used for exactly-once handling, or an empty string."""
+    expected_errors: tuple[type[BaseException], ...] = ()
+    """The classes that `on_error` maps to "fail"."""
+
+    def is_expected(self, error: BaseException) -> bool:
+        """Return whether the most specific entry of `on_error` for an error is "fail"."""
+        for error_class in type(error).__mro__:
+            if error_class in self.error_policies:
+                return error_class in self.expected_errors and can_be_expected(type(error))
+        return False
 
     def get_time_limited_policies(self, policy: RetryPolicy) -> list[RetryPolicy]:
         """Apply the options and each `on_error` entry, and return the results with a time limit."""
@@ -93,15 +124,22 @@ def parse_options(
     `spell` converts the names of the retry options to the user's spelling.
     """
     timeout = options.get("timeout")
+    on_error = options.get("on_error", {})
     try:
         return HandlerOptions(
             _parse_retry_options(options, describe, spell),
-            _parse_error_policies(options.get("on_error", {}), describe),
+            _parse_error_policies(on_error, describe),
             None if timeout is None else validators.seconds(describe("timeout"), timeout),
             _parse_once(options.get("once", False), describe),
+            tuple(error_class for error_class, policy in on_error.items() if policy == "fail"),
         )
     except ConfigurationError as error:
         raise HandlerError(str(error)) from error
+
+
+def can_be_expected(error_class: type[BaseException]) -> bool:
+    """Return whether the "fail" policy may apply to an exception."""
+    return issubclass(error_class, Exception) and not issubclass(error_class, _NEVER_EXPECTED)
 
 
 def merge_options(options: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
@@ -150,6 +188,8 @@ def _parse_error_policies(
                 f"{describe('on_error')}: {error_class!r} is not an exception class"
             )
         path = f"on_error[{error_class.__name__}]"
+        if policy == "fail":
+            _validate_expected_error(describe(path), error_class)
         policies[error_class] = _parse_error_policy(path, policy, describe)
     if "max_block_seconds" in policies.get(HandlerTimeout, ()):
         raise ConfigurationError(
@@ -159,15 +199,27 @@ def _parse_error_policies(
     return policies
 
 
+def _validate_expected_error(option: str, error_class: type[BaseException]) -> None:
+    is_too_broad = issubclass(UnknownTask, error_class)  # Such as Exception and GroupQueueError.
+    if is_too_broad or not can_be_expected(error_class):
+        raise ConfigurationError(
+            f"{option} cannot be 'fail', which would discard unfinished work without an alert: list"
+            " the specific exceptions that your code raises on purpose, or use 'dead_letter'"
+        )
+
+
 def _parse_error_policy(path: str, policy: object, describe: Describe) -> dict[str, Any]:
     if policy == "retry":
         return {}
-    if isinstance(policy, str):
+    if policy == "fail":
+        return {}  # The usual policy applies if the message can't be declined.
+    if policy in EXHAUSTED_POLICIES:
         options = {"max_attempts": 1, "on_exhausted": policy}
         return _parse_retry_options(options, lambda _: describe(path))
     if isinstance(policy, Mapping) and policy.keys() <= _ERROR_OPTIONS:
         return _parse_retry_options(policy, lambda name: describe(f"{path} {name}"))
-    expected = f"'retry', an on_exhausted value or a mapping of {', '.join(sorted(_ERROR_OPTIONS))}"
+    names = ", ".join(map(repr, ("retry", "fail", *EXHAUSTED_POLICIES)))
+    expected = f"one of {names}, or a mapping of {', '.join(sorted(_ERROR_OPTIONS))}"
     raise invalid_value(describe(path), expected, policy)
 
 

@@ -34,8 +34,8 @@ class HistoryEntry:
         group: The message's group.
         topic: The message's topic. Empty if it is unknown.
         name: A task's dotted path if it is known, otherwise the topic.
-        outcome: "handled", "superseded", "expired", "cancelled", "dead" (dead-lettered) or
-            "skipped" (dead-lettered by an operator).
+        outcome: "handled", "declined" (ended by an expected error), "superseded", "expired",
+            "cancelled", "dead" (dead-lettered) or "skipped" (dead-lettered by an operator).
         attempts: Number of deliveries since the message was published, resumed or redriven.
         finished_at: The server time at which the message was removed from its group.
         duration_seconds: Duration of the final handler call, or None if no handler was called.

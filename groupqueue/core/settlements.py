@@ -13,7 +13,7 @@ from groupqueue.exceptions import InvalidArgument
 
 MAX_TRACEBACK_CHARACTERS = 4000
 
-Outcome = Literal["ack", "retry", "crash", "release", "dead", "dead_group", "halt"]
+Outcome = Literal["ack", "retry", "crash", "release", "dead", "dead_group", "halt", "decline"]
 
 PAUSE_MARK = "\npaused "
 """Separates a message's label from the paused topic that its group waits for."""
@@ -26,7 +26,7 @@ class TaskSuccess(NamedTuple):
 
     Attributes:
         lease: The task's own message, which may be a later message of the settled lease.
-        detail: The encoded return value.
+        detail: The encoded return value or, for a task that is declined, its encoded error.
         retention_ms: How long to keep the result.
         others: The results of other tasks in the lease, to store at the same time.
     """
@@ -188,6 +188,16 @@ class Settlement(NamedTuple):
     def paused(cls, lease: Lease, delay_seconds: float, label: str, topic: str) -> Settlement:
         """Release the message and park its group because `topic`, a part of `label`, is paused."""
         return cls.release(lease, delay_seconds)._replace(note=f"{label}{PAUSE_MARK}{topic}")
+
+    @classmethod
+    def decline(cls, lease: Lease, *, done: int = 0) -> Settlement:
+        """Remove a message whose handler raised an expected error, without a dead letter.
+
+        Args:
+            lease: The lease to settle.
+            done: Number of leading messages to acknowledge.
+        """
+        return cls("decline", lease, done=done)
 
     @classmethod
     def dead(cls, lease: Lease, reason: str, error: str = "", *, done: int = 0) -> Settlement:

@@ -1,4 +1,7 @@
-"""Bound the tracebacks in a task's record, and read them back.
+"""Encode the errors in a task's record, bound their tracebacks, and read them back.
+
+An error's payload has exactly the fields of Django's `TaskError`, because some releases pass it to
+that class. Everything else is in its headers.
 
 A shortened entry is still a complete error, so every release can read it. It has the end of its
 traceback, and a header with the digest of the whole. If another entry has a traceback with that
@@ -12,7 +15,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from groupqueue.core.codec import Codec
-from groupqueue.core.task_results import TaskEvent
+from groupqueue.core.task_results import TaskEvent, TaskRecord
 
 MAX_EARLIER_CHARACTERS = 10_000
 """The total length of the tracebacks that are kept whole besides the last one."""
@@ -20,6 +23,8 @@ SUMMARY_CHARACTERS = 200
 MIN_SHORTENED_CHARACTERS = 300
 """Shortening a traceback below this length would save nothing."""
 _DIGEST_HEADER = "digest"
+_MESSAGE_HEADER = "message"
+_EXPECTED_HEADER = "expected"
 
 
 class StoredError(NamedTuple):
@@ -29,6 +34,21 @@ class StoredError(NamedTuple):
     traceback: str
     digest: str = ""
     """Identifies the whole traceback, if this one was shortened."""
+    message: str = ""
+    """Empty if an earlier release stored the error."""
+    is_expected: bool = False
+    """Whether the task was declined with this error."""
+
+
+def encode_error(error: StoredError, topic: str, codec: Codec) -> bytes:
+    """Return the `detail` of an entry for an error."""
+    fields = {"exception_class_path": error.exception_class_path, "traceback": error.traceback}
+    headers = {
+        _DIGEST_HEADER: error.digest,
+        _MESSAGE_HEADER: error.message,
+        _EXPECTED_HEADER: "1" if error.is_expected else "",
+    }
+    return codec.encode(topic, fields, {name: text for name, text in headers.items() if text})
 
 
 def read_errors(entries: Sequence[TaskEvent], codec: Codec) -> list[tuple[TaskEvent, StoredError]]:
@@ -39,6 +59,13 @@ def read_errors(entries: Sequence[TaskEvent], codec: Codec) -> list[tuple[TaskEv
         (entry, error._replace(traceback=tracebacks.get(error.digest, error.traceback)))
         for entry, error in stored
     ]
+
+
+def is_declined(record: TaskRecord, codec: Codec) -> bool:
+    """Return whether a task has ended with an expected error."""
+    if record.state != "FAILED" or not record.is_missing:
+        return False
+    return any(error.is_expected for _, error in _decode_errors(record.entries[-1:], codec))
 
 
 def shorten_errors(entries: Sequence[TaskEvent], topic: str, codec: Codec) -> list[TaskEvent]:
@@ -80,19 +107,20 @@ def _decode_error(detail: bytes, codec: Codec) -> StoredError:
             str(fields["exception_class_path"]),
             str(fields["traceback"]),
             str(headers.get(_DIGEST_HEADER, "")),
+            str(headers.get(_MESSAGE_HEADER, "")),
+            _EXPECTED_HEADER in headers,
         )
     except Exception:  # A custom codec can raise anything, for example after a change of keys.
-        return StoredError(
-            "groupqueue.exceptions.CorruptMessage", "the stored error cannot be decoded"
-        )
+        text = "the stored error cannot be decoded"
+        return StoredError("groupqueue.exceptions.CorruptMessage", text, message=text)
 
 
 def _encode_summary(error: StoredError, topic: str, codec: Codec) -> bytes:
-    fields = {
-        "exception_class_path": error.exception_class_path,
-        "traceback": f"[Shortened] ...{error.traceback[-SUMMARY_CHARACTERS:]}",
-    }
-    return codec.encode(topic, fields, {_DIGEST_HEADER: _get_digest(error.traceback)})
+    summary = error._replace(
+        traceback=f"[Shortened] ...{error.traceback[-SUMMARY_CHARACTERS:]}",
+        digest=_get_digest(error.traceback),
+    )
+    return encode_error(summary, topic, codec)
 
 
 def _get_digest(traceback: str) -> str:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from itertools import repeat
 
 TopicStats = Counter[int | str]
-"""One topic's "handled" and "failed" counts, plus a count for each duration bin."""
+"""One topic's "handled", "failed" and "declined" counts, plus a count for each duration bin."""
 
 _BINS_PER_DECADE = 10
 _BIN_EDGES = tuple(10 ** (index / _BINS_PER_DECADE) / 1e6 for index in range(101))

@@ -69,6 +69,7 @@ class Handler(TopicPublisher, Generic[R_co]):
         across_groups: bool = False,
         coalesce: bool = False,
         window_ms: int = 0,
+        expected_errors: tuple[type[BaseException], ...] = (),
     ) -> None:
         functools.update_wrapper(self, function)
         self.topic = topic
@@ -115,7 +116,9 @@ class Handler(TopicPublisher, Generic[R_co]):
         """For tasks, returns the variant for a dotted path, or None if it can't be loaded."""
         self.defers_once = False
         """Whether the function applies `once` itself. See `variant`."""
-        self.options = HandlerOptions(policy_changes, error_policies, timeout_seconds, once)
+        self.options = HandlerOptions(
+            policy_changes, error_policies, timeout_seconds, once, expected_errors
+        )
         """The options that a variant replaces."""
         if self.is_async:
             markcoroutinefunction(self)

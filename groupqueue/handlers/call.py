@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from groupqueue.core.delivery import Delivery
     from groupqueue.handlers.base import Handler
 
-CallOutcome = Literal["handled", "retried", "snoozed", "exhausted", "cancelled"]
+CallOutcome = Literal["handled", "retried", "snoozed", "exhausted", "cancelled", "declined"]
 
 
 @dataclass(slots=True, eq=False, kw_only=True)

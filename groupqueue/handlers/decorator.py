@@ -144,7 +144,8 @@ def handler(
         on_error: Maps exception classes to policies. "retry" uses the handler's normal policy. Any
             value that `on_exhausted` accepts applies that action without retrying. A dict overrides
             `max_attempts`, `backoff`, `max_block`, `retry_for` or `on_exhausted`. To make timeouts
-            final, add an entry for `HandlerTimeout`.
+            final, add an entry for `HandlerTimeout`. "fail" marks an expected error: the message is
+            removed without a retry, a dead letter or an alert, and its group continues.
         timeout: Overrides the queue's HANDLER_TIMEOUT.
         cron: Publish a message to the topic on a cron schedule, such as `"0 3 * * *"`.
         every: Publish a message to the topic at a fixed interval, such as `"15m"`.

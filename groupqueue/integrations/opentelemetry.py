@@ -144,7 +144,7 @@ class OpenTelemetryMiddleware:
 def _record_outcome(span: trace.Span, call: Call) -> None:
     if call.outcome is not None:
         span.set_attribute("groupqueue.outcome", call.outcome)
-    if call.error is None or call.outcome in ("snoozed", "cancelled"):
+    if call.error is None or call.outcome in ("snoozed", "cancelled", "declined"):
         return
     try:
         span.record_exception(call.error)

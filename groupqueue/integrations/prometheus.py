@@ -36,6 +36,7 @@ COUNTERS = {
     "retried": "Failed attempts that were retried",
     "halted": "Messages whose failure halted their group",
     "dead": "Messages that became dead letters",
+    "declined": "Messages that ended with an expected error",
     "expired": "Messages that expired before they were handled",
     "superseded": (
         "Messages acknowledged without being handled because a newer message superseded them"
@@ -127,6 +128,8 @@ def worker_metrics(health: WorkerHealth) -> str:
         metrics.counter("worker_handled_messages", text, counts["handled"], **labels)
         text = "Failed handler calls"
         metrics.counter("worker_failed_attempts", text, counts["failed"], **labels)
+        text = "Handler calls that ended with an expected error"
+        metrics.counter("worker_declined_messages", text, counts["declined"], **labels)
         text = "Handler duration per message, accurate to about 12%"
         family = metrics.family(HistogramMetricFamily, "worker_handling_seconds", text, labels)
         family.add_metric(list(labels.values()), cumulative_buckets(counts), total_seconds(counts))
@@ -223,6 +226,7 @@ def _add_topics(metrics: _Metrics, queue: str, reading: Reading) -> None:
         for name, text, value in (
             ("handled_per_minute", "Recent rate of handled messages", work.handled / minutes),
             ("failed_per_minute", "Recent rate of failed attempts", work.failed / minutes),
+            ("declined_per_minute", "Recent rate of expected errors", work.declined / minutes),
             ("median_seconds", "Recent handler duration, median", work.median_seconds),
             ("p95_seconds", "Recent handler duration, 95th percentile", work.p95_seconds),
         ):

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from groupqueue.tasks.results import aget_progress as aget_progress
     from groupqueue.tasks.results import cancel as cancel
     from groupqueue.tasks.results import get_progress as get_progress
+    from groupqueue.tasks.stored_results import GroupTaskError as GroupTaskError
 
 export_lazily(
     globals(),
@@ -37,5 +38,6 @@ export_lazily(
         "progress": "Progress araise_if_cancelled raise_if_cancelled report_progress",
         "redaction": "redact_arguments",
         "results": "acancel aget_progress cancel get_progress",
+        "stored_results": "GroupTaskError",
     },
 )

@@ -11,6 +11,7 @@ import functools
 import logging
 import sys
 from collections.abc import Iterator
+from contextvars import ContextVar
 from importlib.util import find_spec
 from typing import Any
 
@@ -35,6 +36,7 @@ _EXCEPTION_NAMES: dict[type[Exception], str] = {
     compat.TaskResultMismatch: "TaskResultMismatch",
 }
 """The name of each exception in the backport."""
+_expected_error: ContextVar[BaseException | None] = ContextVar("expected_error", default=None)
 
 
 def has_custom_receivers(signal: Signal) -> bool:
@@ -61,6 +63,27 @@ def is_logged(level: int = logging.INFO) -> bool:
                 return True
         logger = logger.parent if logger.propagate else None
     return False
+
+
+@contextlib.contextmanager
+def log_as_expected(error: BaseException) -> Iterator[None]:
+    """Make the framework's receiver of `task_finished` log this error at INFO instead of ERROR."""
+    token = _expected_error.set(error)
+    try:
+        yield
+    finally:
+        _expected_error.reset(token)
+
+
+def _lower_expected_error(record: logging.LogRecord) -> bool:
+    """A filter for the frameworks' loggers, whose records have the error in `exc_info`."""
+    error = _expected_error.get()
+    if error is None or not record.exc_info or record.exc_info[1] is not error:
+        return True
+    record.levelno = logging.INFO
+    record.levelname = logging.getLevelName(logging.INFO)
+    record.exc_info = None
+    return logging.getLogger(record.name).isEnabledFor(logging.INFO)
 
 
 @contextlib.contextmanager
@@ -131,6 +154,8 @@ def _forward(signal: Signal, sender: object, **arguments: Any) -> None:
 # Not a set, because a receiver's id is its dispatch_uid, which may be unhashable.
 _BUILTIN_RECEIVERS = [_get_logger_id(_PACKAGE, name) for name in _SIGNAL_NAMES.values()]
 _BUILTIN_RECEIVERS.append(id(_forward))
+_framework_log.addFilter(_lower_expected_error)
 if _HAS_DJANGO_AND_BACKPORT:
+    logging.getLogger("django_tasks").addFilter(_lower_expected_error)
     for _signal in _SIGNAL_NAMES:
         _signal.connect(_forward)

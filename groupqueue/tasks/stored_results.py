@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import logging
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from django.utils import timezone
@@ -12,9 +13,10 @@ from django.utils import timezone
 from groupqueue import conf
 from groupqueue.core.codec import Codec, to_json_types
 from groupqueue.core.delivery import Delivery
+from groupqueue.core.exception_chains import get_message
 from groupqueue.core.identifiers import get_timestamp_ms
 from groupqueue.core.messages import from_epoch_ms
-from groupqueue.core.task_errors import read_errors
+from groupqueue.core.task_errors import StoredError, read_errors
 from groupqueue.core.task_results import TaskRecord
 from groupqueue.core.text_formatting import format_traceback
 from groupqueue.exceptions import (
@@ -33,9 +35,27 @@ NEW_RECORD = TaskRecord("READY", group="", body=b"", entries=())
 """Stands in for the record of a task that has just been enqueued."""
 # Longer tracebacks are truncated at the start, because the end shows where the error was raised.
 MAX_TRACEBACK_LENGTH = 10_000
+MAX_MESSAGE_LENGTH = 1000
 _MESSAGE_REMOVED = (
     "the task's message expired, was dead-lettered or was deleted before the task finished"
 )
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class GroupTaskError(TaskError):
+    """An item of a result's `errors`: Django's `TaskError`, with the exception's message."""
+
+    message: str = ""
+    """The first 1,000 characters of `str(exception)`. Empty if a release before 0.4 stored it."""
+
+    def __eq__(self, other: object) -> bool:
+        # Django's method would never find this equal to a plain TaskError.
+        if not isinstance(other, TaskError):
+            return NotImplemented
+        is_same_class = self.exception_class_path == other.exception_class_path
+        return is_same_class and self.traceback == other.traceback
+
+    __hash__ = TaskError.__hash__
 
 
 def new_result(
@@ -136,35 +156,51 @@ def encode_value(topic: str, config: conf.QueueConfig, value: Any) -> bytes:
     return detail
 
 
-def serialize_error(error: BaseException) -> dict[str, str]:
-    """Return the fields of the TaskError for an error."""
+def serialize_error(error: BaseException) -> StoredError:
+    """Return what a task's record keeps of an error."""
     if isinstance(error, Reject) and error.__cause__ is not None:
         error = error.__cause__  # Reject only says not to retry. Its cause says what went wrong.
     text = format_traceback(error)[-MAX_TRACEBACK_LENGTH:]
-    # Lone surrogates, which can occur in file names, cannot be encoded.
-    text = text.encode(errors="replace").decode()
-    return {"exception_class_path": _class_path(type(error)), "traceback": text}
+    path = _class_path(type(error))
+    return StoredError(path, _replace_surrogates(text), message=get_error_message(error))
+
+
+def get_error_message(error: BaseException) -> str:
+    """Return the `message` of the TaskError for an error."""
+    return _replace_surrogates(get_message(error)[:MAX_MESSAGE_LENGTH])
+
+
+def _replace_surrogates(text: str) -> str:
+    """Replace lone surrogates, which can occur in file names and cannot be encoded."""
+    return text.encode(errors="replace").decode()
 
 
 def _get_errors(record: TaskRecord, codec: Codec) -> list[TaskError]:
     """Return the errors of a task's attempts, followed by any other reason for its failure."""
-    errors = [
-        TaskError(exception_class_path=error.exception_class_path, traceback=error.traceback)
-        for _, error in read_errors(record.entries, codec)
-    ]
+    errors = [error for _, error in read_errors(record.entries, codec)]
     has_final_error = record.entries and record.entries[-1].state == "FAILED"
     if record.cancelled_ms:
         # A running task raises TaskCancelled itself, but a waiting task has no such error yet.
         has_raised = errors and errors[-1].exception_class_path == _class_path(TaskCancelled)
         if not has_raised:
-            errors.append(TaskError(**serialize_error(TaskCancelled())))
+            errors.append(serialize_error(TaskCancelled()))
     elif record.rejection:  # The queue has rejected the task's outbox row.
-        path = _class_path(DedupConflict)
-        errors.append(TaskError(exception_class_path=path, traceback=record.rejection))
+        errors.append(_build_error(DedupConflict, record.rejection))
     elif record.state == "FAILED" and not has_final_error:  # The message is halted or gone.
-        text = record.error or _MESSAGE_REMOVED
-        errors.append(TaskError(exception_class_path=_class_path(GroupQueueError), traceback=text))
-    return errors
+        errors.append(_build_error(GroupQueueError, record.error or _MESSAGE_REMOVED))
+    return [
+        GroupTaskError(
+            exception_class_path=error.exception_class_path,
+            traceback=error.traceback,
+            message=error.message,
+        )
+        for error in errors
+    ]
+
+
+def _build_error(error_class: type[BaseException], text: str) -> StoredError:
+    """Return the error for a failure that raised no exception in the task."""
+    return StoredError(_class_path(error_class), text, message=text[:MAX_MESSAGE_LENGTH])
 
 
 def _get_finished_at(record: TaskRecord) -> datetime.datetime | None:

@@ -67,7 +67,8 @@ class Failure:
         attempt: The attempt number, starting at 1.
         error: The handler's exception, or the reason why no handler was called.
         outcome: How the message was settled. "release" means that it was snoozed or has no
-            handler, and "lost" that its lease ended before it was settled.
+            handler, "decline" that it raised an expected error, and "lost" that its lease ended
+            before it was settled.
         parked_seconds: How long the group is parked if the outcome is "retry" or "release",
             otherwise None.
     """
@@ -77,7 +78,7 @@ class Failure:
     topic: str
     attempt: int
     error: BaseException
-    outcome: Literal["retry", "halt", "dead", "dead_group", "release", "lost"]
+    outcome: Literal["retry", "halt", "dead", "dead_group", "release", "decline", "lost"]
     parked_seconds: float | None
 
 
@@ -143,8 +144,8 @@ def run_until_empty(
         advance_parked: Fast-forward through retry delays, `delay`, `eta` and rate limits. By
             default, messages that are not due stay in the queue.
         raise_errors: Re-raise a handler's exception after its message is settled. `Retry`,
-            `Reject` and `Snooze` are never re-raised. Pass False to continue and collect all
-            failures in the result.
+            `Reject`, `Snooze` and expected errors are never re-raised. Pass False to continue and
+            collect all failures in the result.
 
     Returns:
         The number of handled messages, and the failures.
@@ -241,7 +242,8 @@ class _InlineWorker:
             table.finish(call, fresh_context().run(_handle, call))
         finished = [owned for source in self._sources for owned in source.finished]
         for failure in [failure for owned in finished if (failure := self._settle(owned))]:
-            if self._raise_errors and not isinstance(failure.error, Retry | Reject | Snooze):
+            is_control = isinstance(failure.error, Retry | Reject | Snooze)
+            if self._raise_errors and not is_control and failure.outcome != "decline":
                 failure.error.add_note(
                     f"run_until_empty() was handling topic {failure.topic!r} in group"
                     f" {failure.group!r} (attempt {failure.attempt}, outcome: {failure.outcome})"

@@ -37,7 +37,12 @@ class CallResult(NamedTuple):
     @property
     def is_failure(self) -> bool:
         """Whether the call counts against its first unfinished message."""
-        return self.settlement is not None and self.settlement.outcome != "release"
+        return self.settlement is not None and self.settlement.outcome not in ("release", "decline")
+
+    @property
+    def is_declined(self) -> bool:
+        """Whether the first unfinished message has ended with an expected error."""
+        return self.settlement is not None and self.settlement.outcome == "decline"
 
 
 class HandlerCall:

@@ -20,6 +20,8 @@ class HandlerMetrics:
         """
         self.failed: defaultdict[str, list[float]] = defaultdict(list)
         """The durations of failed attempts in seconds, by topic."""
+        self.declined: defaultdict[str, list[float]] = defaultdict(list)
+        """The durations of calls that raised an expected error in seconds, by topic."""
         self._stats: defaultdict[str, TopicStats] = defaultdict(TopicStats)
         self._lock = threading.Lock()
 
@@ -28,6 +30,7 @@ class HandlerMetrics:
         with self._lock:
             self._move_to_histograms("handled", self.handled)
             self._move_to_histograms("failed", self.failed)
+            self._move_to_histograms("declined", self.declined)
 
     def take(self) -> Sequence[tuple[str, TopicStats]]:
         """Return the statistics for each topic and reset them."""

@@ -512,7 +512,7 @@ class LeaseTable:
             return
         # Any other outcome applies to one more message, which follows the acknowledged messages.
         messages = done + 1
-        if settlement.outcome != "release":
+        if settlement.outcome not in ("release", "decline"):
             self.failed += 1
         if is_charged:  # A batch that is split counts when its messages run again.
             self.charged += done if settlement.is_split else messages
@@ -521,8 +521,11 @@ class LeaseTable:
 
 
 def _record_failure(call: HandlerCall, result: CallResult) -> None:
+    metrics = call.leases[0].source.metrics
     if result.is_failure:
-        call.leases[0].source.metrics.failed[call.handler.label].append(result.seconds)
+        metrics.failed[call.handler.label].append(result.seconds)
+    elif result.is_declined:
+        metrics.declined[call.handler.label].append(result.seconds)
 
 
 def _record_progress(owned: OwnedLease, call: HandlerCall, result: CallResult, count: int) -> None:
@@ -555,9 +558,9 @@ def _get_result(delivery: Delivery) -> TaskSuccess | None:
 
 
 def _add_task_result(settlement: Settlement, call: HandlerCall) -> Settlement:
-    """Add a task's result, unless the task's work was rolled back."""
+    """Add a task's expected error, or its return value unless its work was rolled back."""
     result = _get_result(call.deliveries[0])
-    if result is not None and (settlement.outcome == "ack" or call.is_committed):
+    if result is not None and (settlement.outcome in ("ack", "decline") or call.is_committed):
         # A faster `settlement._replace(result=result)`: the result is the last field.
         return Settlement._make((*settlement[:-1], result))
     return settlement

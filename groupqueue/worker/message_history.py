@@ -30,7 +30,7 @@ def encode_history(
 
 
 def _encode_entries(owned: OwnedLease, settlement: Settlement) -> bytes:
-    """Encode an entry for each of the lease's messages that is handled, cancelled or dead."""
+    """Encode an entry for each of the lease's messages that the settlement removes."""
     lease = settlement.lease
     timings = owned.timings  # The handler's label and the duration, for each message that ran.
     if timings and settlement.done == 1 and settlement.outcome == "ack":  # The hot path.
@@ -40,6 +40,8 @@ def _encode_entries(owned: OwnedLease, settlement: Settlement) -> bytes:
     outcomes = [b"handled"] * settlement.done
     if settlement.is_cancel:
         outcomes.append(b"cancelled")
+    elif settlement.outcome == "decline":
+        outcomes.append(b"declined")
     elif settlement.outcome in ("dead", "dead_group"):
         outcomes.append(b"dead")
 

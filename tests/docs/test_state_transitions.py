@@ -242,6 +242,7 @@ OPERATIONS: list[Operation] = [
     ("fetch/release", lambda s: s.settle(lambda lease: Settlement.release(lease, 60))),
     ("fetch/dead", lambda s: s.settle(lambda lease: Settlement.dead(lease, "reason"))),
     ("fetch/dead_group", Scenario.dead_letter_group),
+    ("fetch/decline", lambda s: s.settle(Settlement.decline)),
     ("fetch/halt", lambda s: s.settle(lambda lease: Settlement.halt(lease, "reason"))),
     ("recover", lambda s: s.transport.recover(WORKER, 0)),
     ("recover", lambda s: s.transport.recover(WORKER, 0, is_dead=True)),

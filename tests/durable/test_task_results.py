@@ -6,7 +6,8 @@ import pytest
 
 from groupqueue import get_queue, registry
 from groupqueue.testing import run_until_empty
-from tests.durable.conftest import Configure, Snapshots, relay
+from tests.durable.conftest import Configure, Snapshots, count_rows, relay
+from tests.durable.test_actions import needs_sweep
 from tests.tasks import shop
 
 HANDLERS = registry._handlers
@@ -31,6 +32,25 @@ def test_task_that_awaits_its_replay_is_not_reported_as_failed(snapshots: Snapsh
     run_until_empty()
     result.refresh()
     assert result.status == "SUCCESSFUL"
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_declined_task_is_not_restored(snapshots: Snapshots, *, is_kept: bool) -> None:
+    shop.reserve.enqueue(17)
+    if is_kept:
+        relay()
+    assert run_until_empty().failed == 1
+    assert not needs_sweep()
+    shop.charge.enqueue(17, 5)
+    relay()
+
+    snapshots.flush()
+    relay()
+
+    assert run_until_empty().failed == 0
+    assert shop.calls == [(17, 5)]
+    relay()
+    assert count_rows() == (0, 0)
 
 
 @pytest.mark.parametrize("action", ["purge", "skip"])

@@ -318,3 +318,10 @@ def test_periodic_message_is_sampled_although_the_scheduler_is_untraced(
     sentry_sdk.flush()
 
     assert [span["op"] for span in sentry.spans] == ["queue.process"]
+
+
+def test_expected_error_is_not_reported(sentry: MemoryTransport) -> None:
+    with handling() as call:
+        call.outcome, call.error = "declined", ValueError()
+
+    assert sentry.events == []

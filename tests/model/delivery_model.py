@@ -26,7 +26,13 @@ from tests.model.state import (
 )
 
 # The "dead" counter is incremented by _dead_letter_head().
-COUNTERS = {"retry": "retried", "crash": "retried", "release": "released", "halt": "halted"}
+COUNTERS = {
+    "retry": "retried",
+    "crash": "retried",
+    "release": "released",
+    "halt": "halted",
+    "decline": "declined",
+}
 
 
 @dataclass
@@ -186,8 +192,8 @@ class DeliveryModel(State):
         if outcome != "ack" and done:
             self._remove_messages(group, done)
             group.deliveries = 1
-        if outcome == "ack":
-            self._remove_messages(group, done)
+        if outcome in ("ack", "decline"):
+            self._remove_messages(group, done if outcome == "ack" else 1)
         elif outcome == "release":
             group.decrement_deliveries()
             group.is_snoozed |= topic == "snooze" and not group.failures
@@ -268,7 +274,7 @@ class DeliveryModel(State):
         # After a crash, a batch is retried one message at a time. Track how many are left.
         is_isolated = settlement.lease.is_alone and not settlement.lease.rest
         remaining = abs(self.batches.pop(key, 0)) if is_isolated else 0
-        remaining -= settlement.outcome == "ack"
+        remaining -= settlement.outcome in ("ack", "decline")
         self.batches.pop(key, None)
         if remaining > 0 and settlement.outcome not in ("dead", "dead_group"):
             self.batches[key] = -remaining

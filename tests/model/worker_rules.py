@@ -27,7 +27,7 @@ settlements = st.tuples(
     st.sampled_from(
         (
             *("ack", "ack", "ack", "retry", "crash", "release", "unclaim", "split", "unhandled"),
-            *("dead", "dead_group", "halt"),
+            *("dead", "dead_group", "halt", "decline"),
         )
     ),
     st.sampled_from((0, 0, DAY_SECONDS)),

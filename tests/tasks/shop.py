@@ -98,3 +98,8 @@ def export(gate: str) -> None:
         raise_if_cancelled()
         time.sleep(0.005)
     report_progress(4, 4)
+
+
+@task(group="order:{order_id}", on_error={LookupError: "fail"})
+def reserve(order_id: int) -> None:
+    raise LookupError("Sold out.")

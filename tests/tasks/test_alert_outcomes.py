@@ -37,6 +37,7 @@ class Row(NamedTuple):
     hanging: str = "timed-out"
     failing: str = "topic-failing"
     healthy: str = SILENT
+    declining: str = SILENT
 
 
 # Calls that are superseded, expire or are skipped form no backlog, however fast they arrive.
@@ -54,6 +55,10 @@ OPTIONS = {
 }
 
 
+class SoldOut(Exception):
+    """The expected error of every task."""
+
+
 class Behaviour(NamedTuple):
     call_seconds: int = 20
     calls_per_minute: int = 1
@@ -63,6 +68,7 @@ class Behaviour(NamedTuple):
 BEHAVIOURS = {
     "healthy": Behaviour(),
     "failing": Behaviour(error=ValueError),
+    "declining": Behaviour(error=SoldOut),
     "hanging": Behaviour(call_seconds=10 * MINUTE, error=HandlerTimeout),
     "too_fast": Behaviour(call_seconds=4 * MINUTE, calls_per_minute=3),
 }
@@ -84,6 +90,7 @@ def define_job(define: Define, options: dict[str, Any], errors: dict[int, Any]) 
             if errors.get(key):
                 raise errors[key]("broken")
     """
+    options = {"on_error": {SoldOut: "fail"}} | options
     return define(source, options=options, errors=errors).job
 
 
@@ -111,6 +118,8 @@ def list_cells() -> Iterator[Any]:
         in_ci = [("failing", "steady"), ("too_fast", "bursts")]
         if OPTIONS[option].hanging != "timed-out":  # The call that timed out is removed.
             in_ci.append(("hanging", "steady"))
+        if option in ("group", "queued schedule"):
+            in_ci.append(("declining", "steady"))
         marks = [] if (behaviour, arrival) in in_ci else [pytest.mark.long, pytest.mark.extended]
         yield pytest.param(option, behaviour, arrival, marks=marks)
 

@@ -63,6 +63,17 @@ def test_advice_on_a_timed_out_task_ends_the_warning(site: Site, define: Define)
     assert get_warnings() == {}
 
 
+def test_declined_run_is_no_failure_of_its_schedule(site: Site, define: Define) -> None:
+    define("@task(every='365d', on_error={KeyError: 'fail'})\ndef charge(): raise KeyError")
+    site.tick()
+
+    run_cli("schedule", "--run", PATH)
+    run_until_empty()
+
+    assert run_cli("schedule", "--json").document["schedules"][0]["last_run"] == "declined"
+    assert get_warnings() == {}
+
+
 def test_successful_manual_run_replaces_a_failed_one(site: Site, define: Define) -> None:
     def run_now() -> str:
         run_cli("schedule", "--run", PATH)

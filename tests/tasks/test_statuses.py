@@ -243,6 +243,11 @@ def dead(story: Story) -> None:
     story.run(Reject())
 
 
+def declined(story: Story) -> None:
+    story.send("on_error={KeyError: 'fail'}")
+    story.run(KeyError())
+
+
 def redriven_a_weekend_ago(story: Story) -> None:
     dead(story)
     assert run_cli("redrive", "--all").code == 0
@@ -292,6 +297,7 @@ EXPECTED = {
     resumed: Seen("READY", "Reject", can_cancel=True),
     skipped: Seen("FAILED", "Reject", has_progress=True),
     dead: Seen("FAILED", "Reject", has_progress=True),
+    declined: Seen("FAILED", "KeyError", has_progress=True),
     redriven_a_weekend_ago: Seen("READY", "Reject", can_cancel=True),
     purged: Seen("FAILED", "GroupQueueError", has_progress=True),
     expired: Seen("FAILED", "GroupQueueError"),

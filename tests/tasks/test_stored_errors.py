@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import logging
+import pickle
 from typing import Any
 
 import pytest
 import redis
+from django.utils.translation import gettext_lazy
 
-from groupqueue import get_queue
+from groupqueue import Reject, get_queue
 from groupqueue.actions.message_details import find_message
 from groupqueue.tasks.compat import TaskError
 from groupqueue.testing import run_until_empty
@@ -68,3 +71,62 @@ def test_tracebacks_are_stored_once_and_bounded(
 
 def test_repeated_traceback_outlives_the_oldest_entries(define: Define) -> None:
     assert get_whole(fail_with(define, "a" * 53).errors) == "a" * 50
+
+
+class Unprintable(Exception):
+    def __str__(self) -> str:
+        raise RuntimeError
+
+
+def chain(error: Exception) -> Exception:
+    error.__cause__ = KeyError("cause")
+    return error
+
+
+@pytest.mark.parametrize(
+    ("error", "message"),
+    [
+        (ValueError("Sold out:\n\n  row 7"), "Sold out:\n\n  row 7"),
+        (chain(ValueError("outer")), "outer"),
+        (chain(Reject("reason")), "'cause'"),
+        (ValueError(gettext_lazy("Sold out")), "Sold out"),
+        (ValueError("é" * 20_000), "é" * 1000),
+        (ValueError("\udcff"), "?"),
+        (ValueError(), ""),
+        (Unprintable(), "<exception str() failed>"),
+    ],
+    ids=["lines", "chained", "rejected", "lazy", "long", "surrogate", "empty", "unprintable"],
+)
+def test_error_has_its_message(
+    define: Define, caplog: pytest.LogCaptureFixture, error: Exception, message: str
+) -> None:
+    caplog.set_level(logging.CRITICAL)  # xdist can't send a captured log with a surrogate.
+    result = define("@task(max_attempts=1)\ndef job(): raise error", error=error).job.enqueue()
+    run_until_empty(raise_errors=False)
+
+    result.refresh()
+
+    [stored] = result.errors
+    assert stored.message == pickle.loads(pickle.dumps(stored)).message == message
+    plain = TaskError(exception_class_path=stored.exception_class_path, traceback=stored.traceback)
+    assert {plain} == {stored}
+
+
+def test_shortened_errors_keep_their_messages(define: Define) -> None:
+    errors = fail_with(define, "abcb").errors
+
+    assert [error.message for error in errors] == [letter * 1000 for letter in "abcb"]
+
+
+def test_error_of_an_earlier_release_has_an_empty_message(
+    define: Define, default_client: redis.Redis
+) -> None:
+    result = fail_with(define, "a")
+    key = f"{get_queue().prefix}:result:{result.id}"
+    *start, detail = default_client.lindex(key, -1).split(b" ", 3)
+    without_headers = json.dumps(json.loads(detail)[:2]).encode()
+    default_client.lset(key, -1, b" ".join([*start, without_headers]))
+
+    result.refresh()
+
+    assert [(error.exception_class, error.message) for error in result.errors] == [(ValueError, "")]

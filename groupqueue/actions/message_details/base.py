@@ -19,7 +19,7 @@ from groupqueue.outbox.listing import OutboxRow
 
 State = Literal[
     "waiting", "running", "retrying", "halted", "scheduled", "dead", "outbox", "rejected", "kept",
-    "handled", "superseded", "expired", "cancelled", "duplicate", "unknown",
+    "handled", "declined", "superseded", "expired", "cancelled", "duplicate", "unknown",
 ]  # fmt: skip
 
 _CANCELLABLE = ("waiting", "retrying", "halted", "scheduled", "outbox", "rejected", "kept")
@@ -59,8 +59,10 @@ class TaskAttempt:
     started_at: datetime.datetime | None = None
     ended_at: datetime.datetime | None = None
     worker: str = ""
-    outcome: Literal["", "succeeded", "failed"] = ""
+    outcome: Literal["", "succeeded", "declined", "failed"] = ""
     exception: str = ""
+    error: str = ""
+    """The exception's class and message, such as "SoldOut: no seats are left"."""
     traceback: str = ""
 
 
@@ -119,6 +121,8 @@ class MessageDetails:
             return Failure(self.dead_letter.error, self.dead_letter.traceback)
         if self.head:
             return Failure(self.head.group.last_error, self.head.traceback)
+        if self.state == "declined" and self.task_attempts:
+            return Failure(self.task_attempts[-1].error, self.task_attempts[-1].traceback)
         return Failure()
 
     @property

@@ -49,7 +49,7 @@ from groupqueue.core.message_history import History
 from groupqueue.core.message_validation import validate_group
 from groupqueue.core.messages import SUBGROUP_SEPARATOR, from_epoch_ms
 from groupqueue.core.operations.dead_letter_reader import read_newest
-from groupqueue.core.task_errors import StoredError, read_errors
+from groupqueue.core.task_errors import StoredError, is_declined, read_errors
 from groupqueue.core.task_results import Progress, TaskRecord
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, ServerUnavailable
 from groupqueue.outbox.backlog import find_row, find_unfinished
@@ -374,6 +374,8 @@ class _Lookup:
         details.has_failed_result = record.state == "FAILED"
         if record.cancelled_ms:
             details.state = "cancelled"
+        elif details.state == "unknown" and is_declined(record, self._config.codec):
+            details.state = "declined"
         if record.state == "SUCCESSFUL":
             success = record.entries[-1]
             details.task_result = self._decode(success.detail)
@@ -424,11 +426,13 @@ def _decode_attempts(record: TaskRecord, codec: Codec) -> tuple[TaskAttempt, ...
             attempts[-1] = replace(attempts[-1], ended_at=at, outcome="succeeded")
         else:
             error = errors.get(event, StoredError("", ""))
+            _module, _dot, class_name = error.exception_class_path.rpartition(".")
             attempts[-1] = replace(
                 attempts[-1],
                 ended_at=at,
-                outcome="failed",
+                outcome="declined" if error.is_expected else "failed",
                 exception=error.exception_class_path,
+                error=f"{class_name}: {error.message}" if error.message else class_name,
                 traceback=error.traceback,
             )
     return tuple(attempts)

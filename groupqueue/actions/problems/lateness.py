@@ -113,7 +113,9 @@ def is_at_rate_limit(evidence: Evidence) -> bool:
     share = len(busy_shards) / len(shards)  # Each shard has an equal part of the limit.
     allowed_per_minute = share * 60_000_000 / rate.interval_us
     # The current minute is incomplete, so the previous minute counts too.
-    recent_per_minute = max(minute.finished + minute.failed for minute in evidence.minutes[-2:])
+    recent_per_minute = max(
+        minute.finished + minute.declined + minute.failed for minute in evidence.minutes[-2:]
+    )
     return recent_per_minute >= MIN_RATE_SHARE * allowed_per_minute
 
 
@@ -250,7 +252,9 @@ def _is_tier_served(evidence: Evidence, tier: int) -> bool:
     has_strict_priorities = evidence.config.priority_share >= 1
     if has_strict_priorities and any(other.due for other in tiers if other.tier > tier):
         return False  # Every claim goes to a higher tier.
-    has_recent_calls = any(minute.finished or minute.failed for minute in evidence.minutes)
+    has_recent_calls = any(
+        minute.finished or minute.declined or minute.failed for minute in evidence.minutes
+    )
     return is_tier_accepted(evidence, tier) and has_recent_calls
 
 
@@ -276,7 +280,7 @@ def _is_draining_at_rate_limit(evidence: Evidence) -> bool:
 def _is_queue_growing(evidence: Evidence) -> bool:
     """Return whether more messages were published than finished in every recent minute."""
     complete_minutes = evidence.minutes[:-1]
-    return all(minute.published > minute.finished for minute in complete_minutes)
+    return all(minute.published > minute.finished + minute.declined for minute in complete_minutes)
 
 
 def _get_rate_intervals(evidence: Evidence, late: LateGroup) -> list[float]:

@@ -221,7 +221,7 @@ def _read_outcomes(queue: PartialQueue, name: str) -> Outcomes:
         if not encoded.strip():
             continue
         stats = decode_stats(encoded)
-        if stats["handled"]:
+        if stats["handled"] or stats["declined"]:  # Either shows that not every call fails.
             succeeded_at = from_epoch_ms(minute * 60_000)
             break
         failures_by_minute[minute] = stats["failed"]

@@ -90,6 +90,7 @@ def state_notice(details: MessageDetails, context: PageContext) -> Notice:
         "rejected": (_("%s was rejected by the queue, and is still in the outbox."), "error"),
         "kept": (_("%s is kept in the database."), "warning"),
         "handled": (_("%s succeeded."), "success"),
+        "declined": (_("%s was declined: it raised an expected error."), "quiet"),
         "superseded": (_("%s was superseded by a newer one."), "quiet"),
         "duplicate": (_("%s was dropped as a duplicate."), "quiet"),
         "expired": (_("%s expired."), "warning"),
@@ -241,7 +242,12 @@ def _attempt_blocks(attempts: Sequence[TaskAttempt], name: str) -> list[Block]:
 
 
 def _attempt_row(number: int, attempt: TaskAttempt, traceback_link: str) -> Row:
-    outcomes = {"succeeded": _("succeeded"), "failed": _("failed"), "": _("not recorded")}
+    outcomes = {
+        "succeeded": _("succeeded"),
+        "declined": _("declined"),
+        "failed": _("failed"),
+        "": _("not recorded"),
+    }
     seconds = 0.0
     if attempt.started_at and attempt.ended_at:
         seconds = (attempt.ended_at - attempt.started_at).total_seconds()

@@ -55,6 +55,7 @@ def _outcome_cell(status: ScheduleStatus, last_run: RunState | None) -> Cell:
         "retrying": _("retrying"),
         "failed": _("failed"),
         "succeeded": _("succeeded"),
+        "declined": _("declined"),
         "ended": _("ended"),
         "unknown": _("unknown"),
     }

@@ -119,7 +119,7 @@ def _drain_cell(snapshot: Snapshot, trend: Trend) -> Cell:
     if not totals["due"] and not may_wait_behind_call:
         return Cell(_("nothing due"), style="number quiet")
     minute = trend.minutes[-2]  # The current minute is incomplete.
-    is_growing = minute.published > minute.finished
+    is_growing = minute.published > minute.finished + minute.declined
     return Cell(_("growing") if is_growing else _("not draining"), style="number")
 
 
@@ -175,6 +175,7 @@ _COUNTER_LABELS = {
     "duplicates": gettext_lazy("Duplicates skipped"),
     "delivered": gettext_lazy("Delivered"),
     "acked": gettext_lazy("Succeeded"),
+    "declined": gettext_lazy("Declined"),
     "superseded": gettext_lazy("Superseded"),
     "retried": gettext_lazy("Retried"),
     "released": gettext_lazy("Released"),

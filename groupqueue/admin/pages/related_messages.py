@@ -110,6 +110,7 @@ def get_outcome_labels() -> dict[str, str]:
     """Return the label of each outcome in the history."""
     return {
         "handled": _("succeeded"),
+        "declined": _("declined"),
         "dead": _("failed"),
         "skipped": _("skipped"),
         "cancelled": _("cancelled"),

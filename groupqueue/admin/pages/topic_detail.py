@@ -114,6 +114,7 @@ def _periods_table(details: TopicDetails) -> Table:
     headings = (
         _("Succeeded"),
         _("Succeeded/min"),
+        _("Declined"),
         _("Failed"),
         _("Failure rate"),
         _("Median"),
@@ -127,6 +128,7 @@ def _periods_table(details: TopicDetails) -> Table:
         cells = (
             formatting.count(summary.handled),
             Cell(number_format(summary.per_minute, 1, force_grouping=True), style="number"),
+            formatting.count(summary.declined),
             formatting.count(summary.failed, warn=True),
             Cell(f"{number_format(100 * summary.failure_ratio, 1)}%", style="number"),
             formatting.optional_duration(summary.median_seconds),

@@ -20,7 +20,7 @@ from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 
-OUTCOMES = ("handled", "dead", "skipped", "cancelled", "expired", "superseded")
+OUTCOMES = ("handled", "declined", "dead", "skipped", "cancelled", "expired", "superseded")
 FIRST_READ_BYTES = 16 * 1024
 """Enough for one page of an unfiltered list."""
 READ_BYTES = 1024 * 1024

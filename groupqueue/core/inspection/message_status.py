@@ -25,13 +25,14 @@ State = Literal[
     "halted",
     "dead",
     "handled",
+    "declined",
     "superseded",
     "expired",
     "cancelled",
     "gone",
     "unknown",
 ]
-FINAL_OUTCOMES = ("handled", "superseded", "expired", "cancelled")
+FINAL_OUTCOMES = ("handled", "declined", "superseded", "expired", "cancelled")
 """Final outcomes. Dead-lettering isn't final, because the message can be redriven."""
 
 
@@ -41,8 +42,9 @@ class MessageStatus:
 
     Attributes:
         state: "waiting", "trying" (being handled), "retried" (waiting for a retry), "halted",
-            "dead", "handled", "superseded", "expired", "cancelled", "gone" (not in its group, and
-            there is no record of its outcome) or "unknown" (the search was incomplete).
+            "dead", "handled", "declined" (ended by an expected error), "superseded", "expired",
+            "cancelled", "gone" (not in its group, and there is no record of its outcome) or
+            "unknown" (the search was incomplete).
         error: The last error message, if any.
     """
 

@@ -24,7 +24,7 @@ MINUTE_SECONDS = 60
 # Use the current and previous minute only. A longer window would lag behind changes in the backlog.
 DRAIN_MINUTES = 2
 INFLOW_COUNTERS = ("published", "redriven")
-OUTFLOW_COUNTERS = ("acked", "dead", "expired", "purged", "cancelled")
+OUTFLOW_COUNTERS = ("acked", "declined", "dead", "expired", "purged", "cancelled")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,6 +38,7 @@ class Minute:
         failed: Number of retries, halts and dead letters.
         backlog: Estimated number of messages left at the end of the minute, including scheduled
             messages and those in halted groups.
+        declined: Number of messages that ended with an expected error.
     """
 
     at: datetime.datetime
@@ -45,6 +46,7 @@ class Minute:
     finished: int
     failed: int
     backlog: int = 0
+    declined: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,6 +60,7 @@ class TopicSummary:
         median_seconds: Median handler duration.
         p95_seconds: 95th percentile of the handler duration.
         name: A task's dotted path, otherwise the topic.
+        declined: Number of messages that ended with an expected error.
     """
 
     topic: str
@@ -66,6 +69,7 @@ class TopicSummary:
     median_seconds: float
     p95_seconds: float
     name: str = ""
+    declined: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,6 +96,7 @@ class TopicLoad(NamedTuple):
     topic: str
     name: str
     handled: int
+    """The calls that have ended without a fault, which includes the declined ones."""
     failed: int
     mean_seconds: float
     period_seconds: float
@@ -138,9 +143,8 @@ def read_topic_loads(shards: Shards, minutes: int) -> Flow[list[TopicLoad]]:
         topic, name = split_label(label)
         timed_calls = sum(count for key, count in stats.items() if isinstance(key, int))
         mean_seconds = total_seconds(stats) / max(1, timed_calls)
-        loads.append(
-            TopicLoad(topic, name, stats["handled"], stats["failed"], mean_seconds, period_seconds)
-        )
+        handled = stats["handled"] + stats["declined"]
+        loads.append(TopicLoad(topic, name, handled, stats["failed"], mean_seconds, period_seconds))
     return loads
 
 
@@ -207,7 +211,9 @@ def _build_trend(pages: Sequence[_TrendPage]) -> Trend:
             for key in {label, split_label(label)[0]}:
                 stats[key].update(minute_stats)
     summaries = list(map(_summarize_topic, stats, stats.values()))
-    summaries.sort(key=lambda row: (not row.topic, -row.handled - row.failed, row.name))
+    summaries.sort(
+        key=lambda row: (not row.topic, -row.handled - row.failed - row.declined, row.name)
+    )
     messages = sum(page.messages - page.halted_messages for page in pages)
     # Scheduled messages are counted as published before they join their groups.
     backlog = sum(page.messages + page.scheduled for page in pages)
@@ -244,6 +250,7 @@ def _build_minutes(
             published=counters.get("published", 0),
             finished=counters.get("acked", 0),
             failed=sum(counters.get(name, 0) for name in ("retried", "halted", "dead")),
+            declined=counters.get("declined", 0),
             backlog=max(backlog, 0),
         )
         minutes.append(minute)
@@ -264,6 +271,7 @@ def _summarize_topic(label: str, stats: TopicStats) -> TopicSummary:
         name=name,
         handled=stats["handled"],
         failed=stats["failed"],
+        declined=stats["declined"],
         median_seconds=percentile(stats, 0.5),
         p95_seconds=percentile(stats, 0.95),
     )

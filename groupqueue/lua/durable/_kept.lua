@@ -57,6 +57,8 @@ end
 --@define count_unrecorded
 -- Return the number of removed messages that record_changes hasn't seen.
 -- `stats` counts every removal, so this is the difference between its counters and the recorded removals.
+-- Declined messages are always journalled. They are left out of both, so that earlier releases, which don't know their
+-- counter, get the same number.
 --@include read_durable
 --@include try_read
 local function count_unrecorded(shard)

@@ -159,11 +159,11 @@ local function write_task_record(shard, record, change)
 end
 
 --@define record_task_results
--- Record the successes that settlements carry, before any of their messages is removed. `settlement.task` has:
+-- Record the results that settlements carry, before any of their messages is removed. `settlement.task` has:
 --   packed  the task's message id, followed by "<index> <ttl_ms> <length of detail> <id><detail>" for each
 --           further task of the lease
 --   index   the message's index in the lease
---   detail  the encoded return value, or "" if the task has only started
+--   detail  the encoded return value, the error of a declined task, or "" if the task has only started
 --   ttl_ms  the result retention
 --   head    the group's first element if the settlement was accepted, otherwise false
 -- Invariants: requires the head's id but not the token, because the task has run even if its lease has expired.
@@ -216,7 +216,7 @@ local function find_task_element(shard, settlement, task)
   return redis.call("LINDEX", settlement.list, format_int(position - 1))
 end
 
--- Record the success or the start of one task. `routing.move` is set during resharding. `holder` is the lease's worker.
+-- Record the result or the start of one task. `routing.move` is set during resharding. `holder` is the lease's worker.
 local function record_task_result(shard, routing, settlement, task, holder)
   local element = find_task_element(shard, settlement, task)
   if not element then return end
@@ -231,13 +231,16 @@ local function record_task_result(shard, routing, settlement, task, holder)
 
   local group = get_parent_group(settlement.group) or settlement.group
   if routing.move then mark_for_migration(routing, group, "key result:" .. task.id) end
+  local status = has_finished and "SUCCESSFUL" or "RUNNING"
+  local is_declined = settlement.outcome == "decline" and task.index == (settlement.done or "0")
+  if is_declined then status = "FAILED" end
   local change = {
     id = task.id,
     group = group,
     body = string.sub(element, BODY_START),
     ttl_ms = task.ttl_ms,
     token = settlement.token,
-    status = has_finished and "SUCCESSFUL" or "RUNNING",
+    status = status,
     detail = task.detail,
     missing = has_finished and "start" or "",
     holder = holder,

@@ -136,7 +136,7 @@ local function end_isolated_lease(shard, settlement)
   end
 
   local remaining = tonumber(size or "0")
-  if settlement.outcome == "ack" then remaining = remaining - 1 end
+  if settlement.outcome == "ack" or settlement.outcome == "decline" then remaining = remaining - 1 end
   local has_found_cause = settlement.outcome == "dead" or settlement.outcome == "dead_group"
   if remaining > 0 and not has_found_cause then
     redis.call("SET", batch_key, format_int(-remaining), "KEEPTTL")

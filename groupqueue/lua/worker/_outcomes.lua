@@ -73,6 +73,7 @@ end
 --@lazy add_suspect
 --@lazy park_for_pause
 --@lazy settle_cancelled
+--@lazy record_declined
 --@lazy keep_task_record
 
 -- One function for each outcome. Each returns the number of messages that it removed, and the group's next due time.
@@ -122,6 +123,12 @@ function outcomes.release(shard, settlement)
     isolate_unfinished(shard, settlement)
   end
   return 0, settlement.now + settlement.delay_ms
+end
+
+-- Remove a head whose handler raised an expected error. Its worker has sent the history entry and any task result.
+function outcomes.decline(shard, settlement)
+  record_declined(shard, redis.call("LPOP", settlement.list))
+  return 1, settlement.now
 end
 
 -- Count the final handler failure. Worker crashes (reason "poison") do not count as failures.
@@ -216,6 +223,21 @@ local function settle_cancelled(shard, settlement, head, has_stopped)
   mark_cancelled(shard, string.sub(head, 1, ID_LENGTH), has_stopped and "stopped" or "ended")
   redis.call("LPOP", settlement.list)
   return 1, settlement.now
+end
+
+--@define record_declined
+-- Record a declined message in its receipt, and in a durable queue's journal so that it isn't restored.
+--@include try_read
+--@include write_receipts
+--@include read_durable
+--@include append_changes
+local function record_declined(shard, element)
+  if try_read("GET", shard.prefix .. ":watched") then write_receipts(shard, { element }, "declined") end
+  local durable = read_durable(shard)
+  if not durable then return end
+  -- Not record_changes, because count_unrecorded leaves these messages out.
+  local ids = { string.sub(element, 1, ID_LENGTH) }
+  for _, database in ipairs(durable.databases) do append_changes(shard, database, CHANGE_FINISHED, ids) end
 end
 
 --@define park_for_pause

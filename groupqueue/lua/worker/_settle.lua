@@ -9,7 +9,7 @@
 --@define settle
 -- Settle each lease whose token and head id still match. A settlement has these fields:
 --   number      its position in `settlements`
---   outcome     ack | retry | crash | release | dead | dead_group | halt
+--   outcome     ack | retry | crash | release | dead | dead_group | halt | decline
 --   group       the leased group
 --   token       the fencing token
 --   id          the id of the head. For a release with no `done` messages, "" matches any head
@@ -143,7 +143,7 @@ local function apply_settlement(shard, settlement, counts)
 
   if settlement.outcome ~= "ack" then
     local COUNTERS = { retry = "retried", crash = "retried", release = "released", dead = "dead",
-      dead_group = "dead", halt = "halted", cancel = "cancelled" }
+      dead_group = "dead", halt = "halted", cancel = "cancelled", decline = "declined" }
     local popped, due = apply_failure_or_release(shard, settlement)
     local counter = COUNTERS[settlement.outcome] -- The outcome may have changed, e.g. from retry to cancel.
     counts[counter] = (counts[counter] or 0) + 1

@@ -138,13 +138,23 @@ def _format_activity(details: TopicDetails) -> str:
                 name,
                 summary.handled,
                 f"{summary.per_minute:,.1f}",
+                summary.declined,
                 summary.failed,
                 f"{summary.failure_ratio:.1%}",
                 format_duration(summary.median_seconds, milliseconds=True),
                 format_duration(summary.p95_seconds, milliseconds=True),
             )
             rows.append(row)
-    columns = ("last", "handled", "per minute", "failed", "failure rate", "median", "p95")
+    columns = (
+        "last",
+        "handled",
+        "per minute",
+        "declined",
+        "failed",
+        "failure rate",
+        "median",
+        "p95",
+    )
     return output.table(columns, rows)
 
 

@@ -339,8 +339,8 @@ def _get_signals(call: HandlerCall, result: CallResult) -> Iterator[tuple[Signal
         for delivery in result.finished:
             arguments = {"delivery": delivery, "duration_seconds": result.seconds}
             yield signals.message_succeeded, arguments
-    if result.is_failure:
-        yield signals.message_failed, get_failure_signal(call, result)
+    if failure := get_failure_signal(call, result):
+        yield failure
 
 
 def _send_signals(call: HandlerCall, result: CallResult) -> CallResult:

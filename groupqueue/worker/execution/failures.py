@@ -4,6 +4,9 @@ The error is blamed on the call's first unfinished message. The retry policy the
 message is retried, or is *exhausted*: it halts its group or becomes a dead letter. If another
 message of a batch could be the cause, the batch is *split* and runs again in smaller calls.
 
+An *expected* error is one that `on_error` maps to "fail". Its message is *declined*: it is removed
+as neither a success nor a fault.
+
 An *outage* is a transient error, such as a lost database connection, which uses up no attempts.
 A *tick* is a message that a periodic schedule has published.
 
@@ -20,7 +23,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from groupqueue import periodic
+from django.dispatch import Signal
+
+from groupqueue import periodic, signals
 from groupqueue.conf import QueueConfig
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import split_label
@@ -53,6 +58,9 @@ MIGRATION_BACKOFF_CAP_SECONDS = 15.0
 # interval, so that an idle worker learns when the group is due.
 NEW_TASK_SECONDS = (2.0, 4.0)
 _EXHAUSTED = ("halt", "dead", "dead_group")
+
+message_declined = Signal()
+"""Sent in place of `message_failed` for an expected error, with its `delivery` and `error`."""
 
 
 class _RetryDecision(NamedTuple):
@@ -92,14 +100,21 @@ def get_failure_result(
         if is_deleted and known_tasks.is_obsolete_tick(blamed):
             _log_dropped_tick(blamed)
             return CallResult(call.deliveries, seconds)
-    return _apply_retry_policy(call, error, finished, blamed.lease, seconds)
+    return _apply_retry_policy(call, error, finished, blamed, seconds)
 
 
-def get_failure_signal(call: HandlerCall, result: CallResult) -> dict[str, Any]:
-    """Return the arguments of `message_failed` for a failed call."""
+def get_failure_signal(
+    call: HandlerCall, result: CallResult
+) -> tuple[Signal, dict[str, Any]] | None:
+    """Return the signal and its arguments if a call has failed or was declined."""
+    if not result.is_failure and not result.is_declined:
+        return None
+    delivery = call.get_unfinished(result.finished)[0]
+    if result.is_declined:
+        return message_declined, {"delivery": delivery, "error": result.error}
     settlement = result.settlement
-    return {
-        "delivery": call.get_unfinished(result.finished)[0],
+    return signals.message_failed, {
+        "delivery": delivery,
         "error": result.error,
         "duration_seconds": result.seconds,
         "retry_seconds": get_retry_seconds(settlement) if settlement else None,
@@ -107,8 +122,8 @@ def get_failure_signal(call: HandlerCall, result: CallResult) -> dict[str, Any]:
 
 
 def get_retry_seconds(settlement: Settlement) -> float | None:
-    """Return the delay before the next delivery, or None if the message is exhausted."""
-    if settlement.outcome in _EXHAUSTED:
+    """Return the delay before the next delivery, or None if there won't be one."""
+    if settlement.outcome in (*_EXHAUSTED, "decline"):
         return None
     delay_ms = int(settlement.value)
     return delay_ms / 1000
@@ -149,15 +164,43 @@ def timeout_settlement(
     return settlement.with_details(handler.label, format_traceback(error, -MAX_TRACEBACK_FRAMES))
 
 
+def _decline(
+    call: HandlerCall,
+    error: BaseException,
+    finished: Sequence[Delivery],
+    blamed: Delivery,
+    seconds: float,
+) -> CallResult:
+    """Return the result of a call that raised an expected error."""
+    if call.is_lost:  # The handler may have given up on `lease_lost`, and Redis may not know yet.
+        return CallResult(finished, seconds, Settlement.release(blamed.lease))
+    settlement = Settlement.decline(blamed.lease)
+    if len(call.leases) > 1 or not _is_cause_known(call, error, finished):
+        return CallResult(finished, seconds, _split(call, error, settlement), error)
+    log.info(
+        "Message declined: %s in queue %r raised the expected error %s",
+        blamed,
+        blamed.queue,
+        type(error).__name__,
+        extra=get_log_fields("message_declined", blamed),
+    )
+    return CallResult(finished, seconds, settlement, error)
+
+
 def _apply_retry_policy(
     call: HandlerCall,
     error: BaseException,
     finished: Sequence[Delivery],
-    blamed: Lease,
+    blamed: Delivery,
     seconds: float,
 ) -> CallResult:
     """Return the result of a call that failed after `seconds`, at the message `blamed`."""
-    settlement = _decide(call, blamed, error, seconds)
+    # A call that is overdue may have failed because of its timeout. After `once` has committed, the
+    # error comes from a commit hook, and the work is done.
+    if call.handler.options.is_expected(error) and not call.timeout and not call.is_committed:
+        return _decline(call, error, finished, blamed, seconds)
+
+    settlement = _decide(call, blamed.lease, error, seconds)
     is_exhausted = settlement.outcome in _EXHAUSTED
     # `once` has committed, so the error came later, for example from a commit hook. A retry is
     # harmless, because the inbox skips the handler, but the message must not end up as failed.
@@ -299,8 +342,9 @@ def _split(call: HandlerCall, error: BaseException, settlement: Settlement) -> S
     if isinstance(error, HandlerTimeout):  # A crash also makes the messages run one at a time.
         crash = Settlement.crash(settlement.lease, 0, settlement.error)
         return crash._replace(details=settlement.details)
+    is_deliberate = isinstance(error, Retry | Snooze | Reject) or settlement.outcome == "decline"
     log.log(
-        logging.DEBUG if isinstance(error, Retry | Snooze | Reject) else logging.WARNING,
+        logging.DEBUG if is_deliberate else logging.WARNING,
         "A batch of messages from %s failed; retrying it in smaller batches: %s",
         f"{len(call.leases)} groups" if len(call.leases) > 1 else "one group",
         format_error(error),

@@ -6,6 +6,8 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
+from django.dispatch import Signal
+
 from groupqueue import signals
 from groupqueue.core.exception_chains import get_exc_info
 from groupqueue.core.settlements import Outcome
@@ -29,6 +31,7 @@ _CALL_OUTCOMES: Mapping[Outcome, CallOutcome] = {
     "halt": "exhausted",
     "dead": "exhausted",
     "dead_group": "exhausted",
+    "decline": "declined",
 }
 
 
@@ -72,12 +75,14 @@ class CallMiddleware(MiddlewareStack):
     def __exit__(self, *_: object) -> None:
         super().__exit__()
         if failure := self._get_exit_failure():
-            signals.send(signals.message_failed, self._view.handler, **failure)
+            signal, arguments = failure
+            signals.send(signal, self._view.handler, **arguments)
 
     async def __aexit__(self, *_: object) -> None:
         await super().__aexit__()
         if failure := self._get_exit_failure():
-            await signals.asend(signals.message_failed, self._view.handler, **failure)
+            signal, arguments = failure
+            await signals.asend(signal, self._view.handler, **arguments)
 
     def record(self, result: CallResult) -> None:
         """Record the result so far, before the middleware exits."""
@@ -135,8 +140,8 @@ class CallMiddleware(MiddlewareStack):
         self._has_failed_on_exit = True
         self.record(get_failure_result(self._handler_call, error, finished=()))
 
-    def _get_exit_failure(self) -> dict[str, Any] | None:
-        """Return the arguments of `message_failed` if a middleware failed the call on exit."""
-        if self._has_failed_on_exit and self._result and self._result.is_failure:
+    def _get_exit_failure(self) -> tuple[Signal, dict[str, Any]] | None:
+        """Return the signal to send, and its arguments, if a middleware failed the call on exit."""
+        if self._has_failed_on_exit and self._result:
             return get_failure_signal(self._handler_call, self._result)
         return None

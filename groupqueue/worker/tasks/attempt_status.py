@@ -6,8 +6,9 @@ an entry at the cost of a round trip, so a first attempt that succeeds usually a
 1. `start` only adds a *local* entry, in memory. Readers infer the start from the group's lease.
 2. `keep` attaches the return value to the delivery, and the settlement stores both entries.
 
-A failure is always written at once. For the starts and successes that are too, see
-`must_record_start` and `must_record_success`.
+An expected error is stored like a return value; see `decline`. Any other failure is always written
+at once. For the starts and successes that are too, see `must_record_start` and
+`must_record_success`.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.exception_chains import get_traceback
 from groupqueue.core.settlements import TaskSuccess
-from groupqueue.core.task_errors import shorten_errors
+from groupqueue.core.task_errors import encode_error, shorten_errors
 from groupqueue.core.task_results import MAX_ENTRIES, TaskEvent, TaskRecord, TaskState, Unrecorded
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable, StaleLease
 from groupqueue.handlers.argument_types import Arguments
@@ -166,7 +167,39 @@ class Attempt:
         `state` is READY if the task will be retried, otherwise FAILED. For `unrecorded`, see
         `_record`.
         """
-        detail = self._config.codec.encode(self._delivery.topic, serialize_error(error), None)
+        detail = encode_error(serialize_error(error), self._delivery.topic, self._config.codec)
+        return self._record_error(state, detail, unrecorded)
+
+    def decline(self, error: BaseException) -> bool:
+        """Give an expected error to the worker, which stores it with the message's settlement.
+
+        Return whether to send `task_finished`.
+        """
+        delivery = self._delivery
+        delivery.task_result = None  # The task may have returned before its commit raised.
+        stored = serialize_error(error)._replace(is_expected=True)
+        detail = encode_error(stored, delivery.topic, self._config.codec)
+        self._keep_encoded(detail)
+        if has_custom_receivers(task_finished):  # They may look the result up.
+            return self._record_error("FAILED", detail, unrecorded="start")
+        self._start_locally()
+        self._record_locally("FAILED", detail)
+        return is_logged()
+
+    def send_failed(self, task: Task[..., Any], sender: type, error: BaseException) -> None:
+        """Send `task_finished` for a failure that `fail()` or `decline()` has recorded."""
+        task = deserialize_task(self._delivery.payload, task)
+        original_traceback = get_traceback(error)
+        try:
+            raise error  # Django's receiver logs the exception from sys.exc_info().
+        except BaseException:
+            self._send(task_finished, sender, task)
+        finally:
+            # Raising has added this frame. Assigning `__traceback__` fails on a frozen dataclass.
+            BaseException.with_traceback(error, original_traceback)
+
+    def _record_error(self, state: TaskState, detail: bytes, unrecorded: Unrecorded) -> bool:
+        """Write an encoded error at once. Return False if another worker has taken over."""
         self._start_locally()  # These entries are used if Redis doesn't return the record.
         try:
             self._record(state, detail, unrecorded)
@@ -177,18 +210,6 @@ class Attempt:
         else:
             self._shorten_errors()
         return True
-
-    def send_failed(self, task: Task[..., Any], sender: type, error: BaseException) -> None:
-        """Send `task_finished` for a failure that `fail()` has recorded."""
-        task = deserialize_task(self._delivery.payload, task)
-        original_traceback = get_traceback(error)
-        try:
-            raise error  # Django's receiver logs the exception from sys.exc_info().
-        except BaseException:
-            self._send(task_finished, sender, task)
-        finally:
-            # Raising has added this frame. Assigning `__traceback__` fails on a frozen dataclass.
-            BaseException.with_traceback(error, original_traceback)
 
     def _shorten_errors(self) -> None:
         """Shorten the stored tracebacks of earlier attempts, to limit the size of the record."""

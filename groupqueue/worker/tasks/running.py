@@ -36,7 +36,7 @@ from groupqueue.exceptions import (
 )
 from groupqueue.handlers import Handler, exits
 from groupqueue.tasks import lookup, options
-from groupqueue.tasks.backport_interop import has_custom_receivers
+from groupqueue.tasks.backport_interop import has_custom_receivers, log_as_expected
 from groupqueue.tasks.coalescing import get_window_ms, has_equal_arguments
 from groupqueue.tasks.compat import (
     Task,
@@ -47,6 +47,7 @@ from groupqueue.tasks.loading import load_task
 from groupqueue.tasks.progress import current_delivery, redis_threads
 from groupqueue.tasks.running import arun, run
 from groupqueue.worker.execution import stray_loops, task_progress
+from groupqueue.worker.execution.failures import message_declined
 from groupqueue.worker.execution.sync_to_async_threads import detach_stray_loop
 from groupqueue.worker.tasks.attempt_status import Attempt, recover_result
 from groupqueue.worker.tasks.call_errors import (
@@ -263,9 +264,20 @@ def _record_failure(
         attempt.fail(error, "READY", unrecorded)
         return
     is_recorded = attempt.fail(error, "FAILED", unrecorded)
-    if not is_recorded:
-        return  # Another worker has taken over.
+    if is_recorded:  # Otherwise, another worker has taken over.
+        _send_failed(attempt, delivery, error)
 
+
+@receiver(message_declined, sender=run)
+@receiver(message_declined, sender=arun)
+def _record_expected_error(delivery: Delivery, error: BaseException, **_: object) -> None:
+    attempt = Attempt(delivery)
+    if attempt.decline(error):
+        with log_as_expected(error):
+            _send_failed(attempt, delivery, error)
+
+
+def _send_failed(attempt: Attempt, delivery: Delivery, error: BaseException) -> None:
     path = delivery.payload["task"]
     module = path.rpartition(".")[0]
     if module not in sys.modules:
