@@ -25,6 +25,7 @@ from django.db import connections
 
 from groupqueue import conf
 from groupqueue.transport import redaction
+from groupqueue.worker import tasks as worker_tasks
 from support.servers import (
     ALL,
     DEADLINE_SECONDS,
@@ -196,6 +197,19 @@ def _restore_settings_module() -> Iterator[None]:
     previous = os.environ["DJANGO_SETTINGS_MODULE"]
     yield
     os.environ["DJANGO_SETTINGS_MODULE"] = previous
+
+
+@pytest.fixture(autouse=True)
+def _forget_once_tasks() -> None:
+    """Keep the `once` tasks of other tests and modules from making this test query the outbox."""
+    if options := sys.modules.get("groupqueue.tasks.options"):
+        options._once_databases.clear()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _install_tasks() -> None:
+    """Let tests run tasks with parts of a worker, whichever tests have run before them."""
+    worker_tasks.install()
 
 
 @pytest.fixture(autouse=True)

@@ -45,6 +45,7 @@ from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.models import KeptMessage, OutgoingMessage
 from groupqueue.outbox.relay import TableRelay
+from groupqueue.registry import tasks as task_registry
 from groupqueue.tasks import cancel, get_progress, pickling
 from groupqueue.tasks.compat import InvalidTask
 from groupqueue.testing import run_until_empty
@@ -735,7 +736,7 @@ def test_tasks_in_the_heartbeat_of_405f494b_are_recognised(monkeypatch: pytest.M
     digests = json.loads(FILE_405F494B.read_text())["digests"]
     call: Any = SimpleNamespace(queue="default", name=ledger.book.module_path)
     monkeypatch.setattr(known_tasks, "_others", {})
-    monkeypatch.setattr(known_tasks, "_own", {})
+    monkeypatch.setattr(task_registry, "_own", {})
 
     known_tasks.record_others("default", [digests])
     assert known_tasks.is_known_elsewhere(call)

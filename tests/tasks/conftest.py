@@ -52,7 +52,6 @@ def define(monkeypatch: pytest.MonkeyPatch) -> Define:
     """Return a function that builds a module from source, with `task` and `calls` predefined."""
     from groupqueue.tasks import compat, options, schedules, task
 
-    monkeypatch.setattr(options, "_once_databases", set())
     monkeypatch.setattr(options, "_time_limited_tasks", {})
     monkeypatch.setattr(schedules, "_declared", {})
     monkeypatch.setattr(task_registry, "windows_ms", {})

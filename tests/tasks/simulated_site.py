@@ -11,7 +11,6 @@ import redis
 
 from groupqueue.core import calls
 from groupqueue.testing import inline_worker
-from groupqueue.worker import tasks
 from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
 from groupqueue.worker.execution import failures
@@ -25,7 +24,6 @@ class HandlerThread(inline_worker._InlineWorker):
     """Holds the lease of one call until the simulation ends that call."""
 
     def __init__(self) -> None:
-        tasks.install()
         super().__init__("default", limit=10**6, raise_errors=False)
         self.call: HandlerCall | None = None
         self.started_at = 0.0

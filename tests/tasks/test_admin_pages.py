@@ -121,7 +121,7 @@ def test_traceback_starts_at_the_task(jobs: Any, admin_client: Client) -> None:
     page = get_page(admin_client, admin_url("message"), id=result.id)
 
     assert re.findall(r"line \d+, in (\w+)", page.texts["traceback-1"]) == ["send"]
-    assert "groupqueue/tasks/" in page.texts["traceback-1-full"]
+    assert "groupqueue/worker/tasks/" in page.texts["traceback-1-full"]
     assert "Reason: no attempts left." in page.html
 
 

@@ -13,16 +13,8 @@ from django.test import override_settings
 from pytest_django import Settings
 
 from support.servers import Server, start_server
-from tests import settings as suite
 from tests.conftest import Servers
 from tests.worker.harness import WorkerHarness
-
-
-@pytest.fixture(autouse=True)
-def forget_once_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep the `once` tasks that a test declares from making later tests query the outbox."""
-    if hasattr(suite, "TASKS"):
-        monkeypatch.setattr("groupqueue.tasks.options._once_databases", set())
 
 
 @pytest.fixture
