@@ -13,6 +13,7 @@ For example, `{"ids": [UUID(…), UUID(…)], "page": 1}` has the types `{"ids":
 from __future__ import annotations
 
 import datetime
+from collections import UserString
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, NamedTuple, TypeGuard
@@ -98,13 +99,14 @@ def find_types(value: Any) -> Any:
     types = _find_item_types((str(index), item) for index, item in enumerate(value))
     if not types:
         return None
-    is_uniform = len(types) == len(value) and all(item == types["0"] for item in types.values())
+    is_complete = len(types) == len(value)
+    is_uniform = is_complete and all(_are_same(item, types["0"]) for item in types.values())
     return {_EVERY_ITEM: types["0"]} if is_uniform else types
 
 
 def is_list(value: object) -> TypeGuard[Sequence[Any]]:
     """Return whether a value is stored as a list."""
-    return isinstance(value, Sequence) and not isinstance(value, str | bytes)
+    return isinstance(value, Sequence) and not isinstance(value, str | bytes | UserString)
 
 
 def get_type_name(value: object) -> str | None:
@@ -118,6 +120,16 @@ def get_type_name(value: object) -> str | None:
 def _find_item_types(items: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
     found = {key: find_types(item) for key, item in items}
     return {key: types for key, types in found.items() if types}
+
+
+def _are_same(first: Any, second: Any) -> bool:
+    """Compare two values' types. The keys 1, 1.0 and True are equal, but are stored differently."""
+    if first != second:
+        return False
+    if not isinstance(first, dict):
+        return True
+    has_same_keys = set(map(repr, first)) == set(map(repr, second))
+    return has_same_keys and all(_are_same(first[key], second[key]) for key in first)
 
 
 def _is_restored_equal(value: Any, text: object, name: str) -> bool:

@@ -10,11 +10,15 @@ from groupqueue.core.codec import get_base_class_names
 from groupqueue.handlers.argument_types import get_type_name, is_list, to_strings
 from groupqueue.tasks.compat import normalize_json
 
+CONVERSION_ERRORS = (TypeError, ValueError, RecursionError)
+"""What `normalize_json` raises. It recurses endlessly into the characters of a `UserString`."""
+
 # Classes are matched by package and name, to avoid importing them. The most specific base is used.
 _HINTS = {
     ("builtins", "bytes"): "pass bytes that aren't UTF-8 as base64 text",
     ("builtins", "frozenset"): "pass a list instead of a set",
     ("builtins", "set"): "pass a list instead of a set",
+    ("collections", "UserString"): "pass str() of it",
     ("django", "File"): "save the file, and pass its name",
     ("django", "Model"): "pass its primary key",
     ("django", "Promise"): "pass str() of a lazy string",
@@ -63,7 +67,7 @@ def _find_problems(value: object, *, allows_types: bool) -> Iterator[str]:
 def _can_store(value: object, *, allows_types: bool) -> bool:
     try:
         normalize_json(to_strings(value) if allows_types else value)
-    except (TypeError, ValueError):
+    except CONVERSION_ERRORS:
         return False
     return True
 

@@ -9,8 +9,9 @@ from typing import Any
 
 from groupqueue.common.signatures import get_cached_signature
 from groupqueue.core.codec import to_json_types
+from groupqueue.exceptions import UnknownTask
 from groupqueue.handlers.argument_types import Arguments, find_call_types, to_strings
-from groupqueue.tasks.argument_errors import describe_rejection
+from groupqueue.tasks.argument_errors import CONVERSION_ERRORS, describe_rejection
 from groupqueue.tasks.compat import Task, normalize_json
 
 JSON_SCALARS = {str, int, float, bool, type(None)}
@@ -36,7 +37,7 @@ def encode_arguments(
             [normalize_json(value) for value in args],
             {name: normalize_json(value) for name, value in kwargs.items()},
         )
-    except (TypeError, ValueError):
+    except CONVERSION_ERRORS:
         pass  # Only calls that Django rejects are searched for other types.
     allows_types = getattr(task.func, _TYPED_PATH, None) == task.module_path
     return convert_arguments(task, args, kwargs, allows_types=allows_types)
@@ -61,9 +62,11 @@ def to_received(value: Any) -> Any:
     try:
         stored = to_plain_json(value)
         types = to_plain_json(find_call_types([value], {}))
-    except (TypeError, ValueError):  # A parameter's default can be any object.
+        [received], _kwargs = Arguments([stored], {}, types).restore()
+    except CONVERSION_ERRORS:  # A parameter's default can be any object.
         return value
-    [received], _kwargs = Arguments([stored], {}, types).restore()
+    except UnknownTask:  # Two keys, such as 1 and "1", have collided. The codec reports that.
+        return value
     return received
 
 
@@ -93,9 +96,9 @@ def describe_argument(task: Task[..., Any], key: int | str) -> str:
 def _encode(task: Task[..., Any], key: int | str, value: Any, *, allows_types: bool) -> Any:
     try:
         return normalize_json(to_strings(value) if allows_types else value)
-    except (TypeError, ValueError) as error:
+    except CONVERSION_ERRORS as error:
         # Not type(error), since a subclass such as UnicodeDecodeError takes other arguments.
-        error_class = TypeError if isinstance(error, TypeError) else ValueError
+        error_class = ValueError if isinstance(error, ValueError) else TypeError
         reason = describe_rejection(value, allows_types=allows_types)
         text = f"{describe_argument(task, key)} is not JSON: {reason}"
         raise error_class(text) from error

@@ -2,6 +2,7 @@
 
 import enum
 import json
+from collections import UserString
 from dataclasses import make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -19,7 +20,7 @@ from django.utils.translation import gettext_lazy
 from groupqueue import get_queue, publish
 from groupqueue.core.codec import to_json_types
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
-from groupqueue.exceptions import UnknownTask
+from groupqueue.exceptions import InvalidMessage, UnknownTask
 from groupqueue.payloads.export import export_dead_letters
 from groupqueue.tasks import compat, enqueue_many, redact_arguments
 from groupqueue.testing import capture_published, run_until_empty
@@ -164,6 +165,18 @@ def test_results_stay_json(define, settings, finished):
         assert seen.backend == seen.task.backend == "default"
 
 
+@pytest.mark.parametrize("group", [None, "{key}"])
+def test_keys_that_are_only_equal_in_python_or_only_in_json(define, group):
+    jobs = define_job(define, group=group)
+
+    jobs.job.enqueue([{"a": {1: ID}}, {"a": {True: ID}}, {"a": {1.0: ID}}])
+    run_until_empty()
+
+    assert jobs.calls == [([{"a": {"1": ID}}, {"a": {"true": ID}}, {"a": {"1.0": ID}}], None)]
+    with pytest.raises(InvalidMessage, match="same key"):
+        jobs.job.enqueue({1: ID, "1": "text"})
+
+
 def test_other_values_are_rejected_with_the_fix(define):
     job = define_job(define).job
     for value, error_class, text in [
@@ -181,6 +194,7 @@ def test_other_values_are_rejected_with_the_fix(define):
         (iter([]), TypeError, r"list\(\)"),
         (make_dataclass("Line", [])(), TypeError, "Line; .*asdict"),
         (type("int64", (NumPyScalar,), {})(), TypeError, r"int64; pass its \.item"),
+        (UserString("a"), TypeError, r"UserString; pass str\(\)"),
         (object(), TypeError, "object; convert it"),
     ]:
         with row(text):
