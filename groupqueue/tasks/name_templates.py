@@ -51,8 +51,14 @@ class _Formatter(string.Formatter):
         kwargs: Mapping[str, Any],
     ) -> tuple[Any, str]:
         name = get_parameter_name(field_name)
+        received = {name: _convert(kwargs[name])}
         with contextlib.suppress(AttributeError):
-            return self._look_up(field_name, {name: _convert(kwargs[name])}), name
+            return self._look_up(field_name, received), name
+        with contextlib.suppress(AttributeError):
+            # An enum member has already been replaced with its value.
+            value = self._look_up(field_name.removesuffix(".value"), received)
+            if type(value) in (str, int, float):
+                return value, name
         # Only the caller's object can have this attribute, as with an enum member's `name`.
         try:
             return _convert(self._look_up(field_name, kwargs)), name

@@ -1,7 +1,7 @@
 """Tests that a call has the same names as one with the arguments that its task received."""
 
 import enum
-from collections import OrderedDict, deque, namedtuple
+from collections import OrderedDict, UserString, deque, namedtuple
 from datetime import UTC, datetime, timedelta, timezone
 from itertools import count
 from uuid import UUID
@@ -147,6 +147,9 @@ def test_every_backend_fills_in_received_values(define, settings, backend):
         ("{a[0][7]}", [{"7": "shop"}], "shop"),
         ("{a[null]}", {None: 1}, "1"),
         ("{a.name}:{a.value}", Source.SHOP, "SHOP:shop"),
+        ("{a.value}", "shop", "shop"),
+        ("{a[0].value:03d}", [Level.HIGH], "003"),
+        ("{a[0].value:03d}", [3], "003"),
         ("{a[0].label}", [Status.PAID], "Paid"),
         ("{a.title}", Book.DUNE, "Dune (1965)"),
         ("{a.year} {a:%Z}", datetime(2030, 1, 1, tzinfo=BERLIN), "2030 UTC+01:00"),
@@ -165,6 +168,12 @@ def test_names_of_plain_values_are_stable(define):
     group = job.enqueue(1, [2.0], b={"c": None}).task.group
 
     assert group == "(1, [2.0]) {'b': {'c': None}} Plain.SHOP SHOP"
+
+
+def test_default_that_cannot_be_stored_keeps_its_text(define):
+    job = define("@task(group='{a}')\ndef job(a=default): ...", default=UserString("text")).job
+
+    assert job.enqueue().task.group == "text"
 
 
 @pytest.mark.parametrize("attribute", ["name", "title"])
