@@ -17,7 +17,7 @@ from collections import deque
 from itertools import pairwise
 from traceback import walk_stack, walk_tb
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db import IntegrityError
 from django.db.transaction import Atomic
@@ -28,8 +28,14 @@ from groupqueue.exceptions import HandlerTimeout, TaskCancelled
 
 _ROLLED_BACK = "_groupqueue_rolled_back"
 
-_exit_stacks: deque[set[FrameType]] = deque(maxlen=100)
-"""The stacks at which click's `Exit` has left `atomic()`, until each is matched with its exit.
+
+class _Rollback(NamedTuple):
+    error: BaseException
+    stack: set[FrameType]
+
+
+_click_rollbacks: deque[_Rollback] = deque(maxlen=100)
+"""Each time that click's `Exit` has left `atomic()`, until it is matched with its exit.
 
 click calls `sys.exit()` after it has finished handling `Exit`, so only frames connect the two.
 """
@@ -71,7 +77,8 @@ def _wrap_atomic_exit() -> None:
             for error in walk(exc_value, with_context=True):
                 vars(error)[_ROLLED_BACK] = True
             if _is_click_exit(exc_value):
-                _exit_stacks.append({frame for frame, _line in walk_stack(inspect.currentframe())})
+                stack = {frame for frame, _line in walk_stack(inspect.currentframe())}
+                _click_rollbacks.append(_Rollback(exc_value, stack))
         return original(self, exc_type, exc_value, traceback)
 
     Atomic.__exit__ = exit_block  # type: ignore[assignment, method-assign, unused-ignore]
@@ -86,12 +93,17 @@ def _is_click_exit(error: Any) -> bool:
 
 
 def _mark_if_click_rolled_back(error: SystemExit) -> None:
-    frames = {frame for frame, _line in walk_tb(get_traceback(error))}
-    for stack in list(_exit_stacks):  # Other threads change the original.
-        if not stack.isdisjoint(frames):
+    frames = set(_get_frames(error))
+    for rollback in list(_click_rollbacks):  # Other threads change the original.
+        # If the rollback was in another thread, only its traceback leads back to this one.
+        if not frames.isdisjoint([*rollback.stack, *_get_frames(rollback.error)]):
             vars(error)[_ROLLED_BACK] = True
             with contextlib.suppress(ValueError, IndexError):  # It is only removed to free memory.
-                _exit_stacks.remove(stack)
+                _click_rollbacks.remove(rollback)
+
+
+def _get_frames(error: BaseException) -> list[FrameType]:
+    return [frame for frame, _line in walk_tb(get_traceback(error))]
 
 
 def _is_interruption(error: BaseException) -> bool:
@@ -99,7 +111,7 @@ def _is_interruption(error: BaseException) -> bool:
         return True
     if isinstance(error, HandlerTimeout | TaskCancelled) or _ROLLED_BACK in vars(error):
         return True
-    frames = [frame for frame, _line in walk_tb(get_traceback(error))]
+    frames = _get_frames(error)
     return any(_may_handle_signal(frame, caller) for caller, frame in pairwise(frames))
 
 

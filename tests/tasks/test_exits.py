@@ -6,13 +6,14 @@ import contextlib
 import dataclasses
 import signal
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
 import pytest
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
-from django.db import IntegrityError, transaction
+from django.db import IntegrityError, connections, transaction
 
 from groupqueue import get_queue, handler, publish, registry
 from groupqueue.common import os_signals
@@ -168,6 +169,23 @@ def test_exception_that_becomes_an_exit_fails_after_a_rollback(  # noqa: PLR0917
 
     assert result.status == ("FAILED" if is_rolled_back else "SUCCESSFUL")
     assert Group.objects.exists() is not is_rolled_back
+
+
+def test_exit_by_click_fails_after_a_rollback_in_another_thread(transactional_db, define) -> None:
+    def roll_back() -> None:
+        with contextlib.closing(connections["default"]), transaction.atomic():
+            raise Exit
+
+    def work() -> None:
+        with contextlib.suppress(Exit), ThreadPoolExecutor(1) as pool:
+            pool.submit(roll_back).result()  # As in a command that calls asyncio.run().
+        sys.exit(0)
+
+    result = define("@task(max_attempts=1)\ndef job(): work()", work=work).job.enqueue()
+    run_until_empty(raise_errors=False)
+    result.refresh()
+
+    assert [error.exception_class for error in result.errors] == [SystemExit]
 
 
 def test_rollback_by_click_does_not_affect_the_exit_of_a_later_call(define) -> None:
