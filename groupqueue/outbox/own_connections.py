@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from django.db import connections
+from django.db import Error, connections
 
 T = TypeVar("T")
 
@@ -24,6 +24,14 @@ def run(function: Callable[[], T], databases: Sequence[str]) -> T:
 
     with ThreadPoolExecutor(1, "groupqueue-action") as pool:
         return pool.submit(call).result()
+
+
+def run_with_new_snapshot(function: Callable[[], T], databases: Sequence[str]) -> T:
+    """Call a function that must see the latest commits, even under REPEATABLE READ."""
+    can_connect = can_bypass_transactions(databases) and all(map(are_supported, databases))
+    if can_connect and any(map(_may_have_old_snapshot, databases)):
+        return run(function, databases)
+    return function()
 
 
 def configure(using: str) -> None:
@@ -69,3 +77,20 @@ def can_bypass_transactions(databases: Sequence[str]) -> bool:
         if getattr(connection.atomic_blocks[0], "_from_testcase", False):
             return False
     return bool(busy)
+
+
+def _may_have_old_snapshot(using: str) -> bool:
+    connection = connections[using]
+    # With autocommit off, the caller's own rows aren't tracked. Only its connection can find them.
+    if not connection.in_atomic_block or has_manual_commits(using):
+        return False
+    if connection.vendor == "mysql":  # None stands for the server's default.
+        return getattr(connection, "isolation_level", None) != "read committed"
+    # The level may come from the server, or have been set for this transaction only.
+    try:
+        with connection.cursor() as cursor:
+            cursor.execute("SHOW transaction_isolation")
+            (level,) = cursor.fetchone()
+    except Error:  # The caller's own query will report this.
+        return False
+    return bool(level != "read committed")

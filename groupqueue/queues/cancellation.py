@@ -24,10 +24,12 @@ from groupqueue.core.inspection.stored_messages import decode_body
 from groupqueue.core.messages import Envelope
 from groupqueue.core.operations import cancellation
 from groupqueue.exceptions import ServerUnavailable
+from groupqueue.outbox import own_connections
 from groupqueue.outbox.backlog import find_unfinished, get_outbox_databases
-from groupqueue.outbox.listing import find_absent, translate_errors
-from groupqueue.publishing import sending, transactions
+from groupqueue.outbox.listing import translate_errors
+from groupqueue.publishing import transactions
 from groupqueue.queues import Queue
+from groupqueue.queues.unsent_messages import try_to_send
 
 
 class CancelStatus(StrEnum):
@@ -79,7 +81,10 @@ def cancel_message(
     # Look in the order in which a message moves, so that it can't be missed. An unsent message is
     # one that the caller has published in a transaction that is still open.
     unsent = transactions.find_unsent(queue.name, message_id)
-    row = _find_row(queue.name, message_id)
+    find_row = partial(_find_row, queue.name, message_id)
+    databases = get_outbox_databases(queue.name)
+    # No other connection can see an unsent message's row.
+    row = find_row() if unsent else own_connections.run_with_new_snapshot(find_row, databases)
     if row:
         request = _build_row_request(queue.name, row)
     elif unsent:
@@ -103,8 +108,7 @@ def cancel_message(
     # The script can't tell an unsent call from a merged, lost one, so try to send it first.
     is_absent = False
     if request.keeps_merged and request.may_be_merged and row and row.outbox_key is not None:
-        sending.send_committed(queue.name, [message_id])
-        is_absent = find_absent(queue.name, message_id) is not None
+        is_absent = try_to_send(queue.name, message_id) is not None
     flow = partial(cancellation.cancel, request=request)
     reply, _cursor = queue.run(queue.shards.run_for_group(request.group, flow))
     status = CancelStatus(reply)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from django.db import connections
 
 from groupqueue.core.messages import Envelope
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
-from groupqueue.outbox import listing
+from groupqueue.outbox import listing, own_connections
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.publishing import sending, transactions
 
@@ -29,10 +30,9 @@ def retry_if_unsent(queue: str, message_id: str, action: Callable[[], bool]) -> 
     if not get_outbox_databases(queue):
         return False
 
-    sending.send_committed(queue, [message_id])
     # Look before running the action, because another process may send the message at any time. For
     # the same reason, the action must run again even if the message no longer has a row.
-    absent = listing.find_absent(queue, message_id)
+    absent = try_to_send(queue, message_id)
     if action():
         return True
     if absent and _has_due_time(absent):
@@ -41,6 +41,17 @@ def retry_if_unsent(queue: str, message_id: str, action: Callable[[], bool]) -> 
             " be sent to Redis yet; try again"
         )
     return False
+
+
+def try_to_send(queue: str, message_id: str) -> Envelope | None:
+    """Send a committed message's row, and return the message if Redis still doesn't have it."""
+    send = partial(_send_and_find, queue, message_id)
+    return own_connections.run_with_new_snapshot(send, get_outbox_databases(queue))
+
+
+def _send_and_find(queue: str, message_id: str) -> Envelope | None:
+    sending.send_committed(queue, [message_id])
+    return listing.find_absent(queue, message_id)
 
 
 def _has_due_time(envelope: Envelope) -> bool:

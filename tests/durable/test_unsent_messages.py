@@ -17,12 +17,12 @@ from django.test import TestCase
 
 from groupqueue import get_queue, publish
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
-from groupqueue.outbox import queries
+from groupqueue.outbox import own_connections, queries
 from groupqueue.publishing import sending
 from groupqueue.queues import Queue, recorded_actions
 from groupqueue.tasks import acancel, cancel
 from groupqueue.transport.connections import get_transport
-from tests.durable.conftest import ON_POSTGRESQL, publish_range, relay
+from tests.durable.conftest import ALL_SERVERS, ON_POSTGRESQL, count_rows, publish_range, relay
 from tests.durable.test_background_send import coalescing, ordered
 from tests.outbox.test_durations import unsent
 
@@ -109,6 +109,36 @@ def test_no_spare_connection_raises(configure, is_durable) -> None:
         with mock.patch.object(wrapper, "get_new_connection", side_effect=refusal):
             assert_all_raise(message_id)
         assert get_queue().cancel(message_id)
+
+
+@ALL_SERVERS
+@DURABLE_OR_NOT
+def test_message_that_is_newer_than_the_transactions_snapshot_is_found(
+    configure, is_durable
+) -> None:
+    def enqueue() -> tuple[list[str], list[Any]]:
+        message_ids = [publish_unsent(delay="1h") for _ in ACTIONS]
+        with unsent():
+            return message_ids, [ordered.enqueue(0), coalescing.enqueue(0)]
+
+    configure(DURABLE=is_durable)
+    with transaction.atomic():
+        if connections["default"].vendor == "postgresql":  # The tests configure MySQL this way.
+            with connections["default"].cursor() as cursor:
+                cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        assert count_rows() == (0, 0)
+        message_ids, results = own_connections.run(enqueue, ["default"])
+        assert count_rows() == (0, 0)
+
+        for result in results:
+            assert cancel(result)
+        for action, message_id in zip(ACTIONS.values(), message_ids, strict=True):
+            assert action(message_id)
+        assert not get_queue().cancel("0" * 32)
+    relay()
+
+    assert get_queue().scheduled().total == 2
+    assert get_transport().claim("worker", 60) is None
 
 
 def test_transaction_on_sqlite_raises() -> None:
