@@ -741,7 +741,7 @@ def test_tasks_in_the_heartbeat_of_405f494b_are_recognised(monkeypatch: pytest.M
     known_tasks.record_others("default", [digests])
     assert known_tasks.is_known_elsewhere(call)
 
-    known_tasks.record(call.name, ledger.book.func, "default")
+    task_registry.record(call.name, ledger.book.func, "default")
     known_tasks.record_others("default", [digests])
     assert not known_tasks.is_known_elsewhere(call)  # Both releases have the same version.
 
