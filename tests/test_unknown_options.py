@@ -21,7 +21,10 @@ def test_handler_names_the_equivalent_option():
         ("retry_delay", "'backoff'"),
         ("queue_name", "'queue'"),
         ("run_every", "'every'"),
-        ("rate_limit", "RATE"),
+        ("rate_limit", "concurrency.*group_queues rate"),
+        ("soft_time_limit", "no soft limit"),
+        ("base", "functools.partial"),
+        ("throws", "on_error.*'fail'"),
         ("countdown", "delay="),
         ("colour", "queue, batch"),
     ]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Generic, final
 
 from groupqueue.common.compat import accept_old_names
@@ -235,3 +236,7 @@ def build_message(lease: Lease, content: Content) -> Message:
         published_at=from_epoch_ms(lease.published_ms),
         expires_at=from_epoch_ms(lease.expires_ms) if lease.expires_ms else None,
     )
+
+
+current_delivery: ContextVar[Delivery | None] = ContextVar("groupqueue_task", default=None)
+"""The delivery of the task that is running in this context."""

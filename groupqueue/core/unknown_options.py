@@ -23,14 +23,21 @@ _EQUIVALENTS = (
         "set backoff on the handler or task",
     ),
     (
-        "autoretry_for dont_autoretry_for throws retry_when",
+        "autoretry_for dont_autoretry_for retry_when",
         "on_error",
         "set on_error on the handler or task",
     ),
+    ("throws", "", "list expected errors in the task's or handler's on_error={SoldOut: 'fail'}"),
     (
-        "time_limit soft_time_limit job_timeout timeout",
+        "time_limit job_timeout timeout",
         "timeout handler_timeout",
         "set timeout on the handler or task",
+    ),
+    (
+        "soft_time_limit",
+        "",
+        "there is no soft limit, and timeout raises no exception that a task can handle. Use"
+        " asyncio.timeout() in async code, or check a deadline between steps",
     ),
     (
         "countdown delay",
@@ -50,9 +57,20 @@ _EQUIVALENTS = (
     ("bind context", "takes_context", "a handler always receives its Delivery"),
     ("name actor_name", "", "a handler is named by its topic, and a task by its dotted path"),
     ("depends_on link", "", "to run messages in order, give them the same group"),
-    ("rate_limit", "rate", "use the queue's RATE setting"),
+    (
+        "rate_limit",
+        "rate",
+        "give a task the concurrency option, and limit its key's group with `group_queues rate`."
+        " The queue's RATE setting limits all of its messages together",
+    ),
     ("serializer", "codec", "use the queue's CODEC setting"),
-    ("base on_success on_failure", "", "use the queue's MIDDLEWARE setting, or signals"),
+    (
+        "base",
+        "",
+        "share options with functools.partial(task, …), wrap the function in a decorator, and"
+        " replace hooks with signal receivers",
+    ),
+    ("on_success on_failure", "", "use a signal, such as Django's task_finished for a task"),
     ("retry_jitter", "", "retry delays always have jitter"),
     ("acks_late reject_on_worker_lost", "", "messages are always acknowledged after handling"),
     (

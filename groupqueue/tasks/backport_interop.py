@@ -83,6 +83,7 @@ def _lower_expected_error(record: logging.LogRecord) -> bool:
     record.levelno = logging.INFO
     record.levelname = logging.getLevelName(logging.INFO)
     record.exc_info = None
+    record.exc_text = None  # A worker's own filter may have formatted the traceback already.
     return logging.getLogger(record.name).isEnabledFor(logging.INFO)
 
 

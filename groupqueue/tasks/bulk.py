@@ -18,6 +18,7 @@ from groupqueue.tasks.backends import (
     ImmediateBackend,
 )
 from groupqueue.tasks.compat import BaseTaskBackend, Task, TaskResult
+from groupqueue.tasks.immediate import resolve_call
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -99,7 +100,7 @@ def _validate(
         # Other backends only take JSON, but a mock may stand for any task.
         is_mock = not ismethod(backend.enqueue)
         return convert_arguments(task, args, kwargs, allows_types=is_mock).restore()
-    resolved, arguments = backend._resolve(task, args, kwargs)
+    resolved, arguments = resolve_call(task, args, kwargs)
     if isinstance(backend, ImmediateBackend) and conf.task_options(task.backend).strict:
         production_values.check_arguments(resolved, arguments)
     return arguments.restore()

@@ -1,4 +1,4 @@
-"""Run the calls of ImmediateBackend and, with EAGER, keep their results.
+"""Run calls in this process, for ImmediateBackend and `apply()`. With EAGER, keep their results.
 
 Django's backend has no hooks for a call's arguments, its return value or its exception.
 """
@@ -9,76 +9,108 @@ import copy
 import os
 import threading
 import traceback
-from dataclasses import dataclass
-from typing import Any
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
+from typing import Any, ParamSpec, TypeVar
 
 from django.core.signals import setting_changed
-from django.db import connections
+from django.db import connections, transaction
 from django.dispatch import receiver
 from django.utils import timezone
 
 from groupqueue import conf
+from groupqueue.core.delivery import current_delivery
+from groupqueue.core.identifiers import new_id
+from groupqueue.core.task_errors import StoredError
 from groupqueue.handlers import exits
 from groupqueue.handlers.argument_types import Arguments
 from groupqueue.tasks import compat, production_values
-from groupqueue.tasks.compat import TaskContext, TaskError, TaskResult, TaskResultStatus
+from groupqueue.tasks.arguments import encode_arguments
+from groupqueue.tasks.backport_interop import log_as_expected
+from groupqueue.tasks.compat import Task, TaskContext, TaskResult, TaskResultStatus
+from groupqueue.tasks.enqueue_warnings import warn_about_signature
+from groupqueue.tasks.options import get_once_database, get_options, parse_handler_options
+from groupqueue.tasks.routing import resolve_group, resolve_queue
+from groupqueue.tasks.stored_results import (
+    get_error_message,
+    new_result,
+    serialize_error,
+    to_task_error,
+)
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 MAX_RESULTS = 1000
+APPLY_WORKER_ID = "apply"
 
 _results: dict[str, TaskResult[..., Any]] = {}
 """The latest results by id, oldest first. Not on the backend, since each thread has its own."""
 _results_lock = threading.Lock()
 
 
-@dataclass(frozen=True)
-class ImmediateCall:
-    """A call that runs in the thread that enqueued it."""
+class _LocalCall(ABC):
+    """A call that runs in this thread."""
 
-    backend: compat.ImmediateBackend
-    result: TaskResult[..., Any]
-    types: dict[str, Any] | None
-    keeps_result: bool
+    def __init__(self, backend: Any, result: TaskResult[..., Any], arguments: Arguments) -> None:
+        self.backend = backend
+        self.result = result
+        self._types = arguments.types
 
-    def run(self) -> None:
-        """Run the task, update its result and send Django's signals."""
-        result = self.result
-        sender = type(self.backend)
-        self._update(enqueued_at=timezone.now())
-        if self.keeps_result:
-            _keep(result)
-        compat.task_enqueued.send(sender, task_result=result)
-
+    def attempt(self, worker_id: str, *, raise_errors: bool) -> None:
+        """Run the task, update its result, and send `task_started` and `task_finished`."""
         now = timezone.now()
         self._update(status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now)
-        result.worker_ids.append(self.backend.worker_id)
-        compat.task_started.send(sender, task_result=result)
+        self.result.worker_ids.append(worker_id)
+        compat.task_started.send(type(self.backend), task_result=self.result)
+        pid = os.getpid()
         try:
-            self._update(_return_value=self._call_function())
-        except KeyboardInterrupt:
-            raise
+            self._update(_return_value=self._get_return_value())
         except BaseException as error:
-            path = f"{type(error).__module__}.{type(error).__qualname__}"
-            text = traceback.format_exc()
-            result.errors.append(TaskError(exception_class_path=path, traceback=text))
+            if self._is_interruption(error) or os.getpid() != pid:  # A forked child must exit.
+                raise
+            self.result.errors.append(to_task_error(self._serialize_error(error)))
+            if self._is_expected(error):
+                with log_as_expected(error):
+                    self._finish(TaskResultStatus.FAILED)
+                return
             self._finish(TaskResultStatus.FAILED)  # Receivers can read sys.exception().
-            if conf.task_options(self.backend.alias).eager:
+            if raise_errors:
                 raise
         else:
             self._finish(TaskResultStatus.SUCCESSFUL)
 
+    @abstractmethod
+    def _get_return_value(self) -> Any:
+        """Call the task, and return the value for its result."""
+
+    @abstractmethod
+    def _serialize_error(self, error: BaseException) -> StoredError:
+        """Describe the exception that is being handled."""
+
+    @abstractmethod
+    def _is_interruption(self, error: BaseException) -> bool:
+        """Return whether an exception concerns the caller, and so is no result of the task."""
+
+    def _is_expected(self, error: BaseException) -> bool:
+        task = self.result.task
+        on_error = get_options(task, task.backend).get("on_error")
+        options = parse_handler_options(task.module_path, {"on_error": on_error})
+        return options.is_expected(error)
+
     def _call_function(self) -> Any:
         result = self.result
-        args, kwargs = Arguments(result.args, result.kwargs, self.types).restore()
+        args, kwargs = Arguments(result.args, result.kwargs, self._types).restore()
         context = [TaskContext(task_result=result)] if result.task.takes_context else []
         exits.watch_rollbacks()
         pid = os.getpid()
         try:
-            value = result.task.call(*context, *args, **kwargs)
+            return result.task.call(*context, *args, **kwargs)
         except SystemExit as error:
             if os.getpid() != pid or not exits.is_return(error):  # A forked child must exit.
                 raise
-            value = None
-        return compat.normalize_json(production_values.check_return_value(result.task, value))
+            return None
 
     def _finish(self, status: TaskResultStatus) -> None:
         self._update(status=status, finished_at=timezone.now())
@@ -87,6 +119,95 @@ class ImmediateCall:
     def _update(self, **fields: Any) -> None:
         for name, value in fields.items():
             object.__setattr__(self.result, name, value)  # The result is frozen.
+
+
+class ImmediateCall(_LocalCall):
+    """A call of ImmediateBackend, which behaves like Django's unless its options say otherwise."""
+
+    def __init__(
+        self,
+        backend: Any,
+        result: TaskResult[..., Any],
+        arguments: Arguments,
+        *,
+        keeps_result: bool,
+    ) -> None:
+        super().__init__(backend, result, arguments)
+        self.keeps_result = keeps_result
+
+    def run(self) -> None:
+        """Run the task, update its result and send Django's signals."""
+        self._update(enqueued_at=timezone.now())
+        if self.keeps_result:
+            _keep(self.result)
+        compat.task_enqueued.send(type(self.backend), task_result=self.result)
+        settings = conf.task_options(self.backend.alias)
+        self.attempt(self.backend.worker_id, raise_errors=settings.eager and settings.raise_errors)
+
+    def _get_return_value(self) -> Any:
+        value = production_values.check_return_value(self.result.task, self._call_function())
+        return compat.normalize_json(value)
+
+    def _serialize_error(self, error: BaseException) -> StoredError:
+        path = f"{type(error).__module__}.{type(error).__qualname__}"
+        return StoredError(path, traceback.format_exc(), message=get_error_message(error))
+
+    def _is_interruption(self, error: BaseException) -> bool:
+        return isinstance(error, KeyboardInterrupt)
+
+
+class _AppliedCall(_LocalCall):
+    """A call of `apply()`, which behaves like one attempt in a worker."""
+
+    def run(self) -> None:
+        """Run the task and update its result."""
+        self._update(enqueued_at=timezone.now())
+        self.attempt(APPLY_WORKER_ID, raise_errors=False)
+
+    def _get_return_value(self) -> Any:
+        task = self.result.task
+        once = get_options(task, task.backend).get("once")
+        # If a task has called `apply()`, this call must not report its progress or be cancelled.
+        token = current_delivery.set(None)
+        try:
+            with (
+                transaction.atomic(get_once_database(once, task.backend)) if once else nullcontext()
+            ):
+                value = self._call_function()
+        finally:
+            current_delivery.reset(token)
+        return production_values.get_worker_value(task, value)
+
+    def _serialize_error(self, error: BaseException) -> StoredError:
+        return serialize_error(error)
+
+    def _is_interruption(self, error: BaseException) -> bool:
+        return not isinstance(error, Exception | SystemExit)  # Such as a cancelled `aapply()`.
+
+
+def apply_task(
+    task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> TaskResult[Any, Any]:
+    """Run a task for `GroupTask.apply()`."""
+    task, arguments = resolve_call(task, args, kwargs)
+    arguments = production_values.get_worker_arguments(task, arguments)
+    result = new_result(task, arguments, new_id(), task.backend)
+    _AppliedCall(task.get_backend(), result, arguments).run()
+    return result
+
+
+def resolve_call(
+    task: Task[P, R], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> tuple[Task[P, R], Arguments]:
+    """Return the task with its queue and group, and the validated arguments."""
+    arguments = encode_arguments(task, args, kwargs)
+    if arguments.types:  # As in production, a datetime has only its offset, for example.
+        args, kwargs = arguments.restore()
+    options = get_options(task, task.backend)
+    task = resolve_queue(task, options)
+    task, _group = resolve_group(task, args, kwargs, options)
+    warn_about_signature(task, args, kwargs)
+    return task, arguments
 
 
 def find_result(result_id: str) -> TaskResult[..., Any] | None:

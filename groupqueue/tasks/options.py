@@ -97,7 +97,7 @@ def record_declaration(task: Task[..., Any]) -> None:
         _time_limited_tasks.setdefault(task.module_path, task)
     once = options.get("once")
     if once:
-        _once_databases.add(_get_once_database(once, task.backend))
+        _once_databases.add(get_once_database(once, task.backend))
 
 
 def get_options(task: Task[..., Any], alias: str) -> dict[str, Any]:
@@ -182,8 +182,15 @@ def build_variant(
     """Create the handler for one task."""
     once = options.get("once")
     if once:
-        options = {**options, "once": _get_once_database(once, alias)}
+        options = {**options, "once": get_once_database(once, alias)}
     return handler.variant(name, function, parse_handler_options(name, options))
+
+
+def get_once_database(once: Any, alias: str) -> Any:
+    """Return the database alias that a task's `once` option selects on a backend."""
+    if once is True:
+        return conf.task_options(alias).database or DEFAULT_DB_ALIAS
+    return once
 
 
 def find_once_databases() -> list[str]:
@@ -192,7 +199,7 @@ def find_once_databases() -> list[str]:
         return []
     discover()  # Importing the tasks fills `_once_databases`.
     configured = [
-        _get_once_database(options["once"], alias)
+        get_once_database(options["once"], alias)
         for alias in conf.task_backends(include_subclasses=True)
         for options in conf.task_options(alias).task_options.values()
         if options.get("once")
@@ -287,9 +294,3 @@ def _import_error_classes(where: str, options: dict[str, Any]) -> dict[str, Any]
             ) from error
         policies[error_class] = policy
     return options | {"on_error": policies}
-
-
-def _get_once_database(once: Any, alias: str) -> Any:
-    if once is True:
-        return conf.task_options(alias).database or DEFAULT_DB_ALIAS
-    return once

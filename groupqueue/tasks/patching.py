@@ -6,7 +6,17 @@ from dataclasses import FrozenInstanceError
 from inspect import ismethod
 from typing import Any
 
-_METHODS = ("enqueue", "aenqueue", "using", "call", "acall", "get_result", "aget_result")
+_METHODS = (
+    "enqueue",
+    "aenqueue",
+    "using",
+    "call",
+    "acall",
+    "apply",
+    "aapply",
+    "get_result",
+    "aget_result",
+)
 
 
 def allow_patching(task_class: Any) -> None:

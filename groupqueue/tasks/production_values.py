@@ -51,6 +51,24 @@ def check_arguments(task: Task[..., Any], arguments: Arguments) -> Arguments:
     return arguments
 
 
+def get_worker_arguments(task: Task[..., Any], arguments: Arguments) -> Arguments:
+    """Return the arguments that a worker gets, or raise the error that enqueuing them would."""
+    try:
+        payload = MessageBuilder(task, options={}).build_payload(task, arguments)
+        return Arguments.from_payload(_round_trip(task, payload))
+    except Exception as error:  # A custom codec can raise anything.
+        add_task_name(error, task)
+        raise
+
+
+def get_worker_value(task: Task[..., Any], value: Any) -> Any:
+    """Return the return value that a worker stores, which is None if it can't be stored."""
+    try:
+        return _round_trip(task, value)
+    except Exception:  # A custom codec can raise anything.
+        return None
+
+
 def check_return_value(task: Task[..., Any], value: Any) -> Any:
     """Return the value for a task's result. With STRICT, it is the value that a worker stores."""
     try:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import ContextVar
 from functools import partial
 from typing import NamedTuple
 
@@ -15,7 +14,7 @@ from groupqueue import conf, transport
 from groupqueue.common.fork_safety import after_fork
 from groupqueue.common.service_threads import Flusher
 from groupqueue.core import calls
-from groupqueue.core.delivery import Delivery
+from groupqueue.core.delivery import Delivery, current_delivery
 from groupqueue.core.task_results import Progress
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, TaskCancelled
 from groupqueue.transport.deadlines import time_limit
@@ -28,8 +27,6 @@ CHECK_PAUSE_FACTOR = 9
 TIMEOUT_SECONDS = 2.0
 MAX_TEXT_LENGTH = 200
 
-current_delivery: ContextVar[Delivery | None] = ContextVar("groupqueue_task", default=None)
-"""The delivery of the task that is running in this context."""
 
 # Not the event loop's default executor, which tasks can fill with `to_thread()`.
 redis_threads = ThreadPoolExecutor(thread_name_prefix="groupqueue-results")

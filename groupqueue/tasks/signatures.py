@@ -1,8 +1,12 @@
-"""Check that a call's stored arguments fit this version of its task."""
+"""Check that a call's arguments fit this version of its task."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from datetime import date, time, timedelta
+from numbers import Number
 from typing import Any
+from uuid import UUID
 
 from groupqueue.common.signatures import get_signature
 from groupqueue.core.exception_chains import get_message
@@ -12,6 +16,21 @@ from groupqueue.exceptions import (
 from groupqueue.handlers.argument_types import Arguments
 from groupqueue.tasks.compat import Task
 from groupqueue.tasks.loading import load_task
+
+_ARGUMENT_CLASSES = (str, bytes, Number, UUID, date, time, timedelta)
+_ARGUMENT_CONTAINERS = (list, tuple, dict, set)
+"""A subclass of these, such as a named tuple, may be a fake context."""
+
+
+def check_context(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    """Raise TypeError if `call()` would pass one of a task's arguments as its context."""
+    value_class = type(args[0] if args else kwargs.get("context"))  # A mock can fake `__class__`.
+    if issubclass(value_class, _ARGUMENT_CLASSES) or value_class in _ARGUMENT_CONTAINERS:
+        raise TypeError(
+            f"the task {task.module_path} takes a context as its first argument, got"
+            f" {value_class.__name__}: use .apply() or .aapply() to run it with a real context, or"
+            " pass None or a mock first"
+        )
 
 
 def check_stored_arguments(payload: Any) -> str:

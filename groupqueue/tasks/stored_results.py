@@ -42,7 +42,7 @@ _MESSAGE_REMOVED = (
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class GroupTaskError(TaskError):
+class GroupTaskError(TaskError):  # type: ignore[misc]  # The stubs omit that it is frozen.
     """An item of a result's `errors`: Django's `TaskError`, with the exception's message."""
 
     message: str = ""
@@ -165,6 +165,15 @@ def serialize_error(error: BaseException) -> StoredError:
     return StoredError(path, _replace_surrogates(text), message=get_error_message(error))
 
 
+def to_task_error(error: StoredError) -> TaskError:
+    """Convert an error to an item of a result's `errors`."""
+    return GroupTaskError(
+        exception_class_path=error.exception_class_path,
+        traceback=error.traceback,
+        message=error.message,
+    )
+
+
 def get_error_message(error: BaseException) -> str:
     """Return the `message` of the TaskError for an error."""
     return _replace_surrogates(get_message(error)[:MAX_MESSAGE_LENGTH])
@@ -188,14 +197,7 @@ def _get_errors(record: TaskRecord, codec: Codec) -> list[TaskError]:
         errors.append(_build_error(DedupConflict, record.rejection))
     elif record.state == "FAILED" and not has_final_error:  # The message is halted or gone.
         errors.append(_build_error(GroupQueueError, record.error or _MESSAGE_REMOVED))
-    return [
-        GroupTaskError(
-            exception_class_path=error.exception_class_path,
-            traceback=error.traceback,
-            message=error.message,
-        )
-        for error in errors
-    ]
+    return list(map(to_task_error, errors))
 
 
 def _build_error(error_class: type[BaseException], text: str) -> StoredError:

@@ -121,10 +121,20 @@ def test_call_ends_at_once_and_its_group_continues(
 
 @pytest.mark.parametrize("is_async", [False, True])
 def test_receivers_see_the_stored_error_and_nothing_is_logged_above_info(
-    define: Define, caplog: pytest.LogCaptureFixture, request: Any, *, is_async: bool
+    define: Define,
+    caplog: pytest.LogCaptureFixture,
+    request: Any,
+    monkeypatch: Any,
+    *,
+    is_async: bool,
 ) -> None:
     job = define_job(define, is_async=is_async)
     seen = []
+    filters = logging.getLogger(FRAMEWORK).filters
+
+    def format_traceback(record: logging.LogRecord) -> bool:
+        """Set `exc_text`, as a worker's filter does."""
+        return bool(logging.Formatter().format(record))
 
     def receive(signal: Any, task_result: Any = None, **_: object) -> None:
         assert signal is compat.task_finished
@@ -133,6 +143,7 @@ def test_receivers_see_the_stored_error_and_nothing_is_logged_above_info(
     for signal in (compat.task_finished, signals.message_failed, signals.message_succeeded):
         signal.connect(receive)
         request.addfinalizer(lambda signal=signal: signal.disconnect(receive))
+    monkeypatch.setattr(logging.getLogger(FRAMEWORK), "filters", [format_traceback, *filters])
     result = job.enqueue()
 
     with caplog.at_level(logging.INFO), caplog.at_level(logging.INFO, FRAMEWORK):

@@ -10,13 +10,13 @@ import inspect
 import traceback
 from typing import Any
 
+from groupqueue.core.delivery import current_delivery
 from groupqueue.core.exception_chains import get_message
 from groupqueue.exceptions import (
     HandlerError,
     TaskCancelled,
 )
 from groupqueue.tasks.compat import Task
-from groupqueue.tasks.progress import current_delivery
 from groupqueue.tasks.signatures import check_signature, describe_mismatch
 
 

@@ -25,7 +25,7 @@ from django.dispatch import receiver
 from groupqueue import signals
 from groupqueue.conf import get_backend_alias
 from groupqueue.conf.handler_options import HandlerOptions
-from groupqueue.core.delivery import Delivery
+from groupqueue.core.delivery import Delivery, current_delivery
 from groupqueue.core.display_names import get_name
 from groupqueue.core.task_results import Unrecorded
 from groupqueue.exceptions import (
@@ -44,7 +44,7 @@ from groupqueue.tasks.compat import (
     task_started,
 )
 from groupqueue.tasks.loading import load_task
-from groupqueue.tasks.progress import current_delivery, redis_threads
+from groupqueue.tasks.progress import redis_threads
 from groupqueue.tasks.running import arun, run
 from groupqueue.worker.execution import stray_loops, task_progress
 from groupqueue.worker.execution.failures import message_declined

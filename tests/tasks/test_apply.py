@@ -1,0 +1,194 @@
+"""Tests for running a task in place: `apply()`, `call()` and RAISE_ERRORS."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+import logging
+from collections import namedtuple
+from decimal import Decimal
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+from uuid import UUID
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.contrib.auth.models import Group
+from django.utils import timezone
+
+from groupqueue.exceptions import InvalidMessage
+from groupqueue.tasks import compat, get_progress, report_progress
+from groupqueue.testing import run_until_empty
+from tests.tasks.conftest import Define
+from tests.tasks.test_test_helpers import use_immediate
+
+PURGE = "@task(takes_context=True)\ndef purge(context, days=30): return days"
+FAILING = """
+    @task(on_error={KeyError: "fail"})
+    def job(name):
+        raise {"expected": KeyError, "bug": ValueError, "exit": SystemExit}[name](1)
+"""
+
+
+@pytest.fixture
+def without_server(settings: Any) -> None:
+    del settings.GROUPQUEUE
+
+
+@pytest.mark.usefixtures("without_server")
+@pytest.mark.parametrize("prefix", ["", "async "])
+@pytest.mark.parametrize("is_awaited", [False, True])
+def test_task_gets_a_context_and_a_workers_arguments(
+    define: Define, finished: list[Any], prefix: str, *, is_awaited: bool
+) -> None:
+    jobs = define(f"""
+        @task(takes_context=True, group="price:{{price}}")
+        {prefix}def job(context, items, price):
+            result = context.task_result
+            calls.append((items, price, context.attempt, result.status, result.task.group))
+            return {{1: price}}
+    """)
+    job = jobs.job.using(run_after=timezone.now() + datetime.timedelta(days=1))
+    apply = async_to_sync(job.aapply) if is_awaited else job.apply
+
+    result = apply({7: (1, 2)}, price=Decimal("1.50"))
+
+    assert jobs.calls == [({"7": [1, 2]}, Decimal("1.50"), 1, "RUNNING", "price:1.50")]
+    assert (result.status, result.return_value) == ("SUCCESSFUL", {"1": "1.50"})
+    assert result.enqueued_at <= result.started_at <= result.finished_at
+    assert finished == [result]
+
+
+@pytest.mark.usefixtures("without_server")
+@pytest.mark.parametrize(
+    ("name", "error_class", "level"),
+    [("expected", KeyError, "INFO"), ("bug", ValueError, "ERROR"), ("exit", SystemExit, "ERROR")],
+)
+def test_error_is_returned(
+    define: Define, caplog: pytest.LogCaptureFixture, name: str, error_class: type, level: str
+) -> None:
+    caplog.set_level(logging.INFO, compat.Task.__module__.removesuffix(".base"))
+
+    result = define(FAILING).job.apply(name)
+
+    [error] = result.errors
+    assert (result.status, error.exception_class, error.message) == ("FAILED", error_class, "1")
+    assert caplog.records[-1].levelname == level
+
+
+def test_eager_setting_does_not_make_apply_raise(define: Define, settings: Any) -> None:
+    use_immediate(settings, EAGER=True)
+
+    assert define(FAILING).job.apply("bug").status == "FAILED"
+
+
+@pytest.mark.parametrize(
+    ("value", "error_class"), [(object(), TypeError), (float("nan"), InvalidMessage)]
+)
+def test_argument_that_cannot_be_enqueued_is_rejected(
+    define: Define, value: object, error_class: type[Exception]
+) -> None:
+    jobs = define("@task\ndef job(value): calls.append(value)")
+
+    with pytest.raises(error_class, match=r"tests\.jobs\.job"):
+        jobs.job.apply(value)
+
+    assert jobs.calls == []
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    "body",
+    [
+        "def job(name): Group.objects.create(name=name)",
+        "async def job(name): await Group.objects.acreate(name=name)",
+    ],
+)
+def test_once_rolls_back(define: Define, body: str) -> None:
+    job = define(f"@task(once=True)\n{body}; assert name == 'kept'", Group=Group).job
+
+    statuses = [job.apply(name).status for name in ("kept", "undone")]
+
+    assert statuses == ["SUCCESSFUL", "FAILED"]
+    assert [group.name for group in Group.objects.all()] == ["kept"]
+
+
+async def test_cancelling_aapply_reaches_its_caller(define: Define) -> None:
+    started = asyncio.Event()
+    source = "@task\nasync def job(): started.set(); await asyncio.Event().wait()"
+    running = asyncio.create_task(define(source, started=started, asyncio=asyncio).job.aapply())
+    await started.wait()
+
+    running.cancel()
+
+    with pytest.raises(asyncio.CancelledError):
+        await running
+
+
+@pytest.mark.usefixtures("default_client")
+def test_inner_call_does_not_report_the_outer_tasks_progress(define: Define) -> None:
+    source = """
+        @task
+        def inner(): report_progress(99, 100)
+
+        @task
+        def outer():
+            report_progress(1, 2)
+            return inner.apply().status
+    """
+    result = define(source, report_progress=report_progress).outer.enqueue()
+
+    run_until_empty()
+
+    result.refresh()
+    assert (result.return_value, get_progress(result).done) == ("SUCCESSFUL", 1)
+
+
+def test_apply_can_be_patched(define: Define) -> None:
+    purge = define(PURGE).purge
+
+    with mock.patch.object(purge, "apply", return_value="patched"):
+        assert purge.apply() == "patched"
+
+    assert purge.apply(365).return_value == 365
+
+
+@pytest.mark.parametrize(
+    "value", [365, 0, 1.5, True, "", b"x", [1], {}, Decimal(1), UUID(int=1), datetime.date.min]
+)
+def test_call_rejects_an_argument_as_the_context(define: Define, value: object) -> None:
+    purge = define(PURGE).purge
+
+    for call in (purge.call, async_to_sync(purge.acall), lambda value: purge.call(context=value)):
+        with pytest.raises(TypeError, match=r"takes a context.*apply"):
+            call(value)
+
+
+@pytest.mark.parametrize(
+    "context",
+    [
+        None,
+        mock.MagicMock(),
+        mock.Mock(spec=dict),
+        SimpleNamespace(),
+        namedtuple("Fake", "attempt")(1),
+    ],
+)
+def test_call_accepts_a_fake_context(define: Define, context: object) -> None:
+    purge = define(PURGE).purge
+
+    assert purge.call(context, 365) == async_to_sync(purge.acall)(context, 365) == 365
+
+
+@pytest.mark.parametrize(("options", "name"), [({"RAISE_ERRORS": False}, "bug"), ({}, "expected")])
+def test_eager_backend_keeps_the_error_without_raising(
+    define: Define, settings: Any, options: dict[str, bool], name: str
+) -> None:
+    use_immediate(settings, EAGER=True, **options)
+    job = define(FAILING).job
+
+    result = job.using(run_after=timezone.now() + datetime.timedelta(days=1)).enqueue(name)
+
+    stored = job.get_result(result.id)
+    assert (stored.status, stored.errors[0].message) == ("FAILED", "1")
