@@ -100,7 +100,9 @@ def _encode(task: Task[..., Any], key: int | str, value: Any, *, allows_types: b
         # Not type(error), since a subclass such as UnicodeDecodeError takes other arguments.
         error_class = ValueError if isinstance(error, ValueError) else TypeError
         reason = describe_rejection(value, allows_types=allows_types)
-        text = f"{describe_argument(task, key)} is not JSON: {reason}"
+        # Tests that were written for Django's backends look for "Unsupported type".
+        problem = "Unsupported type" if error_class is TypeError else "Invalid value"
+        text = f"{problem}: {describe_argument(task, key)} is not JSON: {reason}"
         raise error_class(text) from error
 
 
